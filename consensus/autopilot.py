@@ -21,9 +21,9 @@ import math
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from consensus.identity import NodeId
-from consensus.raft.configuration import Configuration
-from consensus.raft.interface import RaftStatus, Role
+from fdn.consensus.identity import NodeId
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.interface import RaftStatus, Role
 
 __all__ = ("Autopilot", "AutopilotSettings", "Candidate", "Plan")
 

@@ -12,11 +12,11 @@ new cluster id, so that no member of the old one that comes back is taken for on
 import dataclasses
 from collections.abc import Iterable
 
-from consensus.errors import RecoveryRefused
-from consensus.identity import LogIndex, NodeId, Term
-from consensus.raft.configuration import Configuration
-from consensus.raft.interface import Durable
-from consensus.raft.log import Log
+from fdn.consensus.errors import RecoveryRefused
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.interface import Durable
+from fdn.consensus.raft.log import Log
 
 __all__ = ("Survivor", "choose", "survey")
 

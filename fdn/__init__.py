@@ -5,14 +5,17 @@ start without the node.
 """
 
 import importlib
+import sys
 from typing import TYPE_CHECKING, Final
 
-from fdn._guard import check_rooms
+from fdn._moved import AliasFinder
 
 if TYPE_CHECKING:
     from fdn import sync as sync
     from fdn import testing as testing
     from fdn.app import App
+    from fdn.calls.retry import Retry
+    from fdn.calls.streams import Stream
     from fdn.client.client import Client
     from fdn.context import Context, deadline, headers
     from fdn.errors import (
@@ -32,13 +35,11 @@ if TYPE_CHECKING:
         Unreachable,
         VersionMismatch,
     )
-    from fdn.messaging.blobs.blob import Blob
-    from fdn.messaging.event_queue import Gap
-    from fdn.messaging.interceptors import Incoming, Interceptor, Outgoing
-    from fdn.messaging.retry import Retry
-    from fdn.messaging.services import idempotent
-    from fdn.messaging.streams import Stream
-    from fdn.messaging.subscriptions import Event, Subscription
+    from fdn.events.queue import Gap
+    from fdn.events.subscriptions import Event, Subscription
+    from fdn.handlers.services import idempotent
+    from fdn.messages.blob import Blob
+    from fdn.messages.interceptors import Incoming, Interceptor, Outgoing
     from fdn.node import Node
     from fdn.services.registry.check import Check
     from fdn.services.registry.instance import Health, Instance
@@ -89,35 +90,35 @@ __version__ = "0.1.0"
 
 _HOMES: Final = {
     "App": "fdn.app",
-    "Blob": "fdn.messaging.blobs.blob",
+    "Blob": "fdn.messages.blob",
     "Check": "fdn.services.registry.check",
     "Client": "fdn.client.client",
     "Context": "fdn.context",
-    "Event": "fdn.messaging.subscriptions",
-    "Gap": "fdn.messaging.event_queue",
+    "Event": "fdn.events.subscriptions",
+    "Gap": "fdn.events.queue",
     "Health": "fdn.services.registry.instance",
     "Instance": "fdn.services.registry.instance",
-    "Incoming": "fdn.messaging.interceptors",
-    "Interceptor": "fdn.messaging.interceptors",
+    "Incoming": "fdn.messages.interceptors",
+    "Interceptor": "fdn.messages.interceptors",
     "Node": "fdn.node",
-    "Outgoing": "fdn.messaging.interceptors",
+    "Outgoing": "fdn.messages.interceptors",
     "Policy": "fdn.settings.policy",
-    "Retry": "fdn.messaging.retry",
+    "Retry": "fdn.calls.retry",
     "Settings": "fdn.settings.node",
-    "Stream": "fdn.messaging.streams",
-    "Subscription": "fdn.messaging.subscriptions",
+    "Stream": "fdn.calls.streams",
+    "Subscription": "fdn.events.subscriptions",
     "deadline": "fdn.context",
     "headers": "fdn.context",
-    "idempotent": "fdn.messaging.services",
+    "idempotent": "fdn.handlers.services",
 }
 
-_ROOMS: Final = ("sync", "testing")
+_SUBPACKAGES: Final = ("sync", "testing")
 
-check_rooms()
+sys.meta_path.append(AliasFinder())
 
 
 def __getattr__(name: str) -> object:
-    if name in _ROOMS:
+    if name in _SUBPACKAGES:
         return importlib.import_module(f"fdn.{name}")  # which makes it a plain attribute
     if name not in __all__:
         raise AttributeError(f"module 'fdn' has no attribute {name!r}; its public names: {', '.join(__all__)}")

@@ -9,20 +9,20 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from fdn.coordination.place import Place
+from fdn.coordination.lazy_consensus import LazyConsensus
 from fdn.errors import ConfigError, Denied
+from fdn.handlers.guard import Guard
 from fdn.keys.acts import READS
 from fdn.keys.audit import AuditLog
 from fdn.keys.keyring import Keyring, KeyWatch
 from fdn.keys.permissions import Permissions
 from fdn.keys.repetitions import Repetitions
 from fdn.keys.spreading import Spreading, reserved
-from fdn.messaging.guard import Guard
 from fdn.runtime.control_plane import ControlPlane
 from fdn.runtime.facts import Fact, HandshakeRefused
 from fdn.runtime.sessions import Session
 from fdn.settings import Settings
-from transports.wire.handshake import RefusedCode, Role
+from fdn.transports.wire.handshake import RefusedCode, Role
 
 __all__ = ("Access",)
 
@@ -84,7 +84,11 @@ class Access:
         return Guard(node, self.permissions.objection)
 
     def follow(
-        self, control: ControlPlane, place: Place, loop: asyncio.AbstractEventLoop, on_changed: Callable[[], None]
+        self,
+        control: ControlPlane,
+        place: LazyConsensus,
+        loop: asyncio.AbstractEventLoop,
+        on_changed: Callable[[], None],
     ) -> Callable[[], None]:
         """On the control plane's loop: judge what is asked there, and take changes over from the file and the cluster.
 

@@ -1,14 +1,14 @@
 """Where a node listens, where others find it, and whom it joins: addresses as people write them in settings.
 
-A node has one port per channel, counted from a base port (`transports.endpoint`). People write the base.
+A node has one port per channel, counted from a base port (`fdn.transports.endpoint`). People write the base.
 """
 
 import dataclasses
 from typing import Final
 
-from transports.channel import Channel
-from transports.endpoint import Endpoint
-from transports.errors import EndpointInvalid
+from fdn.transports.channel import Channel
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.errors import EndpointInvalid
 
 __all__ = ("Bind", "parse_advertise", "parse_bind", "parse_join", "parse_listen")
 

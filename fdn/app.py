@@ -8,11 +8,11 @@ from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fdn.errors import ConfigError
-from fdn.messaging.event_handlers import OrderedBy
-from fdn.messaging.interceptors import Interceptor
-from fdn.messaging.services import valid_name
-from fdn.messaging.subjects import valid_pattern, valid_queue
-from fdn.messaging.subscriptions import policy_of
+from fdn.events.handlers import OrderedBy
+from fdn.events.subscriptions import policy_of
+from fdn.handlers.services import valid_name
+from fdn.messages.interceptors import Interceptor
+from fdn.messages.subjects import valid_pattern, valid_queue
 from fdn.runtime.schedule import Interval, Schedule, seconds
 from fdn.services.registry.check import Check, Looking, checks_of
 from fdn.services.registry.description import Description

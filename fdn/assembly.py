@@ -17,28 +17,25 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from fdn import __version__
-from fdn.coordination.place import Place
+from fdn.blobs.blobs import Blobs
+from fdn.blobs.holdings import blob_requests
+from fdn.calls.caller import Caller
+from fdn.calls.client_probe import ClientProbe
+from fdn.calls.client_services import ClientServices
+from fdn.calls.gateway import Gateway
+from fdn.calls.retry import Retry
+from fdn.calls.stream_calls import StreamCaller
+from fdn.coordination.lazy_consensus import LazyConsensus
 from fdn.errors import Error, Overloaded
-from fdn.messaging.awareness import KNOWS, OFFERS_BYTES_MAX, Awareness
-from fdn.messaging.blobs.blobs import Blobs
-from fdn.messaging.blobs.holdings import blob_requests
-from fdn.messaging.calls import Caller
-from fdn.messaging.client_probe import ClientProbe
-from fdn.messaging.client_services import ClientServices
-from fdn.messaging.delivery.courier import Courier
-from fdn.messaging.diagnostics import diagnostics
-from fdn.messaging.dispatch import Dispatcher
-from fdn.messaging.event_gateway import EventGateway
-from fdn.messaging.events import Events
-from fdn.messaging.gateway import Gateway
-from fdn.messaging.interceptors import Interceptor
-from fdn.messaging.introspection import answers
-from fdn.messaging.offers import Offers, encode_offers
-from fdn.messaging.payloads import PLAIN, decoder_for
-from fdn.messaging.retry import Retry
-from fdn.messaging.stream_calls import StreamCaller
-from fdn.messaging.stream_flow import REQUEST_STREAM
-from fdn.messaging.topology import topology_answers
+from fdn.events.delivery.courier import Courier
+from fdn.events.gateway import EventGateway
+from fdn.events.service import Events
+from fdn.handlers.dispatch import Dispatcher
+from fdn.handlers.stream_flow import REQUEST_STREAM
+from fdn.messages.interceptors import Interceptor
+from fdn.messages.offers import Offers, encode_offers
+from fdn.messages.payloads import PLAIN, decoder_for
+from fdn.messages.record_acks import KNOWS, OFFERS_BYTES_MAX, RecordAcks
 from fdn.runtime.control_plane import ControlPlane, features
 from fdn.runtime.data_plane import DATA_FEATURES, DataPlane, Handler, Origin, Ticket
 from fdn.runtime.data_side import LoopSide
@@ -55,20 +52,23 @@ from fdn.runtime.view import EMPTY_VIEW, View
 from fdn.services.balancing.service import Balancing
 from fdn.services.dependencies.service import dependency_answers
 from fdn.services.federation.service import Federation
-from fdn.services.outside import Outside
+from fdn.services.http_dns import HttpDns
 from fdn.services.registry.answers import registry_answers
 from fdn.services.registry.directory import RegistryDirectory
+from fdn.services.registry.own_services import OwnServices
 from fdn.services.registry.service import Registry
-from fdn.services.registry.upkeep import Upkeep
 from fdn.services.resilience.service import Resilience
+from fdn.services.system.diagnostics import diagnostics
+from fdn.services.system.introspection import answers
+from fdn.services.system.topology import topology_answers
 from fdn.settings import Settings
-from transports.channel import Channel
-from transports.endpoint import Endpoint
-from transports.keys import Keys
-from transports.limits import FRAME_SLACK_BYTES, Limits
-from transports.transport import Transport
-from transports.wire.envelope import Envelope, Kind
-from transports.wire.handshake import Identity
+from fdn.transports.channel import Channel
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.keys import Keys
+from fdn.transports.limits import FRAME_SLACK_BYTES, Limits
+from fdn.transports.transport import Transport
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Identity
 
 if TYPE_CHECKING:
     from fdn.access import Access
@@ -192,10 +192,10 @@ class Assembly:
 
         self._closers.append(lambda: self._host.run(close_control()))
         self._control = await self._host.call(make_control)
-        self._awareness = Awareness(self._control, self._host.loop, self._caught_up, settings.events.direct_max)
+        self._record_acks = RecordAcks(self._control, self._host.loop, self._caught_up, settings.events.direct_max)
         self._control.requests.answers = answers(
             self._control, settings, __version__, lambda: self._endpoints, stop_soon, self._wall
-        ) | {KNOWS: self._awareness.answer, **topology_answers(self._control)}
+        ) | {KNOWS: self._record_acks.answer, **topology_answers(self._control)}
         self._control.requests.answers |= diagnostics(
             self._control, self._loop, lambda: self._endpoints, lambda: self._data.stats(), self._work_stats, self._ping
         )
@@ -281,7 +281,7 @@ class Assembly:
         return judge_again
 
     def _zmq_transport(self, loop: asyncio.AbstractEventLoop, limits: Limits, keys: Keys | None) -> Transport:
-        from transports.zmq import ZmqTransport  # here, so that a test on the in-memory twin needs no ZeroMQ
+        from fdn.transports.zmq import ZmqTransport  # here, so that a test on the in-memory twin needs no ZeroMQ
 
         return ZmqTransport(loop, limits, keys=keys)
 
@@ -394,7 +394,7 @@ class Assembly:
         """What stands on the planes and messaging. Each is made here and closed by a closer; one that users hold is a
         thin property in `fdn.verbs`, and one that has work to finish is a stage in `Node._drain_stages`.
         """
-        self._place = Place(
+        self._place = LazyConsensus(
             self._control,
             self.settings,
             kept,
@@ -424,7 +424,7 @@ class Assembly:
             self._dispatcher.callees, lambda: tuple(self._directory.routes)
         )
         self._closers.append(self._federation.close)
-        self._upkeep = Upkeep(
+        self._own_services = OwnServices(
             self.settings.registry,
             self._loop,
             self._rng,
@@ -433,10 +433,10 @@ class Assembly:
             announce=self._publish_offers,
             counts_cpu=not self._inline,
         )
-        self._closers.append(self._upkeep.close)
-        self._registry = registry = Registry(self._directory, self._upkeep, self._check_running)
-        self._control.requests.answers |= registry_answers(self._control, registry, self._upkeep, self._loop)
-        self._outside = Outside(registry, self.settings, self._loop, int(self._wall() * 1000))
+        self._closers.append(self._own_services.close)
+        self._registry = registry = Registry(self._directory, self._own_services, self._check_running)
+        self._control.requests.answers |= registry_answers(self._control, registry, self._own_services, self._loop)
+        self._outside = HttpDns(registry, self.settings, self._loop, int(self._wall() * 1000))
         self._timers = Timers(kept.name, kept.node, self._loop, self._wall, self._rng, self._injected)
         self._closers.append(self._timers.close)
 
@@ -521,12 +521,12 @@ class Assembly:
     def _encoded_offers(self) -> bytes:
         if not self._offering:
             return encode_offers(Offers())
-        own = self._upkeep.compose(self._dispatcher.offers().services)
+        own = self._own_services.compose(self._dispatcher.offers().services)
         return encode_offers(msgspec.structs.replace(own, interests=self._events.interests()))
 
     async def _announce(self, timeout_s: float | None) -> tuple[str, ...]:
         self._publish_offers()
-        return () if timeout_s is None else await self._host.run(self._awareness.wait_told(timeout_s))
+        return () if timeout_s is None else await self._host.run(self._record_acks.wait_told(timeout_s))
 
     async def _caught_up(self) -> None:
         """On the control plane's loop: return when this one has taken over what it was handed before."""

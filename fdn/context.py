@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest
-from transports.wire.envelope import MetaKey
+from fdn.transports.wire.envelope import MetaKey
 
 __all__ = (
     "DEADLINE_S_MAX",

@@ -19,12 +19,12 @@ from fdn.app import App
 from fdn.assembly import TransportFactory
 from fdn.context import scope_var
 from fdn.errors import ConfigError, Error, Overloaded
+from fdn.handlers.draining import DrainReport, DrainStage, Stage, drain
+from fdn.handlers.injection import given
+from fdn.handlers.services import Service
 from fdn.lifespans import Lifespans
-from fdn.messaging.draining import DrainReport, DrainStage, Stage, drain
-from fdn.messaging.injection import given
-from fdn.messaging.interceptors import Interceptor
-from fdn.messaging.payloads import PLAIN
-from fdn.messaging.services import Service
+from fdn.messages.interceptors import Interceptor
+from fdn.messages.payloads import PLAIN
 from fdn.runtime.binding import advertised, bind_all
 from fdn.runtime.facts import DrainStageEnded
 from fdn.runtime.fork import detach_loop
@@ -32,13 +32,13 @@ from fdn.runtime.identity import establish
 from fdn.services.registry.check import Check, Looking, checks_of
 from fdn.services.registry.description import Description
 from fdn.settings import Settings
+from fdn.transports.wire.handshake import Identity
 from fdn.verbs.agreement import AgreementVerbs
 from fdn.verbs.events import EventVerbs
 from fdn.verbs.members import MemberVerbs, NodeStats
 from fdn.verbs.objects import ObjectVerbs
 from fdn.verbs.options import WhenFull
 from fdn.verbs.requests import RequestVerbs
-from transports.wire.handshake import Identity
 
 __all__ = ("Node", "NodeStats", "TransportFactory", "WhenFull")
 
@@ -251,7 +251,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         try:
             self._publish_offers()
         except Overloaded:
-            self._upkeep.end(name)
+            self._own_services.end(name)
             ending = self._loop.create_task(self._dispatcher.remove(name))  # it is not served from now on
             self._endings.add(ending)
             ending.add_done_callback(self._endings.discard)
@@ -265,7 +265,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         """
         self._check_running()
         ending = self._dispatcher.remove(name)
-        self._upkeep.end(name)
+        self._own_services.end(name)
         await ending
         self._publish_offers()
 
@@ -301,11 +301,11 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
             if self._lifespans:
                 await self._lifespans.enter()
                 self._add_declared()
-            await self._upkeep.start(_SETTLE_S)
+            await self._own_services.start(_SETTLE_S)
             self._offering = True
             if self._apps:
                 self._publish_offers()
-                await self._host.run(self._awareness.wait_told(_SETTLE_S))
+                await self._host.run(self._record_acks.wait_told(_SETTLE_S))
                 self._on_view(await self._host.call(self._control.view))
         except BaseException:
             await self._host.call(lambda: self._control.leave("did not start"))
@@ -355,7 +355,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
                 threads=threads,
             )
         )
-        self._upkeep.begin(description, checks)
+        self._own_services.begin(description, checks)
 
     # -- the end
 

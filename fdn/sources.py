@@ -21,8 +21,8 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from fdn.addresses import parse_join
-from transports.endpoint import Endpoint
-from transports.errors import EndpointInvalid
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.errors import EndpointInvalid
 
 __all__ = ("DEFAULT_PORT", "KINDS", "Source", "parse_source")
 

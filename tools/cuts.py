@@ -10,7 +10,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from fdn.local.views import is_whole
+from fdn.processes.views import is_whole
 from fdn.testing import ProcessCluster, eventually
 
 __all__ = ("cut", "run")

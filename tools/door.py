@@ -56,9 +56,9 @@ def docs(root: Path, arguments: Sequence[str]) -> int:
 
 
 def sim(root: Path, arguments: Sequence[str]) -> int:
-    """Play a scenario of `fdn.sim`."""
+    """Play a scenario of `tools.sim`."""
     del root
-    from tools import sim as player  # here, because it imports fdn, which is only in .venv
+    from tools.sim import command as player  # here, because it imports fdn, which is only in .venv
 
     return player.play(arguments)
 

@@ -25,18 +25,18 @@ import msgpack
 import msgspec
 import zmq
 
-from consensus.raft import messages as raft
-from fdn.coordination import questions
+from fdn.consensus.raft import messages as raft
+from fdn.coordination import messages as questions
 from fdn.runtime.bulk import messages as bulk
-from topologies import anti_entropy
-from topologies.client_server import messages as client_server
-from topologies.hyparview import messages as hyparview
-from topologies.plumtree import messages as plumtree
-from topologies.relay import messages as relay
-from topologies.swim import messages as swim
-from topologies.switching import messages as switching
-from transports.wire.envelope import Kind, MetaKey
-from transports.wire.handshake import Bye, Hello, Refused, Welcome
+from fdn.topologies import anti_entropy
+from fdn.topologies.client_server import messages as client_server
+from fdn.topologies.hyparview import messages as hyparview
+from fdn.topologies.plumtree import messages as plumtree
+from fdn.topologies.relay import messages as relay
+from fdn.topologies.swim import messages as swim
+from fdn.topologies.switching import messages as switching
+from fdn.transports.wire.envelope import Kind, MetaKey
+from fdn.transports.wire.handshake import Bye, Hello, Refused, Welcome
 
 __all__ = ("Grammar", "Inputs", "Plan", "golden")
 

@@ -13,8 +13,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from consensus.identity import LogIndex, NodeId, Term
-from consensus.machine import (
+from fdn.bench.figures import percentile
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.machine import (
     CloseSession,
     Do,
     Machine,
@@ -24,10 +25,9 @@ from consensus.machine import (
     Txn,
     encode_command,
 )
-from consensus.raft import Configuration, Entry, EntryKind, Persist, Snapshot
-from consensus.raft.interface import Compact
-from consensus.storage import SqliteStorage
-from fdn.bench.figures import percentile
+from fdn.consensus.raft import Configuration, Entry, EntryKind, Persist, Snapshot
+from fdn.consensus.raft.interface import Compact
+from fdn.consensus.storage import SqliteStorage
 from fdn.testing import NodeProcess, ProcessCluster, eventually
 from tools.power_cuts import ask, voters
 

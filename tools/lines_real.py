@@ -12,16 +12,16 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from consensus.lines import Kind
 from fdn import Client
+from fdn.consensus.claims import Kind
 from fdn.errors import Conflict, Error
-from fdn.sim import line_scenarios
-from fdn.sim.history import Operation
-from fdn.sim.line_client import SIZES, VERBS
-from fdn.sim.linearizability import Verdict, check
-from fdn.sim.report import Violation
 from fdn.testing import eventually
 from tools import raft_real
+from tools.sim import line_scenarios
+from tools.sim.history import Operation
+from tools.sim.line_client import SIZES, VERBS
+from tools.sim.linearizability import Verdict, check
+from tools.sim.report import Violation
 
 __all__ = ("LineClients", "play")
 

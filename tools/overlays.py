@@ -4,9 +4,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from fdn.sim.scenarios import STUDIES
 from tools import cuts, performance, soak
 from tools.performance import Makers, Results
+from tools.sim.scenarios import STUDIES
 
 __all__ = ("FIGURES", "PAGE", "differences", "write")
 

@@ -21,10 +21,10 @@ from typing import Any, Final
 
 from fdn import Client
 from fdn.errors import Error
-from fdn.sim.history import History, Operation, Outcome, write_gap_s
-from fdn.sim.linearizability import Verdict, check
-from fdn.sim.transaction_model import Transactions
 from fdn.testing import NodeProcess, ProcessCluster, eventually
+from tools.sim.history import History, Operation, Outcome, write_gap_s
+from tools.sim.linearizability import Verdict, check
+from tools.sim.transaction_model import Transactions
 
 __all__ = ("play",)
 

@@ -22,8 +22,8 @@ import dataclasses
 import math
 from typing import assert_never
 
-from topologies.swim.interface import Tick
-from topologies.switching.shapes import Shape
+from fdn.topologies.swim.interface import Tick
+from fdn.topologies.switching.shapes import Shape
 
 __all__ = ("Advisor", "AdvisorSettings", "Changed", "Cost", "Look", "Looked", "News", "Recommend", "Seen", "costs")
 

@@ -1,15 +1,15 @@
 """The full mesh: every member is a neighbour, as long as it is alive or suspect.
 
 n - 1 links a node, and no routing: right for clusters up to some tens of nodes. A suspect keeps its link, since the
-probes that may clear it go over that link; the dead lose theirs, with what was queued, and it is `topologies.healer`
-that looks for them.
+probes that may clear it go over that link; the dead lose theirs, with what was queued, and it is
+`fdn.topologies.healer` that looks for them.
 """
 
 from collections.abc import Mapping
 from typing import assert_never
 
-from topologies.identity import NodeId
-from topologies.overlay import (
+from fdn.topologies.identity import NodeId
+from fdn.topologies.overlay import (
     Connect,
     Disconnect,
     LinkDown,
@@ -19,8 +19,8 @@ from topologies.overlay import (
     OverlayReceived,
     Pinned,
 )
-from topologies.swim.interface import MemberChanged, Tick
-from topologies.swim.messages import Status
+from fdn.topologies.swim.interface import MemberChanged, Tick
+from fdn.topologies.swim.messages import Status
 
 __all__ = ("FullMesh",)
 

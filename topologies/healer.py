@@ -23,9 +23,9 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Final, assert_never
 
-from topologies.identity import NodeId
-from topologies.swim.interface import MemberChanged, Tick
-from topologies.swim.messages import Status
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim.interface import MemberChanged, Tick
+from fdn.topologies.swim.messages import Status
 
 __all__ = ("Dial", "Healer", "HealerInput", "HealerSettings", "SeedAnswered", "SeedsAdded", "SeedsFound")
 

@@ -3,8 +3,8 @@
 import dataclasses
 from collections.abc import Mapping
 
-from topologies.identity import NodeId
-from topologies.overlay import Connect, Disconnect, OverlayEffect
+from fdn.topologies.identity import NodeId
+from fdn.topologies.overlay import Connect, Disconnect, OverlayEffect
 
 __all__ = ("HeldLinks",)
 

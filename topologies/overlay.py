@@ -20,8 +20,8 @@ from typing import Protocol
 
 import msgspec
 
-from topologies.identity import NodeId
-from topologies.swim.interface import MemberChanged, Tick
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim.interface import MemberChanged, Tick
 
 __all__ = (
     "Connect",

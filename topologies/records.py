@@ -1,11 +1,11 @@
 """One versioned, opaque record per node, known to all: newest wins, and only the owner writes.
 
 A record is pushed to all peers when it is published, or broadcast where links are few. What that missed is found by
-anti-entropy (`topologies.anti_entropy`): replicas are compared by the digests of their Merkle trees when a link opens,
-and with a random peer from time to time (under an overlay of few links with a random living member: neighbours may be a
-clique that no broadcast enters or leaves). Equal ones say so in some twenty bytes, however many nodes there are; where
-they differ, each gives what it holds in a later version, third-party records included, so that a record reaches nodes
-to which its owner has no link.
+anti-entropy (`fdn.topologies.anti_entropy`): replicas are compared by the digests of their Merkle trees when a link
+opens, and with a random peer from time to time (under an overlay of few links with a random living member: neighbours
+may be a clique that no broadcast enters or leaves). Equal ones say so in some twenty bytes, however many nodes there
+are; where they differ, each gives what it holds in a later version, third-party records included, so that a record
+reaches nodes to which its owner has no link.
 
 The version is (generation, counter): a restarted owner outranks its former life. Versions only rise, so a record
 needs no clock, and any order of messages gives the same end.
@@ -34,7 +34,7 @@ import math
 import random
 from typing import Final, assert_never
 
-from topologies.anti_entropy import (
+from fdn.topologies.anti_entropy import (
     AntiEntropy,
     AntiEntropyInput,
     AntiEntropyReceived,
@@ -51,8 +51,8 @@ from topologies.anti_entropy import (
     decode,
     encode,
 )
-from topologies.identity import NodeId
-from topologies.swim.interface import Tick
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim.interface import Tick
 
 __all__ = (
     "Broadcasts",

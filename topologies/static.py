@@ -8,11 +8,11 @@ same list, so that views are symmetric.
 from collections.abc import Iterable, Mapping
 from typing import assert_never
 
-from topologies.held_links import HeldLinks
-from topologies.identity import NodeId
-from topologies.overlay import LinkDown, LinkUp, OverlayEffect, OverlayInput, OverlayReceived, Pinned
-from topologies.swim.interface import MemberChanged, Tick
-from topologies.swim.messages import Status
+from fdn.topologies.held_links import HeldLinks
+from fdn.topologies.identity import NodeId
+from fdn.topologies.overlay import LinkDown, LinkUp, OverlayEffect, OverlayInput, OverlayReceived, Pinned
+from fdn.topologies.swim.interface import MemberChanged, Tick
+from fdn.topologies.swim.messages import Status
 
 __all__ = ("Static",)
 

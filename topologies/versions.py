@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from topologies.errors import RemoteProtocolError
+from fdn.topologies.errors import RemoteProtocolError
 
 __all__ = ("pack", "unpack")
 

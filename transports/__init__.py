@@ -4,3 +4,8 @@ Nothing in this room imports `fdn`, `topologies` or `consensus`, or knows who is
 """
 
 __all__ = ()
+
+if __name__ == "transports":  # imported by its top-level alias
+    from fdn._moved import forward_top_level
+
+    forward_top_level(__name__)

@@ -14,12 +14,12 @@ import enum
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from transports.limits import Limits
-from transports.parcel import Buffer, Parcel, encode_alone
-from transports.wire.batch import encode_envelope, join_batch
-from transports.wire.envelope import Envelope, Kind
+from fdn.transports.limits import Limits
+from fdn.transports.parcel import Buffer, Parcel, encode_alone
+from fdn.transports.wire.batch import encode_envelope, join_batch
+from fdn.transports.wire.envelope import Envelope, Kind
 
-__all__ = ("HELD_S_MAX", "Answers", "Outcome")
+__all__ = ("HELD_S_MAX", "ListenerSender", "Outcome")
 
 HELD_S_MAX: Final = 30.0
 _PAUSE_S: Final = 0.002  # before a batch that was refused is tried again; doubles
@@ -62,7 +62,7 @@ class _Lane:
         self.pause = _PAUSE_S
 
 
-class Answers:
+class ListenerSender:
     """The sending half of a listener.
 
     Args:

@@ -22,11 +22,11 @@ from typing import Final
 
 import msgspec
 
-from transports.errors import RemoteProtocolError
-from transports.limits import Limits
-from transports.parcel import Body, Buffer, Parcel, whole
-from transports.wire.batch import WIRE_VERSION, decode_batch
-from transports.wire.envelope import NIL, Envelope
+from fdn.transports.errors import RemoteProtocolError
+from fdn.transports.limits import Limits
+from fdn.transports.parcel import Body, Buffer, Parcel, whole
+from fdn.transports.wire.batch import WIRE_VERSION, decode_batch
+from fdn.transports.wire.envelope import NIL, Envelope
 
 __all__ = ("Assembled", "Assembly", "AssemblyStats", "BufferPool", "Refusal")
 

@@ -22,11 +22,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from transports.errors import LocalProtocolError
-from transports.limits import Limits
-from transports.parcel import Buffer, Parcel, lay_out
-from transports.wire.batch import encode_batch
-from transports.wire.envelope import Envelope, Kind, MetaKey
+from fdn.transports.errors import LocalProtocolError
+from fdn.transports.limits import Limits
+from fdn.transports.parcel import Buffer, Parcel, lay_out
+from fdn.transports.wire.batch import encode_batch
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = ("Bulk", "Piece", "Transfer", "is_bulk", "order_key")
 

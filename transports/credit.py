@@ -4,7 +4,7 @@ Grants are absolute totals per link epoch ("up to N messages and B bytes since H
 leaks nothing. Wire format: `docs/spec/0001-wire.md`, section 6, which also says what a batch counts for.
 """
 
-from transports.wire.envelope import Kind
+from fdn.transports.wire.envelope import Kind
 
 __all__ = ("EXEMPT_KINDS", "STEPS_MAX", "STEPS_MIN", "GrantWindow", "SendWindow")
 

@@ -8,8 +8,8 @@ import ipaddress
 import re
 from typing import Self
 
-from transports.channel import Channel
-from transports.errors import EndpointInvalid
+from fdn.transports.channel import Channel
+from fdn.transports.errors import EndpointInvalid
 
 __all__ = ("Endpoint",)
 

@@ -3,19 +3,19 @@
 import logging
 from collections.abc import Sequence
 
-from transports.errors import RemoteProtocolError
-from transports.limits import Limits
-from transports.packing import PACKED, unpack
-from transports.parcel import Parcel, whole
-from transports.shm.handles import weight
-from transports.transport import Batch, Receive
-from transports.wire.batch import decode_batch
-from transports.wire.envelope import Kind
-from transports.wire.runs import members
+from fdn.transports.errors import RemoteProtocolError
+from fdn.transports.limits import Limits
+from fdn.transports.packing import PACKED, unpack
+from fdn.transports.parcel import Parcel, whole
+from fdn.transports.shm.handles import weight
+from fdn.transports.transport import Batch, Receive
+from fdn.transports.wire.batch import decode_batch
+from fdn.transports.wire.envelope import Kind
+from fdn.transports.wire.runs import members
 
 __all__ = ("Intake",)
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("transports.intake")
 _RUN = int(Kind.RUN)
 _ARRAY16 = 0xDC
 

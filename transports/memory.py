@@ -15,17 +15,17 @@ import threading
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
-from transports.answers import Answers, Outcome
-from transports.channel import Channel
-from transports.endpoint import Endpoint
-from transports.errors import EndpointInUse, EndpointInvalid, TransportClosed
-from transports.intake import Intake
-from transports.keys import OTHER_KEY, Keys
-from transports.limits import Limits
-from transports.outbox import Outbox
-from transports.parcel import Buffer
-from transports.transport import Batch, ConnectionEvent, ConnectionStats, EventKind, ListenerStats, OnEvent, Receive
-from transports.wire.envelope import Envelope
+from fdn.transports.answers import ListenerSender, Outcome
+from fdn.transports.channel import Channel
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.errors import EndpointInUse, EndpointInvalid, TransportClosed
+from fdn.transports.intake import Intake
+from fdn.transports.keys import OTHER_KEY, Keys
+from fdn.transports.limits import Limits
+from fdn.transports.outbox import Outbox
+from fdn.transports.parcel import Buffer
+from fdn.transports.transport import Batch, ConnectionEvent, ConnectionStats, EventKind, ListenerStats, OnEvent, Receive
+from fdn.transports.wire.envelope import Envelope
 
 __all__ = ("MemoryConnection", "MemoryListener", "MemoryNetwork", "MemoryTransport")
 
@@ -115,13 +115,13 @@ class MemoryNetwork:
 
 
 class MemoryListener:
-    """See `transports.transport.Listener`."""
+    """See `fdn.transports.transport.Listener`."""
 
     def __init__(self, transport: "MemoryTransport", channel: Channel, endpoint: str, receive: Receive) -> None:
         self.transport = transport
         self.links: dict[bytes, MemoryConnection] = {}
         self._under_way: dict[bytes, int] = {}  # batches sent to each source that it has not read
-        self._answers = Answers(transport.loop, transport.limits, self._write)
+        self._answers = ListenerSender(transport.loop, transport.limits, self._write)
         self._gone = False
         self.open = True
         self._endpoint = transport.network.bind(endpoint, self, transport)
@@ -216,7 +216,7 @@ class MemoryListener:
 
 
 class MemoryConnection(Outbox):
-    """See `transports.transport.Connection`."""
+    """See `fdn.transports.transport.Connection`."""
 
     def __init__(
         self,
@@ -377,7 +377,7 @@ class MemoryConnection(Outbox):
 
 
 class MemoryTransport:
-    """See `transports.transport.Transport`.
+    """See `fdn.transports.transport.Transport`.
 
     Args:
         network: What it is plugged into.

@@ -12,8 +12,8 @@ that: it may well be a lone one. Only what follows it sees to the end of the pas
 Two queues: `send` needs credit, `send_exempt` does not and goes ahead, also while the other waits for credit.
 They never share a batch, so that the first envelope of a batch tells the receiver whether it counts.
 
-Large messages go in pieces (`transports.bulk`), which take turns with the small ones: after a piece, as many octets of
-those may pass.
+Large messages go in pieces (`fdn.transports.bulk`), which take turns with the small ones: after a piece, as many octets
+of those may pass.
 
 A batch is encoded when it leaves and not before: only then is it known how much of each deadline is left.
 """
@@ -25,26 +25,26 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
-from transports.bulk import Bulk, Transfer, is_bulk, order_key
-from transports.credit import SendWindow
-from transports.errors import LocalProtocolError, OversizedEnvelope
-from transports.intake import Intake
-from transports.limits import Limits
-from transports.open_run import CLOSED_RUN, OpenRun
-from transports.packing import Packer
-from transports.parcel import ATTACHED_BYTES_MIN, Buffer, Parcel, lay_out
-from transports.ranks import RankedQueue
-from transports.shm.handles import Lender, as_handles, handle_frames, weight
-from transports.transport import ATTACHMENTS, CHUNKS, RUNS, SENT, ConnectionStats
-from transports.wire.batch import encode_batch
-from transports.wire.envelope import Envelope, Kind
-from transports.wire.runs import RUN_BYTES_MAX
+from fdn.transports.bulk import Bulk, Transfer, is_bulk, order_key
+from fdn.transports.credit import SendWindow
+from fdn.transports.errors import LocalProtocolError, OversizedEnvelope
+from fdn.transports.intake import Intake
+from fdn.transports.limits import Limits
+from fdn.transports.open_run import CLOSED_RUN, OpenRun
+from fdn.transports.packing import Packer
+from fdn.transports.parcel import ATTACHED_BYTES_MIN, Buffer, Parcel, lay_out
+from fdn.transports.ranks import RankedQueue
+from fdn.transports.shm.handles import Lender, as_handles, handle_frames, weight
+from fdn.transports.transport import ATTACHMENTS, CHUNKS, RUNS, SENT, ConnectionStats
+from fdn.transports.wire.batch import encode_batch
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.runs import RUN_BYTES_MAX
 
 __all__ = ("OnExpired", "Outbox")
 
 OnExpired = Callable[[Envelope], None]
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("transports.outbox")
 
 # What an envelope weighs beside its body, for the bounds only: array, kind, id, deadline and a usual address.
 # Credit counts the bytes really sent.

@@ -11,7 +11,7 @@ time. Wire format: docs/spec/0001-wire.md, section 4.14.
 import zlib
 from typing import Final
 
-from transports.errors import MalformedBatch
+from fdn.transports.errors import MalformedBatch
 
 __all__ = ("PACKED", "PACKED_BYTES_MAX", "PACKED_BYTES_MIN", "ZLIB", "Packer", "unpack")
 

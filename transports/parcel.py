@@ -11,10 +11,10 @@ from typing import Any, Final, final
 
 import msgspec
 
-from transports.errors import LocalProtocolError, OversizedEnvelope
-from transports.shm.handles import Received, read_handle
-from transports.wire.batch import encode_batch
-from transports.wire.envelope import Envelope, Kind, MetaKey
+from fdn.transports.errors import LocalProtocolError, OversizedEnvelope
+from fdn.transports.shm.handles import Received, read_handle
+from fdn.transports.wire.batch import encode_batch
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = (
     "ATTACHED_BYTES_MIN",

@@ -12,8 +12,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from transports.parcel import Buffer
-from transports.wire.envelope import Envelope
+from fdn.transports.parcel import Buffer
+from fdn.transports.wire.envelope import Envelope
 
 __all__ = ("ROTATION", "RankedQueue")
 

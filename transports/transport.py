@@ -1,7 +1,7 @@
 """What a transport is: listeners, connections, and the batches they hand up.
 
-Two keep this contract: `transports.zmq.ZmqTransport` and its in-memory twin, `transports.memory.MemoryTransport`.
-One test suite runs over both (`tests/unit/transports/test_contract.py`).
+Two keep this contract: `fdn.transports.zmq.ZmqTransport` and its in-memory twin,
+`fdn.transports.memory.MemoryTransport`. One test suite runs over both (`tests/unit/transports/test_contract.py`).
 
 Everything here belongs to one event loop and one thread; nothing may be called from another.
 """
@@ -11,10 +11,10 @@ import enum
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final, Protocol
 
-from transports.channel import Channel
-from transports.open_run import OpenRun
-from transports.shm.handles import Lender
-from transports.wire.envelope import Envelope
+from fdn.transports.channel import Channel
+from fdn.transports.open_run import OpenRun
+from fdn.transports.shm.handles import Lender
+from fdn.transports.wire.envelope import Envelope
 
 __all__ = (
     "ATTACHMENTS",
@@ -154,7 +154,7 @@ class Listener(Protocol):
 
         Only for handshake answers and for clients, which have no listener of their own. The attachments of a `Parcel`
         go as frames; whether the peer understands them is the caller's to know. The first of an idle period leaves at
-        once, those that follow within the same pass of the loop with it, in order (`transports.answers`).
+        once, those that follow within the same pass of the loop with it, in order (`fdn.transports.answers`).
 
         Returns:
             False when the peer is gone or its queue is full; the envelope is then counted and dropped. `gone` says

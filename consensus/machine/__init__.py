@@ -4,7 +4,7 @@
 bytes. `Leases` decides on the leader which sessions have been silent for too long; `History` feeds watches.
 """
 
-from consensus.machine.commands import (
+from fdn.consensus.machine.commands import (
     ABSENT,
     Add,
     CloseSession,
@@ -29,12 +29,12 @@ from consensus.machine.commands import (
     decode_command,
     encode_command,
 )
-from consensus.machine.history import Compacted, History, KeyChange
-from consensus.machine.leases import Leases
-from consensus.machine.limits import MachineLimits
-from consensus.machine.machine import Machine, State, read_state
-from consensus.machine.sessions import HANDLE_BITS
-from consensus.machine.store import Store
+from fdn.consensus.machine.history import Compacted, History, KeyChange
+from fdn.consensus.machine.leases import Leases
+from fdn.consensus.machine.limits import MachineLimits
+from fdn.consensus.machine.machine import Machine, State, read_state
+from fdn.consensus.machine.sessions import HANDLE_BITS
+from fdn.consensus.machine.store import Store
 
 __all__ = (
     "ABSENT",

@@ -10,9 +10,9 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from consensus.errors import RemoteProtocolError
-from consensus.identity import LogIndex
-from consensus.lines import Claim, Kind, LineOperation
+from fdn.consensus.claims import Claim, Kind, LineOperation
+from fdn.consensus.errors import RemoteProtocolError
+from fdn.consensus.identity import LogIndex
 
 __all__ = (
     "ABSENT",

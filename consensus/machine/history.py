@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from consensus.machine.commands import KeyValue
+from fdn.consensus.machine.commands import KeyValue
 
 __all__ = ("Compacted", "History", "KeyChange")
 

@@ -9,8 +9,8 @@ it lives while its end is on its way into the log.
 import heapq
 from collections.abc import Iterable
 
-from consensus.identity import LogIndex
-from consensus.machine.sessions import Session
+from fdn.consensus.identity import LogIndex
+from fdn.consensus.machine.sessions import Session
 
 __all__ = ("Leases",)
 

@@ -7,10 +7,10 @@ from typing import Final
 
 import msgspec
 
-from consensus.errors import RemoteProtocolError
-from consensus.identity import LogIndex
-from consensus.lines import Enter, Line, Lines, OnLine, Refused
-from consensus.machine.commands import (
+from fdn.consensus.claims import ClaimQueue, ClaimTable, Enter, OnLine, Refused
+from fdn.consensus.errors import RemoteProtocolError
+from fdn.consensus.identity import LogIndex
+from fdn.consensus.machine.commands import (
     CloseSession,
     Do,
     ExpireSessions,
@@ -24,11 +24,11 @@ from consensus.machine.commands import (
     Txn,
     decode_command,
 )
-from consensus.machine.history import History, KeyChange
-from consensus.machine.limits import MachineLimits
-from consensus.machine.sessions import Session, Sessions
-from consensus.machine.store import Store, TooMuch
-from consensus.raft.messages import Entry, EntryKind
+from fdn.consensus.machine.history import History, KeyChange
+from fdn.consensus.machine.limits import MachineLimits
+from fdn.consensus.machine.sessions import Session, Sessions
+from fdn.consensus.machine.store import Store, TooMuch
+from fdn.consensus.raft.messages import Entry, EntryKind
 
 __all__ = ("Machine", "State", "read_state")
 
@@ -49,7 +49,7 @@ class _Head(msgspec.Struct, frozen=True, array_like=True):
 _heads = msgspec.msgpack.Decoder(_Head)
 _sessions = msgspec.msgpack.Decoder(Session)
 _rows = msgspec.msgpack.Decoder(KeyValue)
-_lines = msgspec.msgpack.Decoder(Line)
+_lines = msgspec.msgpack.Decoder(ClaimQueue)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -58,7 +58,7 @@ class State:
 
     index: LogIndex
     sessions: list[Session]
-    lines: list[Line]
+    lines: list[ClaimQueue]
     store: Store
 
 
@@ -93,7 +93,7 @@ class Machine:
         limits: The same on every member.
         changes_max: How many changes are kept for watches.
         on_session: Told of each session that is opened (with its ttl, seconds) or has ended (None).
-        on_line: See `Lines`.
+        on_line: See `ClaimTable`.
 
     Attributes:
         index: Of the last entry that was applied; the revision of the state.
@@ -113,7 +113,7 @@ class Machine:
         self._limits = limits
         self._store = Store(limits)
         self._sessions = Sessions(limits)
-        self.lines = Lines(limits.lines_bytes_max, limits.value_bytes_max, limits.key_bytes_max, on_line)
+        self.lines = ClaimTable(limits.lines_bytes_max, limits.value_bytes_max, limits.key_bytes_max, on_line)
         self._on_session = on_session
 
     @property

@@ -9,9 +9,9 @@ from typing import Final
 
 import msgspec
 
-from consensus.identity import LogIndex
-from consensus.machine.commands import Do, Failure, FailureCode, OpenSession, Result, TxnResult
-from consensus.machine.limits import MachineLimits
+from fdn.consensus.identity import LogIndex
+from fdn.consensus.machine.commands import Do, Failure, FailureCode, OpenSession, Result, TxnResult
+from fdn.consensus.machine.limits import MachineLimits
 
 __all__ = ("HANDLE_BITS", "Session", "Sessions")
 

@@ -7,8 +7,8 @@ from typing import Final
 
 import msgspec
 
-from consensus.lines import Refused
-from consensus.machine.commands import (
+from fdn.consensus.claims import Refused
+from fdn.consensus.machine.commands import (
     ABSENT,
     Add,
     Compare,
@@ -21,8 +21,8 @@ from consensus.machine.commands import (
     Txn,
     TxnResult,
 )
-from consensus.machine.history import KeyChange
-from consensus.machine.limits import MachineLimits
+from fdn.consensus.machine.history import KeyChange
+from fdn.consensus.machine.limits import MachineLimits
 
 __all__ = ("Store", "TooMuch")
 

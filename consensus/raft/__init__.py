@@ -1,8 +1,7 @@
-"""Raft: one log that a group agrees on. Start with `consensus.raft.raft`."""
+"""Raft: one log that a group agrees on. Start with `fdn.consensus.raft.raft`."""
 
-from consensus.raft.configuration import Configuration
-from consensus.raft.interface import (
-    Answer,
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.interface import (
     Apply,
     Cause,
     Changed,
@@ -27,6 +26,7 @@ from consensus.raft.interface import (
     ReadChunk,
     Received,
     Refusal,
+    RequestResult,
     Restore,
     Restored,
     Role,
@@ -39,12 +39,11 @@ from consensus.raft.interface import (
     Tick,
     TransferLeadership,
 )
-from consensus.raft.messages import Entry, EntryKind, Message, Snapshot, decode, encode
-from consensus.raft.raft import Raft
-from consensus.raft.settings import RaftSettings
+from fdn.consensus.raft.messages import Entry, EntryKind, Message, Snapshot, decode, encode
+from fdn.consensus.raft.raft import Raft
+from fdn.consensus.raft.settings import RaftSettings
 
 __all__ = (
-    "Answer",
     "Apply",
     "Cause",
     "ChangeMembers",
@@ -75,6 +74,7 @@ __all__ = (
     "ReadChunk",
     "Received",
     "Refusal",
+    "RequestResult",
     "Restore",
     "Restored",
     "Role",

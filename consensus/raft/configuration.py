@@ -18,8 +18,8 @@ from typing import Final
 
 import msgspec
 
-from consensus.errors import RemoteProtocolError
-from consensus.identity import NodeId
+from fdn.consensus.errors import RemoteProtocolError
+from fdn.consensus.identity import NodeId
 
 __all__ = ("MEMBERS_MAX", "Configuration", "decode", "encode", "enter", "flaw", "leave", "with_learners")
 

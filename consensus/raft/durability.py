@@ -18,9 +18,9 @@ is worth, and answers wait for the newest write, not for the one that happens to
 import collections
 import dataclasses
 
-from consensus.identity import LogIndex
-from consensus.raft.interface import Send
-from consensus.raft.messages import AppendEntriesReply, HeartbeatReply, RequestVote
+from fdn.consensus.identity import LogIndex
+from fdn.consensus.raft.interface import Send
+from fdn.consensus.raft.messages import AppendEntriesReply, HeartbeatReply, RequestVote
 
 __all__ = ("Durability",)
 

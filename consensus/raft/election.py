@@ -24,7 +24,7 @@ network, with these disks and under this load, the election that was lost has ju
 import math
 import random
 
-from consensus.raft.settings import RaftSettings
+from fdn.consensus.raft.settings import RaftSettings
 
 __all__ = ("ElectionTimer",)
 

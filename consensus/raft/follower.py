@@ -5,8 +5,8 @@
 
 from collections.abc import Sequence
 
-from consensus.identity import LogIndex, NodeId, Term
-from consensus.raft.messages import (
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
     Entry,
@@ -16,8 +16,8 @@ from consensus.raft.messages import (
     InstallSnapshotReply,
     SnapshotState,
 )
-from consensus.raft.snapshots import SnapshotReceiver
-from consensus.raft.state import State
+from fdn.consensus.raft.snapshots import SnapshotReceiver
+from fdn.consensus.raft.state import State
 
 __all__ = ("Follower",)
 

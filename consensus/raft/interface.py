@@ -5,12 +5,11 @@ import enum
 from collections.abc import Mapping
 from typing import Final
 
-from consensus.identity import LogIndex, NodeId, Term
-from consensus.raft.configuration import Configuration
-from consensus.raft.messages import Entry, Message, Snapshot
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.messages import Entry, Message, Snapshot
 
 __all__ = (
-    "Answer",
     "Apply",
     "Cause",
     "ChangeMembers",
@@ -35,6 +34,7 @@ __all__ = (
     "ReadChunk",
     "Received",
     "Refusal",
+    "RequestResult",
     "Restore",
     "Restored",
     "Role",
@@ -308,7 +308,7 @@ class Apply:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Answer:
+class RequestResult:
     """What became of a request other than a proposal that was applied.
 
     A read that is DONE may be carried out now: everything up to `index` went out as `Apply` before.
@@ -390,7 +390,7 @@ class Restore:
     voted_for: NodeId | None
 
 
-Effect = Send | Persist | Apply | Answer | Changed | TakeSnapshot | Compact | ReadChunk | StoreChunk | Restore
+Effect = Send | Persist | Apply | RequestResult | Changed | TakeSnapshot | Compact | ReadChunk | StoreChunk | Restore
 
 # -- what can be asked of it
 

@@ -9,11 +9,10 @@ import dataclasses
 import math
 from collections.abc import Collection
 
-from consensus.identity import LogIndex, NodeId
-from consensus.raft import configuration
-from consensus.raft.configuration import Configuration
-from consensus.raft.interface import (
-    Answer,
+from fdn.consensus.identity import LogIndex, NodeId
+from fdn.consensus.raft import configuration
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.interface import (
     Cause,
     ChangeMembers,
     ChunkRead,
@@ -21,11 +20,12 @@ from consensus.raft.interface import (
     PeerStatus,
     Proposal,
     Refusal,
+    RequestResult,
     TransferLeadership,
 )
-from consensus.raft.log import ENTRY_OVERHEAD_BYTES
-from consensus.raft.membership import MemberChange, flaw_of_change
-from consensus.raft.messages import (
+from fdn.consensus.raft.log import ENTRY_OVERHEAD_BYTES
+from fdn.consensus.raft.membership import MemberChange, flaw_of_change
+from fdn.consensus.raft.messages import (
     AppendEntriesReply,
     Entry,
     EntryKind,
@@ -36,10 +36,10 @@ from consensus.raft.messages import (
     ReadIndexReply,
     TimeoutNow,
 )
-from consensus.raft.quorum import agreed
-from consensus.raft.reads import LeaderReads, PendingRead, Rounds
-from consensus.raft.replication import Replication
-from consensus.raft.state import State
+from fdn.consensus.raft.quorum import agreed
+from fdn.consensus.raft.reads import LeaderReads, PendingRead, Rounds
+from fdn.consensus.raft.replication import Replication
+from fdn.consensus.raft.state import State
 
 __all__ = ("Leadership", "Resignation")
 
@@ -239,7 +239,7 @@ class Leadership:
         elif self._change is not None or current.is_joint or not self._configuration_is_committed():
             state.refuse(change.request, Refusal.CHANGE_UNDER_WAY, "wait for it, then ask again")
         elif (change.voters, change.learners) == (frozenset(current.voters), frozenset(current.learners)):
-            state.answer(Answer(change.request, Outcome.DONE, leader=state.me, index=state.commit_index))
+            state.answer(RequestResult(change.request, Outcome.DONE, leader=state.me, index=state.commit_index))
         else:
             newcomers = (
                 change.voters - frozenset(current.voters) - change.witnesses
@@ -284,7 +284,7 @@ class Leadership:
         if self._change is not None:
             request, self._change = self._change.wanted.request, None
             self._state.answer(
-                Answer(request, Outcome.DONE, leader=self._state.me, index=self._state.log.configuration_index)
+                RequestResult(request, Outcome.DONE, leader=self._state.me, index=self._state.log.configuration_index)
             )
 
     def _hand_over(self, cause: Cause) -> None:
@@ -334,7 +334,7 @@ class Leadership:
         request, is_told = self._transfer.request, self._transfer.is_told
         self._transfer = None
         if is_told:  # the message cannot be called back
-            self._state.answer(Answer(request, Outcome.UNKNOWN, refusal, self._state.leader, detail=detail))
+            self._state.answer(RequestResult(request, Outcome.UNKNOWN, refusal, self._state.leader, detail=detail))
         else:
             self._state.refuse(request, refusal, detail)
 
@@ -404,10 +404,10 @@ class Leadership:
             if read.origin is None:
                 state.refuse(read.number, Refusal.NOT_LEADER)
         for index in [index for index in state.requests if index > state.commit_index]:
-            state.answer(Answer(state.requests.pop(index), Outcome.UNKNOWN, Refusal.NOT_LEADER, state.leader))
+            state.answer(RequestResult(state.requests.pop(index), Outcome.UNKNOWN, Refusal.NOT_LEADER, state.leader))
         if self._change is not None:
             request = self._change.wanted.request
-            state.answer(Answer(request, Outcome.UNKNOWN, Refusal.NOT_LEADER, state.leader))
+            state.answer(RequestResult(request, Outcome.UNKNOWN, Refusal.NOT_LEADER, state.leader))
         return (self._transfer.request, self._transfer.target) if self._transfer is not None else None
 
     def peers(self) -> dict[NodeId, PeerStatus]:

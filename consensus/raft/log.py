@@ -8,10 +8,10 @@ import bisect
 from collections.abc import Sequence
 from typing import Final
 
-from consensus.identity import LogIndex, Term
-from consensus.raft import configuration
-from consensus.raft.configuration import Configuration
-from consensus.raft.messages import Entry, EntryKind, Snapshot
+from fdn.consensus.identity import LogIndex, Term
+from fdn.consensus.raft import configuration
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.messages import Entry, EntryKind, Snapshot
 
 __all__ = ("ENTRY_OVERHEAD_BYTES", "Log")
 

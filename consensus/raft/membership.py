@@ -13,9 +13,9 @@ log and goes on at step 3 by itself; newcomers that were still learning stay lea
 
 import dataclasses
 
-from consensus.identity import LogIndex, NodeId
-from consensus.raft.configuration import Configuration, flaw
-from consensus.raft.interface import ChangeMembers
+from fdn.consensus.identity import LogIndex, NodeId
+from fdn.consensus.raft.configuration import Configuration, flaw
+from fdn.consensus.raft.interface import ChangeMembers
 
 __all__ = ("MemberChange", "flaw_of_change")
 

@@ -10,10 +10,10 @@ from typing import Final
 
 import msgspec
 
-from consensus.errors import RemoteProtocolError
-from consensus.identity import LogIndex, Term
-from consensus.raft import configuration
-from consensus.raft.configuration import Configuration
+from fdn.consensus.errors import RemoteProtocolError
+from fdn.consensus.identity import LogIndex, Term
+from fdn.consensus.raft import configuration
+from fdn.consensus.raft.configuration import Configuration
 
 __all__ = (
     "CHUNK_BYTES_MAX",

@@ -11,10 +11,10 @@ and leads back to PROBE at what is known for certain.
 import collections
 import math
 
-from consensus.identity import LogIndex
-from consensus.raft.interface import ProgressState
-from consensus.raft.settings import RaftSettings
-from consensus.raft.snapshots import SnapshotTransfer
+from fdn.consensus.identity import LogIndex
+from fdn.consensus.raft.interface import ProgressState
+from fdn.consensus.raft.settings import RaftSettings
+from fdn.consensus.raft.snapshots import SnapshotTransfer
 
 __all__ = ("Progress",)
 

@@ -8,8 +8,8 @@ import enum
 from collections.abc import Callable, Mapping
 from typing import TypeVar
 
-from consensus.identity import NodeId
-from consensus.raft.configuration import Configuration
+from fdn.consensus.identity import NodeId
+from fdn.consensus.raft.configuration import Configuration
 
 __all__ = ("VoteResult", "agreed", "vote_result")
 

@@ -32,7 +32,7 @@ The driver's duties, in order:
    done. Not before the fsync returned; and if it fails, `PersistFailed`, and nothing more is written in this process.
 3. `Apply` entries of kind COMMAND in order, and answer the requests named in it with their results. Once a `Restore` is
    on the disk, load its snapshot and give `Restored`: until then neither an `Apply` nor a read comes.
-4. Carry out a read when its `Answer` is DONE, against the state machine as it is then or later.
+4. Carry out a read when its `RequestResult` is DONE, against the state machine as it is then or later.
 5. Keep the files of a snapshot while `ReadChunk`s ask for it; when it is gone, say so with `data=None`.
 6. Call `handle(Tick(), now)` when `next_deadline()` has come; ask for it again after every input.
 7. Give `ConnectionLost` for every connection that ended, also if the peer was back at once: it may have started anew.
@@ -44,12 +44,11 @@ import random
 from collections.abc import Sequence
 from typing import assert_never
 
-from consensus.identity import LogIndex, NodeId, Term
-from consensus.raft.configuration import Configuration
-from consensus.raft.election import ElectionTimer
-from consensus.raft.follower import Follower
-from consensus.raft.interface import (
-    Answer,
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.election import ElectionTimer
+from fdn.consensus.raft.follower import Follower
+from fdn.consensus.raft.interface import (
     Cause,
     ChangeMembers,
     ChunkRead,
@@ -67,6 +66,7 @@ from consensus.raft.interface import (
     Read,
     Received,
     Refusal,
+    RequestResult,
     Restored,
     Role,
     SnapshotFailed,
@@ -75,8 +75,8 @@ from consensus.raft.interface import (
     Tick,
     TransferLeadership,
 )
-from consensus.raft.leadership import Leadership
-from consensus.raft.messages import (
+from fdn.consensus.raft.leadership import Leadership
+from fdn.consensus.raft.messages import (
     TERM_LEAP_MAX,
     AppendEntries,
     Entry,
@@ -92,10 +92,10 @@ from consensus.raft.messages import (
     RequestVoteReply,
     TimeoutNow,
 )
-from consensus.raft.quorum import VoteResult, vote_result
-from consensus.raft.reads import ForwardedReads, PendingRead
-from consensus.raft.settings import RaftSettings
-from consensus.raft.state import State
+from fdn.consensus.raft.quorum import VoteResult, vote_result
+from fdn.consensus.raft.reads import ForwardedReads, PendingRead
+from fdn.consensus.raft.settings import RaftSettings
+from fdn.consensus.raft.state import State
 
 __all__ = ("Raft",)
 
@@ -545,7 +545,7 @@ class Raft:
             request, target = self._handed_over
             self._handed_over = None
             outcome = Outcome.DONE if leader == target else Outcome.UNKNOWN
-            state.answer(Answer(request, outcome, leader=leader))
+            state.answer(RequestResult(request, outcome, leader=leader))
 
     def _stop(self, cause: Cause, detail: str, by: NodeId | None = None) -> None:
         """Take part in nothing any more. What waits for the disk never leaves."""

@@ -19,8 +19,8 @@ import dataclasses
 import math
 import random
 
-from consensus.identity import LogIndex, NodeId
-from consensus.raft.settings import RaftSettings
+from fdn.consensus.identity import LogIndex, NodeId
+from fdn.consensus.raft.settings import RaftSettings
 
 __all__ = ("ForwardedReads", "LeaderReads", "PendingRead", "Rounds")
 

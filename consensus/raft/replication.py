@@ -15,9 +15,9 @@ from typing import Final
 
 import blake3
 
-from consensus.identity import LogIndex, NodeId
-from consensus.raft.interface import ChunkRead, ProgressState, ReadChunk
-from consensus.raft.messages import (
+from fdn.consensus.identity import LogIndex, NodeId
+from fdn.consensus.raft.interface import ChunkRead, ProgressState, ReadChunk
+from fdn.consensus.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
     Heartbeat,
@@ -26,10 +26,10 @@ from consensus.raft.messages import (
     Snapshot,
     SnapshotState,
 )
-from consensus.raft.progress import Progress
-from consensus.raft.quorum import agreed
-from consensus.raft.snapshots import SnapshotTransfer
-from consensus.raft.state import State
+from fdn.consensus.raft.progress import Progress
+from fdn.consensus.raft.quorum import agreed
+from fdn.consensus.raft.snapshots import SnapshotTransfer
+from fdn.consensus.raft.state import State
 
 __all__ = ("Replication",)
 

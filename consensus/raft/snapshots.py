@@ -10,7 +10,7 @@ import dataclasses
 
 import blake3
 
-from consensus.raft.messages import Snapshot
+from fdn.consensus.raft.messages import Snapshot
 
 __all__ = ("SnapshotReceiver", "SnapshotTransfer")
 

@@ -11,11 +11,10 @@ import math
 import random
 from collections.abc import Sequence
 
-from consensus.identity import LogIndex, NodeId, Term
-from consensus.raft.configuration import Configuration
-from consensus.raft.durability import Durability
-from consensus.raft.interface import (
-    Answer,
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.durability import Durability
+from fdn.consensus.raft.interface import (
     Apply,
     Cause,
     Changed,
@@ -24,15 +23,16 @@ from consensus.raft.interface import (
     Outcome,
     Persist,
     Refusal,
+    RequestResult,
     Restore,
     Role,
     Send,
     StoreChunk,
     TakeSnapshot,
 )
-from consensus.raft.log import Log
-from consensus.raft.messages import Entry, Message, Snapshot
-from consensus.raft.settings import RaftSettings
+from fdn.consensus.raft.log import Log
+from fdn.consensus.raft.messages import Entry, Message, Snapshot
+from fdn.consensus.raft.settings import RaftSettings
 
 __all__ = ("State",)
 
@@ -161,7 +161,7 @@ class State:
         self.commit_index = self.applied_index = self._loading_index = snapshot.index
         self._snapshot_asked, self._snapshot_from = LogIndex(0), snapshot.index
         for index in [index for index in self.requests if index <= snapshot.index]:
-            self.answer(Answer(self.requests.pop(index), Outcome.UNKNOWN, leader=self.leader))
+            self.answer(RequestResult(self.requests.pop(index), Outcome.UNKNOWN, leader=self.leader))
         if self.is_witness:
             self._refuse_reads(Refusal.NOT_LEADER)  # there is nothing here to read
         token = self._issue(snapshot.index)
@@ -187,11 +187,11 @@ class State:
         """Send once our term and vote are on the disk; with `log`, once our log is, too."""
         self._outgoing.append((Send(peer, message), log))
 
-    def answer(self, answer: Answer) -> None:
+    def answer(self, answer: RequestResult) -> None:
         self._effects.append(answer)
 
     def refuse(self, request: int, refusal: Refusal, detail: str = "") -> None:
-        self._effects.append(Answer(request, Outcome.REFUSED, refusal, self.leader, detail=detail))
+        self._effects.append(RequestResult(request, Outcome.REFUSED, refusal, self.leader, detail=detail))
 
     def answer_when_applied(self, index: LogIndex, request: int) -> None:
         """A read: DONE as soon as `index` was handed over."""
@@ -200,7 +200,7 @@ class State:
     def abandon(self) -> None:
         """We stop: answer everybody who still waits for something to be applied."""
         for request in self.requests.values():
-            self.answer(Answer(request, Outcome.UNKNOWN, Refusal.STOPPED))
+            self.answer(RequestResult(request, Outcome.UNKNOWN, Refusal.STOPPED))
         self.requests.clear()
         self._refuse_reads(Refusal.STOPPED)
 
@@ -254,7 +254,7 @@ class State:
             self.applied_index = entries[-1].index
         while self._reads and self._reads[0][0] <= self.applied_index:
             index, request = heapq.heappop(self._reads)
-            self.answer(Answer(request, Outcome.DONE, leader=self.leader, index=index))
+            self.answer(RequestResult(request, Outcome.DONE, leader=self.leader, index=index))
         if self._has_grown():
             self.take_snapshot()
 

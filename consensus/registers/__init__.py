@@ -1,8 +1,8 @@
-"""Registers on chosen replicas, without a leader. Start with `consensus.registers.operation`."""
+"""Registers on chosen replicas, without a leader. Start with `fdn.consensus.registers.operation`."""
 
-from consensus.registers.copies import NEVER, Copies, CopiesFull, Register, Stamp
-from consensus.registers.operation import Ask, Load, Operation, Store
-from consensus.registers.quorum import Quorum
+from fdn.consensus.registers.copies import NEVER, Copies, CopiesFull, Register, Stamp
+from fdn.consensus.registers.operation import Ask, Load, Operation, Store
+from fdn.consensus.registers.quorum import Quorum
 
 __all__ = (
     "NEVER",

@@ -24,8 +24,8 @@ The driver's duties, in order:
 import dataclasses
 from collections.abc import Iterable, Mapping
 
-from consensus.registers.copies import NEVER, Register, Stamp
-from consensus.registers.quorum import Quorum
+from fdn.consensus.registers.copies import NEVER, Register, Stamp
+from fdn.consensus.registers.quorum import Quorum
 
 __all__ = ("Ask", "Load", "Operation", "Store")
 

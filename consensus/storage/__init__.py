@@ -4,17 +4,17 @@
 tests and for clusters that may forget. `CopyStorage` holds what needs no log.
 """
 
-from consensus.storage.copies import Copy, CopyStorage, Forget
-from consensus.storage.errors import (
+from fdn.consensus.storage.copies import Copy, CopyStorage, Forget
+from fdn.consensus.storage.errors import (
     DirectoryLocked,
     LogCorrupted,
     StorageError,
     StorageFailed,
     StorageForeign,
 )
-from consensus.storage.interface import Opened, Storage, Write
-from consensus.storage.memory import MemoryStorage
-from consensus.storage.sqlite import SqliteStorage
+from fdn.consensus.storage.interface import Opened, Storage, Write
+from fdn.consensus.storage.memory import MemoryStorage
+from fdn.consensus.storage.sqlite import SqliteStorage
 
 __all__ = (
     "Copy",

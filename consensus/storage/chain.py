@@ -8,7 +8,7 @@ from typing import Final
 
 import blake3
 
-from consensus.raft.messages import Entry, Snapshot
+from fdn.consensus.raft.messages import Entry, Snapshot
 
 __all__ = ("LINK_BYTES", "START", "link", "seal")
 

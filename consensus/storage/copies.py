@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from consensus.storage.errors import StorageFailed
+from fdn.consensus.storage.errors import StorageFailed
 
 __all__ = ("Copy", "CopyStorage", "Forget")
 
@@ -50,7 +50,8 @@ class Forget(NamedTuple):
 
 
 class CopyStorage:
-    """A file of versioned values. A `consensus.storage` of its own: one caller at a time, on a thread that may wait.
+    """A file of versioned values. A `fdn.consensus.storage` of its own: one caller at a time, on a thread that may
+    wait.
 
     Args:
         path: The file; its directory is this node's alone.

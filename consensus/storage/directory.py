@@ -5,7 +5,7 @@ import fcntl
 import os
 from pathlib import Path
 
-from consensus.storage.errors import DirectoryLocked, StorageFailed
+from fdn.consensus.storage.errors import DirectoryLocked, StorageFailed
 
 __all__ = ("LockedDirectory",)
 

@@ -4,10 +4,10 @@ import dataclasses
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol
 
-from consensus.identity import LogIndex, Term
-from consensus.raft.configuration import Configuration
-from consensus.raft.interface import Compact, Durable, Persist, Restore, StoreChunk
-from consensus.raft.messages import Snapshot
+from fdn.consensus.identity import LogIndex, Term
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.interface import Compact, Durable, Persist, Restore, StoreChunk
+from fdn.consensus.raft.messages import Snapshot
 
 __all__ = ("Opened", "Storage", "Write")
 

@@ -13,8 +13,8 @@ from typing import Final
 import blake3
 import msgspec
 
-from consensus.identity import LogIndex, Term
-from consensus.storage.chain import START
+from fdn.consensus.identity import LogIndex, Term
+from fdn.consensus.storage.chain import START
 
 __all__ = ("Mark", "MarkFile")
 

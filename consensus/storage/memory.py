@@ -7,18 +7,18 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import blake3
 
-from consensus.identity import LogIndex, Term
-from consensus.raft.configuration import Configuration
-from consensus.raft.interface import Durable, Restore, StoreChunk
-from consensus.raft.messages import Snapshot
-from consensus.storage.errors import LogCorrupted
-from consensus.storage.interface import Opened, Write
+from fdn.consensus.identity import LogIndex, Term
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.interface import Durable, Restore, StoreChunk
+from fdn.consensus.raft.messages import Snapshot
+from fdn.consensus.storage.errors import LogCorrupted
+from fdn.consensus.storage.interface import Opened, Write
 
 __all__ = ("MemoryStorage",)
 
 
 class MemoryStorage:
-    """See the module and `consensus.storage.Storage`. It keeps snapshots only: nobody will read the log again.
+    """See the module and `fdn.consensus.storage.Storage`. It keeps snapshots only: nobody will read the log again.
 
     Args:
         founding: What a new member begins with.

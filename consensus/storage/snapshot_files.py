@@ -8,11 +8,11 @@ from typing import Final
 
 import blake3
 
-from consensus.identity import LogIndex, Term
-from consensus.raft.configuration import Configuration
-from consensus.raft.messages import Snapshot
-from consensus.storage.directory import LockedDirectory
-from consensus.storage.errors import LogCorrupted
+from fdn.consensus.identity import LogIndex, Term
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.messages import Snapshot
+from fdn.consensus.storage.directory import LockedDirectory
+from fdn.consensus.storage.errors import LogCorrupted
 
 __all__ = ("SnapshotFiles",)
 

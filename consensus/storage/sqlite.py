@@ -19,17 +19,17 @@ from typing import Final
 import blake3
 import msgspec
 
-from consensus.identity import LogIndex, NodeId, Term
-from consensus.raft.configuration import Configuration, encode
-from consensus.raft.interface import Compact, Durable, Persist, Restore, StoreChunk
-from consensus.raft.log import Log
-from consensus.raft.messages import Entry, EntryKind, Snapshot
-from consensus.storage.chain import START, link, seal
-from consensus.storage.directory import LockedDirectory
-from consensus.storage.errors import LogCorrupted, StorageError, StorageFailed, StorageForeign
-from consensus.storage.interface import Opened, Write
-from consensus.storage.mark import Mark, MarkFile
-from consensus.storage.snapshot_files import SnapshotFiles
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.raft.configuration import Configuration, encode
+from fdn.consensus.raft.interface import Compact, Durable, Persist, Restore, StoreChunk
+from fdn.consensus.raft.log import Log
+from fdn.consensus.raft.messages import Entry, EntryKind, Snapshot
+from fdn.consensus.storage.chain import START, link, seal
+from fdn.consensus.storage.directory import LockedDirectory
+from fdn.consensus.storage.errors import LogCorrupted, StorageError, StorageFailed, StorageForeign
+from fdn.consensus.storage.interface import Opened, Write
+from fdn.consensus.storage.mark import Mark, MarkFile
+from fdn.consensus.storage.snapshot_files import SnapshotFiles
 
 __all__ = ("SqliteStorage",)
 
@@ -79,7 +79,7 @@ _decoder = msgspec.msgpack.Decoder(_Facts)
 
 
 class SqliteStorage:
-    """See the module and `consensus.storage.Storage`.
+    """See the module and `fdn.consensus.storage.Storage`.
 
     Args:
         path: A directory of this node alone; made if it is not there.
@@ -241,7 +241,7 @@ class SqliteStorage:
         database.execute("PRAGMA wal_checkpoint(RESTART)")
 
     def refound(self) -> Configuration:
-        """Make this the log of a new group, of which this node is the only member. See `consensus.recovery`.
+        """Make this the log of a new group, of which this node is the only member. See `fdn.consensus.recovery`.
 
         Everything in the log counts from now on. Call it on a storage that was opened for this alone, and close it.
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from fdn.bench.nodes import CLUSTER, run_loop
 from fdn.bench.worker import orders_on_loop, until
-from fdn.messaging.subscriptions import Subscription
+from fdn.events.subscriptions import Subscription
 from fdn.node import Node
 from fdn.settings import Settings
 

@@ -13,10 +13,10 @@ from fdn.bench.worker import orders_on_loop
 from fdn.errors import Error
 from fdn.node import Node
 from fdn.runtime.facts import LeaderChanged
-from transports.channel import Channel
-from transports.limits import Limits
-from transports.transport import Batch, Connection, OnEvent, Receive
-from transports.zmq import ZmqTransport
+from fdn.transports.channel import Channel
+from fdn.transports.limits import Limits
+from fdn.transports.transport import Batch, Connection, OnEvent, Receive
+from fdn.transports.zmq import ZmqTransport
 
 __all__ = ("gap_after", "voter", "writer")
 

@@ -16,13 +16,13 @@ from typing import Any, Final
 import msgspec
 
 from fdn.bench.figures import tail
-from fdn.messaging.offers import Offer, Offers, encode_offers
+from fdn.messages.offers import Offer, Offers, encode_offers
 from fdn.runtime.cluster_view import make_view
 from fdn.runtime.view import EMPTY_VIEW, NodeRecord, View
 from fdn.services.registry.directory import RegistryDirectory
-from topologies import swim
-from topologies.identity import NodeId
-from topologies.records import Record
+from fdn.topologies import swim
+from fdn.topologies.identity import NodeId
+from fdn.topologies.records import Record
 
 __all__ = ("LookupPlan", "measure_lookups")
 

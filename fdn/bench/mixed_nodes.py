@@ -16,7 +16,7 @@ from fdn.bench.worker import exchange, orders_on_loop
 from fdn.errors import Error
 from fdn.node import Node
 from fdn.settings import Settings
-from transports.channel import Channel
+from fdn.transports.channel import Channel
 
 __all__ = ("ANSWER_TIMEOUT_S", "receiver", "sender")
 

@@ -14,8 +14,8 @@ import zmq
 
 from fdn.bench.metronome import Metronome
 from fdn.bench.worker import orders
-from transports.wire.batch import decode_batch, encode_batch
-from transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.batch import decode_batch, encode_batch
+from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("receiver", "sender")
 

@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 from fdn.bench.worker import Worker
 from fdn.keys.authorized import Entry
 from fdn.keys.files import KeyFolder
-from transports.zmq.keypair import new_keypair
+from fdn.transports.zmq.keypair import new_keypair
 
 __all__ = ("ANSWER_S", "ROUNDS", "Pair", "Plan", "endpoints", "in_turn", "pairs")
 

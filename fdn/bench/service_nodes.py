@@ -12,7 +12,7 @@ from fdn.app import App
 from fdn.bench.nodes import CLUSTER, run_loop
 from fdn.bench.open_loop import offer, poisson
 from fdn.bench.worker import orders_on_loop
-from fdn.messaging.services import idempotent
+from fdn.handlers.services import idempotent
 from fdn.node import Node
 from fdn.settings import Settings
 from fdn.settings.policy import Policy

@@ -17,11 +17,11 @@ from pathlib import Path
 from typing import Any
 
 from fdn.app import App
+from fdn.calls.retry import Retry
 from fdn.context import Context
 from fdn.errors import Error, Unreachable
-from fdn.local.cluster import ClusterPlan, LocalCluster
-from fdn.messaging.retry import Retry
 from fdn.node import Node
+from fdn.processes.cluster import ClusterPlan, LocalCluster
 
 __all__ = ("SCENARIOS", "Outcome", "app", "measure")
 

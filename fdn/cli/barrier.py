@@ -2,9 +2,9 @@
 
 import click
 
+from fdn.cli.claim_commands import add_ls, claim_options
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
-from fdn.cli.holding import add_ls, claim_options
 from fdn.cli.options import Invocation, output_options, target_options
 
 __all__ = ("command",)

@@ -11,8 +11,8 @@ from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, note
 from fdn.cli.watching import watch_option, watch_rows
+from fdn.transports.channel import Channel
 from fdn.units import format_size
-from transports.channel import Channel
 
 __all__ = ("command",)
 

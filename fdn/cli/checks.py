@@ -17,9 +17,9 @@ from typing import Final
 from fdn.cli.options import DEFAULT_TARGET, Invocation
 from fdn.config_file import load
 from fdn.errors import Error
+from fdn.transports.channel import Channel
+from fdn.transports.endpoint import Endpoint
 from fdn.units import format_size
-from transports.channel import Channel
-from transports.endpoint import Endpoint
 
 __all__ = ("Check", "Verdict", "examine")
 

@@ -78,7 +78,7 @@ def _settings(invocation: Invocation) -> Iterable[str]:
 
 
 def _channels(invocation: Invocation) -> Iterable[str]:
-    from transports.channel import Channel
+    from fdn.transports.channel import Channel
 
     return [channel.value for channel in Channel]
 

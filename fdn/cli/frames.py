@@ -9,8 +9,8 @@ from typing import Any, Final
 
 import msgpack
 
-from transports.wire.batch import META_BYTES_MAX, TO_LENGTH_MAX, WIRE_VERSION
-from transports.wire.envelope import Kind, MetaKey
+from fdn.transports.wire.batch import META_BYTES_MAX, TO_LENGTH_MAX, WIRE_VERSION
+from fdn.transports.wire.envelope import Kind, MetaKey
 
 __all__ = ("explain_frame",)
 

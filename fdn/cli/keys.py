@@ -176,7 +176,7 @@ def _issue(
     invocation: Invocation, folder: Path | None, name: str, days: float | None, *, client: bool, anew: bool
 ) -> Entry:
     """Returns the entry that the name had before, or else its new one."""
-    from transports.zmq.keypair import new_keypair  # here, because it loads ZeroMQ
+    from fdn.transports.zmq.keypair import new_keypair  # here, because it loads ZeroMQ
 
     keys = key_folder(invocation, folder)
     public, secret = new_keypair()

@@ -2,8 +2,8 @@
 
 import click
 
+from fdn.cli.claim_commands import add_ls, break_line, run_held, runs
 from fdn.cli.examples import examples
-from fdn.cli.holding import add_ls, break_line, run_held, runs
 from fdn.cli.options import Invocation, output_options, target_options
 
 __all__ = ("command",)

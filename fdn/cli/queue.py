@@ -4,9 +4,9 @@ import sys
 
 import click
 
+from fdn.cli.claim_commands import run_held, runs
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
-from fdn.cli.holding import run_held, runs
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column
 

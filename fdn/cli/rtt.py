@@ -12,7 +12,7 @@ from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, note
-from transports.channel import Channel
+from fdn.transports.channel import Channel
 
 __all__ = ("command", "summary")
 

@@ -16,7 +16,7 @@ from fdn.cli.options import Invocation, output_options
 from fdn.cli.output import note
 from fdn.cli.serving import NodeOptions, node_options, serve
 from fdn.config_file import Loaded
-from transports.channel import Channel
+from fdn.transports.channel import Channel
 
 __all__ = ("command",)
 
@@ -60,7 +60,7 @@ def command(invocation: Invocation, /, apps: tuple[str, ...], reload: bool, work
         raise click.UsageError("--workers: a key is for one node; start each with a key_file of its own")
     # Everything heavy is imported only now that the settings are known to be in order.
     from fdn.loading import source_folders
-    from fdn.local.workers import Order, Voice, supervise
+    from fdn.processes.workers import Order, Voice, supervise
 
     folders = source_folders(apps)  # which also says what is wrong with a name, before anything is started
     order = Order(
@@ -76,7 +76,7 @@ def command(invocation: Invocation, /, apps: tuple[str, ...], reload: bool, work
 
 
 def _plans(options: NodeOptions, loaded: Loaded, apps: Sequence[str], count: int) -> "list[Any]":
-    from fdn.local.workers import WorkerPlan
+    from fdn.processes.workers import WorkerPlan
     from fdn.runtime.identity import default_name
 
     settings = loaded.settings

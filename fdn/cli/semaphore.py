@@ -2,9 +2,9 @@
 
 import click
 
+from fdn.cli.claim_commands import add_ls, run_held, runs
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
-from fdn.cli.holding import add_ls, run_held, runs
 from fdn.cli.options import Invocation, output_options, target_options
 
 __all__ = ("command",)

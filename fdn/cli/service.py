@@ -15,8 +15,8 @@ from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column
+from fdn.cli.service_health import tending
 from fdn.cli.service_policy import command as policy_command
-from fdn.cli.tending import tending
 from fdn.cli.watching import watch_option, watch_rows
 from fdn.errors import Error, NotFound
 

@@ -17,7 +17,7 @@ from fdn.config_file import load
 from fdn.errors import ConfigError
 
 if TYPE_CHECKING:
-    from fdn.local.cluster import ClusterPlan
+    from fdn.processes.cluster import ClusterPlan
 
 __all__ = ("command", "state_folder")
 
@@ -72,7 +72,7 @@ def command(
     loaded = load({}, invocation.env)
     # Everything heavy is imported only now that the settings are known to be in order.
     from fdn.demo.up import Order, Voice, up
-    from fdn.local.cluster import ClusterPlan
+    from fdn.processes.cluster import ClusterPlan
 
     folder = state_folder(invocation.env, name)
     plan = ClusterPlan(
@@ -114,8 +114,8 @@ def _keys(path: Path, count: int) -> Path:
     from fdn.keys.authorized import Entry
     from fdn.keys.files import AUTHORIZED, KeyFolder
     from fdn.keys.rules import EVERYTHING, Rule
-    from fdn.local.cluster import DRIVER, VIEWER
-    from transports.zmq.keypair import new_keypair
+    from fdn.processes.cluster import DRIVER, VIEWER
+    from fdn.transports.zmq.keypair import new_keypair
 
     folder = KeyFolder(path)
     if not (path / AUTHORIZED).exists():

@@ -9,7 +9,7 @@ import click
 import fdn
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options
-from transports.wire.handshake import PROTOCOL_VERSIONS
+from fdn.transports.wire.handshake import PROTOCOL_VERSIONS
 
 __all__ = ("command", "versions")
 

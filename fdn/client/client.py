@@ -27,10 +27,10 @@ from fdn.errors import ConfigError, Error
 if TYPE_CHECKING:
     import asyncio
 
+    from fdn.calls.retry import Retry
     from fdn.client.claims import ClaimSteps
     from fdn.client.handlers import Handler
     from fdn.client.held import ClientClaim
-    from fdn.messaging.retry import Retry
 
 __all__ = ("Client", "ClientService")
 

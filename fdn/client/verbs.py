@@ -17,7 +17,7 @@ from fdn.client.pending import Pending, ReplyStream
 from fdn.client.serving import Job, Service
 from fdn.client.signals import Signal, Wait
 from fdn.errors import BadRequest, DeadlineExceeded, Error, Unreachable
-from fdn.messaging.subjects import valid_pattern, valid_queue, valid_subject
+from fdn.messages.subjects import valid_pattern, valid_queue, valid_subject
 
 __all__ = ("END", "FOREVER", "Steps", "Verbs")
 

@@ -2,7 +2,7 @@
 
 import contextlib
 
-from consensus.lines import Enter, Kind
+from fdn.consensus.claims import Enter, Kind
 from fdn.coordination.claimable import Claimable
 from fdn.coordination.claims import Desk, Hold
 from fdn.errors import Error

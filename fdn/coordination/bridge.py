@@ -7,14 +7,14 @@ import functools
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from consensus.machine import Operation
-from fdn.coordination.questions import Answer, Ask
+from fdn.consensus.machine import Operation
+from fdn.coordination.messages import Answer, Ask
 from fdn.errors import Error
 from fdn.runtime.plane_thread import PlaneHost
 
 if TYPE_CHECKING:
+    from fdn.coordination.lazy_consensus import LazyConsensus
     from fdn.coordination.lease_keeper import HeldLease
-    from fdn.coordination.place import Place
 
 __all__ = ("Bridge",)
 
@@ -28,7 +28,7 @@ class Bridge:
         loop: The user's.
     """
 
-    def __init__(self, host: PlaneHost, place: "Place", loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, host: PlaneHost, place: "LazyConsensus", loop: asyncio.AbstractEventLoop) -> None:
         self._host = host
         self._place = place
         self._loop = loop

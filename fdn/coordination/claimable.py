@@ -7,10 +7,10 @@ from typing import Any
 
 import msgspec
 
-from consensus.lines import Enter
+from fdn.consensus.claims import Enter
 from fdn.coordination.claims import Desk, Hold, lost
 from fdn.coordination.lease import LeaseState
-from fdn.coordination.questions import LineShown
+from fdn.coordination.messages import LineShown
 from fdn.errors import BadRequest, Error
 
 __all__ = ("Claimable",)

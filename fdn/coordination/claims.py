@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from consensus.lines import Claim, Enter, Kind, Leave, LineOperation, Tell
-from consensus.machine import Guard
+from fdn.consensus.claims import Claim, Enter, Kind, Leave, LineOperation, Tell
+from fdn.consensus.machine import Guard
 from fdn.context import current_scope
 from fdn.coordination.lease import LeaseState
-from fdn.coordination.questions import Answer, Ask, LineFor, LineIs, LineShown, Until
+from fdn.coordination.messages import Answer, Ask, LineFor, LineIs, LineShown, Until
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error
 
 if TYPE_CHECKING:

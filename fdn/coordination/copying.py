@@ -6,8 +6,8 @@ from typing import Final
 
 import msgspec
 
-from consensus.machine import Compacted, Get, KeyChange, Machine
-from fdn.coordination.questions import Copied, CopyFor, News
+from fdn.consensus.machine import Compacted, Get, KeyChange, Machine
+from fdn.coordination.messages import Copied, CopyFor, News
 
 __all__ = ("NewsTeller", "copied", "news")
 

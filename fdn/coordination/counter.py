@@ -2,7 +2,7 @@
 
 import asyncio
 
-from consensus.machine import Add
+from fdn.consensus.machine import Add
 from fdn.coordination.kv import Kv
 from fdn.errors import BadRequest
 

@@ -4,11 +4,11 @@ from collections.abc import AsyncIterator
 
 import msgspec
 
-from consensus.lines import Enter, Kind
+from fdn.consensus.claims import Enter, Kind
 from fdn.context import DEADLINE_S_MAX
 from fdn.coordination.claimable import Claimable
 from fdn.coordination.claims import Desk
-from fdn.coordination.questions import LineShown
+from fdn.coordination.messages import LineShown
 
 __all__ = ("Election", "Leader")
 

@@ -13,10 +13,10 @@ from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
-from consensus.errors import RemoteProtocolError
-from consensus.identity import LogIndex, NodeId
-from consensus.lines import OnLine
-from consensus.machine import (
+from fdn.consensus.claims import OnLine
+from fdn.consensus.errors import RemoteProtocolError
+from fdn.consensus.identity import LogIndex, NodeId
+from fdn.consensus.machine import (
     Command,
     ExpireSessions,
     Get,
@@ -29,8 +29,7 @@ from consensus.machine import (
     encode_command,
     read_state,
 )
-from consensus.raft import (
-    Answer,
+from fdn.consensus.raft import (
     Apply,
     Changed,
     ChangeMembers,
@@ -54,6 +53,7 @@ from consensus.raft import (
     Read,
     ReadChunk,
     Received,
+    RequestResult,
     Restore,
     Restored,
     Role,
@@ -69,9 +69,9 @@ from consensus.raft import (
     decode,
     encode,
 )
-from consensus.raft.messages import AppendEntries, Message
-from consensus.storage import LogCorrupted, Opened, Storage, StorageError, Write
-from fdn.coordination.refusals import ended, error_of, unknown
+from fdn.consensus.raft.messages import AppendEntries, Message
+from fdn.consensus.storage import LogCorrupted, Opened, Storage, StorageError, Write
+from fdn.coordination.errors import ended, error_of, unknown
 from fdn.errors import DeadlineExceeded, Error, NoQuorum, NotLeader
 
 __all__ = ("Group", "GroupStorage", "state_of")
@@ -110,7 +110,7 @@ class Group:
 
     Attributes:
         malformed: Messages that were none.
-        on_line: Told of lines that have changed; see `consensus.lines.Lines`.
+        on_line: Told of lines that have changed; see `fdn.consensus.claims.ClaimTable`.
     """
 
     def __init__(
@@ -423,7 +423,7 @@ class Group:
         if proposed and not self._closed:
             self._give(Propose(tuple(proposed)))
 
-    def _answer(self, answer: Answer) -> None:
+    def _answer(self, answer: RequestResult) -> None:
         expired = self._expiring.pop(answer.request, None)
         if expired is not None:
             if answer.outcome is Outcome.REFUSED:
@@ -460,7 +460,7 @@ class Group:
                 storage.write(effect, lambda: self._give(Persisted(token)))
             case Apply():
                 self._apply(effect)
-            case Answer():
+            case RequestResult():
                 self._answer(effect)
             case Changed():
                 self._on_role(effect)

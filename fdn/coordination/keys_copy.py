@@ -16,9 +16,9 @@ from typing import Final
 
 import msgspec
 
-from consensus.machine import Get, KeyValue, MachineLimits, Store, TxnResult
-from fdn.coordination.asker import Done, settle
-from fdn.coordination.questions import Answer, Ask, Copied, CopyFor, News, Question
+from fdn.consensus.machine import Get, KeyValue, MachineLimits, Store, TxnResult
+from fdn.coordination.messages import Answer, Ask, Copied, CopyFor, News, Question
+from fdn.coordination.requester import Done, settle
 from fdn.errors import Denied, Error
 
 __all__ = ("KeysCopy",)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, Literal, Protocol
 
 import msgspec
 
-from consensus.machine import (
+from fdn.consensus.machine import (
     ABSENT,
     Add,
     Compare,
@@ -27,7 +27,7 @@ from consensus.machine import (
     TxnResult,
 )
 from fdn.coordination.bridge import Bridge
-from fdn.coordination.questions import Ask, Changes, WatchFor
+from fdn.coordination.messages import Ask, Changes, WatchFor
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error
 
 if TYPE_CHECKING:
@@ -219,7 +219,8 @@ class Kv:
     ) -> TxnResult:
         """If all conditions hold, do these in their order, else those; nothing else happens in between.
 
-        The parts are those of `consensus.machine`: `Compare`, `Put`, `Delete`, `Get`, `Add`. `guard` is as for `put`.
+        The parts are those of `fdn.consensus.machine`: `Compare`, `Put`, `Delete`, `Get`, `Add`. `guard` is as for
+        `put`.
 
         Raises:
             As `put`.

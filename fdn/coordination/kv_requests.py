@@ -10,8 +10,8 @@ from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from consensus.lines import Kind
-from consensus.machine import (
+from fdn.consensus.claims import Kind
+from fdn.consensus.machine import (
     Add,
     CloseSession,
     Compare,
@@ -30,8 +30,8 @@ from consensus.machine import (
     TxnResult,
     encode_command,
 )
-from fdn.coordination.asker import Asker, error_of, new_handle, settle
-from fdn.coordination.questions import Answer, Ask, Changes, WatchFor
+from fdn.coordination.messages import Answer, Ask, Changes, WatchFor
+from fdn.coordination.requester import Requester, error_of, new_handle, settle
 from fdn.errors import BadRequest, Overloaded
 from fdn.runtime.control_requests import asking
 
@@ -121,7 +121,7 @@ class KvRequests:
         sessions_max: That clients may have opened here; one of them half as many.
     """
 
-    def __init__(self, asker: Asker, loop: asyncio.AbstractEventLoop, sessions_max: int) -> None:
+    def __init__(self, asker: Requester, loop: asyncio.AbstractEventLoop, sessions_max: int) -> None:
         self._asker = asker
         self._loop = loop
         self._sessions_max = sessions_max

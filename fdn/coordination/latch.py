@@ -1,6 +1,6 @@
 """Waiting for something to be ready: gates, and latches that are counted down."""
 
-from consensus.machine import ABSENT, Add, Compare, Get, Operator, Property, Put
+from fdn.consensus.machine import ABSENT, Add, Compare, Get, Operator, Property, Put
 from fdn.coordination.kv import Kv
 
 __all__ = ("Gate", "Latch")

@@ -11,10 +11,10 @@ from typing import Final
 
 import msgspec
 
-from consensus.machine import CloseSession, Failure, OpenSession, encode_command
-from fdn.coordination.asker import Asker, error_of, new_handle
+from fdn.consensus.machine import CloseSession, Failure, OpenSession, encode_command
 from fdn.coordination.lease import Lease, LeaseState
-from fdn.coordination.questions import Answer, Ask
+from fdn.coordination.messages import Answer, Ask
+from fdn.coordination.requester import Requester, error_of, new_handle
 from fdn.errors import DeadlineExceeded, Error, NoQuorum
 
 __all__ = ("HeldLease", "LeaseKeeper")
@@ -66,7 +66,7 @@ class LeaseKeeper:
     def __init__(
         self,
         name: str,
-        asker: Asker,
+        asker: Requester,
         loop: asyncio.AbstractEventLoop,
         clock: Callable[[], float],
         is_well: Callable[[], bool],

@@ -1,6 +1,6 @@
 """Queues that outlive whoever fills and empties them."""
 
-from consensus.lines import Enter, Kind, Push
+from fdn.consensus.claims import Enter, Kind, Push
 from fdn.coordination.claimable import Claimable
 from fdn.coordination.claims import Desk
 from fdn.errors import BadRequest

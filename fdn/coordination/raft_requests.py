@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import blake3
 
-from consensus.identity import NodeId
-from consensus.raft import Changed, Configuration, RaftStatus, Role
+from fdn.consensus.identity import NodeId
+from fdn.consensus.raft import Changed, Configuration, RaftStatus, Role
 from fdn.coordination.group import Group
 from fdn.errors import BadRequest, Conflict, NoQuorum, NotFound
 
 if TYPE_CHECKING:
-    from fdn.coordination.seat import Seat
+    from fdn.coordination.member import ConsensusMember
 
 __all__ = ("RaftRequests",)
 
@@ -26,7 +26,7 @@ _OF_THE_LEADER: Final = frozenset({"fdn.raft.peers", "fdn.raft.transfer", "fdn.r
 class RaftRequests:
     """See the module. It belongs to the control plane's loop."""
 
-    def __init__(self, seat: "Seat", loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, seat: "ConsensusMember", loop: asyncio.AbstractEventLoop) -> None:
         self._seat = seat
         self._loop = loop
 

@@ -1,6 +1,6 @@
 """Beginning anew when most voters are gone for good: on the data directories that are left, with all nodes stopped.
 
-See `consensus.recovery` for what is lost, and what may turn out to have been done.
+See `fdn.consensus.recovery` for what is lost, and what may turn out to have been done.
 """
 
 import dataclasses
@@ -9,11 +9,11 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from consensus.errors import RecoveryRefused
-from consensus.identity import LogIndex, NodeId, Term
-from consensus.raft import Configuration, Snapshot
-from consensus.recovery import Survivor, choose, survey
-from consensus.storage import SqliteStorage, StorageError
+from fdn.consensus.errors import RecoveryRefused
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.raft import Configuration, Snapshot
+from fdn.consensus.recovery import Survivor, choose, survey
+from fdn.consensus.storage import SqliteStorage, StorageError
 from fdn.errors import ConfigError
 from fdn.runtime.identity import LOG_FOLDER, NodeIdentity, visit
 

@@ -1,6 +1,6 @@
 """Semaphores: so many at a time in the whole cluster."""
 
-from consensus.lines import Enter, Kind, Resize
+from fdn.consensus.claims import Enter, Kind, Resize
 from fdn.coordination.claimable import Claimable
 from fdn.coordination.claims import Desk
 

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from consensus.machine import Compacted, Machine
+from fdn.consensus.machine import Compacted, Machine
 
 __all__ = ("Watchers",)
 

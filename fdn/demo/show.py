@@ -23,6 +23,7 @@ from typing import Any, Final, TextIO
 
 import msgspec
 
+from fdn.calls.retry import Retry
 from fdn.demo.indexer import FileSource, Indexed, Sum
 from fdn.demo.ledger import Ledger
 from fdn.demo.progress import Progress
@@ -30,13 +31,12 @@ from fdn.demo.reference import Reference
 from fdn.demo.report import DETECT_MS_MAX, Report
 from fdn.demo.source import choose_files, library_root
 from fdn.errors import DeadlineExceeded, Error, NotFound
-from fdn.local import leash
-from fdn.local.cluster import LocalCluster, LocalNode
-from fdn.local.views import Rows, until_seen
-from fdn.messaging.retry import Retry
 from fdn.node import Node
+from fdn.processes import leash
+from fdn.processes.cluster import LocalCluster, LocalNode
+from fdn.processes.views import Rows, until_seen
 from fdn.runtime.facts import Fact, MemberDead, MemberSuspect
-from transports.channel import Channel
+from fdn.transports.channel import Channel
 
 __all__ = ("APP", "QUERIES", "Demonstration")
 

@@ -10,10 +10,10 @@ import msgspec
 
 from fdn.discovery.consul_agent import ConsulAgent
 from fdn.discovery.strategy import Found, LookFailed, Surroundings
-from fdn.discovery.web import Answer
+from fdn.discovery.web import HttpResponse
 from fdn.sources import Source
-from transports.endpoint import Endpoint
-from transports.errors import EndpointInvalid
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.errors import EndpointInvalid
 
 __all__ = ("Consul",)
 
@@ -64,7 +64,7 @@ class Consul:
         """See `fdn.discovery.strategy.Strategy`."""
         await self._agent.close()
 
-    def _understand(self, answer: Answer) -> Found:
+    def _understand(self, answer: HttpResponse) -> Found:
         if answer.status == 403:
             raise LookFailed(
                 f'this token may not read service "{self._service}": it needs service_prefix "" or service '

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from fdn.discovery.strategy import Found, LookFailed
-from fdn.discovery.web import Answer, Web, read_secret
+from fdn.discovery.web import HttpResponse, Web, read_secret
 from fdn.sources import Source
 
 __all__ = ("ConsulAgent",)
@@ -46,7 +46,7 @@ class ConsulAgent:
         query: Mapping[str, str] | None = None,
         body: bytes | None = None,
         patience_s: float = 15.0,
-    ) -> Answer:
+    ) -> HttpResponse:
         """GET, or PUT with a body.
 
         Raises:
@@ -56,7 +56,7 @@ class ConsulAgent:
         asked = self._where | dict(query or {})
         return await self._web.ask(path, query=asked, headers=headers, put=body, patience_s=patience_s)
 
-    async def follow(self, path: str, query: Mapping[str, str], understand: Callable[[Answer], Found]) -> Found:
+    async def follow(self, path: str, query: Mapping[str, str], understand: Callable[[HttpResponse], Found]) -> Found:
         """What `understand` makes of the answer, as soon as that is something else than the last time.
 
         Raises:
@@ -78,7 +78,7 @@ class ConsulAgent:
         """End the connection. It is made anew when something is asked again."""
         await self._web.close()
 
-    async def _ask_on(self, path: str, query: Mapping[str, str]) -> Answer:
+    async def _ask_on(self, path: str, query: Mapping[str, str]) -> HttpResponse:
         waiting = {"index": str(self._index), "wait": f"{_WAIT_S}s"} if self._index else {}
         # The server adds up to a sixteenth to the wait, so that not all come back at once.
         patience_s = _WAIT_S * 1.1 + 10.0 if self._index else 15.0

@@ -15,7 +15,7 @@ import msgspec
 from fdn.addresses import parse_join
 from fdn.discovery.consul_agent import ConsulAgent
 from fdn.discovery.strategy import Found, LookFailed, Surroundings
-from fdn.discovery.web import Answer
+from fdn.discovery.web import HttpResponse
 from fdn.sources import Source
 
 __all__ = ("ConsulSessions",)
@@ -68,7 +68,7 @@ class ConsulSessions:
 
     # -- who is there
 
-    def _understand(self, answer: Answer) -> Found:
+    def _understand(self, answer: HttpResponse) -> Found:
         nodes: dict[str, str] = {}
         notes: list[str] = []
         for pair in [] if answer.status == 404 else self._decoded(answer, list[_Pair]):
@@ -105,10 +105,10 @@ class ConsulSessions:
 
     # -- how
 
-    async def _put(self, path: str, body: bytes = b"", **query: str) -> Answer:
+    async def _put(self, path: str, body: bytes = b"", **query: str) -> HttpResponse:
         return await self._agent.ask(path, query=query, body=body)
 
-    def _decoded(self, answer: Answer, kind: Any) -> Any:
+    def _decoded(self, answer: HttpResponse, kind: Any) -> Any:
         if answer.status == 403:
             raise LookFailed(
                 f'this token may not keep a key: it needs key_prefix "{self._prefix}" and session_prefix "", '

@@ -14,7 +14,7 @@ import dns.resolver
 
 from fdn.discovery.strategy import Found, LookFailed, Surroundings
 from fdn.sources import DEFAULT_PORT, Source
-from transports.endpoint import Endpoint
+from fdn.transports.endpoint import Endpoint
 
 __all__ = ("Addresses", "Services")
 

@@ -17,7 +17,7 @@ from fdn.discovery.strategy import Found, LookFailed, Strategy, Surroundings
 from fdn.errors import Unreachable
 from fdn.runtime.facts import DiscoveryFailed, Fact, NodesFound
 from fdn.settings import Settings
-from transports.channel import Channel
+from fdn.transports.channel import Channel
 
 __all__ = ("Finder",)
 

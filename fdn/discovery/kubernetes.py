@@ -16,9 +16,9 @@ from typing import Any, ClassVar, Final
 import msgspec
 
 from fdn.discovery.strategy import Found, LookFailed, Surroundings
-from fdn.discovery.web import Answer, Web, read_secret
+from fdn.discovery.web import HttpResponse, Web, read_secret
 from fdn.sources import DEFAULT_PORT, Source
-from transports.endpoint import Endpoint
+from fdn.transports.endpoint import Endpoint
 
 __all__ = ("Kubernetes",)
 
@@ -222,7 +222,7 @@ class Kubernetes:
         token = Path(self._account, "token")
         return {"Authorization": f"Bearer {read_secret(str(token))}"} if token.exists() else {}
 
-    def _refusal(self, answer: Answer, verb: str) -> LookFailed:
+    def _refusal(self, answer: HttpResponse, verb: str) -> LookFailed:
         if answer.status == 403:
             return self._forbidden(verb)
         return LookFailed(f"{self._web.base} does not {verb} {self._resource}: {answer}")

@@ -10,7 +10,7 @@ import aiohttp
 
 from fdn.discovery.strategy import LookFailed
 
-__all__ = ("Answer", "Web", "read_secret")
+__all__ = ("HttpResponse", "Web", "read_secret")
 
 _CONNECT_S: Final = 4.0
 _ANSWER_S: Final = 15.0
@@ -19,7 +19,7 @@ _LINE_BYTES_MAX: Final = 2 * 1024 * 1024
 _SHOWN_MAX: Final = 200
 
 
-class Answer:
+class HttpResponse:
     """One answer.
 
     Attributes:
@@ -60,7 +60,7 @@ class Web:
         body: bytes | None = None,
         put: bytes | None = None,
         patience_s: float = _ANSWER_S,
-    ) -> Answer:
+    ) -> HttpResponse:
         """GET, or POST with a body, or PUT, and the whole answer.
 
         Raises:
@@ -74,7 +74,7 @@ class Web:
                 content += more
             if len(content) > _BYTES_MAX:
                 raise LookFailed(f"{self.base} answers with more than {_BYTES_MAX} bytes")
-            return Answer(response.status, response.headers, content)
+            return HttpResponse(response.status, response.headers, content)
 
     @contextlib.asynccontextmanager
     async def stream(
@@ -85,7 +85,7 @@ class Web:
         headers: Mapping[str, str] | None = None,
         body: bytes | None = None,
         silence_s: float,
-    ) -> AsyncIterator[tuple[Answer, AsyncIterator[bytes]]]:
+    ) -> AsyncIterator[tuple[HttpResponse, AsyncIterator[bytes]]]:
         """The answer, and its lines as they come; of one that is no success the body is read already.
 
         Args:
@@ -101,7 +101,7 @@ class Web:
         limits = aiohttp.ClientTimeout(None, _CONNECT_S, silence_s)
         async with self._asked("GET" if body is None else "POST", path, query, headers, body, limits) as response:
             content = b"" if response.ok else await response.content.read(_LINE_BYTES_MAX)
-            yield Answer(response.status, response.headers, content), _lines(response.content, self.base)
+            yield HttpResponse(response.status, response.headers, content), _lines(response.content, self.base)
 
     async def close(self) -> None:
         """End the connection. It is made anew when something is asked again."""

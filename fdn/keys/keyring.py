@@ -17,8 +17,8 @@ from fdn.errors import ConfigError
 from fdn.keys.authorized import Authorized, Entry
 from fdn.keys.files import AUTHORIZED, read_authorized, read_key, write_authorized
 from fdn.keys.repetitions import Repetitions
-from transports.keys import OTHER_KEY
-from transports.wire.handshake import Role
+from fdn.transports.keys import OTHER_KEY
+from fdn.transports.wire.handshake import Role
 
 __all__ = ("KeyWatch", "Keyring", "name_of")
 
@@ -28,7 +28,7 @@ _KEY: Final = re.compile(r"(?<= [0-9a-f]{16})[0-9a-f]{48}")  # but for the digit
 
 
 class Keyring:
-    """See the module; it is the `transports.keys.Keys` of both planes.
+    """See the module; it is the `fdn.transports.keys.Keys` of both planes.
 
     Args:
         path: The node's key file; the authorised set lies beside it.

@@ -9,11 +9,11 @@ from typing import Any
 from fdn.errors import Conflict
 from fdn.runtime.facts import Fact, TopologyRecommended
 from fdn.runtime.overlays import Overlays
-from fdn.runtime.pump import Pump
+from fdn.runtime.pump import CorePump
 from fdn.settings import OverlaySettings
-from topologies.advisor import Advisor, AdvisorSettings, Changed, Look, Looked, News, Recommend, Seen, costs
-from topologies.identity import NodeId
-from topologies.switching import Shape
+from fdn.topologies.advisor import Advisor, AdvisorSettings, Changed, Look, Looked, News, Recommend, Seen, costs
+from fdn.topologies.identity import NodeId
+from fdn.topologies.switching import Shape
 
 __all__ = ("Advising",)
 
@@ -32,7 +32,7 @@ class Advising:
     def __init__(
         self,
         overlays: Overlays,
-        pump: Pump,
+        pump: CorePump,
         settings: OverlaySettings,
         rtt_s: Callable[[NodeId], float | None],
         publish: Callable[[Fact], None],

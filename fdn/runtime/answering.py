@@ -10,9 +10,9 @@ from fdn.runtime.data_links import DataLinks
 from fdn.runtime.link import Link
 from fdn.runtime.outlets import ClientOutlet, LinkOutlet, Outlet, send_to_client
 from fdn.runtime.sessions import Session
-from transports.channel import Channel
-from transports.wire.envelope import Envelope, Kind
-from transports.wire.handshake import Identity
+from fdn.transports.channel import Channel
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Identity
 
 __all__ = ("Answering",)
 

@@ -9,8 +9,8 @@ from fdn.runtime.data_links import DATA_CHANNELS
 from fdn.runtime.data_plane import DataPlane
 from fdn.runtime.plane_thread import PlaneHost
 from fdn.settings import Settings
-from transports.channel import Channel
-from transports.errors import EndpointInUse, EndpointInvalid
+from fdn.transports.channel import Channel
+from fdn.transports.errors import EndpointInUse, EndpointInvalid
 
 __all__ = ("advertised", "bind_all")
 

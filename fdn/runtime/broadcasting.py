@@ -5,10 +5,10 @@ from collections.abc import Callable
 
 import msgspec
 
-from fdn.runtime.pump import Pump
-from topologies import plumtree
-from topologies.identity import NodeId
-from topologies.records import RecordsSettings
+from fdn.runtime.pump import CorePump
+from fdn.topologies import plumtree
+from fdn.topologies.identity import NodeId
+from fdn.topologies.records import RecordsSettings
 
 __all__ = ("BROADCAST", "Broadcasting")
 
@@ -46,7 +46,7 @@ class Broadcasting:
         self,
         me: NodeId,
         generation: int,
-        pump: Pump,
+        pump: CorePump,
         send: Callable[[NodeId, str, bytes], None],
         deliver: Callable[[NodeId, str, msgspec.Raw], None],
         repair: Callable[[NodeId], None],

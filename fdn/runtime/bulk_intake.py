@@ -12,9 +12,9 @@ from typing import Final
 import msgspec
 
 from fdn.runtime.sessions import Session
-from transports.assembly import Assembled, Assembly, AssemblyStats, BufferPool, Refusal
-from transports.limits import Limits
-from transports.wire.envelope import Envelope, Kind
+from fdn.transports.assembly import Assembled, Assembly, AssemblyStats, BufferPool, Refusal
+from fdn.transports.limits import Limits
+from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("BULK", "BulkIntake", "BulkTicket", "read_bulk_credit")
 

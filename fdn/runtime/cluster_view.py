@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterable, Mapping
 import msgspec
 
 from fdn.runtime.view import EMPTY_VIEW, Member, NodeRecord, NodeState, View
-from topologies import swim
-from topologies.identity import NodeId
-from topologies.records import Record
+from fdn.topologies import swim
+from fdn.topologies.identity import NodeId
+from fdn.topologies.records import Record
 
 __all__ = ("make_view",)
 

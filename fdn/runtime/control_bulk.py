@@ -32,8 +32,8 @@ from fdn.runtime.bulk import (
 )
 from fdn.runtime.bulk.sender import BulkEffect, BulkInput, BulkSend, Heard, Tick
 from fdn.runtime.control_links import ControlLinks
-from transports.channel import Channel
-from transports.wire.envelope import Envelope, Kind
+from fdn.transports.channel import Channel
+from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("BULK", "BULK_FEATURE", "BulkStats", "ControlBulk", "OnEnded")
 

@@ -10,8 +10,8 @@ from fdn.runtime import facts
 from fdn.runtime.control_bulk import BulkStats
 from fdn.runtime.sessions import SessionsStats
 from fdn.runtime.view import View
-from topologies import plumtree, records, relay, swim, switching
-from transports.transport import ConnectionStats, ListenerStats
+from fdn.topologies import plumtree, records, relay, swim, switching
+from fdn.transports.transport import ConnectionStats, ListenerStats
 
 __all__ = ("ControlPlaneStats", "DataPlaneSide", "Guest")
 

@@ -14,10 +14,18 @@ from fdn.runtime.greeting import Greeter
 from fdn.runtime.link import Link
 from fdn.runtime.sessions import Session, Sessions, SessionsStats
 from fdn.settings import LinkSettings
-from transports.channel import Channel
-from transports.transport import Batch, ConnectionEvent, ConnectionStats, EventKind, Listener, ListenerStats, Transport
-from transports.wire.envelope import Envelope, Kind
-from transports.wire.handshake import Hello, Identity, Refused, Welcome
+from fdn.transports.channel import Channel
+from fdn.transports.transport import (
+    Batch,
+    ConnectionEvent,
+    ConnectionStats,
+    EventKind,
+    Listener,
+    ListenerStats,
+    Transport,
+)
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Hello, Identity, Refused, Welcome
 
 __all__ = ("CONTROL_CHANNELS", "ControlLinks", "LinksOwner")
 

@@ -25,19 +25,19 @@ from fdn.runtime.joining import Joining, coordination_endpoint
 from fdn.runtime.member_facts import clashes, fact_of
 from fdn.runtime.overlays import OVERLAY, OVERLAY_FEATURE, Overlays
 from fdn.runtime.own_record import OwnRecord
-from fdn.runtime.pump import Driven, Pump
+from fdn.runtime.pump import CorePump, Driven
 from fdn.runtime.sessions import Session
 from fdn.runtime.view import EMPTY_VIEW, NodeRecord, Standing, View
 from fdn.settings import RelaySettings, Settings
-from topologies import records, relay, swim, switching
-from topologies.errors import RemoteProtocolError
-from topologies.healer import Healer, HealerSettings, SeedAnswered, SeedsAdded, SeedsFound
-from topologies.identity import NodeId
-from topologies.swim.messages import Gossip, PushPull
-from transports.channel import Channel
-from transports.transport import ConnectionEvent, EventKind, Transport
-from transports.wire.envelope import Envelope, Kind
-from transports.wire.handshake import Hello, Identity, Refused, RefusedCode, Role
+from fdn.topologies import records, relay, swim, switching
+from fdn.topologies.errors import RemoteProtocolError
+from fdn.topologies.healer import Healer, HealerSettings, SeedAnswered, SeedsAdded, SeedsFound
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim.messages import Gossip, PushPull
+from fdn.transports.channel import Channel
+from fdn.transports.transport import ConnectionEvent, EventKind, Transport
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Hello, Identity, Refused, RefusedCode, Role
 
 __all__ = ("ControlPlane", "features")
 
@@ -104,7 +104,7 @@ class ControlPlane:
         )
         self.requests = ControlRequests(identity.node, loop, rng.getrandbits(63), self._send_request)
         self.bulk = ControlBulk(self.links, loop, rng.getrandbits(63), self._on_bulk)
-        self._pump = Pump(loop, self._settle)
+        self._pump = CorePump(loop, self._settle)
         self.overlays: Overlays | None = None
         self.advising: Advising | None = None
         self._broadcasting: Broadcasting | None = None

@@ -25,8 +25,8 @@ from fdn.errors import (
     to_wire,
 )
 from fdn.runtime.sessions import Session
-from transports.channel import Channel
-from transports.wire.envelope import Envelope, Kind
+from fdn.transports.channel import Channel
+from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("Answer", "ControlRequests", "asking")
 

@@ -17,12 +17,12 @@ from fdn.runtime.relaying import Relaying
 from fdn.runtime.sessions import Session
 from fdn.runtime.view import EMPTY_VIEW
 from fdn.settings import Settings
-from transports.channel import Channel
-from transports.limits import Limits
-from transports.shm.handles import Lender
-from transports.transport import SHARED_MEMORY, Batch, ConnectionEvent, EventKind, Listener, Transport
-from transports.wire.envelope import Envelope
-from transports.wire.handshake import Refused, Welcome
+from fdn.transports.channel import Channel
+from fdn.transports.limits import Limits
+from fdn.transports.shm.handles import Lender
+from fdn.transports.transport import SHARED_MEMORY, Batch, ConnectionEvent, EventKind, Listener, Transport
+from fdn.transports.wire.envelope import Envelope
+from fdn.transports.wire.handshake import Refused, Welcome
 
 __all__ = ("DATA_CHANNELS", "DataLinks")
 

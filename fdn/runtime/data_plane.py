@@ -26,12 +26,12 @@ from fdn.runtime.relaying import RelayingStats
 from fdn.runtime.sessions import Session, Sessions, SessionsStats
 from fdn.runtime.view import View
 from fdn.settings import Settings
-from transports.assembly import AssemblyStats
-from transports.channel import Channel
-from transports.credit import EXEMPT_KINDS
-from transports.limits import Limits
-from transports.packing import ZLIB
-from transports.transport import (
+from fdn.transports.assembly import AssemblyStats
+from fdn.transports.channel import Channel
+from fdn.transports.credit import EXEMPT_KINDS
+from fdn.transports.limits import Limits
+from fdn.transports.packing import ZLIB
+from fdn.transports.transport import (
     ATTACHMENTS,
     CHUNKS,
     RUNS,
@@ -42,8 +42,8 @@ from transports.transport import (
     ListenerStats,
     Transport,
 )
-from transports.wire.envelope import Envelope, Kind
-from transports.wire.handshake import Hello, Refused
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Hello, Refused
 
 __all__ = ("DATA_FEATURES", "DataPlane", "DataPlaneStats", "Handler", "NoTicket", "Origin", "Ticket")
 

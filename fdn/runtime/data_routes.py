@@ -1,6 +1,6 @@
 """Which way the data plane takes to each member, and what the control plane must know to choose it.
 
-The control plane chooses (`topologies.relay`) and tells in its views. What it cannot see from where it is: to whom
+The control plane chooses (`fdn.topologies.relay`) and tells in its views. What it cannot see from where it is: to whom
 messages are sent, and whether a direct connection for them can be had.
 """
 

@@ -22,9 +22,9 @@ from fdn.runtime.lanes import Lanes
 from fdn.runtime.link import Link
 from fdn.runtime.sessions import Session
 from fdn.settings import DataSettings
-from transports.credit import STEPS_MAX, STEPS_MIN
-from transports.transport import Connection, ConnectionStats
-from transports.wire.envelope import Envelope, Kind
+from fdn.transports.credit import STEPS_MAX, STEPS_MIN
+from fdn.transports.transport import Connection, ConnectionStats
+from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("PROBE", "FlowStats", "Governor")
 

@@ -8,9 +8,9 @@ from collections.abc import Callable, Mapping
 import blake3
 import msgspec
 
-from transports.channel import Channel
-from transports.transport import SHARED_MEMORY
-from transports.wire.handshake import (
+from fdn.transports.channel import Channel
+from fdn.transports.transport import SHARED_MEMORY
+from fdn.transports.wire.handshake import (
     LANES_MAX,
     PROTOCOL_VERSIONS,
     Hello,

@@ -4,10 +4,10 @@ import asyncio
 from collections.abc import Collection, Sequence
 
 from fdn.errors import ConfigError, Conflict, Denied, Error, Unreachable, VersionMismatch
-from transports.channel import Channel
-from transports.endpoint import Endpoint
-from transports.transport import ConnectionEvent, EventKind
-from transports.wire.handshake import Identity, Refused, RefusedCode
+from fdn.transports.channel import Channel
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.transport import ConnectionEvent, EventKind
+from fdn.transports.wire.handshake import Identity, Refused, RefusedCode
 
 __all__ = ("Joining", "coordination_endpoint")
 

@@ -7,8 +7,8 @@ from fdn.errors import Error, Overloaded, Unreachable
 from fdn.runtime.flow.lane_choice import LaneTable, choose_lane
 from fdn.runtime.link import Link
 from fdn.runtime.send_options import SendOptions
-from transports.transport import Connection
-from transports.wire.envelope import Envelope, Kind
+from fdn.transports.transport import Connection
+from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("Lanes",)
 

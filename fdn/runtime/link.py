@@ -18,13 +18,13 @@ import msgspec
 from fdn.errors import Unreachable
 from fdn.runtime.greeting import HANDSHAKE_BYTES_MAX, Greeter
 from fdn.settings import LinkSettings
-from transports.channel import Channel
-from transports.errors import TransportError
-from transports.packing import ZLIB
-from transports.patience import Patience
-from transports.transport import Batch, Connection, ConnectionEvent, EventKind, Transport
-from transports.wire.envelope import Envelope, Kind
-from transports.wire.handshake import Bye, Refused, RefusedCode, Role, Welcome, common_version
+from fdn.transports.channel import Channel
+from fdn.transports.errors import TransportError
+from fdn.transports.packing import ZLIB
+from fdn.transports.patience import Patience
+from fdn.transports.transport import Batch, Connection, ConnectionEvent, EventKind, Transport
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Bye, Refused, RefusedCode, Role, Welcome, common_version
 
 __all__ = ("Link", "LinkOwner", "LinkState")
 

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from typing import assert_never
 
 from fdn.runtime import facts
-from topologies.swim import Claim, MemberChanged, Status
+from fdn.topologies.swim import Claim, MemberChanged, Status
 
 __all__ = ("clashes", "fact_of")
 

@@ -11,10 +11,10 @@ from typing import Final, Protocol
 from fdn.errors import BadRequest, Unreachable
 from fdn.runtime.link import Link
 from fdn.runtime.pausing import pause
-from transports.errors import OversizedEnvelope
-from transports.parcel import Parcel
-from transports.transport import ATTACHMENTS, Listener
-from transports.wire.envelope import Envelope
+from fdn.transports.errors import OversizedEnvelope
+from fdn.transports.parcel import Parcel
+from fdn.transports.transport import ATTACHMENTS, Listener
+from fdn.transports.wire.envelope import Envelope
 
 __all__ = ("ClientOutlet", "LinkOutlet", "Outlet", "does_not_fit_frame", "send_to_client")
 

@@ -1,7 +1,7 @@
 """The overlay's driver: which members we hold links to, and how that is changed while the cluster runs.
 
-The cores are `topologies.switching` and the overlays that it runs; their links are those of `ControlLinks`, what they
-say travels on `gossip`.
+The cores are `fdn.topologies.switching` and the overlays that it runs; their links are those of `ControlLinks`, what
+they say travels on `gossip`.
 """
 
 import asyncio
@@ -15,16 +15,16 @@ from typing import Any, Protocol
 from fdn.errors import BadRequest, Conflict
 from fdn.runtime import facts
 from fdn.runtime.control_links import ControlLinks
-from fdn.runtime.pump import Pump
+from fdn.runtime.pump import CorePump
 from fdn.settings import Settings
-from topologies import overlay, switching
-from topologies.client_server import ClientServer, ClientServerSettings
-from topologies.full_mesh import FullMesh
-from topologies.hyparview import HyParView, HyParViewSettings, Peer
-from topologies.identity import NodeId
-from topologies.static import Static
-from topologies.swim import Claim, MemberChanged, Status
-from topologies.switching import Shape
+from fdn.topologies import overlay, switching
+from fdn.topologies.client_server import ClientServer, ClientServerSettings
+from fdn.topologies.full_mesh import FullMesh
+from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
+from fdn.topologies.identity import NodeId
+from fdn.topologies.static import Static
+from fdn.topologies.swim import Claim, MemberChanged, Status
+from fdn.topologies.switching import Shape
 
 __all__ = ("OVERLAY", "OVERLAY_FEATURE", "Overlays", "OverlaysOwner", "shape_named")
 
@@ -72,7 +72,7 @@ class Overlays:
         me: Claim,
         settings: Settings,
         links: ControlLinks,
-        pump: Pump,
+        pump: CorePump,
         rng: random.Random,
         owner: OverlaysOwner,
     ) -> None:

@@ -15,9 +15,9 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any, Generic, Protocol, TypeVar
 
-from topologies.swim import Tick
+from fdn.topologies.swim import Tick
 
-__all__ = ("Core", "Driven", "Pump")
+__all__ = ("Core", "CorePump", "Driven")
 
 _Input = TypeVar("_Input", contravariant=True)
 _Effect = TypeVar("_Effect", covariant=True)
@@ -41,7 +41,7 @@ class Driven(Generic[_Input]):
         core: The core.
         carry_out: Called with each effect, in order.
         after: Called when the effects of one input have been carried out.
-        on_late: See `Pump.drive`.
+        on_late: See `CorePump.drive`.
 
     Attributes:
         waits_until: Its ticks, because the loop was late.
@@ -49,7 +49,7 @@ class Driven(Generic[_Input]):
 
     def __init__(
         self,
-        pump: "Pump",
+        pump: "CorePump",
         core: Core[Any, Any],
         carry_out: Callable[[Any], None],
         after: Callable[[], None],
@@ -73,7 +73,7 @@ class Driven(Generic[_Input]):
         self._after()
 
 
-class Pump:
+class CorePump:
     """See the module.
 
     Args:

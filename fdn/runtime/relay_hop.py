@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from fdn.errors import Unreachable
 from fdn.runtime.link import Link
-from transports.wire.envelope import Envelope
+from fdn.transports.wire.envelope import Envelope
 
 __all__ = ("Hop", "OnUnsent")
 

@@ -14,24 +14,24 @@ import msgspec
 
 from fdn.errors import BadRequest, Unreachable
 from fdn.runtime.relay_hop import Hop
-from transports.channel import Channel
-from transports.intake import Intake
-from transports.limits import Limits
-from transports.outbox import Outbox
-from transports.parcel import Buffer, Parcel
-from transports.shm.handles import Lender
-from transports.transport import ConnectionEvent, ConnectionStats, EventKind, ListenerStats, OnEvent, Receive
-from transports.wire.batch import encode_batch
-from transports.wire.envelope import Envelope, Kind, MetaKey
+from fdn.transports.channel import Channel
+from fdn.transports.intake import Intake
+from fdn.transports.limits import Limits
+from fdn.transports.outbox import Outbox
+from fdn.transports.parcel import Buffer, Parcel
+from fdn.transports.shm.handles import Lender
+from fdn.transports.transport import ConnectionEvent, ConnectionStats, EventKind, ListenerStats, OnEvent, Receive
+from fdn.transports.wire.batch import encode_batch
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = (
     "BACK",
     "DIAL",
     "LOST",
+    "RelayCarrier",
     "RelayConnection",
     "RelayTransport",
     "RelayedListener",
-    "Ways",
     "frame_of",
     "relay_envelope",
     "whole_body",
@@ -46,7 +46,7 @@ _decode_frame = msgspec.msgpack.Decoder(bytes).decode
 Relays = tuple[str, ...]
 
 
-class Ways(Protocol):
+class RelayCarrier(Protocol):
     """What connections over relays need of whoever passes their envelopes on."""
 
     node: str
@@ -96,11 +96,11 @@ def whole_body(envelope: Envelope) -> Any:
 
 
 class RelayConnection(Outbox):
-    """See `transports.transport.Connection`. Bodies go inline: relays need not know of attachments."""
+    """See `fdn.transports.transport.Connection`. Bodies go inline: relays need not know of attachments."""
 
     def __init__(
         self,
-        ways: Ways,
+        ways: RelayCarrier,
         channel: Channel,
         endpoint: str,
         target: str,
@@ -203,9 +203,9 @@ class RelayConnection(Outbox):
 
 
 class RelayTransport:
-    """Dials one member over fixed relays; see `transports.transport.Transport`. It does not listen."""
+    """Dials one member over fixed relays; see `fdn.transports.transport.Transport`. It does not listen."""
 
-    def __init__(self, ways: Ways, target: str, relays: Relays) -> None:
+    def __init__(self, ways: RelayCarrier, target: str, relays: Relays) -> None:
         self._ways = ways
         self._target = target
         self._relays = relays
@@ -229,7 +229,7 @@ class RelayTransport:
 
 
 class RelayedListener:
-    """What sessions that came over relays have for a listener; see `transports.transport.Listener`.
+    """What sessions that came over relays have for a listener; see `fdn.transports.transport.Listener`.
 
     Args:
         send: Sends a frame back on a connection: (source, frame), false if there is no such connection.

@@ -28,12 +28,12 @@ from fdn.runtime.relayed import (
     whole_body,
 )
 from fdn.settings import RelaySettings
-from transports.channel import Channel
-from transports.intake import Intake
-from transports.limits import Limits
-from transports.transport import Batch, Listener
-from transports.wire.envelope import Envelope, Kind, MetaKey
-from transports.wire.handshake import Hello, Role
+from fdn.transports.channel import Channel
+from fdn.transports.intake import Intake
+from fdn.transports.limits import Limits
+from fdn.transports.transport import Batch, Listener
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+from fdn.transports.wire.handshake import Hello, Role
 
 __all__ = ("RELAYS_MAX", "Relaying", "RelayingPlane", "RelayingStats", "Sender")
 

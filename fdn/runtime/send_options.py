@@ -9,7 +9,7 @@ from typing import Any, Final, TypeAlias
 import blake3
 
 from fdn.errors import BadRequest
-from transports.wire.envelope import MetaKey
+from fdn.transports.wire.envelope import MetaKey
 
 __all__ = (
     "KEY_BYTES_MAX",

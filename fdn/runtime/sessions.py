@@ -16,11 +16,11 @@ import msgspec
 from fdn.runtime.flow.transit import Transit
 from fdn.runtime.greeting import HANDSHAKE_BYTES_MAX, Greeter
 from fdn.runtime.outlets import Outlet
-from transports.channel import Channel
-from transports.credit import GrantWindow
-from transports.transport import Batch, Listener
-from transports.wire.envelope import Envelope, Kind
-from transports.wire.handshake import Bye, Hello, Identity, Refused, RefusedCode, Role, Welcome
+from fdn.transports.channel import Channel
+from fdn.transports.credit import GrantWindow
+from fdn.transports.transport import Batch, Listener
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Bye, Hello, Identity, Refused, RefusedCode, Role, Welcome
 
 __all__ = ("Session", "Sessions", "SessionsStats")
 

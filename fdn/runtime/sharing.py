@@ -1,7 +1,7 @@
 """Shared memory between the nodes of one host: segments for users to fill, passed as handles.
 
-A peer is on this host when it has seen our probe (`transports.shm.probe`), which its WELCOME says. The connections to
-it then pass attachments that lie in segments as handles. Whoever receives one maps it when the message arrives, and
+A peer is on this host when it has seen our probe (`fdn.transports.shm.probe`), which its WELCOME says. The connections
+to it then pass attachments that lie in segments as handles. Whoever receives one maps it when the message arrives, and
 says so in a message of the core protocol `fdn.shm`, whose body is an array of the tokens of the handles.
 """
 
@@ -15,12 +15,12 @@ import msgspec
 from fdn.errors import Unreachable, to_wire
 from fdn.runtime.sessions import Session
 from fdn.settings import SharedSettings
-from transports.errors import SegmentUnavailable
-from transports.parcel import Parcel
-from transports.shm.handles import Lender
-from transports.shm.pool import Loan, Pool, PoolStats
-from transports.shm.probe import Probe, sees
-from transports.wire.envelope import Envelope, Kind
+from fdn.transports.errors import SegmentUnavailable
+from fdn.transports.parcel import Parcel
+from fdn.transports.shm.handles import Lender
+from fdn.transports.shm.pool import Loan, Pool, PoolStats
+from fdn.transports.shm.probe import Probe, sees
+from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("SHM", "Sharing")
 

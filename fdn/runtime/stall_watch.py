@@ -7,7 +7,7 @@ reachable. Pure: the driver sends the beats and tells of the answers.
 import enum
 
 from fdn.runtime.view import NodeState
-from topologies.swim import Tick
+from fdn.topologies.swim import Tick
 
 __all__ = ("StallWatch", "Watched")
 

@@ -10,7 +10,7 @@ import concurrent.futures
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Generic, Protocol, TypeVar
 
-from consensus.storage import StorageError
+from fdn.consensus.storage import StorageError
 
 __all__ = ("Disk", "StorageThread")
 
@@ -24,7 +24,7 @@ _TIDY_AFTER_S: Final = 1.0  # without a write: a quiet moment
 
 
 class Disk(Protocol[_Write_contra, _Opened_co]):
-    """What all storages have in common; see `consensus.storage.Storage`."""
+    """What all storages have in common; see `fdn.consensus.storage.Storage`."""
 
     def open(self) -> _Opened_co: ...
 
@@ -62,7 +62,7 @@ class StorageThread(Generic[_Write, _Opened]):
         # Writes, each with whom to tell, and chores.
         self._queue: collections.deque[tuple[_Write | None, Callable[[], None]]] = collections.deque()
         self._working: asyncio.Future[list[Callable[[], None]]] | None = None
-        self._upkeep: asyncio.TimerHandle | None = None
+        self._own_services: asyncio.TimerHandle | None = None
         self._tidying: asyncio.TimerHandle | None = None
         self._failed = False
         self._closed = False
@@ -75,8 +75,8 @@ class StorageThread(Generic[_Write, _Opened]):
         """Write, in the order of these calls; `done` is called when it is on the disk, and never if that fails."""
         if self._failed or self._closed:
             return
-        if self._upkeep is None:
-            self._upkeep = self._loop.call_later(_KEEP_UP_S, self._keep_up)
+        if self._own_services is None:
+            self._own_services = self._loop.call_later(_KEEP_UP_S, self._keep_up)
             if self._tidying is not None:
                 self._tidying.cancel()
         self._give(write, done)
@@ -103,7 +103,7 @@ class StorageThread(Generic[_Write, _Opened]):
         while self._working is not None:
             await asyncio.wait([self._working])
         self._closed = True
-        for timer in (self._upkeep, self._tidying):
+        for timer in (self._own_services, self._tidying):
             if timer is not None:
                 timer.cancel()
         await self._loop.run_in_executor(self._files, lambda: None)
@@ -152,7 +152,7 @@ class StorageThread(Generic[_Write, _Opened]):
             self._work()  # it came just then
 
     def _keep_up(self) -> None:
-        self._upkeep = None
+        self._own_services = None
         self._give(None, self._storage.keep_up)
         self._tidying = self._loop.call_later(_TIDY_AFTER_S, self._give, None, self._storage.tidy)
 

@@ -11,8 +11,8 @@ from typing import Protocol
 import msgspec
 
 from fdn.services.registry.instance import Health, Instance
-from transports.endpoint import Endpoint
-from transports.errors import EndpointInvalid
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.errors import EndpointInvalid
 
 __all__ = ("Catalog", "Entry", "Registry", "entry_of")
 

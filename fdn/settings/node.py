@@ -29,7 +29,7 @@ from fdn.settings.messages import (
 )
 from fdn.settings.policy import Policy
 from fdn.sources import parse_source
-from transports.channel import Channel
+from fdn.transports.channel import Channel
 
 __all__ = ("TABLES", "FactSettings", "LogSettings", "Settings", "setting_fields", "value_of")
 

@@ -28,8 +28,8 @@ from fdn.sync.waiter import Waiter
 from fdn.sync.workers import Workers
 
 if TYPE_CHECKING:
+    from fdn.calls.retry import Retry
     from fdn.client.claims import ClaimSteps
-    from fdn.messaging.retry import Retry
     from fdn.sync.claims import ClientClaim
 
 __all__ = ("Client", "ClientService")

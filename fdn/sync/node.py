@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fdn import node as async_node
 from fdn.app import App
+from fdn.blobs.blobs import BlobSource
+from fdn.calls.retry import Retry
+from fdn.calls.streams import Stream
 from fdn.errors import Error
-from fdn.messaging.blobs.blob import Blob, Progress
-from fdn.messaging.blobs.blobs import BlobSource
-from fdn.messaging.delivery.promise import DeliveryClass
-from fdn.messaging.draining import DrainReport
-from fdn.messaging.event_queue import Gap
-from fdn.messaging.offers import Offer
-from fdn.messaging.retry import Retry
-from fdn.messaging.streams import Stream
-from fdn.messaging.subscriptions import Event, Subscription
+from fdn.events.delivery.classes import DeliveryClass
+from fdn.events.queue import Gap
+from fdn.events.subscriptions import Event, Subscription
+from fdn.handlers.draining import DrainReport
+from fdn.messages.blob import Blob, Progress
+from fdn.messages.offers import Offer
 from fdn.node import NodeStats
 from fdn.runtime.send_options import Key
 from fdn.runtime.view import Member

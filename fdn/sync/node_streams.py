@@ -9,11 +9,11 @@ import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
+from fdn.calls.streams import Stream
 from fdn.context import DEADLINE_S_MAX
 from fdn.errors import BadRequest, Error
-from fdn.messaging.event_queue import Gap
-from fdn.messaging.streams import Stream
-from fdn.messaging.subscriptions import Event, Subscription
+from fdn.events.queue import Gap
+from fdn.events.subscriptions import Event, Subscription
 from fdn.sync.workers import Workers
 
 if TYPE_CHECKING:

@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from fdn.app import App
-from fdn.messaging.interceptors import Interceptor
+from fdn.messages.interceptors import Interceptor
 from fdn.node import Node
 from fdn.testing.clock import STARTS_AT, until
-from transports.keys import Keys
-from transports.limits import Limits
-from transports.memory import MemoryNetwork, MemoryTransport
+from fdn.transports.keys import Keys
+from fdn.transports.limits import Limits
+from fdn.transports.memory import MemoryNetwork, MemoryTransport
 
 __all__ = ("Cluster", "Which")
 

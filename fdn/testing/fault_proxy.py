@@ -17,8 +17,8 @@ from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final, TypeVar
 
 from fdn.testing.relay import Fault, Relay, Traffic
-from transports.channel import Channel
-from transports.endpoint import Endpoint
+from fdn.transports.channel import Channel
+from fdn.transports.endpoint import Endpoint
 
 __all__ = ("FaultProxy",)
 

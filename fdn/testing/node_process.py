@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from fdn.errors import Error
-from fdn.local import leash
-from fdn.local.cluster import describe_end
+from fdn.processes import leash
+from fdn.processes.cluster import describe_end
 from fdn.sync import Client
 
 __all__ = ("NodeProcess", "Plan", "audible_interrupts", "eventually", "first_line", "tail_of")

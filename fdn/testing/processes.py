@@ -13,13 +13,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from fdn.local.views import is_whole
+from fdn.processes.views import is_whole
 from fdn.testing.fault_proxy import FaultProxy
 from fdn.testing.node_process import NodeProcess, Plan, audible_interrupts, eventually, tail_of
 from fdn.testing.relay import Traffic
+from fdn.transports.channel import Channel
+from fdn.transports.endpoint import Endpoint
 from fdn.units import parse_duration, parse_size
-from transports.channel import Channel
-from transports.endpoint import Endpoint
 
 __all__ = ("ProcessCluster", "Which")
 

@@ -16,10 +16,10 @@ from typing import Any, Final, Protocol, cast
 import msgspec
 
 from fdn.testing.zmtp import Piece, PieceKind, ZmtpStream, frames_of
-from transports.errors import RemoteProtocolError
-from transports.wire.batch import decode_batch
-from transports.wire.envelope import Kind
-from transports.wire.handshake import Hello, Role
+from fdn.transports.errors import RemoteProtocolError
+from fdn.transports.wire.batch import decode_batch
+from fdn.transports.wire.envelope import Kind
+from fdn.transports.wire.handshake import Hello, Role
 
 __all__ = ("HELD_BYTES_MAX", "Fault", "Relay", "Switchboard", "Traffic")
 

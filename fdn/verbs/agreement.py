@@ -11,7 +11,6 @@ if TYPE_CHECKING:
     from fdn.coordination.bridge import Bridge
     from fdn.coordination.claims import Desk
     from fdn.coordination.counter import Counter, Sequence
-    from fdn.coordination.duty import Duty
     from fdn.coordination.election import Election
     from fdn.coordination.eventual import Eventual
     from fdn.coordination.kv import Kv
@@ -20,6 +19,7 @@ if TYPE_CHECKING:
     from fdn.coordination.queue import Queue
     from fdn.coordination.quorum import QuorumRegisters
     from fdn.coordination.semaphore import Semaphore
+    from fdn.coordination.singleton_timer import SingletonTimer
 
 __all__ = ("AgreementVerbs",)
 
@@ -45,7 +45,7 @@ class AgreementVerbs(Assembly):
             delay: Seconds for which nobody else gets it after it was lost so.
             timeout: Seconds to wait for it; None takes `calls.timeout_s`.
         """
-        from consensus.lines import Enter, Kind
+        from fdn.consensus.claims import Enter, Kind
         from fdn.coordination.lock import Lock
 
         return Lock(self._desk, Enter(Kind.LOCK, name), ttl=ttl, delay=delay, timeout=timeout)
@@ -121,8 +121,8 @@ class AgreementVerbs(Assembly):
     async def once(
         self, name: str, work: Callable[[], Awaitable[bytes | str]], *, ttl: float | None = None, timeout: float = 60.0
     ) -> bytes:
-        """Have something done by one node, and give all who ask what came of it. See `fdn.coordination.once.once`."""
-        from fdn.coordination.once import once
+        """Run `work` on one node, and return its result to every caller. See `fdn.coordination.run_once.once`."""
+        from fdn.coordination.run_once import once
 
         return await once(self.kv, self.lock(f"fdn.once/{name}", ttl=ttl, timeout=timeout), name, work)
 
@@ -149,14 +149,14 @@ class AgreementVerbs(Assembly):
         return await self._host.run(self._control.requests.answer_here(request, payload))
 
     @functools.cached_property
-    def _duties(self) -> "list[Duty]":
+    def _duties(self) -> "list[SingletonTimer]":
         return []
 
-    def _duty(self, name: str) -> "Duty":
+    def _duty(self, name: str) -> "SingletonTimer":
         """Something that one node does for all; it begins with the timers."""
-        from fdn.coordination.duty import Duty
+        from fdn.coordination.singleton_timer import SingletonTimer
 
-        duty = Duty(name, lambda: self.election(f"fdn.every/{name}"))
+        duty = SingletonTimer(name, lambda: self.election(f"fdn.every/{name}"))
         self._duties.append(duty)
         self._closers.append(duty.close)
         return duty

@@ -5,12 +5,12 @@ from threading import get_ident
 from typing import Any, Literal, overload
 
 from fdn.assembly import Assembly
-from fdn.messaging.delivery.promise import DeliveryClass, Promise, promise
-from fdn.messaging.event_handlers import OrderedBy
-from fdn.messaging.event_queue import Gap
-from fdn.messaging.interceptors import Outgoing, compose_send
-from fdn.messaging.payloads import PLAIN, decoder_for
-from fdn.messaging.subscriptions import Event, Subscription
+from fdn.events.delivery.classes import DeliveryClass, Promise, promise
+from fdn.events.handlers import OrderedBy
+from fdn.events.queue import Gap
+from fdn.events.subscriptions import Event, Subscription
+from fdn.messages.interceptors import Outgoing, compose_send
+from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.runtime.send_options import NO_OPTIONS, Key, SendOptions
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options
 

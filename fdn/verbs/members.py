@@ -6,24 +6,24 @@ from collections.abc import AsyncIterator, Mapping
 from typing import Any
 
 from fdn.assembly import Assembly
+from fdn.blobs.blobs import BlobsStats
+from fdn.calls.caller import CallerStats
 from fdn.errors import BadRequest, NotFound
-from fdn.messaging.blobs.blobs import BlobsStats
-from fdn.messaging.calls import CallerStats
-from fdn.messaging.delivery.courier import CourierStats
-from fdn.messaging.dispatch import DispatchStats
-from fdn.messaging.events import EventsStats
-from fdn.messaging.offers import Offer
-from fdn.messaging.topology import Topology
+from fdn.events.delivery.courier import CourierStats
+from fdn.events.service import EventsStats
+from fdn.handlers.dispatch import DispatchStats
+from fdn.messages.offers import Offer
 from fdn.runtime.control_interface import ControlPlaneStats
 from fdn.runtime.data_plane import DataPlaneStats
 from fdn.runtime.facts import Fact
 from fdn.runtime.timers import TimersStats
 from fdn.runtime.view import Member
-from fdn.services.outside import OutsideStats
+from fdn.services.http_dns import OutsideStats
 from fdn.services.registry.service import Registry
 from fdn.services.resilience.service import ServicesStats
-from transports.channel import Channel
-from transports.shm.pool import PoolStats
+from fdn.services.system.topology import Topology
+from fdn.transports.channel import Channel
+from fdn.transports.shm.pool import PoolStats
 
 __all__ = ("MemberVerbs", "NodeStats")
 

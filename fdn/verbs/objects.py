@@ -4,9 +4,9 @@ import math
 from typing import TYPE_CHECKING, Any
 
 from fdn.assembly import Assembly
+from fdn.blobs.blobs import BlobSource
 from fdn.errors import BadRequest
-from fdn.messaging.blobs.blob import Blob
-from fdn.messaging.blobs.blobs import BlobSource
+from fdn.messages.blob import Blob
 
 if TYPE_CHECKING:
     import numpy

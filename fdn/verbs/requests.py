@@ -9,15 +9,15 @@ from typing import Any, overload
 import msgspec
 
 from fdn.assembly import Assembly
+from fdn.calls.proxy import make_proxy
+from fdn.calls.retry import Retry
+from fdn.calls.stream_calls import Items, OpenCall
+from fdn.calls.streams import Stream
 from fdn.context import deadline
 from fdn.errors import BadRequest
-from fdn.messaging.delivery.promise import DeliveryClass, Promise, promise
-from fdn.messaging.interceptors import Outgoing, compose_send
-from fdn.messaging.payloads import PLAIN, decode, decoder_for
-from fdn.messaging.proxy import make_proxy
-from fdn.messaging.retry import Retry
-from fdn.messaging.stream_calls import Items, OpenCall
-from fdn.messaging.streams import Stream
+from fdn.events.delivery.classes import DeliveryClass, Promise, promise
+from fdn.messages.interceptors import Outgoing, compose_send
+from fdn.messages.payloads import PLAIN, decode, decoder_for
 from fdn.runtime.send_options import NO_OPTIONS, Key, SendOptions
 from fdn.services.registry.matching import match_of
 from fdn.settings.policy import Policy
@@ -59,7 +59,7 @@ class RequestVerbs(Assembly):
     ) -> Awaitable[None]: ...
 
     def cast(self, target: str, payload: Any = None, **options: Any) -> Awaitable[None]:
-        """Await it to send without waiting for an answer. See `fdn.messaging.calls.Caller.cast`.
+        """Await it to send without waiting for an answer. See `fdn.calls.caller.Caller.cast`.
 
         At most once, unless `delivery` says more. Casts from one task to one node arrive in order, as long as there is
         one lane (`data.parallelism`), nobody gives a priority and none is so large that it goes in pieces

@@ -16,8 +16,8 @@ import msgspec
 import fdn
 from fdn.runtime.control_plane import ControlPlane
 from fdn.testing import ProcessCluster
-from transports.channel import Channel
-from transports.wire.envelope import Envelope, Kind
+from fdn.transports.channel import Channel
+from fdn.transports.wire.envelope import Envelope, Kind
 
 MIB = 1024 * 1024
 INTERVAL_S = 0.002

@@ -4,8 +4,8 @@ import re
 
 import pytest
 
+from fdn.topologies.swim import SwimSettings
 from tests.docs.snippets import ROOT
-from topologies.swim import SwimSettings
 
 DESIGN = (ROOT / "docs" / "explanation" / "design.md").read_text(encoding="utf-8")
 

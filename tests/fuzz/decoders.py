@@ -13,33 +13,33 @@ from typing import Any, Final
 
 import msgspec
 
-from consensus import errors as consensus
-from consensus.machine.commands import decode_command
-from consensus.raft import messages as raft
-from consensus.raft.configuration import decode as decode_configuration
 from fdn.client import codec
-from fdn.coordination import questions
+from fdn.consensus import errors as consensus
+from fdn.consensus.machine.commands import decode_command
+from fdn.consensus.raft import messages as raft
+from fdn.consensus.raft.configuration import decode as decode_configuration
+from fdn.coordination import messages as questions
 from fdn.errors import Error, from_wire
-from fdn.messaging import payloads
-from fdn.messaging.blobs.reference import unpack_reference
-from fdn.messaging.offers import decode_offer, decode_offers, split_offers
+from fdn.messages import payloads
+from fdn.messages.blob_reference import unpack_reference
+from fdn.messages.offers import decode_offer, decode_offers, split_offers
 from fdn.runtime.bulk import messages as bulk
 from fdn.runtime.send_options import options_from_wire
+from fdn.topologies import errors as topologies
+from fdn.topologies import records
+from fdn.topologies.anti_entropy import messages as anti_entropy
+from fdn.topologies.plumtree import messages as plumtree
+from fdn.topologies.relay import messages as relay
+from fdn.topologies.swim import messages as swim
+from fdn.topologies.switching import messages as switching
+from fdn.transports import errors as transports
+from fdn.transports.intake import Intake
+from fdn.transports.limits import Limits
+from fdn.transports.packing import unpack
+from fdn.transports.transport import Batch
+from fdn.transports.wire.batch import decode_batch
+from fdn.transports.wire.handshake import Bye, Hello, Refused, Welcome
 from tools.hostile import golden
-from topologies import errors as topologies
-from topologies import records
-from topologies.anti_entropy import messages as anti_entropy
-from topologies.plumtree import messages as plumtree
-from topologies.relay import messages as relay
-from topologies.swim import messages as swim
-from topologies.switching import messages as switching
-from transports import errors as transports
-from transports.intake import Intake
-from transports.limits import Limits
-from transports.packing import unpack
-from transports.transport import Batch
-from transports.wire.batch import decode_batch
-from transports.wire.handshake import Bye, Hello, Refused, Welcome
 
 __all__ = ("DECODERS", "run")
 

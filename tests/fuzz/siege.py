@@ -13,14 +13,14 @@ from typing import Any
 import msgspec
 
 import fdn
+from fdn.transports.channel import Channel
+from fdn.transports.memory import MemoryConnection, MemoryTransport
+from fdn.transports.transport import Batch
+from fdn.transports.wire.envelope import Kind
 from tests.unit.fdn.harness import World, virtual
 from tests.unit.transports.harness import Dialled
 from tools.hostile import Inputs
 from tools.victim import app
-from transports.channel import Channel
-from transports.memory import MemoryConnection, MemoryTransport
-from transports.transport import Batch
-from transports.wire.envelope import Kind
 
 __all__ = ("ROLES", "Message", "Siege", "besiege", "kept")
 

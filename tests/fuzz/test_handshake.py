@@ -6,12 +6,12 @@ import msgspec
 import pytest
 
 from fdn.runtime.sessions import Session, Sessions
+from fdn.transports.channel import Channel
+from fdn.transports.errors import RemoteProtocolError
+from fdn.transports.wire.batch import decode_batch
+from fdn.transports.wire.envelope import Kind
 from tests.unit.fdn.runtime.harness import FakeListener, batch, greeter
 from tools.hostile import Inputs
-from transports.channel import Channel
-from transports.errors import RemoteProtocolError
-from transports.wire.batch import decode_batch
-from transports.wire.envelope import Kind
 
 SESSIONS_MAX = 8
 

@@ -14,7 +14,7 @@ PUBLIC = [path for path in FILES if path.name == "__init__.py" or not path.name.
 
 
 def module_name(path: Path) -> str:
-    parts = path.with_suffix("").parts
+    parts = (path if path.parts[0] == "fdn" else "fdn" / path).with_suffix("").parts
     return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
 
 
@@ -23,7 +23,7 @@ def mirror(path: Path) -> Path:
 
 
 def needs_test(path: Path) -> bool:
-    """All but tables of contents, private modules, and protocols that hold no behaviour of their own."""
+    """All but tables of contents, private modules, and protocols and enums that hold no behaviour of their own."""
     if path.name.startswith("_"):
         return False
     tree = ast.parse((ROOT / path).read_text(encoding="utf-8"))
@@ -32,7 +32,10 @@ def needs_test(path: Path) -> bool:
         for node in tree.body
     )
     functions = (node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef))
-    return not is_protocol or any(does_something(function) for function in functions)
+    is_enum = [ast.unparse(base) for node in tree.body if isinstance(node, ast.ClassDef) for base in node.bases] == [
+        "enum.Enum"
+    ]
+    return not (is_protocol or is_enum) or any(does_something(function) for function in functions)
 
 
 def does_something(function: ast.FunctionDef | ast.AsyncFunctionDef) -> bool:

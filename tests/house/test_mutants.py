@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from fdn.sim.scenarios import SCENARIOS
 from tools import mutants
-from tools.sim import play
+from tools.sim.command import play
+from tools.sim.scenarios import SCENARIOS
 
 ROOT = Path(__file__).parents[2]
 PATCHES = sorted((ROOT / "tests" / "mutants").rglob("*.patch"))

@@ -11,10 +11,10 @@ import msgpack
 import msgspec
 import pytest
 
+from fdn.transports.channel import Channel
+from fdn.transports.wire.envelope import Envelope, Kind
 from tests.unit.fdn.harness import Mallory, World, until, virtual
 from tools.victim import app
-from transports.channel import Channel
-from transports.wire.envelope import Envelope, Kind
 
 ROOT = Path(__file__).parents[2]
 ROOMS = ("fdn", "transports", "topologies", "consensus")
@@ -25,10 +25,10 @@ BY_NAME = {
     "fdn/__init__.py": "a name of ours",
     "fdn/bench/worker.py": "a role of ours",
     "fdn/cli/root.py": "a command of ours",
-    "fdn/coordination/place.py": "a part of ours, when it is first needed",
+    "fdn/coordination/lazy_consensus.py": "a part of ours, when it is first needed",
     "fdn/discovery/strategies.py": "a kind of source that we know, from the settings",
     "fdn/loading.py": "the user's, on the command line",
-    "fdn/local/leash.py": "the one that we were started with",
+    "fdn/processes/leash.py": "the one that we were started with",
     "fdn/testing/__init__.py": "a name of ours",
 }
 SOURCES = [path for room in ROOMS for path in sorted((ROOT / room).rglob("*.py"))]

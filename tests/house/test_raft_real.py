@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from fdn.sim import Operation, Outcome, from_json_lines
 from tools import raft_real
-from tools.sim import play
+from tools.sim import Operation, Outcome, from_json_lines
+from tools.sim.command import play
 
 
 @pytest.mark.timeout(240)  # a busy machine starts processes slowly

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from fdn.sim import Crash, Scenario, Study, Violation
-from tools import sim
+from tools.sim import Crash, Scenario, Study, Violation
+from tools.sim import command as sim
 
 
 def plan(simulation, count):

@@ -16,9 +16,9 @@ from fdn.keys.authorized import Entry
 from fdn.keys.files import KeyFolder
 from fdn.keys.rules import Rule
 from fdn.testing import NodeProcess, ProcessCluster, eventually, first_line
+from fdn.transports.zmq.keypair import new_keypair
 from tests.interop.listener import Listener
 from tests.interop.peers import PATIENCE_S, PATIENT, Failure, Peer
-from transports.zmq.keypair import new_keypair
 
 __all__ = ("CAPABILITIES", "Scene")
 

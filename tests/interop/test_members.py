@@ -10,15 +10,15 @@ import msgpack
 import msgspec
 import pytest
 
-from fdn.messaging.offers import decode_offers
+from fdn.messages.offers import decode_offers
 from fdn.runtime.view import NodeRecord
-from topologies import records
-from topologies.anti_entropy.tree import MerkleTree, digest_of
-from topologies.identity import NodeId
-from topologies.swim import messages as swim
-from topologies.swim.membership import Membership
-from topologies.swim.settings import SwimSettings
-from transports.wire.batch import decode_batch
+from fdn.topologies import records
+from fdn.topologies.anti_entropy.tree import MerkleTree, digest_of
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim import messages as swim
+from fdn.topologies.swim.membership import Membership
+from fdn.topologies.swim.settings import SwimSettings
+from fdn.transports.wire.batch import decode_batch
 
 VECTORS: dict[str, Any] = json.loads((Path(__file__).parent / "vectors.json").read_text(encoding="utf-8"))
 CODECS = {"fdn.swim": swim, "fdn.records": records}

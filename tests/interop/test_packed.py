@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from transports.errors import MalformedBatch
-from transports.packing import unpack
+from fdn.transports.errors import MalformedBatch
+from fdn.transports.packing import unpack
 
 VECTORS: dict[str, Any] = json.loads((Path(__file__).parent / "vectors.json").read_text(encoding="utf-8"))
 

@@ -9,16 +9,16 @@ import msgspec
 import numpy
 import pytest
 
-from fdn.messaging.blobs.reference import EXT_BLOB, pack_reference, unpack_reference
-from fdn.messaging.payloads import decode, encode
-from transports.assembly import Assembled, Assembly, BufferPool
-from transports.bulk import Bulk
-from transports.errors import MalformedBatch, UnknownWireVersion
-from transports.limits import Limits
-from transports.parcel import encode_alone, whole
-from transports.wire.batch import decode_batch, encode_batch
-from transports.wire.envelope import Envelope, Kind, MetaKey
-from transports.wire.handshake import Bye, Hello, Refused, Role, Welcome
+from fdn.messages.blob_reference import EXT_BLOB, pack_reference, unpack_reference
+from fdn.messages.payloads import decode, encode
+from fdn.transports.assembly import Assembled, Assembly, BufferPool
+from fdn.transports.bulk import Bulk
+from fdn.transports.errors import MalformedBatch, UnknownWireVersion
+from fdn.transports.limits import Limits
+from fdn.transports.parcel import encode_alone, whole
+from fdn.transports.wire.batch import decode_batch, encode_batch
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+from fdn.transports.wire.handshake import Bye, Hello, Refused, Role, Welcome
 
 VECTORS = json.loads(Path(__file__).with_name("vectors.json").read_text(encoding="utf-8"))
 BATCHES = [pytest.param(vector, id=vector["name"]) for vector in VECTORS["batches"]]

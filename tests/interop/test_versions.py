@@ -5,13 +5,13 @@ import pytest
 
 import fdn
 from fdn.testing import NodeProcess, eventually
+from fdn.topologies import records
+from fdn.topologies.swim import messages as swim
+from fdn.transports.wire.batch import decode_batch
+from fdn.transports.wire.envelope import Kind
+from fdn.transports.wire.handshake import Bye, Hello, Welcome
 from tests.interop.elder import FRAMES, Elder
 from tests.interop.peers import PATIENCE_S
-from topologies import records
-from topologies.swim import messages as swim
-from transports.wire.batch import decode_batch
-from transports.wire.envelope import Kind
-from transports.wire.handshake import Bye, Hello, Welcome
 
 READERS = {
     Kind.HELLO: lambda body: msgspec.msgpack.decode(body, type=Hello),

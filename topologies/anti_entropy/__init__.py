@@ -1,7 +1,7 @@
 """Anti-entropy: two replicas find out where they differ, and exchange that. Start with `anti_entropy.anti_entropy`."""
 
-from topologies.anti_entropy.anti_entropy import AntiEntropy
-from topologies.anti_entropy.interface import (
+from fdn.topologies.anti_entropy.anti_entropy import AntiEntropy
+from fdn.topologies.anti_entropy.interface import (
     AntiEntropyEffect,
     AntiEntropyInput,
     AntiEntropyReceived,
@@ -13,9 +13,9 @@ from topologies.anti_entropy.interface import (
     Put,
     Sync,
 )
-from topologies.anti_entropy.messages import Entries, Entry, Message, decode, encode
-from topologies.anti_entropy.settings import AntiEntropySettings
-from topologies.anti_entropy.tree import MerkleTree
+from fdn.topologies.anti_entropy.messages import Entries, Entry, Message, decode, encode
+from fdn.topologies.anti_entropy.settings import AntiEntropySettings
+from fdn.topologies.anti_entropy.tree import MerkleTree
 
 __all__ = (
     "AntiEntropy",

@@ -26,7 +26,7 @@ import random
 from collections.abc import Iterable, Mapping
 from typing import TypeVar, assert_never
 
-from topologies.anti_entropy.interface import (
+from fdn.topologies.anti_entropy.interface import (
     AntiEntropyEffect,
     AntiEntropyInput,
     AntiEntropyReceived,
@@ -38,7 +38,7 @@ from topologies.anti_entropy.interface import (
     Put,
     Sync,
 )
-from topologies.anti_entropy.messages import (
+from fdn.topologies.anti_entropy.messages import (
     Compare,
     Entries,
     Entry,
@@ -49,10 +49,10 @@ from topologies.anti_entropy.messages import (
     is_sane,
     supersedes,
 )
-from topologies.anti_entropy.settings import AntiEntropySettings
-from topologies.anti_entropy.tree import DEPTH, MerkleTree, digest_of
-from topologies.identity import NodeId
-from topologies.swim.interface import Tick
+from fdn.topologies.anti_entropy.settings import AntiEntropySettings
+from fdn.topologies.anti_entropy.tree import DEPTH, MerkleTree, digest_of
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim.interface import Tick
 
 __all__ = ("AntiEntropy",)
 

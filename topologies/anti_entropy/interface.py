@@ -2,9 +2,9 @@
 
 import dataclasses
 
-from topologies.anti_entropy.messages import Entry, Message
-from topologies.identity import NodeId
-from topologies.swim.interface import Tick
+from fdn.topologies.anti_entropy.messages import Entry, Message
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim.interface import Tick
 
 __all__ = (
     "AntiEntropyEffect",

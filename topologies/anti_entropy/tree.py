@@ -13,7 +13,7 @@ from typing import Final
 
 import blake3
 
-from topologies.anti_entropy.messages import Summary, Version
+from fdn.topologies.anti_entropy.messages import Summary, Version
 
 __all__ = ("DEPTH", "DIGEST_BYTES", "MerkleTree", "digest_of")
 

@@ -12,7 +12,7 @@ the last message that it sends there as a client, and closes the link when the o
 before has arrived (`Detached`). A place that a server gave up by itself, since it held the client dead, say, is found
 out when the client renews it.
 
-The driver's duties are those of every overlay (`topologies.overlay`).
+The driver's duties are those of every overlay (`fdn.topologies.overlay`).
 """
 
 import dataclasses
@@ -21,13 +21,13 @@ import random
 from collections.abc import Mapping
 from typing import assert_never
 
-from topologies.client_server.guests import Guests
-from topologies.client_server.homes import Homes
-from topologies.client_server.messages import Attach, Attached, Detach, Detached, Refused, is_sane
-from topologies.client_server.settings import ClientServerSettings
-from topologies.held_links import HeldLinks
-from topologies.identity import NodeId
-from topologies.overlay import (
+from fdn.topologies.client_server.guests import Guests
+from fdn.topologies.client_server.homes import Homes
+from fdn.topologies.client_server.messages import Attach, Attached, Detach, Detached, Refused, is_sane
+from fdn.topologies.client_server.settings import ClientServerSettings
+from fdn.topologies.held_links import HeldLinks
+from fdn.topologies.identity import NodeId
+from fdn.topologies.overlay import (
     LinkDown,
     LinkUp,
     OverlayEffect,
@@ -37,8 +37,8 @@ from topologies.overlay import (
     OverlaySend,
     Pinned,
 )
-from topologies.swim.interface import MemberChanged, Tick
-from topologies.swim.messages import Claim, Status
+from fdn.topologies.swim.interface import MemberChanged, Tick
+from fdn.topologies.swim.messages import Claim, Status
 
 __all__ = ("ClientServer", "ClientServerStats")
 
@@ -95,7 +95,7 @@ class ClientServer:
         self._move_count = self._failed_count = self._refused_count = self._stale_count = self._ignored_count = 0
 
     def handle(self, input: OverlayInput, now: float) -> list[OverlayEffect | OverlaySend]:
-        """Take in one input; see `topologies.overlay` for what the effects ask."""
+        """Take in one input; see `fdn.topologies.overlay` for what the effects ask."""
         self._now = now
         match input:
             case MemberChanged():

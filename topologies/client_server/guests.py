@@ -4,8 +4,8 @@ import dataclasses
 import math
 from collections.abc import Iterator
 
-from topologies.client_server.settings import ClientServerSettings
-from topologies.identity import NodeId
+from fdn.topologies.client_server.settings import ClientServerSettings
+from fdn.topologies.identity import NodeId
 
 __all__ = ("Guests",)
 

@@ -10,8 +10,8 @@ import hashlib
 import math
 import random
 
-from topologies.client_server.settings import ClientServerSettings
-from topologies.identity import NodeId
+from fdn.topologies.client_server.settings import ClientServerSettings
+from fdn.topologies.identity import NodeId
 
 __all__ = ("Homes", "preference")
 

@@ -8,7 +8,7 @@ earlier stay means nothing to the present.
 from collections.abc import Mapping
 from typing import Final
 
-from topologies.overlay import OverlayMessage
+from fdn.topologies.overlay import OverlayMessage
 
 __all__ = ("Attach", "Attached", "Detach", "Detached", "Message", "Refused", "is_sane")
 

@@ -1,8 +1,8 @@
-"""HyParView: a few neighbours each, among thousands. Start with `topologies.hyparview.hyparview`."""
+"""HyParView: a few neighbours each, among thousands. Start with `fdn.topologies.hyparview.hyparview`."""
 
-from topologies.hyparview.hyparview import HyParView
-from topologies.hyparview.interface import HyParViewStats
-from topologies.hyparview.messages import Message, Peer
-from topologies.hyparview.settings import HyParViewSettings
+from fdn.topologies.hyparview.hyparview import HyParView
+from fdn.topologies.hyparview.interface import HyParViewStats
+from fdn.topologies.hyparview.messages import Message, Peer
+from fdn.topologies.hyparview.settings import HyParViewSettings
 
 __all__ = ("HyParView", "HyParViewSettings", "HyParViewStats", "Message", "Peer")

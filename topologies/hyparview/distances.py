@@ -7,7 +7,7 @@ chose them, which keep the overlay in one piece.
 from collections.abc import Iterable
 from typing import Final
 
-from topologies.identity import NodeId
+from fdn.topologies.identity import NodeId
 
 __all__ = ("Distances",)
 

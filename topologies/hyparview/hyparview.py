@@ -30,7 +30,7 @@ Where we depart from the paper, and why:
 - Membership (SWIM) has the last word on who is dead or has left: such a peer is dropped from everywhere, and a shuffle
   that mentions that life of it does not bring it back.
 
-The driver's duties are those of every overlay (`topologies.overlay`).
+The driver's duties are those of every overlay (`fdn.topologies.overlay`).
 """
 
 import dataclasses
@@ -40,10 +40,10 @@ import random
 from collections.abc import Mapping
 from typing import assert_never
 
-from topologies.held_links import HeldLinks
-from topologies.hyparview.distances import Distances
-from topologies.hyparview.interface import HyParViewStats
-from topologies.hyparview.messages import (
+from fdn.topologies.held_links import HeldLinks
+from fdn.topologies.hyparview.distances import Distances
+from fdn.topologies.hyparview.interface import HyParViewStats
+from fdn.topologies.hyparview.messages import (
     PEERS_MAX,
     Accept,
     Disconnect,
@@ -58,12 +58,12 @@ from topologies.hyparview.messages import (
     ShuffleReply,
     is_sane,
 )
-from topologies.hyparview.passive_view import PassiveView
-from topologies.hyparview.roster import Roster
-from topologies.hyparview.search import Search
-from topologies.hyparview.settings import HyParViewSettings
-from topologies.identity import NodeId
-from topologies.overlay import (
+from fdn.topologies.hyparview.passive_view import PassiveView
+from fdn.topologies.hyparview.roster import Roster
+from fdn.topologies.hyparview.search import Search
+from fdn.topologies.hyparview.settings import HyParViewSettings
+from fdn.topologies.identity import NodeId
+from fdn.topologies.overlay import (
     LinkDown,
     LinkUp,
     OverlayEffect,
@@ -73,8 +73,8 @@ from topologies.overlay import (
     OverlaySend,
     Pinned,
 )
-from topologies.swim.interface import MemberChanged, Tick
-from topologies.swim.messages import Claim, Status
+from fdn.topologies.swim.interface import MemberChanged, Tick
+from fdn.topologies.swim.messages import Claim, Status
 
 __all__ = ("HyParView",)
 
@@ -184,7 +184,7 @@ class HyParView:
         self._demoted_count = self._lost_count = self._stale_count = self._ignored_count = 0
 
     def handle(self, input: OverlayInput, now: float) -> list[OverlayEffect | OverlaySend]:
-        """Take in one input; see `topologies.overlay` for what the effects ask."""
+        """Take in one input; see `fdn.topologies.overlay` for what the effects ask."""
         self._now = now
         match input:
             case OverlayReceived(sender, message):

@@ -1,4 +1,4 @@
-"""What HyParView tells of itself; its inputs and effects are those of every overlay (`topologies.overlay`)."""
+"""What HyParView tells of itself; its inputs and effects are those of every overlay (`fdn.topologies.overlay`)."""
 
 import dataclasses
 

@@ -12,8 +12,8 @@ from typing import Final
 
 import msgspec
 
-from topologies.identity import Incarnation, NodeId
-from topologies.overlay import OverlayMessage
+from fdn.topologies.identity import Incarnation, NodeId
+from fdn.topologies.overlay import OverlayMessage
 
 __all__ = (
     "PEERS_MAX",

@@ -3,8 +3,8 @@
 import random
 from collections.abc import Collection, Iterable, Iterator
 
-from topologies.hyparview.messages import Peer
-from topologies.identity import NodeId
+from fdn.topologies.hyparview.messages import Peer
+from fdn.topologies.identity import NodeId
 
 __all__ = ("PassiveView",)
 

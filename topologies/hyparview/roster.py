@@ -3,8 +3,8 @@
 import random
 from collections.abc import Collection
 
-from topologies.hyparview.messages import Peer
-from topologies.identity import Incarnation, NodeId
+from fdn.topologies.hyparview.messages import Peer
+from fdn.topologies.identity import Incarnation, NodeId
 
 __all__ = ("Roster",)
 

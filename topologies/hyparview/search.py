@@ -2,8 +2,8 @@
 
 import random
 
-from topologies.hyparview.settings import HyParViewSettings
-from topologies.identity import NodeId
+from fdn.topologies.hyparview.settings import HyParViewSettings
+from fdn.topologies.identity import NodeId
 
 __all__ = ("Search",)
 

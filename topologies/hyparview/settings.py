@@ -3,7 +3,7 @@
 import dataclasses
 import math
 
-from topologies.hyparview.messages import PEERS_MAX
+from fdn.topologies.hyparview.messages import PEERS_MAX
 
 __all__ = ("HyParViewSettings",)
 

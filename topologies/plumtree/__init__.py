@@ -1,6 +1,6 @@
-"""Plumtree: broadcasts along trees that mend themselves. Start with `topologies.plumtree.plumtree`."""
+"""Plumtree: broadcasts along trees that mend themselves. Start with `fdn.topologies.plumtree.plumtree`."""
 
-from topologies.plumtree.interface import (
+from fdn.topologies.plumtree.interface import (
     Broadcast,
     Delivered,
     Learned,
@@ -13,9 +13,9 @@ from topologies.plumtree.interface import (
     PlumtreeSend,
     PlumtreeStats,
 )
-from topologies.plumtree.messages import Message, MessageId, decode, encode
-from topologies.plumtree.plumtree import Plumtree
-from topologies.plumtree.settings import PlumtreeSettings
+from fdn.topologies.plumtree.messages import Message, MessageId, decode, encode
+from fdn.topologies.plumtree.plumtree import Plumtree
+from fdn.topologies.plumtree.settings import PlumtreeSettings
 
 __all__ = (
     "Broadcast",

@@ -2,9 +2,9 @@
 
 import dataclasses
 
-from topologies.identity import NodeId
-from topologies.plumtree.messages import Message, MessageId
-from topologies.swim.interface import Tick
+from fdn.topologies.identity import NodeId
+from fdn.topologies.plumtree.messages import Message, MessageId
+from fdn.topologies.swim.interface import Tick
 
 __all__ = (
     "Broadcast",

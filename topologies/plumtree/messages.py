@@ -1,6 +1,6 @@
 """What Plumtree nodes say to one another, and the bounds within which it is believed.
 
-Messages are MessagePack arrays that begin with their name, with their version before them (`topologies.versions`).
+Messages are MessagePack arrays that begin with their name, with their version before them (`fdn.topologies.versions`).
 Fields are only ever appended, with defaults; those that a later version appends are ignored. `tree` is the root of the
 tree that a message travels on, empty for the tree that all roots share.
 """
@@ -9,9 +9,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from topologies.errors import RemoteProtocolError
-from topologies.identity import NodeId
-from topologies.versions import pack, unpack
+from fdn.topologies.errors import RemoteProtocolError
+from fdn.topologies.identity import NodeId
+from fdn.topologies.versions import pack, unpack
 
 __all__ = (
     "ID_MAX",

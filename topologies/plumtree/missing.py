@@ -4,8 +4,8 @@ import dataclasses
 import heapq
 import math
 
-from topologies.identity import NodeId
-from topologies.plumtree.messages import Announcement, MessageId
+from fdn.topologies.identity import NodeId
+from fdn.topologies.plumtree.messages import Announcement, MessageId
 
 __all__ = ("Missing",)
 

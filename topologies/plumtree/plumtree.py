@@ -32,8 +32,8 @@ The driver's duties, in order:
 import math
 from typing import assert_never
 
-from topologies.identity import NodeId
-from topologies.plumtree.interface import (
+from fdn.topologies.identity import NodeId
+from fdn.topologies.plumtree.interface import (
     Broadcast,
     Delivered,
     Learned,
@@ -46,7 +46,7 @@ from topologies.plumtree.interface import (
     PlumtreeSend,
     PlumtreeStats,
 )
-from topologies.plumtree.messages import (
+from fdn.topologies.plumtree.messages import (
     ID_MAX,
     ROUND_MAX,
     SHARED,
@@ -59,12 +59,12 @@ from topologies.plumtree.messages import (
     Prune,
     is_sane,
 )
-from topologies.plumtree.missing import Missing
-from topologies.plumtree.received import Received
-from topologies.plumtree.settings import PlumtreeSettings
-from topologies.plumtree.store import Store, Stored
-from topologies.plumtree.trees import Trees
-from topologies.swim.interface import Tick
+from fdn.topologies.plumtree.missing import Missing
+from fdn.topologies.plumtree.received import Received
+from fdn.topologies.plumtree.settings import PlumtreeSettings
+from fdn.topologies.plumtree.store import Store, Stored
+from fdn.topologies.plumtree.trees import Trees
+from fdn.topologies.swim.interface import Tick
 
 __all__ = ("Plumtree",)
 

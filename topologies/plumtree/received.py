@@ -2,8 +2,8 @@
 
 from collections import OrderedDict
 
-from topologies.identity import NodeId
-from topologies.plumtree.messages import MessageId
+from fdn.topologies.identity import NodeId
+from fdn.topologies.plumtree.messages import MessageId
 
 __all__ = ("Received",)
 

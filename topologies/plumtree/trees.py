@@ -3,8 +3,8 @@
 import math
 from collections import OrderedDict
 
-from topologies.identity import NodeId
-from topologies.plumtree.messages import SHARED
+from fdn.topologies.identity import NodeId
+from fdn.topologies.plumtree.messages import SHARED
 
 __all__ = ("Trees",)
 

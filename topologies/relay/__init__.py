@@ -11,8 +11,8 @@ only follows it, over direct links, and can check that a message came from the n
 is merely faster must be so by a factor and for a while, and so must the direct way before it is taken again.
 """
 
-from topologies.relay.messages import Ask, Echo, Path, Probe, RelayMessage, decode, encode
-from topologies.relay.routes import (
+from fdn.topologies.relay.messages import Ask, Echo, Path, Probe, RelayMessage, decode, encode
+from fdn.topologies.relay.routes import (
     Adopt,
     InUse,
     LinksUp,
@@ -27,7 +27,7 @@ from topologies.relay.routes import (
     RouteChanged,
     Undeliverable,
 )
-from topologies.relay.settings import RelaySettings
+from fdn.topologies.relay.settings import RelaySettings
 
 __all__ = (
     "Adopt",

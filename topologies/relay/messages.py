@@ -7,8 +7,8 @@ from typing import Annotated, Final
 
 import msgspec
 
-from topologies.errors import RemoteProtocolError
-from topologies.identity import NodeId
+from fdn.topologies.errors import RemoteProtocolError
+from fdn.topologies.identity import NodeId
 
 __all__ = ("RELAYS_MAX", "Ask", "Echo", "Path", "Probe", "RelayMessage", "decode", "encode")
 

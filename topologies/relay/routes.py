@@ -17,11 +17,11 @@ import random
 from collections.abc import Mapping
 from typing import Final, assert_never
 
-from topologies.identity import NodeId
-from topologies.relay.measure import Direct
-from topologies.relay.messages import RELAYS_MAX, Ask, Echo, Path, Probe, RelayMessage
-from topologies.relay.settings import RelaySettings
-from topologies.swim.interface import Tick
+from fdn.topologies.identity import NodeId
+from fdn.topologies.relay.measure import Direct
+from fdn.topologies.relay.messages import RELAYS_MAX, Ask, Echo, Path, Probe, RelayMessage
+from fdn.topologies.relay.settings import RelaySettings
+from fdn.topologies.swim.interface import Tick
 
 __all__ = (
     "Adopt",

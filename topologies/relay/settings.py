@@ -3,7 +3,7 @@
 import dataclasses
 import math
 
-from topologies.relay.messages import RELAYS_MAX
+from fdn.topologies.relay.messages import RELAYS_MAX
 
 __all__ = ("RelaySettings",)
 

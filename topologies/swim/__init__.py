@@ -1,6 +1,6 @@
-"""SWIM membership: who is alive. Start with `topologies.swim.swim`."""
+"""SWIM membership: who is alive. Start with `fdn.topologies.swim.swim`."""
 
-from topologies.swim.interface import (
+from fdn.topologies.swim.interface import (
     Effect,
     Evidence,
     EvidenceKind,
@@ -17,10 +17,10 @@ from topologies.swim.interface import (
     Tick,
     Told,
 )
-from topologies.swim.messages import Claim, Message, Status, decode, encode
-from topologies.swim.settings import SwimSettings
-from topologies.swim.statements import Statement
-from topologies.swim.swim import Swim
+from fdn.topologies.swim.messages import Claim, Message, Status, decode, encode
+from fdn.topologies.swim.settings import SwimSettings
+from fdn.topologies.swim.statements import Statement
+from fdn.topologies.swim.swim import Swim
 
 __all__ = (
     "Claim",

@@ -8,8 +8,8 @@ import itertools
 import math
 from collections.abc import Collection, MutableMapping
 
-from topologies.identity import NodeId
-from topologies.swim.messages import Claim
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim.messages import Claim
 
 __all__ = ("Dissemination", "transmissions_max")
 

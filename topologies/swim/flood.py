@@ -10,8 +10,8 @@ import itertools
 from collections.abc import Collection, MutableMapping
 from typing import Final
 
-from topologies.identity import NodeId
-from topologies.swim.messages import Claim
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim.messages import Claim
 
 __all__ = ("Flood",)
 

@@ -3,8 +3,8 @@
 import dataclasses
 import enum
 
-from topologies.identity import NodeId
-from topologies.swim.messages import Claim, Message
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim.messages import Claim, Message
 
 __all__ = (
     "Effect",

@@ -21,10 +21,10 @@ from typing import Final
 
 import msgspec
 
-from topologies.identity import Incarnation, NodeId
-from topologies.swim.interface import MemberChanged
-from topologies.swim.messages import COUNTER_MAX, GENERATION_MAX, Claim, Status
-from topologies.swim.settings import SwimSettings
+from fdn.topologies.identity import Incarnation, NodeId
+from fdn.topologies.swim.interface import MemberChanged
+from fdn.topologies.swim.messages import COUNTER_MAX, GENERATION_MAX, Claim, Status
+from fdn.topologies.swim.settings import SwimSettings
 
 __all__ = ("Membership", "outranks")
 

@@ -9,8 +9,8 @@ from typing import Final
 
 import msgspec
 
-from topologies.errors import RemoteProtocolError
-from topologies.identity import Incarnation, NodeId
+from fdn.topologies.errors import RemoteProtocolError
+from fdn.topologies.identity import Incarnation, NodeId
 
 __all__ = (
     "CLAIMS_MAX",

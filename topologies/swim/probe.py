@@ -19,9 +19,9 @@ import dataclasses
 import math
 import random
 
-from topologies.identity import NodeId
-from topologies.swim.awareness import Awareness
-from topologies.swim.settings import SwimSettings
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim.awareness import Awareness
+from fdn.topologies.swim.settings import SwimSettings
 
 __all__ = ("AskHelpers", "PingPeer", "ProbeEvent", "ProbeFailed", "Prober", "Relay", "TellRequester")
 

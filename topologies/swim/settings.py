@@ -3,7 +3,7 @@
 import dataclasses
 import math
 
-from topologies.swim.messages import CLAIMS_MAX
+from fdn.topologies.swim.messages import CLAIMS_MAX
 
 __all__ = ("SwimSettings",)
 

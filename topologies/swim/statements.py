@@ -7,8 +7,8 @@ than are remembered.
 
 import dataclasses
 
-from topologies.identity import Incarnation, NodeId
-from topologies.swim.messages import Claim, Status
+from fdn.topologies.identity import Incarnation, NodeId
+from fdn.topologies.swim.messages import Claim, Status
 
 __all__ = ("Statement", "Statements")
 

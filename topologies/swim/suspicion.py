@@ -10,8 +10,8 @@ import heapq
 import math
 from collections.abc import Iterator
 
-from topologies.identity import NodeId
-from topologies.swim.settings import SwimSettings
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim.settings import SwimSettings
 
 __all__ = ("Suspicion", "Suspicions", "confirmations_wanted", "timeout_min_s", "timeout_s")
 

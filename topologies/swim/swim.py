@@ -53,11 +53,11 @@ from typing import assert_never
 
 import msgspec
 
-from topologies.identity import NodeId
-from topologies.swim.awareness import Awareness
-from topologies.swim.dissemination import Dissemination, transmissions_max
-from topologies.swim.flood import Flood
-from topologies.swim.interface import (
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim.awareness import Awareness
+from fdn.topologies.swim.dissemination import Dissemination, transmissions_max
+from fdn.topologies.swim.flood import Flood
+from fdn.topologies.swim.interface import (
     Effect,
     Evidence,
     EvidenceKind,
@@ -74,8 +74,8 @@ from topologies.swim.interface import (
     Tick,
     Told,
 )
-from topologies.swim.membership import Membership, outranks
-from topologies.swim.messages import (
+from fdn.topologies.swim.membership import Membership, outranks
+from fdn.topologies.swim.messages import (
     CLAIMS_MAX,
     COUNTER_FIRST_MAX,
     COUNTER_LEAP_MAX,
@@ -92,10 +92,10 @@ from topologies.swim.messages import (
     Status,
     flaw,
 )
-from topologies.swim.probe import AskHelpers, PingPeer, ProbeEvent, ProbeFailed, Prober, TellRequester
-from topologies.swim.settings import SwimSettings
-from topologies.swim.statements import Statement, Statements
-from topologies.swim.suspicion import Suspicion, Suspicions
+from fdn.topologies.swim.probe import AskHelpers, PingPeer, ProbeEvent, ProbeFailed, Prober, TellRequester
+from fdn.topologies.swim.settings import SwimSettings
+from fdn.topologies.swim.statements import Statement, Statements
+from fdn.topologies.swim.suspicion import Suspicion, Suspicions
 
 __all__ = ("Swim",)
 

@@ -1,9 +1,9 @@
-"""Overlays that change while traffic flows. Start with `topologies.switching.switcher`."""
+"""Overlays that change while traffic flows. Start with `fdn.topologies.switching.switcher`."""
 
-from topologies.switching.messages import Layer, Message, Settled, decode, encode
-from topologies.switching.settings import SwitchingSettings
-from topologies.switching.shapes import Shape
-from topologies.switching.switcher import (
+from fdn.topologies.switching.messages import Layer, Message, Settled, decode, encode
+from fdn.topologies.switching.settings import SwitchingSettings
+from fdn.topologies.switching.shapes import Shape
+from fdn.topologies.switching.switcher import (
     Decide,
     Decided,
     Switch,

@@ -5,8 +5,8 @@ import dataclasses
 import math
 from collections.abc import Iterable, Mapping
 
-from topologies.identity import NodeId
-from topologies.overlay import (
+from fdn.topologies.identity import NodeId
+from fdn.topologies.overlay import (
     Connect,
     Disconnect,
     LinkDown,
@@ -19,9 +19,9 @@ from topologies.overlay import (
     OverlaySend,
     Pinned,
 )
-from topologies.swim.interface import MemberChanged, Tick
-from topologies.swim.messages import Claim, Status
-from topologies.switching.messages import Layer, Said
+from fdn.topologies.swim.interface import MemberChanged, Tick
+from fdn.topologies.swim.messages import Claim, Status
+from fdn.topologies.switching.messages import Layer, Said
 
 __all__ = ("Layers",)
 

@@ -1,6 +1,6 @@
 """What nodes say about overlays: which one runs, how to change it, and what each overlay says itself.
 
-Messages are MessagePack arrays that begin with their name, with their version before them (`topologies.versions`).
+Messages are MessagePack arrays that begin with their name, with their version before them (`fdn.topologies.versions`).
 Fields are only ever appended, with defaults.
 """
 
@@ -8,11 +8,11 @@ from typing import Final
 
 import msgspec
 
-from topologies import client_server, hyparview
-from topologies.errors import RemoteProtocolError
-from topologies.identity import NodeId
-from topologies.overlay import OverlayMessage
-from topologies.versions import pack, unpack
+from fdn.topologies import client_server, hyparview
+from fdn.topologies.errors import RemoteProtocolError
+from fdn.topologies.identity import NodeId
+from fdn.topologies.overlay import OverlayMessage
+from fdn.topologies.versions import pack, unpack
 
 __all__ = (
     "NEIGHBOURS_MAX",

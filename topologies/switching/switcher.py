@@ -23,7 +23,7 @@ of. Two that both believe to lead do no harm, since decisions are ordered. Where
 before all cut over (`Decide`): so a part that is cut off from the majority stays as it is, and decisions are ordered as
 they were committed.
 
-The driver's duties are those of every overlay (`topologies.overlay`), and:
+The driver's duties are those of every overlay (`fdn.topologies.overlay`), and:
 
 1. Hand `Switch` to the node that `coordinator` names, and there alone.
 2. Answer `Decide` with `Decided`: when consensus has committed it, or at once where there is none.
@@ -36,8 +36,8 @@ import math
 from collections.abc import Callable, Collection, Iterable
 from typing import assert_never
 
-from topologies.identity import NodeId
-from topologies.overlay import (
+from fdn.topologies.identity import NodeId
+from fdn.topologies.overlay import (
     LinkDown,
     LinkUp,
     Overlay,
@@ -48,11 +48,11 @@ from topologies.overlay import (
     OverlaySend,
     Pinned,
 )
-from topologies.swim.interface import MemberChanged, Tick
-from topologies.switching.layers import Layers
-from topologies.switching.messages import NEIGHBOURS_MAX, Agreed, Layer, Prepare, Ready, Said, Settle, Settled
-from topologies.switching.settings import SwitchingSettings
-from topologies.switching.shapes import Shape
+from fdn.topologies.swim.interface import MemberChanged, Tick
+from fdn.topologies.switching.layers import Layers
+from fdn.topologies.switching.messages import NEIGHBOURS_MAX, Agreed, Layer, Prepare, Ready, Said, Settle, Settled
+from fdn.topologies.switching.settings import SwitchingSettings
+from fdn.topologies.switching.shapes import Shape
 
 __all__ = (
     "Decide",

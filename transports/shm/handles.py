@@ -9,7 +9,7 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
-from transports.shm.segment import Segment, segment_of
+from fdn.transports.shm.segment import Segment, segment_of
 
 __all__ = ("HANDLE_BYTES", "Handle", "Lender", "Received", "as_handles", "handle_frames", "read_handle", "weight")
 

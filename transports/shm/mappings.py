@@ -14,8 +14,8 @@ import weakref
 from collections.abc import Sequence
 from typing import Final
 
-from transports.shm.names import remove_unused
-from transports.shm.segment import Retire, Segment, map_segment, open_segment
+from fdn.transports.shm.names import remove_unused
+from fdn.transports.shm.segment import Retire, Segment, map_segment, open_segment
 
 __all__ = ("Mappings",)
 

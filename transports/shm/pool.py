@@ -20,10 +20,10 @@ import threading
 import weakref
 from typing import Final
 
-from transports.errors import SegmentUnavailable
-from transports.shm.mappings import Mappings
-from transports.shm.names import FOLDER, is_name, open_shared, sweep
-from transports.shm.segment import Segment, make_segment, release_segment, rename_unused
+from fdn.transports.errors import SegmentUnavailable
+from fdn.transports.shm.mappings import Mappings
+from fdn.transports.shm.names import FOLDER, is_name, open_shared, sweep
+from fdn.transports.shm.segment import Segment, make_segment, release_segment, rename_unused
 
 __all__ = ("Loan", "Pool", "PoolStats")
 

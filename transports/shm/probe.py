@@ -6,7 +6,7 @@ is told only to the peer in question.
 
 import os
 
-from transports.shm.names import FOLDER, create, is_name, open_shared, remove_unused
+from fdn.transports.shm.names import FOLDER, create, is_name, open_shared, remove_unused
 
 __all__ = ("Probe", "sees")
 

@@ -15,8 +15,8 @@ import weakref
 from collections.abc import Callable
 from typing import Final
 
-from transports.errors import SegmentUnavailable
-from transports.shm.names import create, new_name, open_shared, remove_unused
+from fdn.transports.errors import SegmentUnavailable
+from fdn.transports.shm.names import create, new_name, open_shared, remove_unused
 
 __all__ = (
     "Segment",

@@ -9,8 +9,8 @@ from typing import Annotated, Any
 
 import msgspec
 
-from transports.errors import LocalProtocolError, MalformedBatch, UnknownWireVersion
-from transports.wire.envelope import NIL, Envelope
+from fdn.transports.errors import LocalProtocolError, MalformedBatch, UnknownWireVersion
+from fdn.transports.wire.envelope import NIL, Envelope
 
 __all__ = (
     "META_BYTES_MAX",

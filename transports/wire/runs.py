@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("RUN_BYTES_MAX", "members", "split_run")
 

@@ -8,21 +8,21 @@ from collections.abc import Callable, Sequence
 
 import zmq
 
-from transports.channel import Channel
-from transports.endpoint import Endpoint
-from transports.errors import EndpointInvalid
-from transports.intake import Intake
-from transports.keys import Keys
-from transports.limits import Limits
-from transports.outbox import Outbox
-from transports.parcel import Buffer
-from transports.patience import Patience
-from transports.transport import Batch, ConnectionEvent, ConnectionStats, EventKind, OnEvent, Receive
-from transports.zmq.monitor import Monitor
-from transports.zmq.probe import probe, resolve
-from transports.zmq.reactor import Pump, Reactor
-from transports.zmq.sockets import make_socket, read_message, send_message
-from transports.zmq.unread import Tally, Traffic, brought, shut
+from fdn.transports.channel import Channel
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.errors import EndpointInvalid
+from fdn.transports.intake import Intake
+from fdn.transports.keys import Keys
+from fdn.transports.limits import Limits
+from fdn.transports.outbox import Outbox
+from fdn.transports.parcel import Buffer
+from fdn.transports.patience import Patience
+from fdn.transports.transport import Batch, ConnectionEvent, ConnectionStats, EventKind, OnEvent, Receive
+from fdn.transports.zmq.monitor import Monitor
+from fdn.transports.zmq.probe import probe, resolve
+from fdn.transports.zmq.reactor import Reactor, SocketPump
+from fdn.transports.zmq.sockets import make_socket, read_message, send_message
+from fdn.transports.zmq.unread import Tally, Traffic, brought, shut
 
 __all__ = ("ZmqConnection",)
 
@@ -42,7 +42,7 @@ class _State(enum.Enum):
 
 
 class ZmqConnection(Outbox):
-    """See `transports.transport.Connection`.
+    """See `fdn.transports.transport.Connection`.
 
     No queue of an earlier life may reach a peer that was restarted, so libzmq must never dial again by itself.
     `RECONNECT_IVL=-1` says so, but then libzmq (4.3.5) also throws away what it has received and we have not read when
@@ -96,7 +96,7 @@ class ZmqConnection(Outbox):
                 raise EndpointInvalid(str(endpoint), f"cannot be dialled: no key of {peer or 'any node'} is authorised")
             self._take_key()
         self._monitor = Monitor(reactor, self._socket, channel, self._on_monitor)
-        self._pump = Pump(reactor, self._socket, channel, self._read, self._on_writable)
+        self._pump = SocketPump(reactor, self._socket, channel, self._read, self._on_writable)
         detail = f"no answer within connect_timeout_s={limits.connect_timeout_s:g}"
         self._timer = Patience(self._loop, limits.connect_timeout_s, lambda: self._on_timeout(detail))
         if endpoint.is_name:

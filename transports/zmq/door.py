@@ -14,9 +14,9 @@ from typing import Final
 
 import zmq
 
-from transports.endpoint import Endpoint
-from transports.limits import Limits
-from transports.zmq.unread import shut
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.limits import Limits
+from fdn.transports.zmq.unread import shut
 
 __all__ = ("Door",)
 

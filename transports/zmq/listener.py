@@ -11,28 +11,28 @@ from collections.abc import Callable, Sequence
 
 import zmq
 
-from transports.answers import Answers, Outcome
-from transports.channel import Channel
-from transports.endpoint import Endpoint
-from transports.errors import EndpointInUse, EndpointInvalid
-from transports.intake import Intake
-from transports.keys import OTHER_KEY, Keys
-from transports.limits import Limits
-from transports.packing import PACKED
-from transports.parcel import Buffer
-from transports.transport import ListenerStats, Receive
-from transports.wire.envelope import Envelope
-from transports.zmq.door import Door
-from transports.zmq.monitor import Monitor
-from transports.zmq.reactor import Pump, Reactor
-from transports.zmq.sockets import make_socket, milliseconds, read_message, send_message
-from transports.zmq.unread import Tallies, Tally, Traffic, shut
-from transports.zmq.untaken import Untaken
-from transports.zmq.zap import USER_ID, guard
+from fdn.transports.answers import ListenerSender, Outcome
+from fdn.transports.channel import Channel
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.errors import EndpointInUse, EndpointInvalid
+from fdn.transports.intake import Intake
+from fdn.transports.keys import OTHER_KEY, Keys
+from fdn.transports.limits import Limits
+from fdn.transports.packing import PACKED
+from fdn.transports.parcel import Buffer
+from fdn.transports.transport import ListenerStats, Receive
+from fdn.transports.wire.envelope import Envelope
+from fdn.transports.zmq.door import Door
+from fdn.transports.zmq.monitor import Monitor
+from fdn.transports.zmq.reactor import Reactor, SocketPump
+from fdn.transports.zmq.sockets import make_socket, milliseconds, read_message, send_message
+from fdn.transports.zmq.unread import Tallies, Tally, Traffic, shut
+from fdn.transports.zmq.untaken import Untaken
+from fdn.transports.zmq.zap import USER_ID, guard
 
 __all__ = ("ZmqListener",)
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("transports.zmq.listener")
 _UNBIND_MS_MAX = 200
 _KEEPALIVE_S = 5
 _LARGE_BYTES = 64 * 1024  # of an answer: `answers_hwm` bounds smaller ones well enough
@@ -45,7 +45,7 @@ _HANDSHAKE_ERRORS = {
 
 
 class ZmqListener:
-    """See `transports.transport.Listener`.
+    """See `fdn.transports.transport.Listener`.
 
     Raises:
         EndpointInUse: The port or path is taken.
@@ -108,8 +108,8 @@ class ZmqListener:
         self._port = Endpoint.parse(self._endpoint).port
         self._tallies = Tallies(self._endpoint, keys is not None, reactor.loop.time)
         self._intake = Intake(self._endpoint, receive, limits, channel.carries_payloads)
-        self._answers = Answers(reactor.loop, limits, self._write)
-        self._pump = Pump(reactor, self._socket, channel, self._read if keys is None else self._read_with_key)
+        self._answers = ListenerSender(reactor.loop, limits, self._write)
+        self._pump = SocketPump(reactor, self._socket, channel, self._read if keys is None else self._read_with_key)
 
     @property
     def endpoint(self) -> str:

@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import zmq
 
-from transports.channel import Channel
-from transports.zmq.reactor import Pump, Reactor
+from fdn.transports.channel import Channel
+from fdn.transports.zmq.reactor import Reactor, SocketPump
 
 __all__ = ("Monitor",)
 
@@ -53,7 +53,7 @@ class Monitor:
         self._socket.set(zmq.LINGER, 0)
         self._socket.set(zmq.RCVHWM, 0)  # a full queue would stop the I/O thread, and with it all connections
         self._socket.connect(address)
-        self._pump = Pump(reactor, self._socket, channel, self._read)
+        self._pump = SocketPump(reactor, self._socket, channel, self._read)
         self._open = True
 
     def catch_up(self) -> None:

@@ -9,8 +9,8 @@ import errno
 import os
 import socket as sockets
 
-from transports.endpoint import Endpoint
-from transports.transport import EventKind
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.transport import EventKind
 
 __all__ = ("probe", "resolve")
 

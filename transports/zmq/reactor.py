@@ -5,7 +5,8 @@ socket, up to a budget. Two things make this subtle:
 
 - The descriptor is edge-triggered: it says that *something happened*, once. Reading `ZMQ_EVENTS` consumes that, and so
   does any send or receive. Whoever touches the socket must read `ZMQ_EVENTS` afterwards and act on what it says, or the
-  socket stalls with messages inside: `Pump.turn` after every receive, `Pump.writable_after_send` after every send.
+  socket stalls with messages inside: `SocketPump.turn` after every receive, `SocketPump.writable_after_send` after
+  every send.
 - With `Limits.spin_s` a reactor that has just sent or received keeps on asking its data sockets for that long, at
   every pass of the loop, before it lets the loop sleep. It spares the wake-ups, and takes a core for it.
 - A flood on one socket must not starve the others. A socket that has used up its budget goes to the back: the backlog
@@ -22,10 +23,10 @@ from typing import cast
 
 import zmq
 
-from transports.channel import Channel
-from transports.limits import Limits
+from fdn.transports.channel import Channel
+from fdn.transports.limits import Limits
 
-__all__ = ("Pump", "Reactor")
+__all__ = ("Reactor", "SocketPump")
 
 _POLLIN = int(zmq.POLLIN)
 _POLLOUT = int(zmq.POLLOUT)
@@ -60,27 +61,27 @@ class Reactor:
         self.loop = loop
         self.limits = limits
         self.turns = 1
-        self._backlog: set[Pump] = set()
+        self._backlog: set[SocketPump] = set()
         self._spin_s = limits.spin_s
-        self._spun: list[Pump] = []  # whom to ask while spinning
+        self._spun: list[SocketPump] = []  # whom to ask while spinning
         self._spin_until = 0.0
         self._spinning = False
-        self._found: Pump | None = None  # who had something last
+        self._found: SocketPump | None = None  # who had something last
 
-    def again(self, pump: "Pump") -> None:
+    def again(self, pump: "SocketPump") -> None:
         """Give `pump` another turn, after everything that the loop has ready now."""
         if not self._backlog:
             self.loop.call_soon(self._turns)
         self._backlog.add(pump)
 
-    def watch(self, pump: "Pump") -> bool:
+    def watch(self, pump: "SocketPump") -> bool:
         """Ask it while spinning. Returns whether this reactor ever does, so that `stir` is wanted."""
         if not self._spin_s or not pump.carries_payloads:
             return False
         self._spun.append(pump)
         return True
 
-    def unwatch(self, pump: "Pump") -> None:
+    def unwatch(self, pump: "SocketPump") -> None:
         """Ask it no more. Idempotent."""
         if pump in self._spun:
             self._spun.remove(pump)
@@ -125,7 +126,7 @@ class Reactor:
                 self.again(pump)
 
 
-class Pump:
+class SocketPump:
     """One socket in a reactor.
 
     Args:
@@ -245,5 +246,5 @@ class Pump:
             self._reactor.loop.remove_reader(self._fd)
 
 
-def _rank(pump: Pump) -> int:
+def _rank(pump: SocketPump) -> int:
     return pump.rank

@@ -5,10 +5,10 @@ from collections.abc import Sequence
 
 import zmq
 
-from transports.channel import Channel
-from transports.endpoint import Endpoint
-from transports.limits import Limits
-from transports.parcel import Buffer
+from fdn.transports.channel import Channel
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.limits import Limits
+from fdn.transports.parcel import Buffer
 
 __all__ = ("make_socket", "milliseconds", "read_message", "send_message")
 

@@ -13,7 +13,7 @@ import zmq
 
 __all__ = ("be_nice", "io_threads", "name_threads")
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("transports.zmq.threads")
 
 _TASKS: Final = Path("/proc/self/task")
 _numbers = itertools.count(1)

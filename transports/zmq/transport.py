@@ -6,23 +6,23 @@ import threading
 
 import zmq
 
-from transports.channel import Channel
-from transports.endpoint import Endpoint
-from transports.errors import EndpointInvalid, NoSocket, TransportClosed
-from transports.keys import Keys
-from transports.limits import Limits
-from transports.transport import OnEvent, Receive
-from transports.zmq.connection import ZmqConnection
-from transports.zmq.listener import ZmqListener
-from transports.zmq.reactor import Reactor
-from transports.zmq.threads import be_nice, name_threads
-from transports.zmq.unread import Traffic, Unread
-from transports.zmq.watch import watch
-from transports.zmq.zap import ZapHandler
+from fdn.transports.channel import Channel
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.errors import EndpointInvalid, NoSocket, TransportClosed
+from fdn.transports.keys import Keys
+from fdn.transports.limits import Limits
+from fdn.transports.transport import OnEvent, Receive
+from fdn.transports.zmq.connection import ZmqConnection
+from fdn.transports.zmq.listener import ZmqListener
+from fdn.transports.zmq.reactor import Reactor
+from fdn.transports.zmq.threads import be_nice, name_threads
+from fdn.transports.zmq.unread import Traffic, Unread
+from fdn.transports.zmq.watch import watch
+from fdn.transports.zmq.zap import ZapHandler
 
 __all__ = ("ZmqTransport",)
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("transports.zmq.transport")
 
 # Left on, a small message is a part of the buffer that it was read into, and holds all of it, 18 KiB, for as long as it
 # waits: a thousand calls that came one by one held 18 MiB. pyzmq has no name for this option of libzmq's.
@@ -31,7 +31,7 @@ _TERM_SLACK_S = 2.0
 
 
 class ZmqTransport:
-    """See `transports.transport.Transport`.
+    """See `fdn.transports.transport.Transport`.
 
     Each has a context of its own: two planes in one process share no I/O thread, so that bulk data in one never
     delays the other.

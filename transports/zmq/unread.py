@@ -20,8 +20,8 @@ import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
-from transports.endpoint import Endpoint
-from transports.parcel import Buffer
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.parcel import Buffer
 
 __all__ = ("Tallies", "Tally", "Traffic", "Unread", "brought", "resident", "shut", "tcp_info", "traffic")
 

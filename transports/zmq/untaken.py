@@ -8,7 +8,7 @@ has acknowledged, so that it is known by a look now and then.
 import struct
 from typing import Final
 
-from transports.zmq.unread import tcp_info
+from fdn.transports.zmq.unread import tcp_info
 
 __all__ = ("Untaken",)
 

@@ -13,11 +13,11 @@ import time
 import weakref
 from typing import Final, Protocol
 
-from transports.zmq.unread import Traffic, resident, traffic
+from fdn.transports.zmq.unread import Traffic, resident, traffic
 
 __all__ = ("Watch", "Watched", "watch")
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("transports.zmq.watch")
 _PAUSE_S: Final = 0.1
 _STEP_BYTES: Final = 8 * 2**20  # of growth, after which connections are looked at
 _SHARE: Final = 20  # of the time that may go into looking

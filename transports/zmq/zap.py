@@ -8,9 +8,9 @@ from typing import Final
 
 import zmq
 
-from transports.channel import Channel
-from transports.keys import Keys
-from transports.zmq.reactor import Pump, Reactor
+from fdn.transports.channel import Channel
+from fdn.transports.keys import Keys
+from fdn.transports.zmq.reactor import Reactor, SocketPump
 
 __all__ = ("USER_ID", "ZapHandler", "guard")
 
@@ -34,7 +34,7 @@ class ZapHandler:
         self._socket = context.socket(zmq.ROUTER)
         self._socket.set(zmq.LINGER, 0)
         self._socket.bind(_ENDPOINT)
-        self._pump = Pump(reactor, self._socket, Channel.COORDINATION, self._read)
+        self._pump = SocketPump(reactor, self._socket, Channel.COORDINATION, self._read)
 
     def close(self) -> None:
         """Answer no more: from now on nobody is let in."""

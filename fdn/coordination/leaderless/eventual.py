@@ -12,17 +12,17 @@ from typing import Any, Final
 
 import msgspec
 
-from consensus.storage import Copy
-from consensus.storage import Forget as Erase
+from fdn.consensus.storage import Copy
+from fdn.consensus.storage import Forget as Erase
+from fdn.coordination.lazy_consensus import EVENTUAL
 from fdn.coordination.leaderless.clock import wall_ms_of
 from fdn.coordination.leaderless.objects import Change, Kind
 from fdn.coordination.leaderless.replica import Forget, Forgotten, Make, Replica, ReplicaEffect, Restore
-from fdn.coordination.place import EVENTUAL
 from fdn.errors import Overloaded
 from fdn.runtime.control_plane import ControlPlane
-from fdn.runtime.pump import Pump
+from fdn.runtime.pump import CorePump
 from fdn.settings import ReplicaSettings
-from topologies.anti_entropy import (
+from fdn.topologies.anti_entropy import (
     AntiEntropyReceived,
     AntiEntropySend,
     AntiEntropySettings,
@@ -33,9 +33,9 @@ from topologies.anti_entropy import (
     decode,
     encode,
 )
-from topologies.anti_entropy.messages import Entries
-from topologies.errors import RemoteProtocolError
-from topologies.identity import NodeId
+from fdn.topologies.anti_entropy.messages import Entries
+from fdn.topologies.errors import RemoteProtocolError
+from fdn.topologies.identity import NodeId
 
 __all__ = ("SPACE", "Eventual", "Keep")
 
@@ -81,7 +81,7 @@ class Eventual:
             entry_bytes_max=settings.value_bytes_max,
         )
         self._replica = Replica(self._me, compared, rng)
-        self._pump = Pump(loop, lambda: None)
+        self._pump = CorePump(loop, lambda: None)
         self._driven = self._pump.drive(self._replica, self._carry_out)
         self._peers: frozenset[NodeId] = frozenset()
         self._telling: list[Entry] = []

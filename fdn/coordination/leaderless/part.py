@@ -1,6 +1,6 @@
 """This node's part in what needs no leader: its disk, who else is there, and what it answers.
 
-It is made when it is first used here, or another member begins to talk of it; see `fdn.coordination.place`.
+It is made when it is first used here, or another member begins to talk of it; see `fdn.coordination.lazy_consensus`.
 """
 
 import asyncio
@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from consensus.storage import Copy, CopyStorage, Forget, StorageError
+from fdn.consensus.storage import Copy, CopyStorage, Forget, StorageError
 from fdn.coordination.kv_requests import TIMEOUT_S, bytes_of, read
 from fdn.coordination.leaderless.eventual import SPACE, Eventual
 from fdn.coordination.leaderless.objects import Change, Kind

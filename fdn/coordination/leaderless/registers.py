@@ -1,4 +1,4 @@
-"""Reads and writes registers on several members, and holds this node's copies: drives `consensus.registers`."""
+"""Reads and writes registers on several members, and holds this node's copies: drives `fdn.consensus.registers`."""
 
 import asyncio
 import contextlib
@@ -9,13 +9,13 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from consensus.registers import Ask, Copies, CopiesFull, Load, Operation, Quorum, Register, Store
-from consensus.storage import Copy, Forget
+from fdn.consensus.registers import Ask, Copies, CopiesFull, Load, Operation, Quorum, Register, Store
+from fdn.consensus.storage import Copy, Forget
 from fdn.coordination.kv_requests import TIMEOUT_S, bounded, read
 from fdn.coordination.leaderless.eventual import Keep
 from fdn.errors import BadRequest, Conflict, Error, NoQuorum, Overloaded
 from fdn.settings import ReplicaSettings
-from topologies.anti_entropy.tree import digest_of
+from fdn.topologies.anti_entropy.tree import digest_of
 
 __all__ = ("Asked", "Cluster", "Registers")
 
@@ -30,7 +30,7 @@ class Asked(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     """A read or a write. `name` is of the registers, `key` of one of them; `replicas` are names of nodes.
 
     Attributes:
-        r: See `consensus.registers.Quorum`; 0: a majority, as for `w`.
+        r: See `fdn.consensus.registers.Quorum`; 0: a majority, as for `w`.
         sloppy: Others may stand in for replicas that cannot be reached.
     """
 

@@ -1,11 +1,11 @@
-"""One node's replica of all counters, sets and maps: a pure core over `topologies.anti_entropy`.
+"""One node's replica of all counters, sets and maps: a pure core over `fdn.topologies.anti_entropy`.
 
 Each part of an object is an entry there. What is changed here is handed out to be told to everybody at once; what did
 not reach somebody is found when replicas are compared.
 
-The driver's duties are those of `topologies.anti_entropy.anti_entropy`, and two more: to keep each `EntryChanged` and
-`Forgotten` on the disk, if there is one, and to hand all of it in as `Restore` at the next start; and to say `Forget`
-now and then, so that what was removed long ago makes room.
+The driver's duties are those of `fdn.topologies.anti_entropy.anti_entropy`, and two more: to keep each `EntryChanged`
+and `Forgotten` on the disk, if there is one, and to hand all of it in as `Restore` at the next start; and to say
+`Forget` now and then, so that what was removed long ago makes room.
 """
 
 import dataclasses
@@ -17,7 +17,7 @@ import msgspec
 
 from fdn.coordination.leaderless.clock import HybridClock
 from fdn.coordination.leaderless.objects import Change, Held, Kind, changed, gone_since_ms, shown
-from topologies.anti_entropy import (
+from fdn.topologies.anti_entropy import (
     AntiEntropy,
     AntiEntropyEffect,
     AntiEntropyInput,
@@ -28,7 +28,7 @@ from topologies.anti_entropy import (
     EntryChanged,
     Put,
 )
-from topologies.identity import NodeId
+from fdn.topologies.identity import NodeId
 
 __all__ = ("Forget", "Forgotten", "Make", "Replica", "ReplicaEffect", "ReplicaInput", "Restore")
 

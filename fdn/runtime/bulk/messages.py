@@ -5,7 +5,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from topologies.errors import RemoteProtocolError
+from fdn.topologies.errors import RemoteProtocolError
 
 __all__ = ("DIGEST_BYTES", "PIECE_BYTES_MAX", "Ack", "BulkMessage", "Piece", "Refuse", "RefuseCode", "decode", "encode")
 

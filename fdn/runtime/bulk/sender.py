@@ -21,7 +21,7 @@ from blake3 import blake3
 
 from fdn.runtime.bulk.messages import Ack, Piece, Refuse, RefuseCode
 from fdn.runtime.bulk.settings import BulkSettings
-from topologies.errors import RemoteProtocolError
+from fdn.topologies.errors import RemoteProtocolError
 
 __all__ = (
     "BulkEffect",

@@ -22,7 +22,7 @@ _LAG_BYTES: Final = 64 * 1024
 
 
 class LaneLoad(Protocol):
-    """What counts of an open lane: a `transports.transport.Connection` is one."""
+    """What counts of an open lane: a `fdn.transports.transport.Connection` is one."""
 
     @property
     def backlog(self) -> int:

@@ -10,7 +10,7 @@ One whose time is over is on trial: it gets a single call at a time, whose outco
 from collections.abc import Collection
 from typing import Final
 
-from fdn.services.balancing.seat import Seat
+from fdn.services.balancing.backend import Backend
 from fdn.settings.policy import Policy
 
 __all__ = ("ejected_s",)
@@ -18,7 +18,7 @@ __all__ = ("ejected_s",)
 _TIMES_MAX: Final = 10  # so many times `eject_s`, for one that fails again and again
 
 
-def ejected_s(seat: Seat, seats: Collection[Seat], policy: Policy) -> float:
+def ejected_s(seat: Backend, seats: Collection[Backend], policy: Policy) -> float:
     """For how many seconds an instance that has just failed is left out; 0 if it stays.
 
     Args:

@@ -10,9 +10,9 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
 from fdn.runtime.send_options import Key
+from fdn.services.balancing.backend import Backend, Seats
 from fdn.services.balancing.keys import seat_of_key
 from fdn.services.balancing.outliers import ejected_s
-from fdn.services.balancing.seat import Seat, Seats
 from fdn.services.balancing.strategies import STRATEGIES
 from fdn.settings.policy import Policy
 
@@ -56,22 +56,22 @@ class Pool:
     """
 
     def __init__(
-        self, policy: Policy, now: float, on_ejected: Callable[[Seat, float], None] = lambda seat, seconds: None
+        self, policy: Policy, now: float, on_ejected: Callable[[Backend, float], None] = lambda seat, seconds: None
     ) -> None:
         self.policy = policy
-        self.seats: dict[str, Seat] = {}
+        self.seats: dict[str, Backend] = {}
         self.changes = 0
         self.next_change_at = math.inf
-        self.trials: tuple[Seat, ...] = ()
+        self.trials: tuple[Backend, ...] = ()
         self._began_at = now
         self._on_ejected = on_ejected
 
-    def seat(self, node: str, traits: Traits, now: float) -> Seat:
+    def seat(self, node: str, traits: Traits, now: float) -> Backend:
         """The instance on a node, which may be a new one."""
         seat = self.seats.get(node)
         if seat is None:
             newcomer = now > self._began_at
-            seat = Seat(node, traits.weight, now, self.policy.slow_start_s if newcomer else 0.0)
+            seat = Backend(node, traits.weight, now, self.policy.slow_start_s if newcomer else 0.0)
             self.seats[node] = seat
             self._changed()
         seat.weigh(traits.weight)
@@ -86,14 +86,14 @@ class Pool:
         if gone:
             self._changed()
 
-    def begin(self, node: str) -> Seat | None:
+    def begin(self, node: str) -> Backend | None:
         """A call to an instance is under way; None if it is none of ours."""
         seat = self.seats.get(node)
         if seat is not None:
             seat.calls += 1
         return seat
 
-    def end(self, seat: Seat, took_s: float, now: float, failed: bool | None) -> None:
+    def end(self, seat: Backend, took_s: float, now: float, failed: bool | None) -> None:
         """A call has ended.
 
         Args:
@@ -169,7 +169,7 @@ class Choice:
     def __init__(
         self,
         pool: Pool,
-        seats: Sequence[Seat],
+        seats: Sequence[Backend],
         policy: Policy,
         home: Mapping[str, str],
         clock: Callable[[], float],
@@ -222,7 +222,7 @@ class Choice:
             self._usable = Seats(self._those_that_are_well(), now, self._usable.turn)
         return now
 
-    def _those_that_are_well(self) -> Sequence[Seat]:
+    def _those_that_are_well(self) -> Sequence[Backend]:
         well = [seat for seat in self._seats if not seat.ejections] or self._seats
         value = self._home.get(self._prefer)
         if value is None:

@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from fdn.errors import DeadlineExceeded, RemoteError, Unreachable
-from fdn.messaging.directory import Balance
+from fdn.messages.directory import Balance
 from fdn.runtime.facts import Fact, InstanceEjected, InstanceReturned
 from fdn.runtime.view import EMPTY_VIEW, View
+from fdn.services.balancing.backend import Backend
 from fdn.services.balancing.pool import Choice, Pool, Traits
-from fdn.services.balancing.seat import Seat
 from fdn.services.registry.directory import RegistryDirectory
 from fdn.services.registry.index import Change
 from fdn.services.registry.instance import Instance
@@ -143,7 +143,7 @@ class Balancing:
         member = self._view.members.get(instance.node)
         return Traits(instance.weight, {**({} if member is None else member.tags), **instance.labels})
 
-    def _on_ejected(self, service: str, seat: Seat, seconds: float) -> None:
+    def _on_ejected(self, service: str, seat: Backend, seconds: float) -> None:
         member = self._view.members.get(seat.node)
         name = seat.node if member is None else member.name
         if seconds:
@@ -165,7 +165,7 @@ class _Watched(Choice):
         if seat is not None:
             answer.add_done_callback(functools.partial(self._on_answer, seat, self._clock()))
 
-    def _on_answer(self, seat: Seat, began_at: float, answer: "asyncio.Future[Any]") -> None:
+    def _on_answer(self, seat: Backend, began_at: float, answer: "asyncio.Future[Any]") -> None:
         now = self._clock()
         failed = None if answer.cancelled() else isinstance(answer.exception(), _FAILURES)
         self._pool.end(seat, now - began_at, now, failed)

@@ -17,15 +17,15 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, TypeAlias
 
-from fdn.services.balancing.seat import Seat, Seats
+from fdn.services.balancing.backend import Backend, Seats
 
 __all__ = ("STRATEGIES", "Strategy", "by_turns", "expected_first", "least_loaded", "lighter_of_two", "random_one")
 
-Strategy: TypeAlias = Callable[[Seats, float, random.Random], Seat]
+Strategy: TypeAlias = Callable[[Seats, float, random.Random], Backend]
 _UNKNOWN_S: Final = 60.0  # for each call that is under way where none has been answered yet
 
 
-def by_turns(seats: Seats, now: float, rng: random.Random) -> Seat:
+def by_turns(seats: Seats, now: float, rng: random.Random) -> Backend:
     """Each as often as its weight says, and those turns spread evenly: 5, 1, 1 gives a a b a c a a, not a a a a a b c.
 
     All get their weight as credit; who has most is next, and pays for everybody.
@@ -36,14 +36,14 @@ def by_turns(seats: Seats, now: float, rng: random.Random) -> Seat:
     return _by_credit(seats, now)
 
 
-def random_one(seats: Seats, now: float, rng: random.Random) -> Seat:
+def random_one(seats: Seats, now: float, rng: random.Random) -> Backend:
     """Anyone, by weight."""
     if seats.even:
         return seats[int(rng.random() * len(seats))]
     return rng.choices(seats, [seat.weight(now) for seat in seats])[0]
 
 
-def least_loaded(seats: Seats, now: float, rng: random.Random) -> Seat:
+def least_loaded(seats: Seats, now: float, rng: random.Random) -> Backend:
     """The one with the fewest calls for its weight; by turns among equals."""
     loads = [seat.calls / seat.weight(now) for seat in seats]
     least = min(loads)
@@ -54,7 +54,7 @@ def least_loaded(seats: Seats, now: float, rng: random.Random) -> Seat:
     return tied[seats.turn % len(tied)]
 
 
-def lighter_of_two(seats: Seats, now: float, rng: random.Random) -> Seat:
+def lighter_of_two(seats: Seats, now: float, rng: random.Random) -> Backend:
     """Of two at random, the one with fewer calls for its weight.
 
     Nearly as good as the least loaded of all, at the cost of two looks; and callers that know the same do not all run
@@ -64,7 +64,7 @@ def lighter_of_two(seats: Seats, now: float, rng: random.Random) -> Seat:
     return other if other.calls / other.weight(now) < one.calls / one.weight(now) else one
 
 
-def expected_first(seats: Seats, now: float, rng: random.Random) -> Seat:
+def expected_first(seats: Seats, now: float, rng: random.Random) -> Backend:
     """Of two at random, the one that is expected to answer first: its usual time, for each call that waits there."""
     one, other = _two(seats, now, rng)
     return other if _wait_s(other, now) < _wait_s(one, now) else one
@@ -80,7 +80,7 @@ STRATEGIES: Final[Mapping[str, Strategy]] = {
 }
 
 
-def _by_credit(seats: Sequence[Seat], now: float) -> Seat:
+def _by_credit(seats: Sequence[Backend], now: float) -> Backend:
     best, most, total = seats[0], float("-inf"), 0.0
     for seat in seats:
         weight = seat.weight(now)
@@ -92,7 +92,7 @@ def _by_credit(seats: Sequence[Seat], now: float) -> Seat:
     return best
 
 
-def _wait_s(seat: Seat, now: float) -> float:
+def _wait_s(seat: Backend, now: float) -> float:
     latency_s = seat.latency.at(now)
     if not latency_s:
         return _UNKNOWN_S * seat.calls  # one call finds out, before there are more
@@ -100,7 +100,7 @@ def _wait_s(seat: Seat, now: float) -> float:
     return latency_s * (1.0 + seat.calls / seat.weight(now))
 
 
-def _two(seats: Seats, now: float, rng: random.Random) -> tuple[Seat, Seat]:
+def _two(seats: Seats, now: float, rng: random.Random) -> tuple[Backend, Backend]:
     """Two different ones, the first by weight; the same twice if there is but one."""
     count = len(seats)
     one = random_one(seats, now, rng)

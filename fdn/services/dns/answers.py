@@ -35,7 +35,7 @@ import dns.rrset
 from fdn.services.catalog import Catalog, Entry
 from fdn.services.registry.instance import Health
 
-__all__ = ("UDP_BYTES_MAX", "Answers", "Unintelligible")
+__all__ = ("UDP_BYTES_MAX", "DnsZone", "Unintelligible")
 
 UDP_BYTES_MAX: Final = 1232  # fits every path without fragments, as resolvers have agreed on
 _UDP_BYTES_LEAST: Final = 512
@@ -53,7 +53,7 @@ class Unintelligible(Exception):
     """This is no question."""
 
 
-class Answers:
+class DnsZone:
     """See the module.
 
     Args:

@@ -1,4 +1,4 @@
-"""Answers DNS on one address, by UDP and TCP. What cannot be understood is counted and dropped."""
+"""DnsZone DNS on one address, by UDP and TCP. What cannot be understood is counted and dropped."""
 
 import asyncio
 import contextlib
@@ -9,8 +9,8 @@ from typing import Final
 
 from fdn.errors import Conflict
 from fdn.services.catalog import Catalog
-from fdn.services.dns.answers import Answers, Unintelligible
-from transports.endpoint import Endpoint
+from fdn.services.dns.answers import DnsZone, Unintelligible
+from fdn.transports.endpoint import Endpoint
 
 __all__ = ("DnsService",)
 
@@ -35,7 +35,7 @@ class DnsService(asyncio.DatagramProtocol):
         dropped: What was no question, and connections past the limit.
     """
 
-    def __init__(self, catalog: Catalog, answers: Answers, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, catalog: Catalog, answers: DnsZone, loop: asyncio.AbstractEventLoop) -> None:
         self._catalog = catalog
         self._answers = answers
         self._loop = loop

@@ -12,17 +12,17 @@ from collections.abc import AsyncIterable, AsyncIterator, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Final, Protocol
 
+from fdn.calls.caller import Caller
+from fdn.calls.retry import Retry
+from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.context import scope_var
 from fdn.errors import Denied, Error, NotFound, Unreachable
-from fdn.messaging.calls import Caller
-from fdn.messaging.jobs import scope_of
-from fdn.messaging.payloads import PLAIN, decode
-from fdn.messaging.retry import Retry
-from fdn.messaging.stream_calls import OpenCall, StreamCaller
+from fdn.handlers.jobs import scope_of
+from fdn.messages.payloads import PLAIN, decode
 from fdn.runtime.send_options import SendOptions, clusters_of
 from fdn.services.federation.summary import EXPORTS, GATES, Filter, Summary
 from fdn.settings.federation import FederationSettings
-from transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("Gate", "Here", "WayBack", "gate_of")
 

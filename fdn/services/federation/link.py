@@ -16,19 +16,19 @@ import msgspec
 
 from fdn.context import current_meta
 from fdn.errors import DeadlineExceeded, Error, Unreachable, to_wire
-from fdn.messaging.event_queue import Gap
-from fdn.messaging.jobs import STREAMED, CallJob
-from fdn.messaging.offers import Offer
-from fdn.messaging.payloads import PLAIN, decode, encode
-from fdn.messaging.request_items import RequestItems
-from fdn.messaging.subscriptions import Event, Subscription
+from fdn.events.queue import Gap
+from fdn.events.subscriptions import Event, Subscription
+from fdn.handlers.jobs import STREAMED, CallJob
+from fdn.handlers.request_items import RequestItems
+from fdn.messages.offers import Offer
+from fdn.messages.payloads import PLAIN, decode, encode
 from fdn.runtime.facts import ClusterLinkDown, ClusterLinkUp, Fact
 from fdn.runtime.send_options import clusters_of
 from fdn.services.federation.crossing import Crossing
 from fdn.services.federation.gate import Gate, Here, WayBack, gate_of
 from fdn.services.federation.summary import EXPORTS, Exported, Summary, imported, may_pass
 from fdn.settings.federation import FederationSettings
-from transports.wire.envelope import MetaKey
+from fdn.transports.wire.envelope import MetaKey
 
 __all__ = ("Host", "Link", "LinkState")
 

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from fdn.calls.caller import Caller
+from fdn.calls.stream_calls import StreamCaller
 from fdn.errors import BadRequest, ConfigError, Denied, Error, NotFound
-from fdn.messaging.calls import Caller
-from fdn.messaging.dispatch import Dispatcher
-from fdn.messaging.events import Events
-from fdn.messaging.offers import Offer, decode_offers
-from fdn.messaging.payloads import PLAIN
-from fdn.messaging.stream_calls import StreamCaller
-from fdn.messaging.subscriptions import Subscription
+from fdn.events.service import Events
+from fdn.events.subscriptions import Subscription
+from fdn.handlers.dispatch import Dispatcher
+from fdn.messages.offers import Offer, decode_offers
+from fdn.messages.payloads import PLAIN
 from fdn.runtime.control_requests import Answer
 from fdn.runtime.facts import Fact
 from fdn.runtime.loop_call import run_on

@@ -1,7 +1,7 @@
 """A service of another cluster, as the gateway's dispatcher has it."""
 
-from fdn.messaging.offers import Offer
-from fdn.messaging.services import Method, Relay, Service
+from fdn.handlers.services import Method, Relay, Service
+from fdn.messages.offers import Offer
 
 __all__ = ("StandIn",)
 

@@ -12,8 +12,8 @@ import blake3
 import msgspec
 
 from fdn.errors import Denied, NotFound
-from fdn.messaging.offers import Beyond, Offer
-from fdn.messaging.subjects import Patterns
+from fdn.messages.offers import Beyond, Offer
+from fdn.messages.subjects import Patterns
 from fdn.settings.federation import FederationSettings
 
 __all__ = (

@@ -28,7 +28,7 @@ from fdn.services.catalog import Catalog, entry_of
 from fdn.services.http.consul import Consul, Question, Refused
 from fdn.services.http.prometheus import target_groups
 from fdn.services.registry.service import Registry
-from transports.endpoint import Endpoint
+from fdn.transports.endpoint import Endpoint
 
 if TYPE_CHECKING:
     from multidict import MultiMapping

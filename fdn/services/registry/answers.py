@@ -15,8 +15,8 @@ from fdn.runtime.control_requests import Answer
 from fdn.runtime.loop_call import run_on
 from fdn.services.registry.directory import RegistryDirectory
 from fdn.services.registry.instance import Instance
+from fdn.services.registry.own_services import OwnServices
 from fdn.services.registry.service import Registry
-from fdn.services.registry.upkeep import Upkeep
 
 __all__ = ("describe", "instance_from", "registry_answers")
 
@@ -51,7 +51,7 @@ class _Registration(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def registry_answers(
-    control: ControlPlane, registry: Registry, upkeep: Upkeep, loop: asyncio.AbstractEventLoop
+    control: ControlPlane, registry: Registry, upkeep: OwnServices, loop: asyncio.AbstractEventLoop
 ) -> dict[str, Answer]:
     """The system requests of the registry, by name.
 

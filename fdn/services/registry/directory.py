@@ -8,8 +8,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
 from fdn.errors import BadRequest, Error, NotFound, Unreachable
-from fdn.messaging.directory import Balance, Route
-from fdn.messaging.offers import Offer, decode_offer, decode_offers, split_offers
+from fdn.messages.directory import Balance, Route
+from fdn.messages.offers import Offer, decode_offer, decode_offers, split_offers
 from fdn.runtime.view import EMPTY_VIEW, Member, View
 from fdn.services.registry.index import Change, Index
 from fdn.services.registry.instance import Instance, instance_of, targets_of, why_not
@@ -24,7 +24,7 @@ _MATCHES_MAX: Final = 1024  # routes by match that are kept
 
 
 class RegistryDirectory:
-    """See the module, and `fdn.messaging.directory.Directory`.
+    """See the module, and `fdn.messages.directory.Directory`.
 
     Attributes:
         index: What is known; only to be read.

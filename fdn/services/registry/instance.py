@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from fdn.messaging.offers import Beyond, Offer
+from fdn.messages.offers import Beyond, Offer
 from fdn.runtime.view import Member, NodeState
 
 __all__ = ("HEALTH_RANK", "Health", "Instance", "instance_of", "targets_of", "why_not")

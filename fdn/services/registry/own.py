@@ -6,7 +6,7 @@ from collections.abc import Iterable
 import msgspec
 
 from fdn.errors import NotFound
-from fdn.messaging.offers import Offer, Offers
+from fdn.messages.offers import Offer, Offers
 from fdn.services.registry.description import Description
 from fdn.services.registry.load import CoarseLoad
 from fdn.services.registry.standing import Standing

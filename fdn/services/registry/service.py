@@ -3,13 +3,13 @@
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from fdn.errors import BadRequest
-from fdn.messaging.offers import Offer
-from fdn.messaging.services import valid_name
+from fdn.handlers.services import valid_name
+from fdn.messages.offers import Offer
 from fdn.services.registry.check import Looking, checks_of
 from fdn.services.registry.description import Description
 from fdn.services.registry.directory import RegistryDirectory
 from fdn.services.registry.instance import Instance
-from fdn.services.registry.upkeep import Upkeep
+from fdn.services.registry.own_services import OwnServices
 from fdn.services.registry.watching import Watch
 
 __all__ = ("Registry",)
@@ -18,10 +18,10 @@ __all__ = ("Registry",)
 class Registry:
     """Every instance of every service in the cluster. What is read is local, and at most moments old."""
 
-    def __init__(self, directory: RegistryDirectory, upkeep: Upkeep, check_running: Callable[[], None]) -> None:
+    def __init__(self, directory: RegistryDirectory, upkeep: OwnServices, check_running: Callable[[], None]) -> None:
         self._directory = directory
         self._index = directory.index
-        self._upkeep = upkeep
+        self._own_services = upkeep
         self._check_running = check_running
 
     # -- who is there
@@ -155,7 +155,7 @@ class Registry:
         """
         self._own().checking.look(service)
 
-    def _own(self) -> Upkeep:
+    def _own(self) -> OwnServices:
         """What looks after our services, while there are any."""
         self._check_running()
-        return self._upkeep
+        return self._own_services

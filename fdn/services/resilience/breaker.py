@@ -14,7 +14,7 @@ import enum
 from collections.abc import Callable
 from typing import Final
 
-from fdn.messaging.recent import Recent
+from fdn.calls.recent import Recent
 
 __all__ = ("Breaker", "BreakerState")
 

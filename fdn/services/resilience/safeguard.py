@@ -3,8 +3,8 @@
 import dataclasses
 from collections.abc import Callable
 
+from fdn.calls.retry_budget import RetryBudget
 from fdn.errors import Overloaded, Unreachable
-from fdn.messaging.retry_budget import RetryBudget
 from fdn.services.resilience.breaker import Breaker, BreakerState
 from fdn.services.resilience.latencies import Latencies
 from fdn.services.resilience.rates import Rate, SlidingWindow, TokenBucket

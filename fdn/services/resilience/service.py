@@ -12,11 +12,11 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.calls.caller import Caller
+from fdn.calls.retry import Retry, was_not_begun
 from fdn.context import scope_var
 from fdn.errors import DeadlineExceeded, Error
-from fdn.messaging.calls import Caller
-from fdn.messaging.directory import Route
-from fdn.messaging.retry import Retry, was_not_begun
+from fdn.messages.directory import Route
 from fdn.runtime.facts import BreakerChanged, Fact
 from fdn.runtime.send_options import SendOptions
 from fdn.runtime.view import EMPTY_VIEW, View

@@ -2,8 +2,8 @@
 
 from typing import Final
 
+from fdn.calls.retry import was_not_begun
 from fdn.errors import DeadlineExceeded, Error, Overloaded, RemoteError, Unreachable
-from fdn.messaging.retry import was_not_begun
 
 __all__ = ("is_failure", "may_repeat")
 

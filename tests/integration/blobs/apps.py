@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 import fdn
-from transports.shm.segment import segment_of
+from fdn.transports.shm.segment import segment_of
 
 app = fdn.App("blobs")
 held: list[Any] = []

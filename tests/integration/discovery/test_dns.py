@@ -12,10 +12,10 @@ import pytest
 import fdn
 from fdn.runtime.facts import DiscoveryFailed, Fact, NodesFound
 from fdn.settings import DiscoverySettings
+from fdn.transports.endpoint import Endpoint
 from tests.integration.discovery.dnsmasq import NameServer
 from tests.integration.node.test_life import run
 from tests.integration.ports import free_base
-from transports.endpoint import Endpoint
 
 HOSTS = tuple(f"127.0.1.{number}" for number in range(1, 4))
 

@@ -16,8 +16,8 @@ from fdn.keys.authorized import Entry
 from fdn.keys.files import KeyFolder
 from fdn.keys.rules import Rule
 from fdn.runtime.facts import HandshakeRefused
-from transports.wire.envelope import Kind
-from transports.zmq.keypair import new_keypair
+from fdn.transports.wire.envelope import Kind
+from fdn.transports.zmq.keypair import new_keypair
 
 HARD_TIMEOUT_S = 40
 

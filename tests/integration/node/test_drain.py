@@ -5,7 +5,7 @@ import threading
 
 from fdn import sync
 from fdn.errors import Error
-from fdn.messaging.draining import DrainStage
+from fdn.handlers.draining import DrainStage
 from fdn.testing import ProcessCluster, eventually
 
 APP = "tests.integration.apps:app"

@@ -16,10 +16,10 @@ from fdn.keys.audit import check, entries
 from fdn.keys.authorized import Entry, utc
 from fdn.keys.files import AUTHORIZED, read_authorized, read_key
 from fdn.runtime.binding import bind_all
+from fdn.transports.channel import Channel
+from fdn.transports.wire.envelope import Kind
+from fdn.transports.zmq.keypair import new_keypair
 from tests.integration.node.keyed import HARD_TIMEOUT_S, Keys, alive, bare, hello, until, watched
-from transports.channel import Channel
-from transports.wire.envelope import Kind
-from transports.zmq.keypair import new_keypair
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import pytest
 
 import fdn
 from fdn.settings import DataSettings, EventSettings, Settings
-from transports.channel import Channel
+from fdn.transports.channel import Channel
 
 KEYS = [f"order-{number}" for number in range(24)]
 ROUNDS = 60

@@ -12,9 +12,9 @@ import zmq.asyncio
 
 import fdn
 from fdn.settings import DataSettings, LinkSettings, Settings
+from fdn.transports.channel import Channel
+from fdn.transports.wire.envelope import Kind
 from tests.integration.ports import free_base
-from transports.channel import Channel
-from transports.wire.envelope import Kind
 
 CLUSTER = "links"
 
@@ -348,11 +348,11 @@ def _several_sweeps() -> None:
 def test_no_option_of_zeromq_that_would_break_the_rules_is_ever_set() -> None:
     import inspect
 
-    import transports.zmq.connection
-    import transports.zmq.listener
-    import transports.zmq.sockets
+    import fdn.transports.zmq.connection
+    import fdn.transports.zmq.listener
+    import fdn.transports.zmq.sockets
 
-    for module in (transports.zmq.connection, transports.zmq.listener, transports.zmq.sockets):
+    for module in (fdn.transports.zmq.connection, fdn.transports.zmq.listener, fdn.transports.zmq.sockets):
         source = inspect.getsource(module)
         assert "zmq.ROUTING_ID" not in source
         assert "zmq.ROUTER_HANDOVER" not in source

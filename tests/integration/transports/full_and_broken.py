@@ -13,10 +13,10 @@ import time
 import zmq
 
 from fdn.client.wires import _Wire
-from transports.channel import Channel
-from transports.endpoint import Endpoint
-from transports.limits import Limits
-from transports.zmq.sockets import make_socket
+from fdn.transports.channel import Channel
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.limits import Limits
+from fdn.transports.zmq.sockets import make_socket
 
 _GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01NULL" + bytes(48)
 _PING = b"\x04\x07\x04PING\0\x64"

@@ -8,10 +8,10 @@ import struct
 import pytest
 import zmq
 
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.limits import Limits
+from fdn.transports.wire.batch import encode_batch
 from tests.unit.transports.harness import Dialled, Listening, Rig, cast, reply, scenario
-from transports.endpoint import Endpoint
-from transports.limits import Limits
-from transports.wire.batch import encode_batch
 
 LIMITS = Limits(frame_bytes_max=1 << 20, handshake_timeout_s=0.3)
 GREETING = b"\xff\0\0\0\0\0\0\0\x01\x7f\x03\x00NULL" + bytes(16) + b"\0" + bytes(31)

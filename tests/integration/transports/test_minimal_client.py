@@ -8,11 +8,11 @@ import msgspec
 import pytest
 import zmq
 
+from fdn.transports.channel import Channel
+from fdn.transports.transport import Batch, Listener
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Hello, Identity, Role, Welcome, common_version
 from tests.unit.transports.harness import Inbox, Rig, scenario
-from transports.channel import Channel
-from transports.transport import Batch, Listener
-from transports.wire.envelope import Envelope, Kind
-from transports.wire.handshake import Hello, Identity, Role, Welcome, common_version
 
 SPECIFICATION = Path(__file__).parents[3] / "docs/spec/0001-wire.md"
 

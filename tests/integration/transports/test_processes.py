@@ -10,18 +10,18 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from fdn.transports.channel import Channel
+from fdn.transports.limits import Limits
+from fdn.transports.transport import EventKind
 from tests.unit.transports.harness import Dialled, Rig, cast, scenario
-from transports.channel import Channel
-from transports.limits import Limits
-from transports.transport import EventKind
 
 ROOT = Path(__file__).parents[3]
 COUNTER = """
 import asyncio, sys
 import msgspec
-from transports.channel import Channel
-from transports.wire.envelope import Envelope
-from transports.zmq import ZmqTransport
+from fdn.transports.channel import Channel
+from fdn.transports.wire.envelope import Envelope
+from fdn.transports.zmq import ZmqTransport
 
 async def main():
     transport = ZmqTransport(asyncio.get_running_loop())

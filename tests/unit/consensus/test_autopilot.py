@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from consensus.autopilot import Autopilot, AutopilotSettings, Candidate, Plan
-from consensus.identity import LogIndex, NodeId, Term
-from consensus.raft import Configuration, PeerStatus, ProgressState, RaftStatus, Role
+from fdn.consensus.autopilot import Autopilot, AutopilotSettings, Candidate, Plan
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.raft import Configuration, PeerStatus, ProgressState, RaftStatus, Role
 from tests.unit.consensus.raft.driver import Cluster
 
 SETTINGS = AutopilotSettings(dead_after_s=5.0, stable_s=10.0)

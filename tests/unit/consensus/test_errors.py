@@ -1,7 +1,7 @@
 import pytest
 
-from consensus import raft
-from consensus.errors import RemoteProtocolError
+from fdn.consensus import raft
+from fdn.consensus.errors import RemoteProtocolError
 
 
 def test_the_door_raises_it_with_the_cause():

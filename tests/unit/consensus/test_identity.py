@@ -1,4 +1,4 @@
-from consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.identity import LogIndex, NodeId, Term
 
 
 def test_ids_are_plain_values():

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from consensus.errors import RecoveryRefused
-from consensus.identity import LogIndex, NodeId, Term
-from consensus.raft import (
+from fdn.consensus.errors import RecoveryRefused
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.raft import (
     Apply,
     Configuration,
     Durable,
@@ -21,8 +21,8 @@ from consensus.raft import (
     Snapshot,
     Tick,
 )
-from consensus.recovery import choose, survey
-from consensus.storage import SqliteStorage
+from fdn.consensus.recovery import choose, survey
+from fdn.consensus.storage import SqliteStorage
 
 FIVE = tuple(map(NodeId, "abcde"))
 FOUNDING = Snapshot(LogIndex(0), Term(0), Configuration(FIVE))

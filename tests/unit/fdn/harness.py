@@ -10,12 +10,12 @@ import fdn
 from fdn.settings import CallSettings, DataSettings, LinkSettings
 from fdn.testing.clock import VirtualLoop, until, virtual
 from fdn.testing.cluster import Cluster
+from fdn.transports.channel import Channel
+from fdn.transports.memory import MemoryListener, MemoryTransport
+from fdn.transports.transport import Batch
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Hello, Identity, Role, Welcome
 from tests.unit.transports.harness import Dialled, Inbox
-from transports.channel import Channel
-from transports.memory import MemoryListener, MemoryTransport
-from transports.transport import Batch
-from transports.wire.envelope import Envelope, Kind
-from transports.wire.handshake import Hello, Identity, Role, Welcome
 
 __all__ = ("Mallory", "Recorder", "VirtualLoop", "World", "body", "hello", "until", "virtual")
 

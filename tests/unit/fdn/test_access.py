@@ -11,8 +11,8 @@ from fdn.keys.files import KeyFolder
 from fdn.keys.repetitions import OF_ONE_MAX
 from fdn.runtime.facts import Fact
 from fdn.settings import Settings
+from fdn.transports.wire.handshake import Role
 from tests.unit.fdn.harness import virtual
-from transports.wire.handshake import Role
 
 
 @pytest.fixture

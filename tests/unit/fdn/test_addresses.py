@@ -1,7 +1,7 @@
 import pytest
 
 from fdn.addresses import parse_advertise, parse_bind, parse_join
-from transports.channel import Channel
+from fdn.transports.channel import Channel
 
 
 def test_a_base_port_gives_each_channel_its_own() -> None:

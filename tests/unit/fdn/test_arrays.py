@@ -97,5 +97,5 @@ def test_which_values_are_arrays_and_numbers():
 
 
 def test_nothing_of_this_imports_numpy_before_there_is_an_array():
-    program = "import sys, fdn.messaging.parts as p; p.pack([1, b'x']); assert 'numpy' not in sys.modules"
+    program = "import sys, fdn.messages.attachments as p; p.pack([1, b'x']); assert 'numpy' not in sys.modules"
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)

@@ -22,8 +22,8 @@ from fdn.context import (
     unpack_trace,
 )
 from fdn.errors import BadRequest
+from fdn.transports.wire.envelope import MetaKey
 from tests.unit.fdn.harness import virtual
-from transports.wire.envelope import MetaKey
 
 
 @virtual

@@ -9,15 +9,15 @@ import pytest
 
 import fdn
 from fdn.runtime.facts import HandshakeRefused
+from fdn.topologies import records, swim
+from fdn.topologies.anti_entropy import Entries, Entry
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim.messages import Gossip, Message, Ping
+from fdn.transports.channel import Channel
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Identity, Role
+from fdn.transports.wire.runs import members
 from tests.unit.fdn.harness import Mallory, World, body, hello, until, virtual
-from topologies import records, swim
-from topologies.anti_entropy import Entries, Entry
-from topologies.identity import NodeId
-from topologies.swim.messages import Gossip, Message, Ping
-from transports.channel import Channel
-from transports.wire.envelope import Envelope, Kind
-from transports.wire.handshake import Identity, Role
-from transports.wire.runs import members
 
 GARBAGE = [
     b"\xc0",

@@ -8,10 +8,10 @@ import numpy
 import pytest
 
 import fdn
+from fdn.transports.parcel import Parcel
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Identity, Role
 from tests.unit.fdn.harness import Mallory, World, virtual
-from transports.parcel import Parcel
-from transports.wire.envelope import Envelope, Kind
-from transports.wire.handshake import Identity, Role
 
 BIG = bytes(range(256)) * 1024
 ARRAY = numpy.arange(50_000, dtype="f8").reshape(100, 500)

@@ -9,13 +9,13 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from topologies import records, swim
-from topologies.full_mesh import FullMesh
-from topologies.healer import Healer, HealerSettings, SeedAnswered
-from topologies.identity import NodeId
-from topologies.overlay import Connect, Disconnect
-from topologies.records import PeerGone, PeerUp, Publish, RecordChanged, RecordReceived, Records, RecordSend
-from topologies.swim import Claim, Evidence, EvidenceKind, MemberChanged, Met, Received, Send, Status, Swim, Tick
+from fdn.topologies import records, swim
+from fdn.topologies.full_mesh import FullMesh
+from fdn.topologies.healer import Healer, HealerSettings, SeedAnswered
+from fdn.topologies.identity import NodeId
+from fdn.topologies.overlay import Connect, Disconnect
+from fdn.topologies.records import PeerGone, PeerUp, Publish, RecordChanged, RecordReceived, Records, RecordSend
+from fdn.topologies.swim import Claim, Evidence, EvidenceKind, MemberChanged, Met, Received, Send, Status, Swim, Tick
 
 LATENCY_S = (0.0002, 0.002)
 HANDSHAKE_TIMEOUT_S = 2.0

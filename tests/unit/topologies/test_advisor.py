@@ -1,6 +1,6 @@
-from topologies.advisor import Advisor, AdvisorSettings, Changed, Look, Looked, News, Recommend, Seen, costs
-from topologies.swim import Tick
-from topologies.switching import Shape
+from fdn.topologies.advisor import Advisor, AdvisorSettings, Changed, Look, Looked, News, Recommend, Seen, costs
+from fdn.topologies.swim import Tick
+from fdn.topologies.switching import Shape
 
 SETTINGS = AdvisorSettings()
 LAN_S = 0.0005

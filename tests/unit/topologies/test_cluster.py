@@ -2,8 +2,8 @@
 
 import pytest
 
-from topologies.records import Publish
-from topologies.swim import Leave, Status
+from fdn.topologies.records import Publish
+from fdn.topologies.swim import Leave, Status
 
 SEEDS = range(5)
 

@@ -1,7 +1,7 @@
 import pytest
 
-from topologies import records, swim
-from topologies.errors import RemoteProtocolError
+from fdn.topologies import records, swim
+from fdn.topologies.errors import RemoteProtocolError
 
 
 @pytest.mark.parametrize("decode", [swim.decode, records.decode])

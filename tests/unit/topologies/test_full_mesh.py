@@ -1,9 +1,9 @@
 import msgspec
 import pytest
 
-from topologies.full_mesh import FullMesh
-from topologies.overlay import Connect, Disconnect
-from topologies.swim import MemberChanged, Status
+from fdn.topologies.full_mesh import FullMesh
+from fdn.topologies.overlay import Connect, Disconnect
+from fdn.topologies.swim import MemberChanged, Status
 
 
 def changed(before, after):

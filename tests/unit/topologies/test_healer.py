@@ -3,9 +3,9 @@ import random
 
 import pytest
 
-from topologies.healer import Dial, Healer, HealerSettings, SeedAnswered, SeedsAdded, SeedsFound
-from topologies.identity import NodeId
-from topologies.swim import MemberChanged, Status, Tick
+from fdn.topologies.healer import Dial, Healer, HealerSettings, SeedAnswered, SeedsAdded, SeedsFound
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim import MemberChanged, Status, Tick
 
 ME = NodeId("me")
 SEED = "tcp://seed:7400"

@@ -1,6 +1,6 @@
-from topologies.held_links import HeldLinks
-from topologies.identity import NodeId
-from topologies.overlay import Connect, Disconnect
+from fdn.topologies.held_links import HeldLinks
+from fdn.topologies.identity import NodeId
+from fdn.topologies.overlay import Connect, Disconnect
 
 N1 = NodeId("n1")
 HERE, THERE = {"gossip": "tcp://h:1"}, {"gossip": "tcp://h:2"}

@@ -1,4 +1,4 @@
-from topologies.identity import Incarnation, NodeId
+from fdn.topologies.identity import Incarnation, NodeId
 
 
 def test_a_restart_outranks_any_counter_of_the_life_before():

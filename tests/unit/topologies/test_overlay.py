@@ -1,6 +1,6 @@
-from topologies.full_mesh import FullMesh
-from topologies.overlay import Connect, Disconnect, Overlay
-from topologies.swim import MemberChanged, Status, Tick
+from fdn.topologies.full_mesh import FullMesh
+from fdn.topologies.overlay import Connect, Disconnect, Overlay
+from fdn.topologies.swim import MemberChanged, Status, Tick
 
 
 def test_the_full_mesh_is_an_overlay(claim_about):

@@ -7,16 +7,16 @@ from typing import cast
 
 import pytest
 
-from fdn.sim.graphs import components
-from fdn.sim.overlay_network import OverlayNetwork, claim_of, is_server, pin
-from topologies.client_server import ClientServer, ClientServerSettings
-from topologies.full_mesh import FullMesh
-from topologies.hyparview import HyParView, HyParViewSettings, Peer
-from topologies.identity import NodeId
-from topologies.overlay import LinkDown, LinkUp, Overlay, OverlayMessage, OverlayReceived, OverlaySend
-from topologies.static import Static
-from topologies.swim import MemberChanged, Status, Tick
-from topologies.switching import Shape, Switcher, SwitchingSettings
+from fdn.topologies.client_server import ClientServer, ClientServerSettings
+from fdn.topologies.full_mesh import FullMesh
+from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
+from fdn.topologies.identity import NodeId
+from fdn.topologies.overlay import LinkDown, LinkUp, Overlay, OverlayMessage, OverlayReceived, OverlaySend
+from fdn.topologies.static import Static
+from fdn.topologies.swim import MemberChanged, Status, Tick
+from fdn.topologies.switching import Shape, Switcher, SwitchingSettings
+from tools.sim.graphs import components
+from tools.sim.overlay_network import OverlayNetwork, claim_of, is_server, pin
 
 REST_S = 30.0  # virtual: shuffles, retries, drains
 Make = Callable[[Peer, random.Random], Overlay]

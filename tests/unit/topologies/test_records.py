@@ -5,10 +5,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from topologies.anti_entropy.messages import Compare, Entries, Entry, Listing, Want
-from topologies.errors import RemoteProtocolError
-from topologies.identity import NodeId
-from topologies.records import (
+from fdn.topologies.anti_entropy.messages import Compare, Entries, Entry, Listing, Want
+from fdn.topologies.errors import RemoteProtocolError
+from fdn.topologies.identity import NodeId
+from fdn.topologies.records import (
     Broadcasts,
     PeerAlive,
     PeerDown,
@@ -25,7 +25,7 @@ from topologies.records import (
     decode,
     encode,
 )
-from topologies.swim import Tick
+from fdn.topologies.swim import Tick
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 NOTHING = bytes(16)  # the digest of an empty replica

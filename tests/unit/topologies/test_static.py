@@ -1,10 +1,10 @@
 import msgspec
 import pytest
 
-from topologies.identity import NodeId
-from topologies.overlay import Connect, Disconnect, LinkDown, Pinned
-from topologies.static import Static
-from topologies.swim import MemberChanged, Status, Tick
+from fdn.topologies.identity import NodeId
+from fdn.topologies.overlay import Connect, Disconnect, LinkDown, Pinned
+from fdn.topologies.static import Static
+from fdn.topologies.swim import MemberChanged, Status, Tick
 
 PAIRS = [("n0", "n1"), ("n2", "n0"), ("n1", "n2"), ("n3", "n4"), ("n0", "n0")]
 

@@ -2,8 +2,8 @@ import msgpack
 import msgspec
 import pytest
 
-from topologies.errors import RemoteProtocolError
-from topologies.versions import pack, unpack
+from fdn.topologies.errors import RemoteProtocolError
+from fdn.topologies.versions import pack, unpack
 
 
 class Word(msgspec.Struct, array_like=True, tag=True):

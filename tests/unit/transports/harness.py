@@ -8,14 +8,14 @@ from typing import Any, Generic, TypeVar
 import msgspec
 import zmq
 
-from transports.channel import Channel
-from transports.limits import Limits
-from transports.memory import MemoryConnection, MemoryNetwork, MemoryTransport
-from transports.parcel import Parcel
-from transports.transport import Batch, Connection, ConnectionEvent, EventKind, Listener, Transport
-from transports.wire.batch import encode_batch
-from transports.wire.envelope import Envelope, Kind
-from transports.zmq import ZmqTransport
+from fdn.transports.channel import Channel
+from fdn.transports.limits import Limits
+from fdn.transports.memory import MemoryConnection, MemoryNetwork, MemoryTransport
+from fdn.transports.parcel import Parcel
+from fdn.transports.transport import Batch, Connection, ConnectionEvent, EventKind, Listener, Transport
+from fdn.transports.wire.batch import encode_batch
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.zmq import ZmqTransport
 
 HARD_TIMEOUT_S = 60.0
 

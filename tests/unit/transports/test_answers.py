@@ -6,12 +6,12 @@ from collections.abc import Sequence
 import pytest
 
 from fdn.testing import until, virtual
-from transports.answers import HELD_S_MAX, Answers, Outcome
-from transports.errors import LocalProtocolError
-from transports.limits import Limits
-from transports.parcel import Buffer
-from transports.wire.batch import decode_batch
-from transports.wire.envelope import Envelope, Kind
+from fdn.transports.answers import HELD_S_MAX, ListenerSender, Outcome
+from fdn.transports.errors import LocalProtocolError
+from fdn.transports.limits import Limits
+from fdn.transports.parcel import Buffer
+from fdn.transports.wire.batch import decode_batch
+from fdn.transports.wire.envelope import Envelope, Kind
 
 
 class Wire:
@@ -21,7 +21,7 @@ class Wire:
         self.outcome = Outcome.SENT
         self.frames: list[tuple[bytes, list[int]]] = []
         self.tries = 0
-        self.answers = Answers(asyncio.get_running_loop(), Limits(), self.write)
+        self.answers = ListenerSender(asyncio.get_running_loop(), Limits(), self.write)
 
     def write(self, source: bytes, frame: bytes, attachments: Sequence[Buffer]) -> Outcome:
         self.tries += 1

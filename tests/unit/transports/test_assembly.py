@@ -3,11 +3,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from transports.assembly import Assembled, Assembly, BufferPool, Refusal
-from transports.limits import Limits
-from transports.parcel import Parcel
-from transports.wire.batch import encode_batch
-from transports.wire.envelope import Envelope, Kind
+from fdn.transports.assembly import Assembled, Assembly, BufferPool, Refusal
+from fdn.transports.limits import Limits
+from fdn.transports.parcel import Parcel
+from fdn.transports.wire.batch import encode_batch
+from fdn.transports.wire.envelope import Envelope, Kind
 
 LIMITS = Limits(
     transfer_bytes_max=1000, transfers_max=3, bulk_window_bytes=400, assembly_bytes_max=1500, pooled_bytes_max=4 << 20

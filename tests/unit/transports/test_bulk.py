@@ -4,12 +4,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from transports.assembly import Assembled, Assembly, BufferPool
-from transports.bulk import Bulk, Piece, is_bulk
-from transports.limits import Limits
-from transports.parcel import Parcel, whole
-from transports.wire.batch import decode_batch
-from transports.wire.envelope import NIL, Envelope, Kind, MetaKey
+from fdn.transports.assembly import Assembled, Assembly, BufferPool
+from fdn.transports.bulk import Bulk, Piece, is_bulk
+from fdn.transports.limits import Limits
+from fdn.transports.parcel import Parcel, whole
+from fdn.transports.wire.batch import decode_batch
+from fdn.transports.wire.envelope import NIL, Envelope, Kind, MetaKey
 
 LIMITS = Limits(chunk_bytes=10, transfers_active_max=2, outbox_bulk_bytes_max=100)
 

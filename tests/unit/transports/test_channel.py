@@ -1,4 +1,4 @@
-from transports.channel import Channel
+from fdn.transports.channel import Channel
 
 
 def test_names_and_offsets_are_those_of_the_specification():

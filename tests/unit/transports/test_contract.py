@@ -1,19 +1,19 @@
-"""The contract of `transports.transport`, kept by both transports."""
+"""The contract of `fdn.transports.transport`, kept by both transports."""
 
 import asyncio
 import dataclasses
 
 import pytest
 
+from fdn.transports.assembly import Assembled, Assembly, BufferPool
+from fdn.transports.channel import Channel
+from fdn.transports.errors import EndpointInUse, EndpointInvalid, OversizedEnvelope, TransportClosed
+from fdn.transports.limits import Limits
+from fdn.transports.parcel import Parcel
+from fdn.transports.transport import ATTACHMENTS, CHUNKS, EventKind
+from fdn.transports.wire.batch import encode_batch
+from fdn.transports.wire.envelope import NIL, Envelope, Kind
 from tests.unit.transports.harness import Dialled, Events, Inbox, Listening, Rig, body_of, cast, reply, scenario
-from transports.assembly import Assembled, Assembly, BufferPool
-from transports.channel import Channel
-from transports.errors import EndpointInUse, EndpointInvalid, OversizedEnvelope, TransportClosed
-from transports.limits import Limits
-from transports.parcel import Parcel
-from transports.transport import ATTACHMENTS, CHUNKS, EventKind
-from transports.wire.batch import encode_batch
-from transports.wire.envelope import NIL, Envelope, Kind
 
 # Queues so small that a test can fill them, and bodies so large that a few fill the kernel's buffers too.
 TIGHT = Limits(send_hwm=2, answers_hwm=2, outbox_messages_max=8, batch_messages_max=4)

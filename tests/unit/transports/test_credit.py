@@ -2,8 +2,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from transports.credit import EXEMPT_KINDS, GrantWindow, SendWindow
-from transports.wire.envelope import Kind
+from fdn.transports.credit import EXEMPT_KINDS, GrantWindow, SendWindow
+from fdn.transports.wire.envelope import Kind
 
 
 def test_the_exempt_kinds_are_those_of_the_specification():

@@ -1,8 +1,8 @@
 import pytest
 
-from transports.channel import Channel
-from transports.endpoint import Endpoint
-from transports.errors import EndpointInvalid
+from fdn.transports.channel import Channel
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.errors import EndpointInvalid
 
 
 @pytest.mark.parametrize(

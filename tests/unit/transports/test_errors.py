@@ -1,6 +1,6 @@
 import pytest
 
-from transports import errors
+from fdn.transports import errors
 
 
 @pytest.mark.parametrize(

@@ -3,11 +3,11 @@ from typing import Any
 
 import pytest
 
+from fdn.transports.intake import Intake
+from fdn.transports.limits import Limits
+from fdn.transports.wire.batch import encode_batch
+from fdn.transports.wire.envelope import Envelope, Kind
 from tests.unit.transports.harness import Inbox, cast
-from transports.intake import Intake
-from transports.limits import Limits
-from transports.wire.batch import encode_batch
-from transports.wire.envelope import Envelope, Kind
 
 FRAME = encode_batch([cast(1), cast(2)])
 

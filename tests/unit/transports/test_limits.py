@@ -2,7 +2,7 @@ import dataclasses
 
 import pytest
 
-from transports.limits import FRAME_SLACK_BYTES, Limits
+from fdn.transports.limits import FRAME_SLACK_BYTES, Limits
 
 
 def test_defaults_are_valid_and_leave_room_for_the_largest_body():

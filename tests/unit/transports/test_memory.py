@@ -5,13 +5,13 @@ from collections.abc import Sequence
 
 import pytest
 
+from fdn.transports.channel import Channel
+from fdn.transports.errors import EndpointInvalid
+from fdn.transports.keys import OTHER_KEY, Keys
+from fdn.transports.limits import Limits
+from fdn.transports.memory import MemoryTransport
+from fdn.transports.transport import EventKind
 from tests.unit.transports.harness import Dialled, Listening, Rig, cast, reply, scenario
-from transports.channel import Channel
-from transports.errors import EndpointInvalid
-from transports.keys import OTHER_KEY, Keys
-from transports.limits import Limits
-from transports.memory import MemoryTransport
-from transports.transport import EventKind
 
 A, B = "memory://a", "memory://b"
 ONE, OTHER, STRANGER = (bytes([digit]) * 32 for digit in range(3))

@@ -1,4 +1,4 @@
-from transports.open_run import CLOSED_RUN, OpenRun
+from fdn.transports.open_run import CLOSED_RUN, OpenRun
 
 
 def test_it_takes_what_there_is_room_for() -> None:

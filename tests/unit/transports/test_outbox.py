@@ -9,15 +9,15 @@ from typing import Any
 import msgspec
 import pytest
 
+from fdn.transports.errors import OversizedEnvelope
+from fdn.transports.intake import Intake
+from fdn.transports.limits import Limits
+from fdn.transports.outbox import Outbox
+from fdn.transports.parcel import Buffer, Parcel
+from fdn.transports.transport import RUNS, ConnectionStats
+from fdn.transports.wire.batch import decode_batch
+from fdn.transports.wire.envelope import NIL, Envelope, Kind, MetaKey
 from tests.unit.transports.harness import cast, reply
-from transports.errors import OversizedEnvelope
-from transports.intake import Intake
-from transports.limits import Limits
-from transports.outbox import Outbox
-from transports.parcel import Buffer, Parcel
-from transports.transport import RUNS, ConnectionStats
-from transports.wire.batch import decode_batch
-from transports.wire.envelope import NIL, Envelope, Kind, MetaKey
 
 
 class Wire(Outbox):

@@ -3,8 +3,8 @@ import zlib
 
 import pytest
 
-from transports.errors import MalformedBatch
-from transports.packing import PACKED, PACKED_BYTES_MAX, PACKED_BYTES_MIN, Packer, unpack
+from fdn.transports.errors import MalformedBatch
+from fdn.transports.packing import PACKED, PACKED_BYTES_MAX, PACKED_BYTES_MIN, Packer, unpack
 
 TEXT = b"\x01" + b"all work and no play makes " * 1000
 NOISE = os.urandom(5000)

@@ -3,10 +3,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from transports.errors import LocalProtocolError, OversizedEnvelope
-from transports.parcel import EXT_ARRAY, EXT_BODY, EXT_BUFFER, Parcel, claim, encode_alone, index_of, lay_out, whole
-from transports.wire.batch import decode_batch
-from transports.wire.envelope import Envelope, Kind, MetaKey
+from fdn.transports.errors import LocalProtocolError, OversizedEnvelope
+from fdn.transports.parcel import EXT_ARRAY, EXT_BODY, EXT_BUFFER, Parcel, claim, encode_alone, index_of, lay_out, whole
+from fdn.transports.wire.batch import decode_batch
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 Ext = msgspec.msgpack.Ext
 

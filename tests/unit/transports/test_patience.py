@@ -1,7 +1,7 @@
 import asyncio
 
 from fdn.testing.clock import VirtualLoop, virtual
-from transports.patience import Patience
+from fdn.transports.patience import Patience
 
 
 @virtual

@@ -1,8 +1,8 @@
 import pytest
 
+from fdn.transports.ranks import ROTATION, RankedQueue
+from fdn.transports.wire.envelope import Envelope
 from tests.unit.transports.harness import cast
-from transports.ranks import ROTATION, RankedQueue
-from transports.wire.envelope import Envelope
 
 
 def queue(messages_max: int = 512, bytes_max: int = 64 * 1024) -> RankedQueue:

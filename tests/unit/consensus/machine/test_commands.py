@@ -1,8 +1,8 @@
 import pytest
 
-from consensus.errors import RemoteProtocolError
-from consensus.identity import LogIndex
-from consensus.machine import (
+from fdn.consensus.errors import RemoteProtocolError
+from fdn.consensus.identity import LogIndex
+from fdn.consensus.machine import (
     CloseSession,
     Command,
     Compare,

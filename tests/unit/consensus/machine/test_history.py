@@ -1,6 +1,6 @@
 import pytest
 
-from consensus.machine import Compacted, History, KeyChange
+from fdn.consensus.machine import Compacted, History, KeyChange
 
 
 def change(revision: int, key: str = "a") -> KeyChange:

@@ -1,6 +1,6 @@
-from consensus.identity import LogIndex
-from consensus.machine.leases import Leases
-from consensus.machine.sessions import Session
+from fdn.consensus.identity import LogIndex
+from fdn.consensus.machine.leases import Leases
+from fdn.consensus.machine.sessions import Session
 
 A, B = LogIndex(5), LogIndex(9)
 

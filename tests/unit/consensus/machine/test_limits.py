@@ -1,6 +1,6 @@
 import pytest
 
-from consensus.machine import MachineLimits
+from fdn.consensus.machine import MachineLimits
 
 
 def test_a_bound_bounds():

@@ -3,10 +3,10 @@ import random
 import blake3
 import pytest
 
-from consensus.errors import RemoteProtocolError
-from consensus.identity import LogIndex, Term
-from consensus.lines import Claim, Enter, Kind, Leave, LineOperation, Push
-from consensus.machine import (
+from fdn.consensus.claims import Claim, Enter, Kind, Leave, LineOperation, Push
+from fdn.consensus.errors import RemoteProtocolError
+from fdn.consensus.identity import LogIndex, Term
+from fdn.consensus.machine import (
     Add,
     CloseSession,
     Command,
@@ -31,7 +31,7 @@ from consensus.machine import (
     TxnResult,
     encode_command,
 )
-from consensus.raft import Entry, EntryKind
+from fdn.consensus.raft import Entry, EntryKind
 
 
 def apply(machine: Machine, command: Command | None) -> Result:

@@ -1,8 +1,8 @@
 import pytest
 
-from consensus.identity import LogIndex
-from consensus.machine import Do, Failure, FailureCode, MachineLimits, OpenSession, Txn
-from consensus.machine.sessions import HANDLE_BITS, Sessions
+from fdn.consensus.identity import LogIndex
+from fdn.consensus.machine import Do, Failure, FailureCode, MachineLimits, OpenSession, Txn
+from fdn.consensus.machine.sessions import HANDLE_BITS, Sessions
 
 LIMITS = MachineLimits(sessions_max=2, window_max=3, ttl_max_s=60.0)
 

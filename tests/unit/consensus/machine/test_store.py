@@ -1,7 +1,7 @@
 import pytest
 
-from consensus.lines import Refused
-from consensus.machine import (
+from fdn.consensus.claims import Refused
+from fdn.consensus.machine import (
     ABSENT,
     Add,
     Compare,
@@ -16,7 +16,7 @@ from consensus.machine import (
     Txn,
     TxnResult,
 )
-from consensus.machine.store import Store, TooMuch
+from fdn.consensus.machine.store import Store, TooMuch
 
 EQUAL, UNEQUAL, LESS, GREATER = Operator
 

@@ -10,9 +10,8 @@ from collections.abc import Callable, Iterable, Mapping
 import blake3
 import msgspec
 
-from consensus.identity import LogIndex, NodeId, Term
-from consensus.raft import (
-    Answer,
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.raft import (
     Apply,
     Changed,
     ChangeMembers,
@@ -34,6 +33,7 @@ from consensus.raft import (
     Read,
     ReadChunk,
     Received,
+    RequestResult,
     Restore,
     Restored,
     Role,
@@ -47,7 +47,7 @@ from consensus.raft import (
     decode,
     encode,
 )
-from consensus.raft.messages import AppendEntriesReply, RequestVote, RequestVoteReply
+from fdn.consensus.raft.messages import AppendEntriesReply, RequestVote, RequestVoteReply
 
 SETTINGS = RaftSettings(snapshot_after_entries=10_000)
 
@@ -183,7 +183,7 @@ class Cluster:
         self.chance = random.Random(seed)
         self.now = 100.0
         self.letters: list[Letter] = []
-        self.answers: dict[int, Answer | int] = {}  # by request: an answer, or the index at which it was applied
+        self.answers: dict[int, RequestResult | int] = {}  # by request: an answer, or the index at which it was applied
         self.cut: set[tuple[NodeId, NodeId]] = set()
         self.founding = Configuration(tuple(sorted(nid(it) for it in voters)), witnesses=tuple(map(nid, witnesses)))
         snapshot = Snapshot(LogIndex(0), Term(0), self.founding)
@@ -230,7 +230,7 @@ class Cluster:
                     self._check_entries(node, effect.entries)
             case Apply():
                 self._apply(node, effect)
-            case Answer():
+            case RequestResult():
                 assert effect.request not in self.answers, "answered twice"
                 self.answers[effect.request] = effect
                 if effect.request in self._read_floor and effect.outcome.value == "done":
@@ -343,9 +343,9 @@ class Cluster:
         self.give(name, TransferLeadership(self._requests, nid(target) if target else None))
         return self._requests
 
-    def answer(self, request: int) -> Answer:
+    def answer(self, request: int) -> RequestResult:
         answer = self.answers[request]
-        assert isinstance(answer, Answer), f"{request} was applied at {answer}"
+        assert isinstance(answer, RequestResult), f"{request} was applied at {answer}"
         return answer
 
     def sync(self, name: str, count: int | None = None) -> None:

@@ -17,8 +17,8 @@ import dataclasses
 import sys
 from collections.abc import Hashable, Iterator
 
-from consensus.raft import Cause, RaftSettings, Role
-from consensus.raft.messages import Heartbeat, HeartbeatReply
+from fdn.consensus.raft import Cause, RaftSettings, Role
+from fdn.consensus.raft.messages import Heartbeat, HeartbeatReply
 from tests.unit.consensus.raft.driver import Cluster, Letter, nid
 
 _SETTINGS = RaftSettings(snapshot_after_entries=10_000, append_entries_max=1)

@@ -16,8 +16,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from consensus.raft import (
-    Answer,
+from fdn.consensus.raft import (
     Apply,
     Changed,
     Compact,
@@ -29,13 +28,14 @@ from consensus.raft import (
     Message,
     Persist,
     RaftSettings,
+    RequestResult,
     Restore,
     Send,
     Snapshot,
     StoreChunk,
     Tick,
 )
-from consensus.raft.configuration import decode
+from fdn.consensus.raft.configuration import decode
 from tests.unit.consensus.raft.driver import Cluster, Letter, Node, nid, seed_log
 
 _SETTINGS = RaftSettings(snapshot_after_entries=10_000, trailing_entries=0)
@@ -204,7 +204,7 @@ def _effect(effect: Effect) -> str:
             return f" compacts to {_place(snapshot)}"
         case Apply(entries, requests):
             return f" applies{_entries(entries)}" + "".join(f", answers {it}" for it in requests.values())
-        case Answer(request, outcome, refusal, _, index):
+        case RequestResult(request, outcome, refusal, _, index):
             why = f", {refusal.value}" if refusal else f" at {index}"
             return f" answers {request}: {outcome.value}{why}"
         case Changed(role, term, leader, cause):

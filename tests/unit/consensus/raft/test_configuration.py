@@ -3,9 +3,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from consensus.errors import RemoteProtocolError
-from consensus.identity import NodeId
-from consensus.raft.configuration import (
+from fdn.consensus.errors import RemoteProtocolError
+from fdn.consensus.identity import NodeId
+from fdn.consensus.raft.configuration import (
     MEMBERS_MAX,
     Configuration,
     decode,

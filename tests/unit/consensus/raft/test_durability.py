@@ -1,7 +1,7 @@
-from consensus.identity import LogIndex, NodeId, Term
-from consensus.raft.durability import Durability
-from consensus.raft.interface import Send
-from consensus.raft.messages import AppendEntriesReply, HeartbeatReply, RequestVote, RequestVoteReply
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.raft.durability import Durability
+from fdn.consensus.raft.interface import Send
+from fdn.consensus.raft.messages import AppendEntriesReply, HeartbeatReply, RequestVote, RequestVoteReply
 
 I, T = LogIndex, Term  # noqa: E741
 A, B = NodeId("a"), NodeId("b")

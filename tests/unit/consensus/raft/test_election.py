@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from consensus.raft.election import ElectionTimer
-from consensus.raft.settings import RaftSettings
+from fdn.consensus.raft.election import ElectionTimer
+from fdn.consensus.raft.settings import RaftSettings
 
 T = 0.25
 SETTINGS = RaftSettings(election_timeout_s=T, stagger_s=0.01)

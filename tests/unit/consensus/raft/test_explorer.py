@@ -2,7 +2,7 @@
 
 import pytest
 
-from consensus.raft import Raft, quorum
+from fdn.consensus.raft import Raft, quorum
 from tests.unit.consensus.raft.explorer import explore
 
 STATES = 500  # seconds; run the module for more

@@ -4,9 +4,9 @@ import itertools
 
 import pytest
 
-from consensus.identity import LogIndex, Term
-from consensus.raft import Apply, Entry, EntryKind, Persist, RaftSettings, Received, Send
-from consensus.raft.messages import AppendEntries, AppendEntriesReply, Heartbeat
+from fdn.consensus.identity import LogIndex, Term
+from fdn.consensus.raft import Apply, Entry, EntryKind, Persist, RaftSettings, Received, Send
+from fdn.consensus.raft.messages import AppendEntries, AppendEntriesReply, Heartbeat
 from tests.unit.consensus.raft.driver import Cluster, nid, seed_log
 
 I, T = LogIndex, Term  # noqa: E741

@@ -3,8 +3,8 @@ from typing import get_args
 
 import pytest
 
-from consensus.raft import interface
-from consensus.raft.interface import Effect, Input
+from fdn.consensus.raft import interface
+from fdn.consensus.raft.interface import Effect, Input
 
 
 @pytest.mark.parametrize("kind", [*get_args(Input), *get_args(Effect), interface.RaftStatus, interface.PeerStatus])

@@ -5,8 +5,8 @@ from typing import Any, Final
 
 import pytest
 
-from consensus.identity import LogIndex, Term
-from consensus.raft import (
+from fdn.consensus.identity import LogIndex, Term
+from fdn.consensus.raft import (
     Cause,
     ClockJumped,
     EntryKind,
@@ -18,8 +18,8 @@ from consensus.raft import (
     Send,
     Tick,
 )
-from consensus.raft.leadership import Leadership, Resignation
-from consensus.raft.messages import (
+from fdn.consensus.raft.leadership import Leadership, Resignation
+from fdn.consensus.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
     Heartbeat,

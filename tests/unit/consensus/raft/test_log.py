@@ -2,11 +2,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from consensus.identity import LogIndex, NodeId, Term
-from consensus.raft import configuration
-from consensus.raft.configuration import Configuration
-from consensus.raft.log import ENTRY_OVERHEAD_BYTES, Log
-from consensus.raft.messages import Entry, EntryKind, Snapshot
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.raft import configuration
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.log import ENTRY_OVERHEAD_BYTES, Log
+from fdn.consensus.raft.messages import Entry, EntryKind, Snapshot
 
 I, T = LogIndex, Term  # noqa: E741
 FOUNDING = Configuration((NodeId("a"),))

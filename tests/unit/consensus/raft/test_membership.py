@@ -5,11 +5,11 @@ import itertools
 
 import pytest
 
-from consensus.identity import LogIndex, Term
-from consensus.raft import Cause, ChangeMembers, Configuration, EntryKind, Outcome, Received, Refusal, Role
-from consensus.raft.configuration import MEMBERS_MAX, decode
-from consensus.raft.membership import MemberChange, flaw_of_change
-from consensus.raft.messages import AppendEntries, TimeoutNow
+from fdn.consensus.identity import LogIndex, Term
+from fdn.consensus.raft import Cause, ChangeMembers, Configuration, EntryKind, Outcome, Received, Refusal, Role
+from fdn.consensus.raft.configuration import MEMBERS_MAX, decode
+from fdn.consensus.raft.membership import MemberChange, flaw_of_change
+from fdn.consensus.raft.messages import AppendEntries, TimeoutNow
 from tests.unit.consensus.raft.driver import SETTINGS, Cluster, Letter, nid
 
 I, T = LogIndex, Term  # noqa: E741

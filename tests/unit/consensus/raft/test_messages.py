@@ -3,11 +3,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from consensus.errors import RemoteProtocolError
-from consensus.identity import LogIndex, NodeId, Term
-from consensus.raft import configuration
-from consensus.raft.configuration import Configuration
-from consensus.raft.messages import (
+from fdn.consensus.errors import RemoteProtocolError
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.raft import configuration
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.messages import (
     CHUNK_BYTES_MAX,
     NUMBER_MAX,
     AppendEntries,

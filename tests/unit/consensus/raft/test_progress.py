@@ -1,10 +1,10 @@
-from consensus.identity import LogIndex, NodeId, Term
-from consensus.raft.configuration import Configuration
-from consensus.raft.interface import ProgressState
-from consensus.raft.messages import Snapshot
-from consensus.raft.progress import Progress
-from consensus.raft.settings import RaftSettings
-from consensus.raft.snapshots import SnapshotTransfer
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.interface import ProgressState
+from fdn.consensus.raft.messages import Snapshot
+from fdn.consensus.raft.progress import Progress
+from fdn.consensus.raft.settings import RaftSettings
+from fdn.consensus.raft.snapshots import SnapshotTransfer
 
 I = LogIndex  # noqa: E741
 SETTINGS = RaftSettings(inflight_messages_max=3, inflight_bytes_max=100)

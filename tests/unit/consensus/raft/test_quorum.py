@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from consensus.identity import NodeId
-from consensus.raft.configuration import Configuration
-from consensus.raft.quorum import VoteResult, agreed, vote_result
+from fdn.consensus.identity import NodeId
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.quorum import VoteResult, agreed, vote_result
 
 NODES = [NodeId(it) for it in "abcdefg"]
 halves = st.lists(st.sampled_from(NODES), unique=True, min_size=1).map(tuple)

@@ -5,8 +5,8 @@ import itertools
 
 import pytest
 
-from consensus.identity import LogIndex, Term
-from consensus.raft import (
+from fdn.consensus.identity import LogIndex, Term
+from fdn.consensus.raft import (
     Cause,
     Changed,
     ClockJumped,
@@ -26,7 +26,7 @@ from consensus.raft import (
     Snapshot,
     Tick,
 )
-from consensus.raft.messages import (
+from fdn.consensus.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
     Heartbeat,

@@ -5,8 +5,8 @@ import random
 
 import pytest
 
-from consensus.identity import NodeId
-from consensus.raft import ConnectionLost, RaftSettings, Role, Tick
+from fdn.consensus.identity import NodeId
+from fdn.consensus.raft import ConnectionLost, RaftSettings, Role, Tick
 from tests.unit.consensus.raft.driver import Cluster
 
 SEEDS = range(40)

@@ -1,9 +1,9 @@
 import math
 import random
 
-from consensus.identity import LogIndex, NodeId
-from consensus.raft.reads import ForwardedReads, LeaderReads, PendingRead, Rounds
-from consensus.raft.settings import RaftSettings
+from fdn.consensus.identity import LogIndex, NodeId
+from fdn.consensus.raft.reads import ForwardedReads, LeaderReads, PendingRead, Rounds
+from fdn.consensus.raft.settings import RaftSettings
 
 I = LogIndex  # noqa: E741
 SETTINGS = RaftSettings(election_timeout_s=1.0, lease_s=1.0, clock_drift_max=0.1)

@@ -4,9 +4,9 @@ import dataclasses
 
 import pytest
 
-from consensus.identity import LogIndex, Term
-from consensus.raft import ConnectionLost, ProgressState, Received, Send, Snapshot, Tick
-from consensus.raft.messages import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply
+from fdn.consensus.identity import LogIndex, Term
+from fdn.consensus.raft import ConnectionLost, ProgressState, Received, Send, Snapshot, Tick
+from fdn.consensus.raft.messages import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply
 from tests.unit.consensus.raft.driver import SETTINGS, Cluster, Letter, nid, seed_log
 
 I, T = LogIndex, Term  # noqa: E741

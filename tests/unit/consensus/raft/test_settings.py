@@ -3,7 +3,7 @@ from typing import Any
 
 import pytest
 
-from consensus.raft import RaftSettings
+from fdn.consensus.raft import RaftSettings
 
 
 @pytest.mark.parametrize("field", [field.name for field in dataclasses.fields(RaftSettings)])

@@ -6,8 +6,8 @@ import blake3
 import msgspec
 import pytest
 
-from consensus.identity import LogIndex, NodeId, Term
-from consensus.raft import (
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.raft import (
     ChunkRead,
     ProgressState,
     RaftSettings,
@@ -18,8 +18,8 @@ from consensus.raft import (
     TakeSnapshot,
     Tick,
 )
-from consensus.raft.configuration import Configuration
-from consensus.raft.messages import (
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
     Entry,
@@ -32,7 +32,7 @@ from consensus.raft.messages import (
     Snapshot,
     SnapshotState,
 )
-from consensus.raft.snapshots import SnapshotReceiver, SnapshotTransfer
+from fdn.consensus.raft.snapshots import SnapshotReceiver, SnapshotTransfer
 from tests.unit.consensus.raft.driver import Cluster, nid
 
 I, T = LogIndex, Term  # noqa: E741

@@ -2,24 +2,24 @@ import random
 
 import pytest
 
-from consensus.identity import LogIndex, NodeId, Term
-from consensus.raft.configuration import Configuration
-from consensus.raft.interface import (
-    Answer,
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.raft.configuration import Configuration
+from fdn.consensus.raft.interface import (
     Apply,
     Cause,
     Changed,
     Durable,
     Outcome,
     Persist,
+    RequestResult,
     Restore,
     Send,
     StoreChunk,
     TakeSnapshot,
 )
-from consensus.raft.messages import AppendEntriesReply, Entry, EntryKind, HeartbeatReply, Snapshot
-from consensus.raft.settings import RaftSettings
-from consensus.raft.state import State
+from fdn.consensus.raft.messages import AppendEntriesReply, Entry, EntryKind, HeartbeatReply, Snapshot
+from fdn.consensus.raft.settings import RaftSettings
+from fdn.consensus.raft.state import State
 
 I, T = LogIndex, Term  # noqa: E741
 ME, PEER = NodeId("a"), NodeId("b")
@@ -79,7 +79,7 @@ def test_who_stops_leaves_nobody_waiting():
     it.answer_when_applied(I(1), 8)
     it.flush()
     it.abandon()
-    answers = [(it.request, it.outcome) for it in it.flush() if isinstance(it, Answer)]
+    answers = [(it.request, it.outcome) for it in it.flush() if isinstance(it, RequestResult)]
     assert answers == [(7, Outcome.UNKNOWN), (8, Outcome.REFUSED)]
 
 

@@ -4,9 +4,9 @@ import itertools
 
 import pytest
 
-from consensus.identity import Term
-from consensus.raft import ConnectionLost, Outcome, Refusal, Role
-from consensus.raft.messages import AppendEntries, InstallSnapshot
+from fdn.consensus.identity import Term
+from fdn.consensus.raft import ConnectionLost, Outcome, Refusal, Role
+from fdn.consensus.raft.messages import AppendEntries, InstallSnapshot
 from tests.unit.consensus.raft.driver import Cluster, nid
 
 DATA = ("a", "b", "c", "d")

@@ -1,6 +1,6 @@
 import pytest
 
-from consensus.registers import NEVER, Copies, CopiesFull, Register
+from fdn.consensus.registers import NEVER, Copies, CopiesFull, Register
 
 
 def test_the_later_one_stays_whatever_the_order():

@@ -1,6 +1,6 @@
 """Step by step what an operation asks; that promises are kept under faults is shown by the scenario `registers`."""
 
-from consensus.registers import NEVER, Load, Operation, Quorum, Register, Store
+from fdn.consensus.registers import NEVER, Load, Operation, Quorum, Register, Store
 
 THREE = Quorum(("a", "b", "c"), 2, 2)
 OLD, NEW = Register((1, 5), b"old"), Register((2, 3), b"new")

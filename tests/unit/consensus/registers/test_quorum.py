@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from consensus.registers import Quorum
+from fdn.consensus.registers import Quorum
 
 
 @pytest.mark.parametrize("count", range(1, 7))

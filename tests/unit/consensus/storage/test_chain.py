@@ -1,6 +1,6 @@
-from consensus.identity import LogIndex, Term
-from consensus.raft import Entry, EntryKind, Snapshot
-from consensus.storage.chain import LINK_BYTES, START, link, seal
+from fdn.consensus.identity import LogIndex, Term
+from fdn.consensus.raft import Entry, EntryKind, Snapshot
+from fdn.consensus.storage.chain import LINK_BYTES, START, link, seal
 
 
 def entry(index: int, term: int = 1, data: bytes = b"x", kind: EntryKind = EntryKind.COMMAND) -> Entry:

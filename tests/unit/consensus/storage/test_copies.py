@@ -1,6 +1,6 @@
 import pytest
 
-from consensus.storage import Copy, CopyStorage, Forget, StorageFailed
+from fdn.consensus.storage import Copy, CopyStorage, Forget, StorageFailed
 
 
 def test_keeps_the_later_ones_over_a_restart(tmp_path):

@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from consensus.storage.directory import LockedDirectory
-from consensus.storage.errors import DirectoryLocked, StorageFailed
+from fdn.consensus.storage.directory import LockedDirectory
+from fdn.consensus.storage.errors import DirectoryLocked, StorageFailed
 
 HOLD = """
 import sys
 from pathlib import Path
-from consensus.storage.directory import LockedDirectory
+from fdn.consensus.storage.directory import LockedDirectory
 held = LockedDirectory(Path(sys.argv[1]))
 print("held", flush=True)
 sys.stdin.read()

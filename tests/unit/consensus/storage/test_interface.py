@@ -1,8 +1,8 @@
 from pathlib import Path
 
-from consensus.identity import NodeId
-from consensus.raft import Snapshot
-from consensus.storage import MemoryStorage, SqliteStorage, Storage
+from fdn.consensus.identity import NodeId
+from fdn.consensus.raft import Snapshot
+from fdn.consensus.storage import MemoryStorage, SqliteStorage, Storage
 
 
 def test_both_are_storages(tmp_path: Path):

@@ -3,8 +3,8 @@ from pathlib import Path
 
 import pytest
 
-from consensus.identity import LogIndex, Term
-from consensus.storage.mark import Mark, MarkFile
+from fdn.consensus.identity import LogIndex, Term
+from fdn.consensus.storage.mark import Mark, MarkFile
 
 
 def mark(sequence: int) -> Mark:

@@ -1,9 +1,9 @@
 import blake3
 import pytest
 
-from consensus.identity import LogIndex, Term
-from consensus.raft import Configuration, Restore, Snapshot, StoreChunk
-from consensus.storage import LogCorrupted, MemoryStorage
+from fdn.consensus.identity import LogIndex, Term
+from fdn.consensus.raft import Configuration, Restore, Snapshot, StoreChunk
+from fdn.consensus.storage import LogCorrupted, MemoryStorage
 
 FOUNDING = Snapshot(LogIndex(0), Term(0))
 

@@ -4,11 +4,11 @@ from pathlib import Path
 import blake3
 import pytest
 
-from consensus.identity import LogIndex, Term
-from consensus.raft import Configuration, Snapshot
-from consensus.storage.directory import LockedDirectory
-from consensus.storage.errors import LogCorrupted
-from consensus.storage.snapshot_files import SnapshotFiles
+from fdn.consensus.identity import LogIndex, Term
+from fdn.consensus.raft import Configuration, Snapshot
+from fdn.consensus.storage.directory import LockedDirectory
+from fdn.consensus.storage.errors import LogCorrupted
+from fdn.consensus.storage.snapshot_files import SnapshotFiles
 
 DATA = bytes(range(256)) * 8192  # 2 MiB
 

@@ -10,9 +10,9 @@ from pathlib import Path
 import blake3
 import pytest
 
-from consensus.identity import LogIndex, NodeId, Term
-from consensus.raft import Compact, Configuration, Entry, EntryKind, Persist, Restore, Snapshot, StoreChunk
-from consensus.storage import (
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.raft import Compact, Configuration, Entry, EntryKind, Persist, Restore, Snapshot, StoreChunk
+from fdn.consensus.storage import (
     DirectoryLocked,
     LogCorrupted,
     Opened,
@@ -310,7 +310,7 @@ def test_after_a_failed_sync_nothing_is_written_any_more(disk: Disk, monkeypatch
     def fails(_descriptor: int) -> None:
         raise OSError(5, "Input/output error")
 
-    monkeypatch.setattr("consensus.storage.mark._sync_data", fails)
+    monkeypatch.setattr("fdn.consensus.storage.mark._sync_data", fails)
     disk.append(1, 1)
     with pytest.raises(StorageFailed, match="Input/output error"):
         disk.storage.keep_up()
@@ -324,8 +324,8 @@ def test_after_a_failed_sync_nothing_is_written_any_more(disk: Disk, monkeypatch
 FILL = """
 import resource, signal, sys
 from pathlib import Path
-from consensus.raft import Configuration, Entry, EntryKind, Persist, Snapshot
-from consensus.storage import SqliteStorage, StorageFailed
+from fdn.consensus.raft import Configuration, Entry, EntryKind, Persist, Snapshot
+from fdn.consensus.storage import SqliteStorage, StorageFailed
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
 resource.setrlimit(resource.RLIMIT_FSIZE, (300_000, 300_000))
 storage = SqliteStorage(Path(sys.argv[1]), "a", Snapshot(0, 0, Configuration(("a",))))
@@ -342,8 +342,8 @@ for index in range(1, 1000):
 WRITE = """
 import sys
 from pathlib import Path
-from consensus.raft import Configuration, Entry, EntryKind, Persist, Snapshot
-from consensus.storage import SqliteStorage
+from fdn.consensus.raft import Configuration, Entry, EntryKind, Persist, Snapshot
+from fdn.consensus.storage import SqliteStorage
 storage = SqliteStorage(Path(sys.argv[1]), "a", Snapshot(0, 0, Configuration(("a",))))
 index = len(storage.open().durable.entries)
 while True:

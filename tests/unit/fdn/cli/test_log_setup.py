@@ -80,7 +80,7 @@ def test_nobody_writes_lines_of_his_own() -> None:
 )
 def test_the_level_is_for_our_own_packages(level: str, ours: int, theirs: int) -> None:
     stream = logged(level=level)
-    for name, expected in (("transports.zmq", ours), ("asyncio", theirs)):
+    for name, expected in (("fdn.transports.zmq", ours), ("asyncio", theirs)):
         stream.truncate(0)
         logger = logging.getLogger(name)
         for write in (logger.debug, logger.info, logger.warning, logger.error):

@@ -7,9 +7,9 @@ import pytest
 
 from fdn import running
 from fdn.cli.root import run
-from fdn.local import workers
-from fdn.local.workers import Order, Voice
 from fdn.node import Node
+from fdn.processes import workers
+from fdn.processes.workers import Order, Voice
 
 
 @pytest.fixture(autouse=True)

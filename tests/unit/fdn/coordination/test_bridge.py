@@ -2,7 +2,7 @@ import asyncio
 
 import pytest
 
-from consensus.machine import Put, Txn, TxnResult
+from fdn.consensus.machine import Put, Txn, TxnResult
 from fdn.errors import ConfigError
 from fdn.testing import Cluster, virtual
 

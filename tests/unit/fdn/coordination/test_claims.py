@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from consensus.lines import Enter, Kind
+from fdn.consensus.claims import Enter, Kind
 from fdn.context import deadline
 from fdn.errors import BadRequest, DeadlineExceeded, NoQuorum
 from fdn.testing import virtual

@@ -2,11 +2,11 @@
 
 import pytest
 
-from consensus.identity import LogIndex, Term
-from consensus.machine import Command, Compacted, Do, Machine, MachineLimits, OpenSession, Put, Txn, encode_command
-from consensus.raft import Entry, EntryKind
+from fdn.consensus.identity import LogIndex, Term
+from fdn.consensus.machine import Command, Compacted, Do, Machine, MachineLimits, OpenSession, Put, Txn, encode_command
+from fdn.consensus.raft import Entry, EntryKind
 from fdn.coordination.copying import copied, news
-from fdn.coordination.questions import CopyFor
+from fdn.coordination.messages import CopyFor
 
 
 def machine(*sizes: int, changes_max: int = 100) -> Machine:

@@ -10,8 +10,8 @@ from typing import Any
 import blake3
 import pytest
 
-from consensus.identity import LogIndex, NodeId, Term
-from consensus.machine import (
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.machine import (
     CloseSession,
     Do,
     Failure,
@@ -24,9 +24,9 @@ from consensus.machine import (
     Txn,
     TxnResult,
 )
-from consensus.raft import Changed, Configuration, Entry, EntryKind, RaftSettings, Role, Snapshot, encode
-from consensus.raft.messages import AppendEntries, InstallSnapshot
-from consensus.storage import MemoryStorage, Opened, SqliteStorage, Storage, StorageError, StorageFailed, Write
+from fdn.consensus.raft import Changed, Configuration, Entry, EntryKind, RaftSettings, Role, Snapshot, encode
+from fdn.consensus.raft.messages import AppendEntries, InstallSnapshot
+from fdn.consensus.storage import MemoryStorage, Opened, SqliteStorage, Storage, StorageError, StorageFailed, Write
 from fdn.coordination.group import Group, state_of
 from fdn.errors import Conflict, DeadlineExceeded, Error, NoQuorum, NotLeader
 from fdn.runtime.storage_thread import StorageThread

@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from consensus.machine import Compare, Get, KeyChange, Operator, Property, Put
+from fdn.consensus.machine import Compare, Get, KeyChange, Operator, Property, Put
 from fdn.coordination.kv import Compacted, Kv
-from fdn.coordination.questions import Answer
+from fdn.coordination.messages import Answer
 from fdn.errors import BadRequest, Conflict, NoQuorum, Overloaded
 from fdn.node import Node
 from fdn.testing import Cluster, until, virtual

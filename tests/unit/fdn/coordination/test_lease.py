@@ -1,7 +1,7 @@
 import pytest
 
-from consensus.identity import LogIndex
-from consensus.machine import Leases
+from fdn.consensus.identity import LogIndex
+from fdn.consensus.machine import Leases
 from fdn.coordination.lease import Lease, LeaseState
 
 SAFE, JEOPARDY, EXPIRED = LeaseState

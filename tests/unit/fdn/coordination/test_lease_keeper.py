@@ -4,11 +4,11 @@ from typing import Any
 
 import pytest
 
-from consensus.identity import LogIndex
-from consensus.machine import CloseSession, Command, Failure, FailureCode, OpenSession, decode_command
-from fdn.coordination.asker import Done
+from fdn.consensus.identity import LogIndex
+from fdn.consensus.machine import CloseSession, Command, Failure, FailureCode, OpenSession, decode_command
 from fdn.coordination.lease_keeper import LeaseKeeper
-from fdn.coordination.questions import Answer, Ask
+from fdn.coordination.messages import Answer, Ask
+from fdn.coordination.requester import Done
 from fdn.errors import BadRequest, NoQuorum
 from fdn.testing import virtual
 

@@ -1,4 +1,4 @@
-from consensus.identity import LogIndex
+from fdn.consensus.identity import LogIndex
 from fdn.coordination.session import WINDOW, SessionRequests
 
 

@@ -2,7 +2,7 @@ import asyncio
 from collections.abc import Iterable
 from typing import Any, cast
 
-from consensus.machine import Compacted, KeyChange, Machine
+from fdn.consensus.machine import Compacted, KeyChange, Machine
 from fdn.coordination.watchers import Watchers
 from tests.unit.fdn.harness import virtual
 

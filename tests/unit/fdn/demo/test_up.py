@@ -5,8 +5,8 @@ import pytest
 
 from fdn.demo.up import Order, Voice, _finished, up
 from fdn.errors import ConfigError, Error
-from fdn.local.cluster import ClusterPlan
-from fdn.local.interrupt import Interrupt
+from fdn.processes.cluster import ClusterPlan
+from fdn.processes.interrupt import Interrupt
 
 
 def test_a_task_that_ends_first_is_finished():

@@ -8,8 +8,8 @@ from fdn.errors import ConfigError
 from fdn.keys.authorized import Entry, utc
 from fdn.keys.files import AUTHORIZED, KeyFolder
 from fdn.keys.keyring import Keyring, KeyWatch
-from transports.keys import OTHER_KEY
-from transports.wire.handshake import Role
+from fdn.transports.keys import OTHER_KEY
+from fdn.transports.wire.handshake import Role
 
 ONE, TWO, SHOP = b"\1" * 32, b"\2" * 32, b"\3" * 32
 

@@ -7,12 +7,12 @@ from typing import Any
 import msgspec
 
 from fdn.runtime.greeting import Greeter
+from fdn.transports.channel import Channel
+from fdn.transports.memory import MemoryConnection, MemoryListener, MemoryNetwork, MemoryTransport
+from fdn.transports.transport import Batch, ListenerStats, OnEvent, Receive
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Bye, Hello, Identity, Refused, RefusedCode, Welcome
 from tests.unit.fdn.harness import body
-from transports.channel import Channel
-from transports.memory import MemoryConnection, MemoryListener, MemoryNetwork, MemoryTransport
-from transports.transport import Batch, ListenerStats, OnEvent, Receive
-from transports.wire.envelope import Envelope, Kind
-from transports.wire.handshake import Bye, Hello, Identity, Refused, RefusedCode, Welcome
 
 __all__ = (
     "GARBAGE",

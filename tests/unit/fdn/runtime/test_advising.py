@@ -2,9 +2,9 @@ import asyncio
 
 from fdn.runtime.facts import TopologyRecommended
 from fdn.settings import OverlaySettings
+from fdn.topologies.advisor import AdvisorSettings
+from fdn.topologies.switching import Shape
 from tests.unit.fdn.harness import World, until, virtual
-from topologies.advisor import AdvisorSettings
-from topologies.switching import Shape
 
 
 def make_meshes_dear(world: World) -> None:

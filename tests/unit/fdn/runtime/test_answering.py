@@ -1,11 +1,11 @@
 import asyncio
 
+from fdn.transports.memory import MemoryNetwork
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Identity, Role
 from tests.unit.fdn.harness import until, virtual
 from tests.unit.fdn.runtime.harness import Peer, identity
 from tests.unit.fdn.runtime.test_data_plane import DATA, Rig, call, member
-from transports.memory import MemoryNetwork
-from transports.wire.envelope import Envelope, Kind
-from transports.wire.handshake import Identity, Role
 
 
 @virtual

@@ -9,9 +9,9 @@ from fdn.errors import ConfigError, Conflict
 from fdn.runtime.binding import advertised, bind_all
 from fdn.runtime.plane_thread import InlinePlane
 from fdn.settings import Settings
-from transports.channel import Channel
-from transports.endpoint import Endpoint
-from transports.errors import EndpointInUse, EndpointInvalid
+from fdn.transports.channel import Channel
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.errors import EndpointInUse, EndpointInvalid
 
 BOUND = {
     "coordination": "tcp://127.0.0.1:7400",

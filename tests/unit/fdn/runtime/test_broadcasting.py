@@ -4,12 +4,12 @@ import msgspec
 import pytest
 
 from fdn.runtime.broadcasting import BROADCAST, Broadcasting
-from fdn.runtime.pump import Pump
+from fdn.runtime.pump import CorePump
+from fdn.topologies import plumtree
+from fdn.topologies.errors import RemoteProtocolError
+from fdn.topologies.identity import NodeId
+from fdn.topologies.plumtree.messages import SHARED, Announcement, Gossip, IHave
 from tests.unit.fdn.harness import until, virtual
-from topologies import plumtree
-from topologies.errors import RemoteProtocolError
-from topologies.identity import NodeId
-from topologies.plumtree.messages import SHARED, Announcement, Gossip, IHave
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 
@@ -37,7 +37,7 @@ class Three:
         return Broadcasting(
             node,
             1,
-            Pump(loop, lambda: None),
+            CorePump(loop, lambda: None),
             send,
             lambda root, protocol, body: self.heard.append((node, root, protocol, bytes(body))),
             self.repaired.append,

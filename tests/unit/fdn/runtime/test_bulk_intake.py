@@ -6,10 +6,10 @@ import pytest
 
 from fdn.runtime.bulk_intake import BULK, BulkIntake, BulkTicket, read_bulk_credit
 from fdn.runtime.sessions import Session
-from transports.limits import Limits
-from transports.parcel import Parcel
-from transports.wire.batch import encode_batch
-from transports.wire.envelope import Envelope, Kind
+from fdn.transports.limits import Limits
+from fdn.transports.parcel import Parcel
+from fdn.transports.wire.batch import encode_batch
+from fdn.transports.wire.envelope import Envelope, Kind
 
 LIMITS = Limits(transfer_bytes_max=1000, bulk_window_bytes=400, transfers_max=1)
 

@@ -3,9 +3,9 @@ import pytest
 
 from fdn.runtime.cluster_view import make_view
 from fdn.runtime.view import Member, NodeRecord, NodeState
-from topologies.identity import NodeId
-from topologies.records import Record
-from topologies.swim import Claim, Status
+from fdn.topologies.identity import NodeId
+from fdn.topologies.records import Record
+from fdn.topologies.swim import Claim, Status
 
 ME, A, B = NodeId("me"), NodeId("a"), NodeId("b")
 

@@ -12,15 +12,15 @@ from fdn.runtime.facts import Fact
 from fdn.runtime.greeting import Greeter
 from fdn.runtime.sessions import Session
 from fdn.settings import LinkSettings
+from fdn.topologies.errors import RemoteProtocolError
+from fdn.transports.channel import Channel
+from fdn.transports.memory import MemoryNetwork, MemoryTransport
+from fdn.transports.transport import ConnectionEvent, Transport
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Identity, Refused
 from tests.unit.fdn.harness import until, virtual
 from tests.unit.fdn.runtime.harness import spin
 from tests.unit.transports.harness import Rig, scenario
-from topologies.errors import RemoteProtocolError
-from transports.channel import Channel
-from transports.memory import MemoryNetwork, MemoryTransport
-from transports.transport import ConnectionEvent, Transport
-from transports.wire.envelope import Envelope, Kind
-from transports.wire.handshake import Identity, Refused
 
 GOSSIP = Channel.GOSSIP
 KIB = 1024

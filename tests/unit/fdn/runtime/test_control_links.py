@@ -8,15 +8,15 @@ from fdn.runtime.control_links import CONTROL_CHANNELS, ControlLinks
 from fdn.runtime.facts import Fact, HandshakeRefused, LinkDown, LinkUp, SettingsDiffer
 from fdn.runtime.sessions import Session
 from fdn.settings import LinkSettings
+from fdn.transports.channel import Channel
+from fdn.transports.errors import EndpointInUse
+from fdn.transports.memory import MemoryNetwork, MemoryTransport
+from fdn.transports.transport import ConnectionEvent, EventKind
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Identity, Refused, RefusedCode, Role
 from tests.unit.fdn.harness import hello, until, virtual
 from tests.unit.fdn.runtime.harness import LoggedTransport, Peer, greeter, identity, refused, spin, welcome
 from tests.unit.transports.harness import Dialled
-from transports.channel import Channel
-from transports.errors import EndpointInUse
-from transports.memory import MemoryNetwork, MemoryTransport
-from transports.transport import ConnectionEvent, EventKind
-from transports.wire.envelope import Envelope, Kind
-from transports.wire.handshake import Identity, Refused, RefusedCode, Role
 
 F = TypeVar("F", bound=Fact)
 CORE = Envelope(Kind.CORE, "fdn.swim")

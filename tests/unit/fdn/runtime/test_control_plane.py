@@ -14,16 +14,16 @@ from fdn.runtime.control_plane import ControlPlane
 from fdn.runtime.greeting import Greeter
 from fdn.runtime.view import EMPTY_VIEW, NodeRecord, NodeState, View
 from fdn.settings import DataSettings, Settings
+from fdn.topologies import anti_entropy, records, swim
+from fdn.topologies.identity import NodeId
+from fdn.transports.channel import Channel
+from fdn.transports.memory import MemoryNetwork, MemoryTransport
+from fdn.transports.transport import ConnectionEvent, EventKind
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Hello, Identity, Refused, RefusedCode, Role
 from tests.unit.fdn.harness import VirtualLoop, body, hello, until, virtual
 from tests.unit.fdn.runtime.harness import LoggedTransport, Peer, identity, refused, said, spin
 from tests.unit.transports.harness import Dialled
-from topologies import anti_entropy, records, swim
-from topologies.identity import NodeId
-from transports.channel import Channel
-from transports.memory import MemoryNetwork, MemoryTransport
-from transports.transport import ConnectionEvent, EventKind
-from transports.wire.envelope import Envelope, Kind
-from transports.wire.handshake import Hello, Identity, Refused, RefusedCode, Role
 
 F = TypeVar("F", bound=facts.Fact)
 COORDINATION, GOSSIP = Channel.COORDINATION, Channel.GOSSIP

@@ -7,12 +7,12 @@ import pytest
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, NotFound, Overloaded, RemoteError, Unreachable
 from fdn.runtime.control_requests import ControlRequests
 from fdn.runtime.sessions import Session
+from fdn.transports.channel import Channel
+from fdn.transports.credit import GrantWindow
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Hello
 from tests.unit.fdn.harness import body, hello, virtual
 from tests.unit.fdn.runtime.harness import GARBAGE, FakeListener, batch, identity, said, spin
-from transports.channel import Channel
-from transports.credit import GrantWindow
-from transports.wire.envelope import Envelope, Kind
-from transports.wire.handshake import Hello
 
 NOTHING = body(None)
 

@@ -6,13 +6,13 @@ from fdn.errors import Unreachable
 from fdn.runtime.data_links import DATA_CHANNELS
 from fdn.runtime.facts import HandshakeRefused, LinkDown, LinkUp
 from fdn.runtime.link import LinkState
+from fdn.transports.channel import Channel
+from fdn.transports.memory import MemoryNetwork
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Bye, Welcome
 from tests.unit.fdn.harness import body, until, virtual
 from tests.unit.fdn.runtime.harness import Peer, identity, refused, said, spin
 from tests.unit.fdn.runtime.test_data_plane import DATA, EVENTS, Rig, call, member
-from transports.channel import Channel
-from transports.memory import MemoryNetwork
-from transports.wire.envelope import Envelope, Kind
-from transports.wire.handshake import Bye, Welcome
 
 
 @virtual

@@ -11,14 +11,14 @@ from fdn.runtime.facts import Fact
 from fdn.runtime.link import LinkState
 from fdn.runtime.view import Member, View
 from fdn.settings import DataSettings, LinkSettings, Settings
+from fdn.transports.channel import Channel
+from fdn.transports.memory import MemoryConnection, MemoryNetwork, MemoryTransport
+from fdn.transports.wire.batch import encode_batch
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Bye, Identity, Role, Welcome
 from tests.unit.fdn.harness import body, hello, until, virtual
 from tests.unit.fdn.runtime.harness import GARBAGE, LoggedTransport, Peer, greeter, identity, said, spin
 from tests.unit.transports.harness import Dialled
-from transports.channel import Channel
-from transports.memory import MemoryConnection, MemoryNetwork, MemoryTransport
-from transports.wire.batch import encode_batch
-from transports.wire.envelope import Envelope, Kind
-from transports.wire.handshake import Bye, Identity, Role, Welcome
 
 F = TypeVar("F", bound=Fact)
 DATA, EVENTS = DATA_CHANNELS

@@ -8,11 +8,11 @@ import fdn
 from fdn.runtime.facts import Fact, LinkCongested, LinkRelieved, PeerOverdrew
 from fdn.runtime.governor import PROBE, FlowStats
 from fdn.runtime.send_options import SendOptions
+from fdn.transports.channel import Channel
+from fdn.transports.wire.envelope import Envelope, Kind
 from tests.unit.fdn.harness import Mallory, World, body, until, virtual
 from tests.unit.fdn.runtime.harness import said
 from tests.unit.fdn.runtime.test_lanes import Side
-from transports.channel import Channel
-from transports.wire.envelope import Envelope, Kind
 
 
 class Work:

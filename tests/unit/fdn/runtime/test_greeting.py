@@ -2,8 +2,8 @@ import msgspec
 import pytest
 
 from fdn.runtime.greeting import Greeter, fingerprint
-from transports.channel import Channel
-from transports.wire.handshake import LANES_MAX, Hello, Identity, Refused, RefusedCode, Role, Welcome
+from fdn.transports.channel import Channel
+from fdn.transports.wire.handshake import LANES_MAX, Hello, Identity, Refused, RefusedCode, Role, Welcome
 
 ME = Identity("n1-1", "n1", (1, 0), {"data": "tcp://127.0.0.1:1"})
 

@@ -7,12 +7,12 @@ from fdn.errors import Overloaded, Unreachable
 from fdn.runtime.lanes import Lanes
 from fdn.runtime.send_options import NO_OPTIONS, SendOptions
 from fdn.settings import Settings
+from fdn.transports.channel import Channel
+from fdn.transports.memory import MemoryNetwork
+from fdn.transports.wire.envelope import Envelope, Kind
 from tests.unit.fdn.harness import body, until, virtual
 from tests.unit.fdn.runtime.harness import Peer, spin, welcome
 from tests.unit.fdn.runtime.test_data_plane import DATA, EVENTS, Rig, call, member
-from transports.channel import Channel
-from transports.memory import MemoryNetwork
-from transports.wire.envelope import Envelope, Kind
 
 URGENT = SendOptions(priority=1)
 BULK = 100_000

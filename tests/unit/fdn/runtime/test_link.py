@@ -10,14 +10,14 @@ from fdn.errors import Unreachable
 from fdn.runtime.greeting import Greeter
 from fdn.runtime.link import Link, LinkState
 from fdn.settings import LinkSettings
+from fdn.transports.channel import Channel
+from fdn.transports.memory import MemoryConnection, MemoryListener, MemoryNetwork, MemoryTransport
+from fdn.transports.transport import Batch, ConnectionEvent, EventKind
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Bye, Hello, Identity, Refused, Welcome
 from tests.unit.fdn.harness import VirtualLoop, body, until, virtual
 from tests.unit.fdn.runtime.harness import batch, spin
 from tests.unit.transports.harness import Inbox
-from transports.channel import Channel
-from transports.memory import MemoryConnection, MemoryListener, MemoryNetwork, MemoryTransport
-from transports.transport import Batch, ConnectionEvent, EventKind
-from transports.wire.envelope import Envelope, Kind
-from transports.wire.handshake import Bye, Hello, Identity, Refused, Welcome
 
 HERE = "memory://peer.data"
 

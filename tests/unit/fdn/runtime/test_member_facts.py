@@ -2,8 +2,8 @@ import pytest
 
 from fdn.runtime import facts
 from fdn.runtime.member_facts import clashes, fact_of
-from topologies.identity import NodeId
-from topologies.swim import Claim, MemberChanged, Status
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim import Claim, MemberChanged, Status
 
 A, B = NodeId("a-1"), NodeId("b-1")
 

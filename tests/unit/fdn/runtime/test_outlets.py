@@ -9,11 +9,11 @@ from fdn.errors import Unreachable
 from fdn.runtime.link import Link, LinkState
 from fdn.runtime.outlets import ClientOutlet, LinkOutlet
 from fdn.settings import LinkSettings
+from fdn.transports.channel import Channel
+from fdn.transports.memory import MemoryNetwork
+from fdn.transports.wire.envelope import Envelope, Kind
 from tests.unit.fdn.harness import body, until, virtual
 from tests.unit.fdn.runtime.harness import FakeListener, LoggedTransport, Peer, greeter, said
-from transports.channel import Channel
-from transports.memory import MemoryNetwork
-from transports.wire.envelope import Envelope, Kind
 
 
 def item(number: int) -> Envelope:

@@ -8,9 +8,9 @@ import fdn
 from fdn.errors import DeadlineExceeded
 from fdn.runtime import facts
 from fdn.runtime.overlays import shape_named
+from fdn.topologies.switching import Shape
 from tests.unit.fdn.harness import World, until, virtual
 from tests.unit.fdn.runtime.harness import spin
-from topologies.switching import Shape
 
 OVERLAYS = ("full-mesh", "hyparview", "client-server", "static")
 COUNT = 7

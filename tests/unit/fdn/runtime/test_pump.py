@@ -3,9 +3,9 @@ from typing import Any
 
 import pytest
 
-from fdn.runtime.pump import Pump
+from fdn.runtime.pump import CorePump
+from fdn.topologies.swim import Tick
 from tests.unit.fdn.harness import VirtualLoop, until, virtual
-from topologies.swim import Tick
 
 
 class Echo:
@@ -31,7 +31,7 @@ class Echo:
 @virtual
 async def test_effects_come_in_order_and_inputs_that_arise_wait_for_their_end():
     done: list[str] = []
-    pump = Pump(asyncio.get_running_loop(), lambda: done.append("settled"))
+    pump = CorePump(asyncio.get_running_loop(), lambda: done.append("settled"))
     core = Echo()
 
     def carry_out(effect: str) -> None:
@@ -47,7 +47,7 @@ async def test_effects_come_in_order_and_inputs_that_arise_wait_for_their_end():
 @virtual
 async def test_what_is_fed_at_once_comes_before_the_effects_that_follow():
     done: list[str] = []
-    pump = Pump(asyncio.get_running_loop(), lambda: None)
+    pump = CorePump(asyncio.get_running_loop(), lambda: None)
     other = pump.drive(Echo(), done.append)
 
     def carry_out(effect: str) -> None:
@@ -63,7 +63,7 @@ async def test_what_is_fed_at_once_comes_before_the_effects_that_follow():
 async def test_each_core_has_its_ticks_and_a_late_one_leaves_the_loop_its_turn():
     loop = asyncio.get_running_loop()
     done: list[str] = []
-    pump = Pump(loop, lambda: None)
+    pump = CorePump(loop, lambda: None)
     core, idle = Echo(), Echo()
     pump.drive(core, done.append)
     pump.drive(idle, done.append)
@@ -91,7 +91,7 @@ async def test_the_deadlines_are_looked_at_once_for_all_inputs_of_a_pass():
 
     loop = asyncio.get_running_loop()
     done: list[str] = []
-    pump, core = Pump(loop, lambda: None), Asked()
+    pump, core = CorePump(loop, lambda: None), Asked()
     driven = pump.drive(core, done.append)
     for _ in range(10):
         core.due = loop.time() + 3
@@ -105,7 +105,7 @@ async def test_the_deadlines_are_looked_at_once_for_all_inputs_of_a_pass():
 @virtual
 async def test_what_cannot_be_handled_is_raised_and_nothing_is_stuck():
     done: list[str] = []
-    pump = Pump(asyncio.get_running_loop(), lambda: None)
+    pump = CorePump(asyncio.get_running_loop(), lambda: None)
     driven = pump.drive(Echo(), done.append)
     with pytest.raises(ValueError, match="bad"):
         driven.feed("bad")
@@ -117,7 +117,7 @@ async def test_what_cannot_be_handled_is_raised_and_nothing_is_stuck():
 async def test_nobody_is_fed_after_the_end():
     loop = asyncio.get_running_loop()
     done: list[str] = []
-    pump = Pump(loop, lambda: None)
+    pump = CorePump(loop, lambda: None)
     core = Echo()
     driven = pump.drive(core, done.append)
     core.due = loop.time() + 1
@@ -139,7 +139,7 @@ async def test_a_late_loop_reads_what_has_come_before_a_core_judges_others():
         done.append(round(lag_s, 3))
         return 0.1
 
-    pump, core = Pump(loop, lambda: None), Echo()
+    pump, core = CorePump(loop, lambda: None), Echo()
     driven = pump.drive(core, done.append, on_late=on_late)
     core.due = loop.time() + 1
     pump.set_timer()
@@ -159,7 +159,7 @@ async def test_whatever_is_noticed_first_comes_after_the_word_that_we_are_late()
         done.append(round(lag_s, 3))
         return 0.1
 
-    pump, core = Pump(loop, lambda: None), Echo()
+    pump, core = CorePump(loop, lambda: None), Echo()
     driven = pump.drive(core, done.append, on_late=on_late)
     core.due = loop.time() + 1
     pump.set_timer()
@@ -176,7 +176,7 @@ async def test_a_loop_that_is_always_late_and_has_always_something_to_read_has_t
     loop = asyncio.get_running_loop()
     assert isinstance(loop, VirtualLoop)
     done: list[Any] = []
-    pump = Pump(loop, lambda: None)
+    pump = CorePump(loop, lambda: None)
     core = Echo()
     driven = pump.drive(core, done.append, on_late=on_late)
     core.due = loop.time()

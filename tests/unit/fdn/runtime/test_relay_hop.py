@@ -3,9 +3,9 @@ from typing import Any
 
 from fdn.errors import Unreachable
 from fdn.runtime.relay_hop import Hop
+from fdn.transports.wire.envelope import Envelope, Kind
 from tests.unit.fdn.harness import virtual
 from tests.unit.fdn.runtime.harness import spin
-from transports.wire.envelope import Envelope, Kind
 
 
 class FakeConnection:

@@ -17,15 +17,15 @@ from fdn.runtime.relayed import (
     relay_envelope,
     whole_body,
 )
+from fdn.transports.channel import Channel
+from fdn.transports.limits import Limits
+from fdn.transports.parcel import Parcel
+from fdn.transports.transport import EventKind
+from fdn.transports.wire.batch import decode_batch, encode_batch
+from fdn.transports.wire.envelope import Envelope, Kind
 from tests.unit.fdn.harness import virtual
 from tests.unit.fdn.runtime.harness import spin
 from tests.unit.transports.harness import Events, Inbox
-from transports.channel import Channel
-from transports.limits import Limits
-from transports.parcel import Parcel
-from transports.transport import EventKind
-from transports.wire.batch import decode_batch, encode_batch
-from transports.wire.envelope import Envelope, Kind
 
 
 class FakeHop:

@@ -12,15 +12,15 @@ from fdn.errors import Unreachable
 from fdn.runtime.relayed import BACK, DIAL, LOST, relay_envelope
 from fdn.runtime.relaying import Relaying
 from fdn.settings import RelaySettings
+from fdn.transports.channel import Channel
+from fdn.transports.limits import Limits
+from fdn.transports.transport import Batch, EventKind, Listener
+from fdn.transports.wire.batch import decode_batch, encode_batch
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+from fdn.transports.wire.handshake import Identity, Role
 from tests.unit.fdn.harness import body, hello, virtual
 from tests.unit.fdn.runtime.harness import spin
 from tests.unit.transports.harness import Events, Inbox
-from transports.channel import Channel
-from transports.limits import Limits
-from transports.transport import Batch, EventKind, Listener
-from transports.wire.batch import decode_batch, encode_batch
-from transports.wire.envelope import Envelope, Kind, MetaKey
-from transports.wire.handshake import Identity, Role
 
 DATA = Channel.DATA
 

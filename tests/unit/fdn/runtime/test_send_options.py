@@ -4,7 +4,7 @@ import pytest
 
 from fdn.errors import BadRequest
 from fdn.runtime.send_options import KEY_BYTES_MAX, NO_OPTIONS, SendOptions, clusters_of, node_of_key, options_from_wire
-from transports.wire.envelope import MetaKey
+from fdn.transports.wire.envelope import MetaKey
 
 NODES = [f"n{number}-0123456789abcdef" for number in range(5)]
 

@@ -4,12 +4,12 @@ import msgspec
 import pytest
 
 from fdn.runtime.sessions import Session, Sessions
+from fdn.transports.channel import Channel
+from fdn.transports.transport import Batch
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Bye, Hello, Identity, Refused, RefusedCode, Role, Welcome
 from tests.unit.fdn.harness import hello
 from tests.unit.fdn.runtime.harness import GARBAGE, FakeListener, batch, greeter, identity, said
-from transports.channel import Channel
-from transports.transport import Batch
-from transports.wire.envelope import Envelope, Kind
-from transports.wire.handshake import Bye, Hello, Identity, Refused, RefusedCode, Role, Welcome
 
 CAST = Envelope(Kind.CAST, "t.cast")
 

@@ -14,13 +14,13 @@ import pytest
 import fdn
 from fdn.runtime.sharing import SHM
 from fdn.settings import SharedSettings
+from fdn.transports.errors import SegmentUnavailable
+from fdn.transports.parcel import EXT_BUFFER
+from fdn.transports.shm.names import FOLDER, is_name
+from fdn.transports.shm.segment import segment_of
+from fdn.transports.wire.batch import encode_batch
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from tests.unit.fdn.harness import Mallory, World, body, until, virtual
-from transports.errors import SegmentUnavailable
-from transports.parcel import EXT_BUFFER
-from transports.shm.names import FOLDER, is_name
-from transports.shm.segment import segment_of
-from transports.wire.batch import encode_batch
-from transports.wire.envelope import Envelope, Kind, MetaKey
 
 pytestmark = pytest.mark.skipif(not os.path.isdir(FOLDER), reason=f"this system has no {FOLDER}")
 

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 import pytest
 
-from consensus.identity import LogIndex, NodeId, Term
-from consensus.raft import Configuration, Persist, Snapshot
-from consensus.storage import MemoryStorage, Opened, Storage, StorageError, StorageFailed, Write
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.raft import Configuration, Persist, Snapshot
+from fdn.consensus.storage import MemoryStorage, Opened, Storage, StorageError, StorageFailed, Write
 from fdn.runtime.storage_thread import StorageThread
 
 FOUNDING = Snapshot(LogIndex(0), Term(0), Configuration((NodeId("a"),)))

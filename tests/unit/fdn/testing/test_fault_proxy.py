@@ -9,9 +9,9 @@ import pytest
 import zmq
 
 from fdn.testing.fault_proxy import FaultProxy
-from transports.wire.batch import encode_batch
-from transports.wire.envelope import Envelope, Kind
-from transports.wire.handshake import Hello, Identity, Role
+from fdn.transports.wire.batch import encode_batch
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Hello, Identity, Role
 
 SOON_MS = 10_000
 NEVER_MS = 100  # long enough to see what should not come, on an idle machine

@@ -8,10 +8,10 @@ import msgspec
 
 from fdn.testing.clock import virtual
 from fdn.testing.relay import HELD_BYTES_MAX, Fault, Relay, Traffic
+from fdn.transports.wire.batch import encode_batch
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.handshake import Hello, Identity
 from tests.unit.fdn.testing.test_zmtp import DEALER, GREETING, PING, READY
-from transports.wire.batch import encode_batch
-from transports.wire.envelope import Envelope, Kind
-from transports.wire.handshake import Hello, Identity
 
 
 def message(data: bytes) -> bytes:

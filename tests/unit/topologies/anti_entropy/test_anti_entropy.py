@@ -2,7 +2,7 @@ import random
 
 import pytest
 
-from topologies.anti_entropy import (
+from fdn.topologies.anti_entropy import (
     AntiEntropy,
     AntiEntropyReceived,
     AntiEntropySend,
@@ -15,9 +15,9 @@ from topologies.anti_entropy import (
     Sync,
     encode,
 )
-from topologies.anti_entropy.messages import Compare, Entries, Listing, Summary, Want
-from topologies.identity import NodeId
-from topologies.swim import Tick
+from fdn.topologies.anti_entropy.messages import Compare, Entries, Listing, Summary, Want
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim import Tick
 
 A, B = NodeId("a"), NodeId("b")
 

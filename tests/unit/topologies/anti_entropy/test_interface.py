@@ -2,9 +2,9 @@ import dataclasses
 
 import pytest
 
-from topologies.anti_entropy.interface import Drop, Peers, Put, Sync
-from topologies.anti_entropy.messages import Entry
-from topologies.identity import NodeId
+from fdn.topologies.anti_entropy.interface import Drop, Peers, Put, Sync
+from fdn.topologies.anti_entropy.messages import Entry
+from fdn.topologies.identity import NodeId
 
 INPUTS = [Put(Entry(b"", (1, 0), b"")), Drop(b""), Peers(frozenset()), Sync(NodeId("a"))]
 

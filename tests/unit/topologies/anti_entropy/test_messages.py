@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from topologies.anti_entropy.messages import (
+from fdn.topologies.anti_entropy.messages import (
     Compare,
     Entries,
     Entry,
@@ -18,7 +18,7 @@ from topologies.anti_entropy.messages import (
     is_sane,
     supersedes,
 )
-from topologies.errors import RemoteProtocolError
+from fdn.topologies.errors import RemoteProtocolError
 
 MESSAGES: list[Message] = [
     Compare((("", b"root"), ("a", b"part"))),

@@ -1,6 +1,6 @@
 import pytest
 
-from topologies.anti_entropy.settings import AntiEntropySettings
+from fdn.topologies.anti_entropy.settings import AntiEntropySettings
 
 
 @pytest.mark.parametrize("name", ["interval_s", "parts_max", "entries_max"])

@@ -3,7 +3,7 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from topologies.anti_entropy.tree import DEPTH, DIGEST_BYTES, MerkleTree, digest_of
+from fdn.topologies.anti_entropy.tree import DEPTH, DIGEST_BYTES, MerkleTree, digest_of
 
 
 def filled(pairs):

@@ -4,12 +4,12 @@ import statistics
 import msgspec
 import pytest
 
-from fdn.sim.overlay_network import OverlayNetwork, claim_of, is_server
-from topologies.client_server import ClientServer, ClientServerSettings
-from topologies.client_server.messages import Attach, Attached, Detach, Detached, Refused
-from topologies.identity import NodeId
-from topologies.overlay import Connect, Disconnect, LinkDown, OverlayReceived, OverlaySend
-from topologies.swim import MemberChanged, Status, Tick
+from fdn.topologies.client_server import ClientServer, ClientServerSettings
+from fdn.topologies.client_server.messages import Attach, Attached, Detach, Detached, Refused
+from fdn.topologies.identity import NodeId
+from fdn.topologies.overlay import Connect, Disconnect, LinkDown, OverlayReceived, OverlaySend
+from fdn.topologies.swim import MemberChanged, Status, Tick
+from tools.sim.overlay_network import OverlayNetwork, claim_of, is_server
 
 S0, S4, C1, C2 = (NodeId(name) for name in ("n0", "n4", "n1", "n2"))
 ONE_HOME = ClientServerSettings(homes=1)

@@ -1,8 +1,8 @@
 import math
 
-from topologies.client_server.guests import Guests
-from topologies.client_server.settings import ClientServerSettings
-from topologies.identity import NodeId
+from fdn.topologies.client_server.guests import Guests
+from fdn.topologies.client_server.settings import ClientServerSettings
+from fdn.topologies.identity import NodeId
 
 A, B, C = (NodeId(name) for name in "abc")
 

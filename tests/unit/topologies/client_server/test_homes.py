@@ -3,9 +3,9 @@ import random
 
 import pytest
 
-from topologies.client_server.homes import Homes, preference
-from topologies.client_server.settings import ClientServerSettings
-from topologies.identity import NodeId
+from fdn.topologies.client_server.homes import Homes, preference
+from fdn.topologies.client_server.settings import ClientServerSettings
+from fdn.topologies.identity import NodeId
 
 SERVERS = [NodeId(f"s{number}") for number in range(8)]
 ME = NodeId("c")

@@ -1,7 +1,7 @@
 import msgspec
 import pytest
 
-from topologies.client_server.messages import Attach, Attached, Detach, Detached, Message, Refused, is_sane
+from fdn.topologies.client_server.messages import Attach, Attached, Detach, Detached, Message, Refused, is_sane
 
 encode = msgspec.msgpack.Encoder().encode
 decode = msgspec.msgpack.Decoder(Message).decode

@@ -1,6 +1,6 @@
 import pytest
 
-from topologies.client_server.settings import ClientServerSettings
+from fdn.topologies.client_server.settings import ClientServerSettings
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,5 @@
-from topologies.hyparview.distances import Distances
-from topologies.identity import NodeId
+from fdn.topologies.hyparview.distances import Distances
+from fdn.topologies.identity import NodeId
 
 A, B, C, D = map(NodeId, "abcd")
 

@@ -6,9 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fdn.sim.overlay_network import claim_of, peer_of
-from topologies.hyparview import HyParView, HyParViewSettings, Peer
-from topologies.hyparview.messages import (
+from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
+from fdn.topologies.hyparview.messages import (
     Accept,
     Disconnect,
     Drained,
@@ -20,10 +19,11 @@ from topologies.hyparview.messages import (
     Shuffle,
     ShuffleReply,
 )
-from topologies.identity import NodeId
-from topologies.overlay import Connect, LinkDown, LinkUp, OverlayInput, OverlayReceived, OverlaySend, Pinned
-from topologies.overlay import Disconnect as DropLink
-from topologies.swim import MemberChanged, Status, Tick
+from fdn.topologies.identity import NodeId
+from fdn.topologies.overlay import Connect, LinkDown, LinkUp, OverlayInput, OverlayReceived, OverlaySend, Pinned
+from fdn.topologies.overlay import Disconnect as DropLink
+from fdn.topologies.swim import MemberChanged, Status, Tick
+from tools.sim.overlay_network import claim_of, peer_of
 
 
 class Driver:

@@ -1,6 +1,6 @@
 import dataclasses
 
-from topologies.hyparview.interface import HyParViewStats
+from fdn.topologies.hyparview.interface import HyParViewStats
 
 
 def test_stats_are_frozen_values():

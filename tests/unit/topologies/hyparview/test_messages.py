@@ -2,7 +2,7 @@ import msgpack
 import msgspec
 import pytest
 
-from topologies.hyparview.messages import (
+from fdn.topologies.hyparview.messages import (
     Accept,
     Disconnect,
     Drained,
@@ -17,7 +17,7 @@ from topologies.hyparview.messages import (
     ShuffleReply,
     is_sane,
 )
-from topologies.identity import NodeId
+from fdn.topologies.identity import NodeId
 
 encode = msgspec.msgpack.Encoder().encode
 decode = msgspec.msgpack.Decoder(Message).decode

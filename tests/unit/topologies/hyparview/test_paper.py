@@ -10,10 +10,10 @@ from collections import Counter
 
 import pytest
 
-from fdn.sim.graphs import clustering, components, path_length
-from fdn.sim.overlay_network import OverlayNetwork
-from topologies.hyparview import HyParView, HyParViewSettings
-from topologies.identity import NodeId
+from fdn.topologies.hyparview import HyParView, HyParViewSettings
+from fdn.topologies.identity import NodeId
+from tools.sim.graphs import clustering, components, path_length
+from tools.sim.overlay_network import OverlayNetwork
 
 COUNT = 300
 CYCLES = 20

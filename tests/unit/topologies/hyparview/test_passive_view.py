@@ -2,9 +2,9 @@ import random
 
 import pytest
 
-from topologies.hyparview.messages import Peer
-from topologies.hyparview.passive_view import PassiveView
-from topologies.identity import NodeId
+from fdn.topologies.hyparview.messages import Peer
+from fdn.topologies.hyparview.passive_view import PassiveView
+from fdn.topologies.identity import NodeId
 
 
 def peer(name, generation=1):

@@ -8,13 +8,13 @@ from collections import Counter
 
 import pytest
 
-from fdn.sim.graphs import components
-from fdn.sim.overlay_network import Host, OverlayNetwork
-from topologies.hyparview import HyParView, HyParViewSettings
-from topologies.hyparview.messages import Disconnect
-from topologies.identity import NodeId
-from topologies.overlay import LinkDown, OverlayReceived
-from topologies.swim import Status
+from fdn.topologies.hyparview import HyParView, HyParViewSettings
+from fdn.topologies.hyparview.messages import Disconnect
+from fdn.topologies.identity import NodeId
+from fdn.topologies.overlay import LinkDown, OverlayReceived
+from fdn.topologies.swim import Status
+from tools.sim.graphs import components
+from tools.sim.overlay_network import Host, OverlayNetwork
 
 LATENCY = (0.0005, 0.02)  # wide, so that what overtakes what differs
 

@@ -1,9 +1,9 @@
 import random
 from collections import Counter
 
-from topologies.hyparview.messages import Peer
-from topologies.hyparview.roster import Roster
-from topologies.identity import NodeId
+from fdn.topologies.hyparview.messages import Peer
+from fdn.topologies.hyparview.roster import Roster
+from fdn.topologies.identity import NodeId
 
 
 def peer(name, incarnation=(1, 0)):

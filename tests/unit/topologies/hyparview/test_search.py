@@ -2,9 +2,9 @@ import random
 
 import pytest
 
-from topologies.hyparview.search import Search
-from topologies.hyparview.settings import HyParViewSettings
-from topologies.identity import NodeId
+from fdn.topologies.hyparview.search import Search
+from fdn.topologies.hyparview.settings import HyParViewSettings
+from fdn.topologies.identity import NodeId
 
 
 @pytest.fixture

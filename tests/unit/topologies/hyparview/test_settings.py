@@ -1,6 +1,6 @@
 import pytest
 
-from topologies.hyparview.settings import HyParViewSettings
+from fdn.topologies.hyparview.settings import HyParViewSettings
 
 
 def test_defaults_are_the_papers():

@@ -2,7 +2,7 @@ from typing import get_args
 
 import pytest
 
-from topologies.plumtree.interface import PlumtreeEffect, PlumtreeInput, PlumtreeStats
+from fdn.topologies.plumtree.interface import PlumtreeEffect, PlumtreeInput, PlumtreeStats
 
 
 @pytest.mark.parametrize("kind", [*get_args(PlumtreeInput), *get_args(PlumtreeEffect), PlumtreeStats])

@@ -1,8 +1,8 @@
 import math
 
-from topologies.identity import NodeId
-from topologies.plumtree.messages import SHARED, Announcement, MessageId
-from topologies.plumtree.missing import Missing
+from fdn.topologies.identity import NodeId
+from fdn.topologies.plumtree.messages import SHARED, Announcement, MessageId
+from fdn.topologies.plumtree.missing import Missing
 
 A, B, C = (NodeId(name) for name in "abc")
 

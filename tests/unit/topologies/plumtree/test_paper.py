@@ -4,11 +4,11 @@ import statistics
 
 import pytest
 
-from fdn.sim.broadcast_network import BroadcastNetwork
-from fdn.sim.overlay_network import OverlayNetwork
-from topologies.hyparview import HyParViewSettings
-from topologies.identity import NodeId
-from topologies.plumtree import Broadcast, MessageId, PlumtreeSettings
+from fdn.topologies.hyparview import HyParViewSettings
+from fdn.topologies.identity import NodeId
+from fdn.topologies.plumtree import Broadcast, MessageId, PlumtreeSettings
+from tools.sim.broadcast_network import BroadcastNetwork
+from tools.sim.overlay_network import OverlayNetwork
 
 COUNT = 200
 N1 = NodeId("n1")

@@ -2,8 +2,8 @@
 
 import pytest
 
-from topologies.identity import NodeId
-from topologies.plumtree import (
+from fdn.topologies.identity import NodeId
+from fdn.topologies.plumtree import (
     Broadcast,
     Delivered,
     Learned,
@@ -16,8 +16,8 @@ from topologies.plumtree import (
     PlumtreeSend,
     PlumtreeSettings,
 )
-from topologies.plumtree.messages import SHARED, Announcement, Gossip, Graft, IHave, Prune
-from topologies.swim import Tick
+from fdn.topologies.plumtree.messages import SHARED, Announcement, Gossip, Graft, IHave, Prune
+from fdn.topologies.swim import Tick
 
 ROOT = NodeId("root")
 

@@ -1,9 +1,9 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from topologies.identity import NodeId
-from topologies.plumtree.messages import MessageId
-from topologies.plumtree.received import Received
+from fdn.topologies.identity import NodeId
+from fdn.topologies.plumtree.messages import MessageId
+from fdn.topologies.plumtree.received import Received
 
 
 def message(number, root="r", generation=1):

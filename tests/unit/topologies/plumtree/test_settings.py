@@ -1,6 +1,6 @@
 import pytest
 
-from topologies.plumtree.settings import PlumtreeSettings
+from fdn.topologies.plumtree.settings import PlumtreeSettings
 
 
 def test_thresholds_are_the_papers():

@@ -1,6 +1,6 @@
-from topologies.identity import NodeId
-from topologies.plumtree.messages import SHARED, MessageId
-from topologies.plumtree.store import Store, Stored
+from fdn.topologies.identity import NodeId
+from fdn.topologies.plumtree.messages import SHARED, MessageId
+from fdn.topologies.plumtree.store import Store, Stored
 
 
 def message(number):

@@ -1,8 +1,8 @@
 import pytest
 
-from topologies.identity import NodeId
-from topologies.plumtree.messages import SHARED
-from topologies.plumtree.trees import Trees
+from fdn.topologies.identity import NodeId
+from fdn.topologies.plumtree.messages import SHARED
+from fdn.topologies.plumtree.trees import Trees
 
 A, B, C, R1, R2, R3 = (NodeId(name) for name in ("a", "b", "c", "r1", "r2", "r3"))
 

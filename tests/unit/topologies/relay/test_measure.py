@@ -1,4 +1,4 @@
-from topologies.relay.measure import Direct
+from fdn.topologies.relay.measure import Direct
 
 
 def measured(direct: Direct, *samples: float) -> None:

@@ -1,9 +1,9 @@
 import msgspec
 import pytest
 
-from topologies.errors import RemoteProtocolError
-from topologies.identity import NodeId
-from topologies.relay.messages import RELAYS_MAX, Ask, Echo, Path, Probe, decode, encode
+from fdn.topologies.errors import RemoteProtocolError
+from fdn.topologies.identity import NodeId
+from fdn.topologies.relay.messages import RELAYS_MAX, Ask, Echo, Path, Probe, decode, encode
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 

@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from topologies.identity import NodeId
-from topologies.relay import (
+from fdn.topologies.identity import NodeId
+from fdn.topologies.relay import (
     Adopt,
     Ask,
     Echo,
@@ -23,7 +23,7 @@ from topologies.relay import (
     RouteChanged,
     Undeliverable,
 )
-from topologies.swim.interface import Tick
+from fdn.topologies.swim.interface import Tick
 
 A, B, C, D, E = (NodeId(name) for name in "abcde")
 SETTINGS = RelaySettings(factor=3.0, gain_s=0.02, hold_s=2.0)

@@ -1,6 +1,6 @@
 import pytest
 
-from topologies.relay.settings import RelaySettings
+from fdn.topologies.relay.settings import RelaySettings
 
 
 def test_the_defaults_are_possible():

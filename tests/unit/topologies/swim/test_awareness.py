@@ -1,6 +1,6 @@
 import pytest
 
-from topologies.swim.awareness import Awareness
+from fdn.topologies.swim.awareness import Awareness
 
 
 @pytest.fixture

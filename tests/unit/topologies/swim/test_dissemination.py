@@ -1,8 +1,8 @@
 import pytest
 
-from topologies.identity import NodeId
-from topologies.swim import Status
-from topologies.swim.dissemination import Dissemination, transmissions_max
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim import Status
+from fdn.topologies.swim.dissemination import Dissemination, transmissions_max
 
 _PEER = NodeId("peer")
 

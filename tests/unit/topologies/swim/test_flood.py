@@ -1,6 +1,6 @@
-from topologies.identity import NodeId
-from topologies.swim import Status
-from topologies.swim.flood import Flood
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim import Status
+from fdn.topologies.swim.flood import Flood
 
 _A, _B, _STRANGER, _N1 = map(NodeId, ("a", "b", "stranger", "n1"))
 

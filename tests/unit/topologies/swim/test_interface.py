@@ -3,8 +3,8 @@ from typing import get_args
 
 import pytest
 
-from topologies.swim import interface
-from topologies.swim.interface import Effect, Input
+from fdn.topologies.swim import interface
+from fdn.topologies.swim.interface import Effect, Input
 
 
 @pytest.mark.parametrize("kind", [*get_args(Input), *get_args(Effect), interface.SwimStats])

@@ -5,11 +5,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from topologies.identity import NodeId
-from topologies.swim.interface import MemberChanged
-from topologies.swim.membership import _OVERRIDES, Membership, outranks
-from topologies.swim.messages import COUNTER_MAX, GENERATION_MAX, Claim, Status
-from topologies.swim.settings import SwimSettings
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim.interface import MemberChanged
+from fdn.topologies.swim.membership import _OVERRIDES, Membership, outranks
+from fdn.topologies.swim.messages import COUNTER_MAX, GENERATION_MAX, Claim, Status
+from fdn.topologies.swim.settings import SwimSettings
 
 RANK = {Status.ALIVE: 0, Status.SUSPECT: 1, Status.DEAD: 2, Status.LEFT: 3}
 ME = Claim(NodeId("me"), (1, 0), Status.ALIVE)

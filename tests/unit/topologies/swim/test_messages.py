@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from topologies.errors import RemoteProtocolError
-from topologies.identity import NodeId
-from topologies.swim.messages import (
+from fdn.topologies.errors import RemoteProtocolError
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim.messages import (
     COUNTER_MAX,
     GENERATION_MAX,
     Ack,

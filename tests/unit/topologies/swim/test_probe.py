@@ -4,10 +4,10 @@ import statistics
 
 import pytest
 
-from topologies.identity import NodeId
-from topologies.swim.awareness import Awareness
-from topologies.swim.probe import AskHelpers, PingPeer, ProbeFailed, Prober, TellRequester
-from topologies.swim.settings import SwimSettings
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim.awareness import Awareness
+from fdn.topologies.swim.probe import AskHelpers, PingPeer, ProbeFailed, Prober, TellRequester
+from fdn.topologies.swim.settings import SwimSettings
 
 LOCAL = SwimSettings.local()
 

@@ -1,6 +1,6 @@
 import pytest
 
-from topologies.swim.settings import SwimSettings
+from fdn.topologies.swim.settings import SwimSettings
 
 
 def test_local_is_what_loopback_was_promised():

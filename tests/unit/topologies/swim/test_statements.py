@@ -1,6 +1,6 @@
-from topologies.identity import NodeId
-from topologies.swim.messages import Status
-from topologies.swim.statements import Statement, Statements
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim.messages import Status
+from fdn.topologies.swim.statements import Statement, Statements
 
 A, B, C = (NodeId(name) for name in "abc")
 

@@ -2,9 +2,9 @@ import math
 
 import pytest
 
-from topologies.identity import NodeId
-from topologies.swim.settings import SwimSettings
-from topologies.swim.suspicion import Suspicion, Suspicions, confirmations_wanted, timeout_min_s, timeout_s
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim.settings import SwimSettings
+from fdn.topologies.swim.suspicion import Suspicion, Suspicions, confirmations_wanted, timeout_min_s, timeout_s
 
 LOCAL = SwimSettings.local()
 

@@ -5,8 +5,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from topologies.identity import NodeId
-from topologies.swim import (
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim import (
     Claim,
     Evidence,
     EvidenceKind,
@@ -24,7 +24,7 @@ from topologies.swim import (
     Tick,
     Told,
 )
-from topologies.swim.messages import (
+from fdn.topologies.swim.messages import (
     COUNTER_LEAP_MAX,
     COUNTER_MAX,
     GENERATION_MAX,

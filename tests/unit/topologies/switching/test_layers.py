@@ -2,11 +2,11 @@
 
 import random
 
-from topologies.full_mesh import FullMesh
-from topologies.hyparview import HyParView, HyParViewSettings
-from topologies.hyparview.messages import Join, Peer
-from topologies.identity import NodeId
-from topologies.overlay import (
+from fdn.topologies.full_mesh import FullMesh
+from fdn.topologies.hyparview import HyParView, HyParViewSettings
+from fdn.topologies.hyparview.messages import Join, Peer
+from fdn.topologies.identity import NodeId
+from fdn.topologies.overlay import (
     Connect,
     Disconnect,
     LinkDown,
@@ -16,10 +16,10 @@ from topologies.overlay import (
     OverlaySend,
     Pinned,
 )
-from topologies.static import Static
-from topologies.swim import Claim, MemberChanged, Status
-from topologies.switching.layers import Layers
-from topologies.switching.messages import Layer, Said
+from fdn.topologies.static import Static
+from fdn.topologies.swim import Claim, MemberChanged, Status
+from fdn.topologies.switching.layers import Layers
+from fdn.topologies.switching.messages import Layer, Said
 
 ME, A, B = NodeId("me"), NodeId("a"), NodeId("b")
 OLD, NEW = Layer(0, NodeId(""), "full-mesh"), Layer(2, A, "hyparview")

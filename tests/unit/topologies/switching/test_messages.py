@@ -5,12 +5,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from topologies import client_server
-from topologies.errors import RemoteProtocolError
-from topologies.hyparview.messages import Join, Peer
-from topologies.identity import NodeId
-from topologies.overlay import OverlayMessage
-from topologies.switching.messages import (
+from fdn.topologies import client_server
+from fdn.topologies.errors import RemoteProtocolError
+from fdn.topologies.hyparview.messages import Join, Peer
+from fdn.topologies.identity import NodeId
+from fdn.topologies.overlay import OverlayMessage
+from fdn.topologies.switching.messages import (
     VERSION,
     Agreed,
     Layer,

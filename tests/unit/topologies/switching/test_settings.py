@@ -2,7 +2,7 @@ import math
 
 import pytest
 
-from topologies.switching import SwitchingSettings
+from fdn.topologies.switching import SwitchingSettings
 
 
 @pytest.mark.parametrize("value", [0.0, -1.0, math.inf, math.nan])

@@ -1,4 +1,4 @@
-from topologies.switching import Shape
+from fdn.topologies.switching import Shape
 
 
 def test_only_in_a_full_mesh_everybody_is_linked_to_everybody():

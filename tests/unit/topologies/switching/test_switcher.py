@@ -6,17 +6,17 @@ from typing import Any, cast
 
 import pytest
 
-from fdn.sim.graphs import components
-from fdn.sim.overlay_network import Host, OverlayNetwork, claim_of, is_server, peer_of, pin
-from topologies.client_server import ClientServer, ClientServerSettings
-from topologies.full_mesh import FullMesh
-from topologies.hyparview import HyParView, HyParViewSettings, Peer
-from topologies.identity import NodeId
-from topologies.overlay import Overlay, OverlayMessage, OverlayReceived, OverlaySend
-from topologies.static import Static
-from topologies.swim import MemberChanged, Status, Tick
-from topologies.switching import Decide, Decided, Shape, Switch, Switched, SwitchEnded, Switcher, SwitchingSettings
-from topologies.switching.messages import Agreed, Layer, Prepare, Ready, Said, Settle, Settled
+from fdn.topologies.client_server import ClientServer, ClientServerSettings
+from fdn.topologies.full_mesh import FullMesh
+from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
+from fdn.topologies.identity import NodeId
+from fdn.topologies.overlay import Overlay, OverlayMessage, OverlayReceived, OverlaySend
+from fdn.topologies.static import Static
+from fdn.topologies.swim import MemberChanged, Status, Tick
+from fdn.topologies.switching import Decide, Decided, Shape, Switch, Switched, SwitchEnded, Switcher, SwitchingSettings
+from fdn.topologies.switching.messages import Agreed, Layer, Prepare, Ready, Said, Settle, Settled
+from tools.sim.graphs import components
+from tools.sim.overlay_network import Host, OverlayNetwork, claim_of, is_server, peer_of, pin
 
 FULL_MESH, HYPARVIEW, CLIENT_SERVER, STATIC = Shape.FULL_MESH, Shape.HYPARVIEW, Shape.CLIENT_SERVER, Shape.STATIC
 SETTINGS = SwitchingSettings()

@@ -4,12 +4,12 @@ import msgspec
 import numpy as np
 import pytest
 
-from transports.errors import SegmentUnavailable
-from transports.parcel import EXT_BODY, EXT_BUFFER, Parcel, lay_out, whole
-from transports.shm.handles import HANDLE_BYTES, Handle, Received, as_handles, handle_frames, read_handle, weight
-from transports.shm.pool import Loan, Pool
-from transports.shm.segment import segment_of
-from transports.wire.envelope import Envelope, Kind, MetaKey
+from fdn.transports.errors import SegmentUnavailable
+from fdn.transports.parcel import EXT_BODY, EXT_BUFFER, Parcel, lay_out, whole
+from fdn.transports.shm.handles import HANDLE_BYTES, Handle, Received, as_handles, handle_frames, read_handle, weight
+from fdn.transports.shm.pool import Loan, Pool
+from fdn.transports.shm.segment import segment_of
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 MIB = 1 << 20
 Ext = msgspec.msgpack.Ext

@@ -2,9 +2,9 @@ import os
 
 import pytest
 
-from transports.errors import SegmentUnavailable
-from transports.shm.mappings import Mappings
-from transports.shm.segment import Segment, make_segment, release_segment, rename_unused
+from fdn.transports.errors import SegmentUnavailable
+from fdn.transports.shm.mappings import Mappings
+from fdn.transports.shm.segment import Segment, make_segment, release_segment, rename_unused
 
 MIB = 1 << 20
 

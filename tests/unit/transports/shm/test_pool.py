@@ -2,8 +2,8 @@ import os
 
 import pytest
 
-from transports.errors import SegmentUnavailable
-from transports.shm.pool import Loan, Pool
+from fdn.transports.errors import SegmentUnavailable
+from fdn.transports.shm.pool import Loan, Pool
 
 MIB = 1 << 20
 

@@ -1,6 +1,6 @@
 import os
 
-from transports.shm.probe import Probe, sees
+from fdn.transports.shm.probe import Probe, sees
 
 
 def test_a_process_of_this_host_sees_it(tmp_path):

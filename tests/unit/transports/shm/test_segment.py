@@ -5,8 +5,8 @@ import os
 import numpy as np
 import pytest
 
-from transports.errors import SegmentUnavailable
-from transports.shm.segment import Segment, make_segment, map_segment, open_segment, release_segment, segment_of
+from fdn.transports.errors import SegmentUnavailable
+from fdn.transports.shm.segment import Segment, make_segment, map_segment, open_segment, release_segment, segment_of
 
 PAGE = 4096
 

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from transports.errors import LocalProtocolError, MalformedBatch, RemoteProtocolError, UnknownWireVersion
-from transports.wire.batch import (
+from fdn.transports.errors import LocalProtocolError, MalformedBatch, RemoteProtocolError, UnknownWireVersion
+from fdn.transports.wire.batch import (
     META_BYTES_MAX,
     TO_LENGTH_MAX,
     decode_batch,
@@ -18,7 +18,7 @@ from transports.wire.batch import (
     encode_envelope,
     join_batch,
 )
-from transports.wire.envelope import NIL, Envelope, Kind
+from fdn.transports.wire.envelope import NIL, Envelope, Kind
 
 KIB = 1024
 GOOD = [11, "a.b", 1, 0, None, None]

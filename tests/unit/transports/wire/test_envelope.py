@@ -1,6 +1,6 @@
 import msgspec
 
-from transports.wire.envelope import NIL, Envelope, Kind, MetaKey
+from fdn.transports.wire.envelope import NIL, Envelope, Kind, MetaKey
 
 
 def test_numbers_are_those_of_the_specification():

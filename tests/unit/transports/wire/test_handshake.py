@@ -1,7 +1,7 @@
 import msgspec
 import pytest
 
-from transports.wire.handshake import Hello, Identity, Refused, Role, Welcome, common_version
+from fdn.transports.wire.handshake import Hello, Identity, Refused, Role, Welcome, common_version
 
 
 @pytest.mark.parametrize(

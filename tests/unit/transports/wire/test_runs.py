@@ -1,9 +1,9 @@
 import msgspec
 import pytest
 
-from transports.wire.batch import decode_batch, encode_batch
-from transports.wire.envelope import Envelope, Kind
-from transports.wire.runs import RUN_BYTES_MAX, members, split_run
+from fdn.transports.wire.batch import decode_batch, encode_batch
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.runs import RUN_BYTES_MAX, members, split_run
 
 
 def received(body: object) -> Envelope:

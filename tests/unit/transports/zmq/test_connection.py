@@ -8,14 +8,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 import pytest
 import zmq
 
+from fdn.transports.channel import Channel
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.limits import Limits
+from fdn.transports.transport import EventKind
+from fdn.transports.wire.batch import encode_batch
+from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.zmq.connection import ZmqConnection
 from tests.unit.transports.harness import Dialled, Listening, Rig, cast, scenario
-from transports.channel import Channel
-from transports.endpoint import Endpoint
-from transports.limits import Limits
-from transports.transport import EventKind
-from transports.wire.batch import encode_batch
-from transports.wire.envelope import Envelope, Kind
-from transports.zmq.connection import ZmqConnection
 
 # For who never answers. Who does gets the time that a busy machine may take.
 BRISK = Limits(connect_timeout_s=0.2, handshake_timeout_s=0.2)
@@ -122,7 +122,7 @@ async def test_an_address_that_refuses_is_followed_by_the_next(rig: Rig, monkeyp
     async def two(endpoint: Endpoint) -> list[Endpoint]:
         return [nowhere, Endpoint.parse(listening.endpoint)]
 
-    monkeypatch.setattr("transports.zmq.connection.resolve", two)
+    monkeypatch.setattr("fdn.transports.zmq.connection.resolve", two)
     dialled = Dialled(rig.transport(), "tcp://two-homes.example:7400")
     dialled.connection.send(cast(1))
     await listening.inbox.count(1)

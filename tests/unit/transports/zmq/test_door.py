@@ -7,15 +7,15 @@ import zlib
 import pytest
 import zmq
 
+from fdn.transports.channel import Channel
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.limits import Limits
+from fdn.transports.transport import Batch, EventKind
+from fdn.transports.wire.batch import encode_batch
+from fdn.transports.zmq.connection import ZmqConnection
+from fdn.transports.zmq.door import Door
+from fdn.transports.zmq.transport import ZmqTransport
 from tests.unit.transports.harness import Dialled, Inbox, Rig, cast, scenario
-from transports.channel import Channel
-from transports.endpoint import Endpoint
-from transports.limits import Limits
-from transports.transport import Batch, EventKind
-from transports.wire.batch import encode_batch
-from transports.zmq.connection import ZmqConnection
-from transports.zmq.door import Door
-from transports.zmq.transport import ZmqTransport
 
 LIMITS = Limits(introduction_s=3600, strangers_max=4)
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00NULL" + bytes(48)

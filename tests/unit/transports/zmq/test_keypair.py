@@ -1,7 +1,7 @@
 import zmq
 from zmq.utils import z85
 
-from transports.zmq.keypair import new_keypair
+from fdn.transports.zmq.keypair import new_keypair
 
 
 def test_a_pair_belongs_together_and_is_new():

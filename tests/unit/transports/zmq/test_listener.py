@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from fdn.transports.channel import Channel
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.errors import EndpointInUse, EndpointInvalid
 from tests.unit.transports.harness import Dialled, Inbox, Listening, Rig, cast, scenario
-from transports.channel import Channel
-from transports.endpoint import Endpoint
-from transports.errors import EndpointInUse, EndpointInvalid
 
 
 @scenario

@@ -2,11 +2,11 @@ import asyncio
 
 import zmq
 
+from fdn.transports.channel import Channel
+from fdn.transports.limits import Limits
+from fdn.transports.zmq.monitor import Monitor
+from fdn.transports.zmq.reactor import Reactor
 from tests.unit.transports.harness import Log
-from transports.channel import Channel
-from transports.limits import Limits
-from transports.zmq.monitor import Monitor
-from transports.zmq.reactor import Reactor
 
 
 def test_what_becomes_of_a_connection_is_told_in_order():

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from transports.endpoint import Endpoint
-from transports.transport import EventKind
-from transports.zmq.probe import probe, resolve
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.transport import EventKind
+from fdn.transports.zmq.probe import probe, resolve
 
 
 def ask(endpoint: Endpoint) -> tuple[EventKind, str]:

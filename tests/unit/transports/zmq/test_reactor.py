@@ -8,11 +8,11 @@ from typing import cast as cast_to
 import pytest
 import zmq
 
+from fdn.transports.channel import Channel
+from fdn.transports.limits import Limits
+from fdn.transports.transport import Batch
+from fdn.transports.zmq.reactor import Reactor, SocketPump
 from tests.unit.transports.harness import Dialled, Listening, Log, Rig, cast, reply, scenario
-from transports.channel import Channel
-from transports.limits import Limits
-from transports.transport import Batch
-from transports.zmq.reactor import Pump, Reactor
 
 
 class Pair:
@@ -25,7 +25,7 @@ class Pair:
         self.near.connect(f"inproc://{name}")
         self._log = log
         self._name = name
-        self.pump = Pump(reactor, self.near, channel, self._read)
+        self.pump = SocketPump(reactor, self.near, channel, self._read)
 
     def fill(self, count: int) -> None:
         for _ in range(count):
@@ -303,7 +303,7 @@ def test_a_look_does_not_swallow_the_word_that_there_is_room_again():
             far.bind("inproc://room")
             near.connect("inproc://room")
             room: list[None] = []
-            pump = Pump(reactor, near, Channel.DATA, lambda: None, lambda: room.append(None))
+            pump = SocketPump(reactor, near, Channel.DATA, lambda: None, lambda: room.append(None))
             reactor._spinning = True  # by hand, here
             pump.turn()
             while True:

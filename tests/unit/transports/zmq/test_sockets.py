@@ -3,12 +3,12 @@ import asyncio
 import pytest
 import zmq
 
+from fdn.transports.channel import Channel
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.limits import Limits
+from fdn.transports.wire.batch import encode_batch
+from fdn.transports.zmq.sockets import make_socket, milliseconds, read_message
 from tests.unit.transports.harness import Inbox, Listening, Rig, cast, scenario
-from transports.channel import Channel
-from transports.endpoint import Endpoint
-from transports.limits import Limits
-from transports.wire.batch import encode_batch
-from transports.zmq.sockets import make_socket, milliseconds, read_message
 
 
 @pytest.mark.parametrize("channel", Channel)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 import pytest
 import zmq
 
-from transports.zmq.threads import be_nice, io_threads, name_threads
+from fdn.transports.zmq.threads import be_nice, io_threads, name_threads
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="threads are found in /proc, which only Linux has")
 

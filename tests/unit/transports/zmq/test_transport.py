@@ -9,12 +9,12 @@ import psutil
 import pytest
 import zmq
 
+from fdn.transports.channel import Channel
+from fdn.transports.errors import NoSocket
+from fdn.transports.limits import Limits
+from fdn.transports.transport import EventKind, Transport
+from fdn.transports.zmq.unread import resident
 from tests.unit.transports.harness import Dialled, Listening, Rig, cast, scenario
-from transports.channel import Channel
-from transports.errors import NoSocket
-from transports.limits import Limits
-from transports.transport import EventKind, Transport
-from transports.zmq.unread import resident
 
 
 @scenario

@@ -10,13 +10,13 @@ import time
 import pytest
 import zmq
 
+from fdn.transports.channel import Channel
+from fdn.transports.limits import Limits
+from fdn.transports.transport import EventKind, Listener
+from fdn.transports.wire.batch import encode_batch
+from fdn.transports.zmq import ZmqTransport
+from fdn.transports.zmq.unread import Tallies, Tally, Unread, brought, resident, shut, traffic
 from tests.unit.transports.harness import Dialled, Inbox, Rig, cast, scenario
-from transports.channel import Channel
-from transports.limits import Limits
-from transports.transport import EventKind, Listener
-from transports.wire.batch import encode_batch
-from transports.zmq import ZmqTransport
-from transports.zmq.unread import Tallies, Tally, Unread, brought, resident, shut, traffic
 
 KIB = 1024
 MIB = 1024 * KIB

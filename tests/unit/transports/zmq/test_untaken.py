@@ -6,11 +6,11 @@ import msgspec
 import pytest
 import zmq
 
+from fdn.transports.channel import Channel
+from fdn.transports.limits import Limits
+from fdn.transports.transport import Batch
+from fdn.transports.wire.batch import encode_batch
 from tests.unit.transports.harness import Dialled, Inbox, Rig, cast, reply, scenario
-from transports.channel import Channel
-from transports.limits import Limits
-from transports.transport import Batch
-from transports.wire.batch import encode_batch
 
 MIB = 1024 * 1024
 BODY = msgspec.msgpack.encode(bytes(MIB))

@@ -4,8 +4,8 @@ import threading
 
 import pytest
 
-from transports.zmq.unread import Traffic
-from transports.zmq.watch import Watch
+from fdn.transports.zmq.unread import Traffic
+from fdn.transports.zmq.watch import Watch
 
 MIB = 2**20
 
@@ -33,14 +33,14 @@ class Crowded:
 def memory(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """What this process seems to have; the last one counts."""
     has = [100 * MIB]
-    monkeypatch.setattr("transports.zmq.watch.resident", lambda: has[-1])
-    monkeypatch.setattr("transports.zmq.watch._SHARE", 0)
+    monkeypatch.setattr("fdn.transports.zmq.watch.resident", lambda: has[-1])
+    monkeypatch.setattr("fdn.transports.zmq.watch._SHARE", 0)
     return has
 
 
 @pytest.fixture
 def watch(monkeypatch: pytest.MonkeyPatch) -> Watch:
-    monkeypatch.setattr("transports.zmq.watch._PAUSE_S", 3600)
+    monkeypatch.setattr("fdn.transports.zmq.watch._PAUSE_S", 3600)
     return Watch()
 
 
@@ -76,7 +76,7 @@ def test_who_is_full_is_looked_at_until_there_is_room(memory: list[int], watch: 
 def test_the_thread_goes_on_after_a_bug_and_ends_when_there_is_nothing_to_watch(
     memory: list[int], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("transports.zmq.watch._PAUSE_S", 0.001)
+    monkeypatch.setattr("fdn.transports.zmq.watch._PAUSE_S", 0.001)
     watch, crowded = Watch(), Crowded()
     crowded.is_full = crowded.fails = True
     watch.add(crowded)

@@ -7,15 +7,15 @@ from typing import Any
 import msgspec
 import zmq
 
+from fdn.transports.channel import Channel
+from fdn.transports.keys import OTHER_KEY
+from fdn.transports.transport import EventKind
+from fdn.transports.wire.envelope import Envelope
+from fdn.transports.zmq import ZmqTransport
+from fdn.transports.zmq.keypair import new_keypair
+from fdn.transports.zmq.listener import ZmqListener
+from fdn.transports.zmq.unread import traffic
 from tests.unit.transports.harness import HARD_TIMEOUT_S, Dialled, Listening
-from transports.channel import Channel
-from transports.keys import OTHER_KEY
-from transports.transport import EventKind
-from transports.wire.envelope import Envelope
-from transports.zmq import ZmqTransport
-from transports.zmq.keypair import new_keypair
-from transports.zmq.listener import ZmqListener
-from transports.zmq.unread import traffic
 
 
 class Pair:

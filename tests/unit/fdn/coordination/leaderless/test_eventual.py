@@ -5,8 +5,8 @@ import pytest
 from fdn.errors import Overloaded
 from fdn.settings import ReplicaSettings
 from fdn.testing import Cluster, until, virtual
-from topologies.anti_entropy import Entry, encode
-from topologies.anti_entropy.messages import Entries
+from fdn.topologies.anti_entropy import Entry, encode
+from fdn.topologies.anti_entropy.messages import Entries
 
 
 @pytest.mark.parametrize("topology", ["full-mesh", "hyparview"])

@@ -1,6 +1,6 @@
 import pytest
 
-from consensus.storage import CopyStorage
+from fdn.consensus.storage import CopyStorage
 from fdn.errors import BadRequest, ConfigError, Error
 from fdn.runtime.identity import COPIES_FILE
 from fdn.testing import Cluster, virtual

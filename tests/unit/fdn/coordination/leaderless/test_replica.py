@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from fdn.coordination.leaderless.objects import Change, Kind
 from fdn.coordination.leaderless.replica import Forget, Forgotten, Make, Replica, Restore
-from topologies.anti_entropy import (
+from fdn.topologies.anti_entropy import (
     AntiEntropyReceived,
     AntiEntropySend,
     AntiEntropySettings,
@@ -17,8 +17,8 @@ from topologies.anti_entropy import (
     EntryChanged,
     Sync,
 )
-from topologies.anti_entropy.messages import Entries
-from topologies.identity import NodeId
+from fdn.topologies.anti_entropy.messages import Entries
+from fdn.topologies.identity import NodeId
 
 NAMES = tuple(map(NodeId, "abc"))
 CHANGES = st.one_of(

@@ -2,7 +2,7 @@ import msgspec
 import pytest
 
 from fdn.runtime.bulk.messages import DIGEST_BYTES, PIECE_BYTES_MAX, Ack, Piece, Refuse, RefuseCode, decode, encode
-from topologies.errors import RemoteProtocolError
+from fdn.topologies.errors import RemoteProtocolError
 
 PIECE = Piece(7, "fdn.records", 3, 0, b"abc", b"d" * DIGEST_BYTES)
 

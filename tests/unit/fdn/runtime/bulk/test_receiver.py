@@ -4,7 +4,7 @@ from blake3 import blake3
 from fdn.runtime.bulk.messages import Ack, Piece, Refuse, RefuseCode
 from fdn.runtime.bulk.receiver import BulkReceiver, Delivered
 from fdn.runtime.bulk.settings import BulkSettings
-from topologies.errors import RemoteProtocolError
+from fdn.topologies.errors import RemoteProtocolError
 
 SMALL = BulkSettings(
     transfer_bytes_max=20, taken_bytes_max=30, taken_total_bytes_max=40, taken_max=2, queue_bytes_max=20, stale_s=10

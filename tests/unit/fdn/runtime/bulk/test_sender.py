@@ -20,7 +20,7 @@ from fdn.runtime.bulk.sender import (
     WaitIdle,
 )
 from fdn.runtime.bulk.settings import BulkSettings
-from topologies.errors import RemoteProtocolError
+from fdn.topologies.errors import RemoteProtocolError
 
 SETTINGS = BulkSettings(
     piece_bytes=4,

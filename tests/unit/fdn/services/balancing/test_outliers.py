@@ -1,14 +1,14 @@
 import pytest
 
+from fdn.services.balancing.backend import Backend
 from fdn.services.balancing.outliers import ejected_s
-from fdn.services.balancing.seat import Seat
 from fdn.settings.policy import Policy
 
 POLICY = Policy(eject_after=3, eject_s=5.0, eject_share_max=0.5)
 
 
-def seats(*failures: int) -> list[Seat]:
-    made = [Seat(f"n{n}") for n in range(len(failures))]
+def seats(*failures: int) -> list[Backend]:
+    made = [Backend(f"n{n}") for n in range(len(failures))]
     for seat, count in zip(made, failures, strict=True):
         seat.failures = count
     return made

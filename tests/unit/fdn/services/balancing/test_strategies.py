@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from fdn.services.balancing.seat import Seat, Seats
+from fdn.services.balancing.backend import Backend, Seats
 from fdn.services.balancing.strategies import STRATEGIES
 from fdn.settings.policy import BALANCES
 
@@ -24,36 +24,36 @@ def test_there_is_one_for_each_name() -> None:
 
 @pytest.mark.parametrize("balance", BALANCES)
 def test_equal_instances_get_the_same(balance: str) -> None:
-    counts = picked(balance, Seats([Seat(f"n{n}") for n in range(10)], 0.0))
+    counts = picked(balance, Seats([Backend(f"n{n}") for n in range(10)], 0.0))
     assert max(counts.values()) <= 1.1 * PICKS / 10
 
 
 @pytest.mark.parametrize("balance", BALANCES)
 def test_weights_are_kept_within_two_percent(balance: str) -> None:
     weights = {"a": 5.0, "b": 3.0, "c": 1.0, "d": 1.0}
-    counts = picked(balance, Seats([Seat(name, weight) for name, weight in weights.items()], 0.0))
+    counts = picked(balance, Seats([Backend(name, weight) for name, weight in weights.items()], 0.0))
     for name, weight in weights.items():
         assert abs(counts[name] / PICKS - weight / 10) < 0.02
 
 
 def test_turns_by_weight_are_spread() -> None:
     """The example of nginx."""
-    seats = Seats([Seat("a", 5.0), Seat("b", 1.0), Seat("c", 1.0)], 0.0)
+    seats = Seats([Backend("a", 5.0), Backend("b", 1.0), Backend("c", 1.0)], 0.0)
     rng = random.Random(1)
     assert "".join(STRATEGIES["round-robin"](seats, 0.0, rng).node for _ in range(7)) == "aabacaa"
 
 
 def test_the_least_loaded_is_the_one_with_the_fewest_calls_for_its_weight() -> None:
-    one, two, three = Seat("one", 1.0), Seat("two", 2.0), Seat("three", 1.0)
+    one, two, three = Backend("one", 1.0), Backend("two", 2.0), Backend("three", 1.0)
     one.calls, two.calls, three.calls = 2, 3, 4
     assert picked("least-loaded", Seats([one, two, three], 0.0), 10) == {"two": 10}
 
 
 def busy(balance: str, slow: int) -> Iterator[str]:
     """Picks while each answer takes ten times as long at one of ten instances."""
-    seats = Seats([Seat(f"n{n}") for n in range(10)], 0.0)
+    seats = Seats([Backend(f"n{n}") for n in range(10)], 0.0)
     strategy, rng = STRATEGIES[balance], random.Random(3)
-    under_way: list[tuple[float, Seat, float]] = []
+    under_way: list[tuple[float, Backend, float]] = []
     for step in range(20_000):
         now = step * 0.001
         for ends_at, seat, began_at in [one for one in under_way if one[0] <= now]:

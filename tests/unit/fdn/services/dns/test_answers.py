@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fdn.services.dns.answers import UDP_BYTES_MAX, Answers, Unintelligible
+from fdn.services.dns.answers import UDP_BYTES_MAX, DnsZone, Unintelligible
 from fdn.services.registry.instance import Health, Instance
 from tests.unit.fdn.services.around import catalog, instance
 
@@ -20,7 +20,7 @@ OTHER = instance(node="n2", endpoint="[fd00::2]:81")
 
 def ask(name: str, kind: str, *instances: Instance, udp: bool = True, **options: Any) -> dns.message.Message:
     query = dns.message.make_query(name, kind, **options)
-    wire = Answers(catalog(*instances), random.Random(1)).answer(query.to_wire(), udp=udp)
+    wire = DnsZone(catalog(*instances), random.Random(1)).answer(query.to_wire(), udp=udp)
     response = dns.message.from_wire(wire)
     assert query.is_response(response)
     return response
@@ -117,19 +117,19 @@ def test_what_is_not_ours_is_refused() -> None:
     assert dns.rcode.to_text(ask("fdn", "A", rdclass="CH").rcode()) == "REFUSED"
     update = dns.message.make_query("web.service.fdn", "A")
     update.set_opcode(dns.opcode.NOTIFY)
-    wire = Answers(catalog(), random.Random(1)).answer(update.to_wire(), udp=True)
+    wire = DnsZone(catalog(), random.Random(1)).answer(update.to_wire(), udp=True)
     assert dns.message.from_wire(wire).rcode() == dns.rcode.NOTIMP
 
 
 def test_an_answer_gets_no_answer() -> None:
     query = dns.message.make_query("web.service.fdn", "A")
     with pytest.raises(Unintelligible):
-        Answers(catalog(), random.Random(1)).answer(dns.message.make_response(query).to_wire(), udp=True)
+        DnsZone(catalog(), random.Random(1)).answer(dns.message.make_response(query).to_wire(), udp=True)
 
 
 @given(st.binary(max_size=64), st.integers(0, 40), st.integers(0, 255))
 def test_whatever_comes_is_answered_or_dropped(tail: bytes, place: int, octet: int) -> None:
-    answers = Answers(catalog(WEB), random.Random(1))
+    answers = DnsZone(catalog(WEB), random.Random(1))
     spoilt = bytearray(dns.message.make_query("web.service.fdn", "SRV", use_edns=0).to_wire())
     spoilt[min(place, len(spoilt) - 1)] = octet
     for packet in (tail, bytes(spoilt), bytes(spoilt[:place]) + tail):

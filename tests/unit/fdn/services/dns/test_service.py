@@ -11,10 +11,10 @@ import pytest
 
 from fdn.errors import Conflict
 from fdn.services.dns import service as service_module
-from fdn.services.dns.answers import Answers
+from fdn.services.dns.answers import DnsZone
 from fdn.services.dns.service import DnsService
+from fdn.transports.endpoint import Endpoint
 from tests.unit.fdn.services.around import catalog, instance
-from transports.endpoint import Endpoint
 
 QUERY = dns.message.make_query("web.service.fdn", "A")
 
@@ -23,7 +23,7 @@ QUERY = dns.message.make_query("web.service.fdn", "A")
 async def serving(instances: int = 1) -> AsyncIterator[tuple[DnsService, int]]:
     """A service with so many instances to name, and its port."""
     held = catalog(*(instance(node=f"n{number}", endpoint=f"10.0.0.{number}:80") for number in range(instances)))
-    service = DnsService(held, Answers(held, random.Random(1)), asyncio.get_running_loop())
+    service = DnsService(held, DnsZone(held, random.Random(1)), asyncio.get_running_loop())
     await service.open(Endpoint("tcp", "127.0.0.1", 0))
     try:
         yield service, int(service.address.rpartition(":")[2])
@@ -81,7 +81,7 @@ def test_what_is_no_question_is_dropped_and_the_next_answered(monkeypatch: pytes
 def test_a_port_that_is_taken_is_named() -> None:
     async def main() -> None:
         async with serving() as (_, port):
-            other = DnsService(catalog(), Answers(catalog(), random.Random(1)), asyncio.get_running_loop())
+            other = DnsService(catalog(), DnsZone(catalog(), random.Random(1)), asyncio.get_running_loop())
             with pytest.raises(Conflict, match=f"dns = 127.0.0.1:{port}: "):
                 await other.open(Endpoint("tcp", "127.0.0.1", port))
 

@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 
 import fdn
+from fdn.calls.retry import Retry
 from fdn.errors import DeadlineExceeded, Error, Unreachable
-from fdn.messaging.payloads import PLAIN
-from fdn.messaging.retry import Retry
+from fdn.messages.payloads import PLAIN
 from fdn.runtime.send_options import SendOptions
 from fdn.settings.federation import FederationSettings
 from fdn.testing import Cluster
-from transports.wire.envelope import MetaKey
+from fdn.transports.wire.envelope import MetaKey
 
 __all__ = ("Bridge", "World")
 

@@ -1,7 +1,7 @@
 import pytest
 
 from fdn.errors import ConfigError
-from fdn.messaging.offers import Beyond, Offer
+from fdn.messages.offers import Beyond, Offer
 from fdn.services.federation.stand_in import StandIn
 
 

@@ -1,7 +1,7 @@
 import pytest
 
 from fdn.errors import Denied, NotFound
-from fdn.messaging.offers import Beyond, Offer
+from fdn.messages.offers import Beyond, Offer
 from fdn.services.federation.summary import (
     CLUSTERS_MAX,
     Exported,

@@ -12,8 +12,8 @@ from fdn.services.http import service as service_module
 from fdn.services.http.consul import Consul
 from fdn.services.http.service import HttpService
 from fdn.services.registry.instance import Instance
+from fdn.transports.endpoint import Endpoint
 from tests.unit.fdn.services.around import Held, instance
-from transports.endpoint import Endpoint
 
 ANYWHERE = Endpoint("tcp", "127.0.0.1", 0)
 

@@ -5,8 +5,8 @@ import msgspec
 import pytest
 
 from fdn.errors import BadRequest, NotFound, Unreachable
-from fdn.messaging.directory import Route
-from fdn.messaging.offers import Offer, Offers, encode_offers
+from fdn.messages.directory import Route
+from fdn.messages.offers import Offer, Offers, encode_offers
 from fdn.runtime.view import Member, NodeState, View
 from fdn.services.registry.directory import RegistryDirectory
 

@@ -2,7 +2,7 @@ from typing import Any
 
 import pytest
 
-from fdn.messaging.offers import Offer
+from fdn.messages.offers import Offer
 from fdn.runtime.view import Member, NodeState
 from fdn.services.registry.instance import Health, instance_of, targets_of
 

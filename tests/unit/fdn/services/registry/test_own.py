@@ -1,7 +1,7 @@
 import pytest
 
 from fdn.errors import NotFound
-from fdn.messaging.offers import Offer
+from fdn.messages.offers import Offer
 from fdn.services.registry.description import Description
 from fdn.services.registry.instance import Health
 from fdn.services.registry.own import OwnInstances

@@ -1,0 +1,26 @@
+"""Locks, semaphores, elections, barriers and queues: all of them lines of claims that wait, hold and go. Pure.
+
+A claim belongs to a session and goes when that ends, whether it waited or held. What differs between the kinds is one
+rule: whom of those first in line to let in. `ClaimTable` is a part of `fdn.consensus.machine.Machine`, and changes
+through the log alone.
+"""
+
+from fdn.consensus.claims.operations import Claim, Enter, Item, Kind, Leave, LineOperation, Push, Refused, Resize, Tell
+from fdn.consensus.claims.queue import ClaimQueue
+from fdn.consensus.claims.table import ClaimTable, OnLine
+
+__all__ = (
+    "Claim",
+    "ClaimQueue",
+    "ClaimTable",
+    "Enter",
+    "Item",
+    "Kind",
+    "Leave",
+    "LineOperation",
+    "OnLine",
+    "Push",
+    "Refused",
+    "Resize",
+    "Tell",
+)

@@ -1,0 +1,115 @@
+"""One line: who holds, who waits, and whom to let in next."""
+
+import bisect
+
+import msgspec
+
+from fdn.consensus.claims.operations import Claim, Item, Kind
+
+__all__ = ("ClaimQueue",)
+
+
+class ClaimQueue(msgspec.Struct, array_like=True):
+    """See the module.
+
+    Attributes:
+        kind: Whom to let in.
+        name: Its name among its kind.
+        size: See `Enter`.
+        is_fixed: A `Resize` said the size, and it stays when nobody is here.
+        token: The largest that was given out.
+        holders: Who was let in, in this order.
+        waiting: Who is next comes first.
+        items: Of a queue, those that nobody holds, by number.
+        changed: The index of the last command that changed anything here.
+        said: The size that the last one who came has said: the one that counts once a `Resize` is taken back.
+    """
+
+    kind: Kind
+    name: str
+    size: int = 0
+    is_fixed: bool = False
+    token: int = 0
+    holders: list[Claim] = []
+    waiting: list[Claim] = []
+    items: list[Item] = []
+    changed: int = 0
+    said: int = 0
+
+    @property
+    def is_over(self) -> bool:
+        """There is nothing to remember of it."""
+        return not (self.holders or self.waiting or self.items or self.is_fixed)
+
+    def claims(self) -> list[Claim]:
+        """All of them."""
+        return [*self.holders, *self.waiting]
+
+    def find(self, number: int) -> Claim | None:
+        """The claim of this number."""
+        return next((claim for claim in self.claims() if claim.number == number), None)
+
+    def join(self, claim: Claim) -> None:
+        """Stand in line."""
+        bisect.insort(self.waiting, claim, key=_order)
+
+    def replace(self, claim: Claim) -> None:
+        """Another claim in the place of the one with its number."""
+        for claims in (self.holders, self.waiting):
+            claims[:] = [claim if each.number == claim.number else each for each in claims]
+
+    def remove(self, claim: Claim, *, done: bool = False) -> None:
+        """It goes. An item that it holds and is not done with goes back to where it was in the queue."""
+        if claim.token:
+            self.holders.remove(claim)
+        else:
+            self.waiting.remove(claim)
+        if claim.item is not None and not done:
+            bisect.insort(self.items, claim.item, key=_number)
+
+    def admit(self, index: int) -> list[Claim]:
+        """Let in whoever may; returns them as they are now.
+
+        Args:
+            index: Of the command that is carried out.
+        """
+        if self.kind is Kind.BARRIER:
+            count = self.size if not self.holders and len(self.waiting) >= self.size else 0
+            return [self._let_in(index) for _ in range(count)]
+        admitted = []
+        while self.waiting and self._fits(self.waiting[0]):
+            admitted.append(self._let_in(self._next_token(index)))
+        return admitted
+
+    def _fits(self, claim: Claim) -> bool:
+        match self.kind:
+            case Kind.QUEUE:
+                return bool(self.items)
+            case Kind.SEMAPHORE:
+                return sum(holder.permits for holder in self.holders) + claim.permits <= self.size
+            case _:
+                return not self.holders or (claim.shared and self.holders[0].shared)
+
+    def _next_token(self, index: int) -> int:
+        claim = self.waiting[0]
+        if claim.shared and self.holders:
+            return abs(self.holders[0].token)  # nobody who excludes them was in between
+        return claim.number if claim.number > self.token else index
+
+    def _let_in(self, token: int) -> Claim:
+        item = None
+        if self.kind is Kind.QUEUE:
+            item = self.items.pop(0)
+            item = msgspec.structs.replace(item, attempt=item.attempt + 1)
+        claim = msgspec.structs.replace(self.waiting.pop(0), token=token, item=item)
+        self.token = token
+        self.holders.append(claim)
+        return claim
+
+
+def _order(claim: Claim) -> tuple[bool, int]:
+    return not claim.first, claim.number
+
+
+def _number(item: Item) -> int:
+    return item.number

@@ -1,0 +1,272 @@
+"""All lines of a machine: what is asked of them, and what happens to them when a session ends."""
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from typing import Final
+
+import msgspec
+
+from fdn.consensus.claims.operations import Claim, Enter, Item, Kind, Leave, LineOperation, Push, Refused, Resize, Tell
+from fdn.consensus.claims.queue import ClaimQueue
+
+__all__ = ("ClaimTable", "OnLine")
+
+_CLAIM_BYTES: Final = 64  # what a claim, an item or a line weighs without its strings, roughly
+_OUTLIVES: Final = frozenset({Kind.LOCK, Kind.ELECTION, Kind.SEMAPHORE})  # what a lock-delay is good for
+
+OnLine = Callable[[ClaimQueue, Collection[int]], None]
+
+
+class ClaimTable:
+    """See the module. What it does depends on nothing but its arguments and what it holds.
+
+    Args:
+        bytes_max: Claims, items and their values together.
+        value_bytes_max: Of one value.
+        name_bytes_max: Of one name.
+        on_line: Told of each line that has changed, and the numbers of the claims there that were let in or have gone.
+    """
+
+    def __init__(
+        self,
+        bytes_max: int,
+        value_bytes_max: int,
+        name_bytes_max: int,
+        on_line: OnLine = lambda line, settled: None,
+    ) -> None:
+        self._bytes_max = bytes_max
+        self._value_bytes_max = value_bytes_max
+        self._name_bytes_max = name_bytes_max
+        self._on_line = on_line
+        self._lines: dict[tuple[Kind, str], ClaimQueue] = {}
+        self._owned: dict[int, dict[int, ClaimQueue]] = {}  # by session, by number of the claim
+        self._bytes = 0
+
+    @property
+    def size(self) -> int:
+        """Bytes of everything, roughly."""
+        return self._bytes
+
+    def __len__(self) -> int:
+        return len(self._lines)
+
+    def __iter__(self) -> Iterator[ClaimQueue]:
+        """To be read only, as all lines that are handed out; in the order in which they came into being."""
+        return iter(self._lines.values())
+
+    def get(self, kind: Kind, name: str) -> ClaimQueue | None:
+        """A line, if anybody is there."""
+        return self._lines.get((kind, name))
+
+    def holds(self, kind: Kind, name: str, token: int) -> bool:
+        """Whether somebody holds it with this token."""
+        line = self._lines.get((kind, name))
+        return line is not None and token > 0 and any(claim.token == token for claim in line.holders)
+
+    def carry_out(self, operation: LineOperation, index: int, session: int) -> Claim | int | None:
+        """Do it; what is answered is said with each operation.
+
+        Raises:
+            Refused: It cannot be done, and nothing was.
+        """
+        match operation:
+            case Enter():
+                return self._enter(operation, index, operation.session or session)
+            case Leave(kind=kind, name=name, claim=number, done=done):
+                return self._leave(kind, name, number, done, index)
+            case Tell():
+                return self._tell(operation, index)
+            case Push():
+                return self._push(operation, index)
+            case Resize():
+                return self._resize(operation, index)
+
+    def end_sessions(self, heirs: Mapping[int, int], index: int) -> None:
+        """These sessions have ended: their claims go, and then others are let in, none of them among the ended.
+
+        Args:
+            heirs: For each session another one that takes over the locks it holds, so that nobody else gets them yet;
+                0 if nobody does. The token of the old holder is worth nothing in any case.
+            index: Of the command that is carried out.
+        """
+        settled: dict[tuple[Kind, str], list[int]] = {}
+        for session, heir in heirs.items():
+            for number, line in self._owned.pop(session, {}).items():
+                claim = line.find(number)
+                assert claim is not None
+                settled.setdefault((line.kind, line.name), []).append(number)
+                if heir and claim.token and line.kind in _OUTLIVES:
+                    line.replace(msgspec.structs.replace(claim, session=heir, token=-abs(claim.token)))
+                    self._owned.setdefault(heir, {})[number] = line
+                else:
+                    self._remove(line, claim)
+        for key, numbers in settled.items():
+            self._admit(self._lines[key], index, numbers)
+
+    # -- as a whole
+
+    def load(self, lines: Iterable[ClaimQueue]) -> None:
+        """Hold these and nothing else."""
+        self._lines = {(line.kind, line.name): line for line in lines}
+        self._owned = {}
+        self._bytes = 0
+        for line in self._lines.values():
+            self._bytes += _weight(line) + sum(map(_weight, line.items))
+            for claim in line.claims():
+                self._bytes += _weight(claim)
+                self._owned.setdefault(claim.session, {})[claim.number] = line
+
+    # -- operations
+
+    def _enter(self, wanted: Enter, index: int, session: int) -> Claim | None:
+        if wanted.again and (made := self._made(wanted, session)):
+            return made
+        line = self._line(wanted)
+        claim = Claim(
+            index, session, 0, wanted.permits, wanted.shared, wanted.first, wanted.party, wanted.value, wanted.asked_ms
+        )
+        self._check(line, wanted.value + wanted.party.encode(), _weight(claim))
+        self._hold(line)
+        line.said = max(0, wanted.size)
+        self._bytes += _weight(claim)
+        before = None
+        if wanted.kind is Kind.BARRIER and wanted.party:
+            before = next((each for each in line.claims() if each.party == wanted.party), None)
+        if before is not None:
+            self._succeed(line, before, claim)
+        else:
+            line.join(claim)
+            self._owned.setdefault(session, {})[index] = line
+            self._admit(line, index)
+        found = line.find(index)
+        assert found is not None
+        if not found.token and not wanted.waits:
+            self._leave(wanted.kind, wanted.name, index, False, index)
+            return None
+        return found
+
+    def _made(self, wanted: Enter, session: int) -> Claim | None:
+        line = self._lines.get((wanted.kind, wanted.name))
+        claims = [] if line is None else line.claims()
+        return next((it for it in claims if (it.session, it.asked_ms) == (session, wanted.asked_ms)), None)
+
+    def _line(self, wanted: Enter) -> ClaimQueue:
+        """The line to stand in: the one there is, or a new one that nobody knows of yet."""
+        sized = wanted.kind in (Kind.BARRIER, Kind.SEMAPHORE)
+        line = self._lines.get((wanted.kind, wanted.name))
+        if line is None:
+            line = ClaimQueue(wanted.kind, wanted.name, wanted.size if sized else 0)
+        elif sized and not line.is_fixed and line.size != wanted.size:
+            raise Refused(f"{wanted.kind} {wanted.name!r} is in use with a size of {line.size}, not {wanted.size}")
+        if sized and line.size <= 0:
+            raise Refused(f"{wanted.kind} {wanted.name!r} needs a size; 1 is the least")
+        if wanted.kind is Kind.SEMAPHORE and not 0 < wanted.permits <= line.size:
+            raise Refused(f"semaphore {wanted.name!r} has {line.size} permits; {wanted.permits} cannot be had of it")
+        return line
+
+    def _succeed(self, line: ClaimQueue, before: Claim, claim: Claim) -> None:
+        """The same party comes once more, as after a crash: it stands where it stood."""
+        now = msgspec.structs.replace(claim, token=before.token)
+        for claims in (line.holders, line.waiting):
+            claims[:] = [now if each is before else each for each in claims]
+        self._bytes -= _weight(before)
+        self._disown(before)
+        self._owned.setdefault(now.session, {})[now.number] = line
+        line.changed = now.number
+        self._on_line(line, (before.number,))
+
+    def _leave(self, kind: Kind, name: str, number: int, done: bool, index: int) -> Claim | None:
+        line = self._lines.get((kind, name))
+        claim = line.find(number) if line is not None else None
+        if line is None or claim is None:
+            return None
+        self._remove(line, claim, done=done)
+        self._disown(claim)
+        self._admit(line, index, [number])
+        return claim
+
+    def _tell(self, told: Tell, index: int) -> Claim | None:
+        line = self._lines.get((told.kind, told.name))
+        claim = line.find(told.claim) if line is not None else None
+        if line is None or claim is None or claim.token < 0:
+            return None
+        now = msgspec.structs.replace(claim, value=told.value)
+        self._check(line, told.value, _weight(now) - _weight(claim))
+        line.replace(now)
+        self._bytes += _weight(now) - _weight(claim)
+        line.changed = index
+        self._on_line(line, ())
+        return now
+
+    def _push(self, push: Push, index: int) -> int:
+        item = Item(index, push.value)
+        line = self._lines.get((Kind.QUEUE, push.name)) or ClaimQueue(Kind.QUEUE, push.name)
+        self._check(line, push.value, _weight(item))
+        self._hold(line)
+        line.items.append(item)
+        self._bytes += _weight(item)
+        self._admit(line, index)
+        return index
+
+    def _resize(self, resize: Resize, index: int) -> int:
+        if resize.size < 0:
+            raise Refused(f"a semaphore of {resize.size} permits makes no sense")
+        line = self._lines.get((Kind.SEMAPHORE, resize.name)) or ClaimQueue(Kind.SEMAPHORE, resize.name)
+        self._check(line, b"", 0)
+        size = resize.size or line.said or line.size
+        wanted = max((claim.permits for claim in line.waiting), default=0)
+        if size < wanted:
+            raise Refused(f"somebody waits for {wanted} permits of semaphore {resize.name!r}, and would for ever")
+        self._hold(line)
+        line.size, line.is_fixed = size, resize.size > 0
+        self._admit(line, index)
+        return line.size
+
+    # -- inside
+
+    def _admit(self, line: ClaimQueue, index: int, gone: Iterable[int] = ()) -> None:
+        """After every change: let in who may, tell of it, and forget a line where nothing is left."""
+        settled = [*gone, *(claim.number for claim in line.admit(index))]
+        line.changed = index
+        if line.is_over:
+            del self._lines[line.kind, line.name]
+            self._bytes -= _weight(line)
+        self._on_line(line, settled)
+
+    def _hold(self, line: ClaimQueue) -> None:
+        if (line.kind, line.name) not in self._lines:
+            self._lines[line.kind, line.name] = line
+            self._bytes += _weight(line)
+
+    def _remove(self, line: ClaimQueue, claim: Claim, *, done: bool = False) -> None:
+        line.remove(claim, done=done)
+        self._bytes -= _weight(claim)
+        if claim.item is not None and not done:
+            self._bytes += _weight(claim.item)
+
+    def _disown(self, claim: Claim) -> None:
+        mine = self._owned[claim.session]
+        del mine[claim.number]
+        if not mine:
+            del self._owned[claim.session]
+
+    def _check(self, line: ClaimQueue, value: bytes, added: int) -> None:
+        name = line.name
+        if (line.kind, name) not in self._lines:
+            added += _weight(line)
+        if not 0 < len(name.encode()) <= self._name_bytes_max:
+            raise Refused(f"a name may have 1 to {self._name_bytes_max} bytes: {name[:40]!r}", is_limit=True)
+        if len(value) > self._value_bytes_max:
+            raise Refused(f"a value of {len(value)} bytes exceeds {self._value_bytes_max}", is_limit=True)
+        if added > 0 and self._bytes + added > self._bytes_max:
+            raise Refused(
+                f"{self._bytes} bytes are held in lines, {added} more exceed {self._bytes_max}", is_limit=True
+            )
+
+
+def _weight(thing: ClaimQueue | Claim | Item) -> int:
+    if isinstance(thing, ClaimQueue):
+        return _CLAIM_BYTES + len(thing.name.encode())
+    if isinstance(thing, Item):
+        return _CLAIM_BYTES + len(thing.value)
+    held = 0 if thing.item is None else _weight(thing.item)
+    return _CLAIM_BYTES + len(thing.value) + len(thing.party.encode()) + held

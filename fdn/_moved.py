@@ -1,0 +1,188 @@
+"""Aliases for the module names of earlier releases.
+
+An alias is an empty module that forwards attribute look-ups, so both names give the same classes. The finder stands
+last in `sys.meta_path`: any real module of the same name hides the alias.
+"""
+
+import importlib
+import os
+import sys
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Final
+
+# Old module name to current name. A package's entry covers its modules.
+MODULES: Final = {
+    "consensus": "fdn.consensus",
+    "consensus.lines": "fdn.consensus.claims",
+    "consensus.lines.line": "fdn.consensus.claims.queue",
+    "consensus.lines.lines": "fdn.consensus.claims.table",
+    "fdn.cli.holding": "fdn.cli.claim_commands",
+    "fdn.cli.tending": "fdn.cli.service_health",
+    "fdn.coordination.answerer": "fdn.coordination.responder",
+    "fdn.coordination.asker": "fdn.coordination.requester",
+    "fdn.coordination.duty": "fdn.coordination.singleton_timer",
+    "fdn.coordination.fitting": "fdn.coordination.splitting",
+    "fdn.coordination.judging": "fdn.coordination.permissions",
+    "fdn.coordination.line_requests": "fdn.coordination.claim_requests",
+    "fdn.coordination.line_waits": "fdn.coordination.claim_waits",
+    "fdn.coordination.once": "fdn.coordination.run_once",
+    "fdn.coordination.place": "fdn.coordination.lazy_consensus",
+    "fdn.coordination.questions": "fdn.coordination.messages",
+    "fdn.coordination.refusals": "fdn.coordination.errors",
+    "fdn.coordination.seat": "fdn.coordination.member",
+    "fdn.coordination.steering": "fdn.coordination.autopilot_driver",
+    "fdn.local": "fdn.processes",
+    "fdn.messaging": "fdn.messages",
+    "fdn.messaging.awareness": "fdn.messages.record_acks",
+    "fdn.messaging.blobs": "fdn.blobs",
+    "fdn.messaging.blobs.blob": "fdn.messages.blob",
+    "fdn.messaging.blobs.outline": "fdn.messages.blob_outline",
+    "fdn.messaging.blobs.reference": "fdn.messages.blob_reference",
+    "fdn.messaging.callees": "fdn.handlers.callees",
+    "fdn.messaging.calls": "fdn.calls.caller",
+    "fdn.messaging.channel_report": "fdn.services.system.channel_report",
+    "fdn.messaging.client_probe": "fdn.calls.client_probe",
+    "fdn.messaging.client_services": "fdn.calls.client_services",
+    "fdn.messaging.deadlines": "fdn.messages.deadlines",
+    "fdn.messaging.delivery": "fdn.events.delivery",
+    "fdn.messaging.delivery.promise": "fdn.events.delivery.classes",
+    "fdn.messaging.diagnostics": "fdn.services.system.diagnostics",
+    "fdn.messaging.directory": "fdn.messages.directory",
+    "fdn.messaging.dispatch": "fdn.handlers.dispatch",
+    "fdn.messaging.draining": "fdn.handlers.draining",
+    "fdn.messaging.event_gateway": "fdn.events.gateway",
+    "fdn.messaging.event_handlers": "fdn.events.handlers",
+    "fdn.messaging.event_order": "fdn.events.key_order",
+    "fdn.messaging.event_queue": "fdn.events.queue",
+    "fdn.messaging.event_sequence": "fdn.events.sequence",
+    "fdn.messaging.event_trees": "fdn.events.trees",
+    "fdn.messaging.events": "fdn.events.service",
+    "fdn.messaging.gateway": "fdn.calls.gateway",
+    "fdn.messaging.guard": "fdn.handlers.guard",
+    "fdn.messaging.injection": "fdn.handlers.injection",
+    "fdn.messaging.inline_runs": "fdn.handlers.inline_runs",
+    "fdn.messaging.interceptors": "fdn.messages.interceptors",
+    "fdn.messaging.interests": "fdn.events.interests",
+    "fdn.messaging.introspection": "fdn.services.system.introspection",
+    "fdn.messaging.jobs": "fdn.handlers.jobs",
+    "fdn.messaging.local_subscriptions": "fdn.events.local_subscriptions",
+    "fdn.messaging.loopback": "fdn.calls.loopback",
+    "fdn.messaging.offers": "fdn.messages.offers",
+    "fdn.messaging.open_calls": "fdn.calls.open_calls",
+    "fdn.messaging.parts": "fdn.messages.attachments",
+    "fdn.messaging.payloads": "fdn.messages.payloads",
+    "fdn.messaging.proxy": "fdn.calls.proxy",
+    "fdn.messaging.publisher": "fdn.events.publisher",
+    "fdn.messaging.recent": "fdn.calls.recent",
+    "fdn.messaging.relay": "fdn.calls.relay",
+    "fdn.messaging.reporting": "fdn.messages.reporting",
+    "fdn.messaging.request_items": "fdn.handlers.request_items",
+    "fdn.messaging.results": "fdn.handlers.results",
+    "fdn.messaging.retry": "fdn.calls.retry",
+    "fdn.messaging.retry_budget": "fdn.calls.retry_budget",
+    "fdn.messaging.round_trips": "fdn.services.system.round_trips",
+    "fdn.messaging.runner": "fdn.handlers.runner",
+    "fdn.messaging.services": "fdn.handlers.services",
+    "fdn.messaging.settled": "fdn.messages.settled",
+    "fdn.messaging.stream_calls": "fdn.calls.stream_calls",
+    "fdn.messaging.stream_flow": "fdn.handlers.stream_flow",
+    "fdn.messaging.streams": "fdn.calls.streams",
+    "fdn.messaging.subjects": "fdn.messages.subjects",
+    "fdn.messaging.subscriptions": "fdn.events.subscriptions",
+    "fdn.messaging.topology": "fdn.services.system.topology",
+    "fdn.messaging.ways": "fdn.calls.connector",
+    "fdn.messaging.workers": "fdn.handlers.workers",
+    "fdn.services.balancing.seat": "fdn.services.balancing.backend",
+    "fdn.services.outside": "fdn.services.http_dns",
+    "fdn.services.registry.upkeep": "fdn.services.registry.own_services",
+    "topologies": "fdn.topologies",
+    "transports": "fdn.transports",
+}
+
+# Old module name to its renamed classes.
+CLASSES: Final = {
+    "consensus.lines": {"Line": "ClaimQueue", "Lines": "ClaimTable"},
+    "consensus.lines.line": {"Line": "ClaimQueue"},
+    "consensus.lines.lines": {"Lines": "ClaimTable"},
+    "consensus.raft": {"Answer": "RequestResult"},
+    "consensus.raft.interface": {"Answer": "RequestResult"},
+    "fdn.coordination.answerer": {"Answerer": "Responder"},
+    "fdn.coordination.asker": {"Asker": "Requester", "Ways": "LeaderRoutes"},
+    "fdn.coordination.duty": {"Duty": "SingletonTimer"},
+    "fdn.coordination.line_requests": {"LineRequests": "ClaimRequests"},
+    "fdn.coordination.line_waits": {"LineWaits": "ClaimWaits"},
+    "fdn.coordination.place": {"Place": "LazyConsensus"},
+    "fdn.coordination.seat": {"Seat": "ConsensusMember"},
+    "fdn.coordination.steering": {"Steering": "AutopilotDriver"},
+    "fdn.messaging.awareness": {"Awareness": "RecordAcks"},
+    "fdn.messaging.delivery.pump": {"Pump": "DeliveryPump"},
+    "fdn.messaging.loopback": {"Answers": "ReplySink"},
+    "fdn.messaging.ways": {"Ways": "Connector"},
+    "fdn.services.balancing.seat": {"Seat": "Backend"},
+    "fdn.services.outside": {"Outside": "HttpDns"},
+    "fdn.services.registry.upkeep": {"Upkeep": "OwnServices"},
+    "transports.answers": {"Answers": "ListenerSender"},
+    "transports.zmq.reactor": {"Pump": "SocketPump"},
+}
+
+
+class AliasFinder:
+    """Finds and loads the alias of a moved module."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        parent = name.rpartition(".")[0]
+        below_alias = "__alias_of__" in getattr(sys.modules.get(parent), "__dict__", ())
+        if not below_alias and not (name.startswith("fdn.") and name in MODULES):
+            return None
+        from importlib.util import find_spec
+
+        if find_spec(_current_name(name)) is None:
+            return None
+        return ModuleSpec(name, self, is_package=True)  # type: ignore[arg-type]  # importlib.abc is slow to import
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        _forward(module)
+
+
+def forward_top_level(name: str) -> None:
+    """Make the top-level package `name` an alias, unless the user has a folder of that name.
+
+    Python prefers an installed package to a folder without `__init__.py`, even if the folder comes first in `sys.path`.
+    """
+    folders = [
+        folder
+        for folder in (os.path.abspath(os.path.join(entry, name)) for entry in sys.path)
+        if os.path.isdir(folder) and not os.path.exists(os.path.join(folder, "__init__.py"))
+    ]
+    _forward(sys.modules[name])
+    sys.modules[name].__path__ = folders
+
+
+def _current_name(name: str) -> str:
+    if name in MODULES:
+        return MODULES[name]
+    parent, _, last = name.rpartition(".")
+    return f"{_current_name(parent)}.{last}"
+
+
+def _forward(alias: ModuleType) -> None:
+    target = importlib.import_module(_current_name(alias.__name__))
+    renamed = CLASSES.get(alias.__name__, {})
+
+    def look_up(name: str) -> object:
+        value = getattr(target, renamed.get(name, name))
+        if isinstance(value, ModuleType) and value.__name__ == f"{target.__name__}.{name}":
+            return importlib.import_module(f"{alias.__name__}.{name}")  # the submodule's alias, or the user's module
+        return value
+
+    vars(alias).update(
+        __alias_of__=target.__name__,
+        __all__=(*target.__all__, *renamed),
+        __dir__=lambda: [*dir(target), *renamed],
+        __doc__=target.__doc__,
+        __getattr__=look_up,
+    )

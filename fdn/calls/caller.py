@@ -1,0 +1,595 @@
+"""Calls and casts: from `await node.call(...)` to the wire, and the answers back.
+
+Each call has an id that begins at random at every start, so that a late reply never meets a new future; a reply is
+believed only from the node that was asked. The deadline travels as the milliseconds that are left. Leaving the `await`
+sends CANCEL. A node that could not even be dialled was surely not asked, so the next one is tried at once; a call that
+may have run is made again only if its caller gave a `Retry`.
+"""
+
+import asyncio
+import dataclasses
+import logging
+import random
+from collections.abc import Awaitable, Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from fdn.calls.connector import Connector, LaneSender, Way
+from fdn.calls.loopback import DirectOutlet, Loopback
+from fdn.calls.open_calls import OpenCalls
+from fdn.calls.retry import Retries, Retry
+from fdn.context import Scope, inherited_meta, new_span, scope_var
+from fdn.errors import BadRequest, DeadlineExceeded, Error, Overloaded, Unreachable, from_wire
+from fdn.handlers.callees import note_callee
+from fdn.handlers.dispatch import PING, Dispatcher
+from fdn.handlers.workers import loop_pass
+from fdn.messages.deadlines import Deadlines
+from fdn.messages.directory import Directory, Route
+from fdn.messages.payloads import MISFITS, decode, does_not_fit, encode, open_parcel
+from fdn.messages.settled import settled
+from fdn.runtime.data_links import DataLinks
+from fdn.runtime.data_plane import NoTicket, Origin, Ticket
+from fdn.runtime.outlets import LinkOutlet, does_not_fit_frame
+from fdn.runtime.pausing import pause
+from fdn.runtime.send_options import SendOptions, node_of_key
+from fdn.settings import Settings
+from fdn.transports.channel import Channel
+from fdn.transports.errors import OversizedEnvelope
+from fdn.transports.open_run import CLOSED_RUN
+from fdn.transports.parcel import Body, Parcel
+from fdn.transports.transport import Connection
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+
+__all__ = ("Caller", "CallerStats")
+
+_log = logging.getLogger("fdn.messaging.calls")
+_ID_MASK = 0xFFFF_FFFF_FFFF_FFFF
+_NO_TICKET = NoTicket()
+_EPSILON_MS = 1  # a deadline written as 0 would mean "the receiver's default"
+# As plain numbers: to look up a member of an enum costs as much as to make an envelope.
+_CALL: Final = int(Kind.CALL)
+_CAST: Final = int(Kind.CAST)
+_TRACE: Final = int(MetaKey.TRACE)
+_HEADERS: Final = int(MetaKey.HEADERS)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class CallerStats:
+    """Counters since the start."""
+
+    calls: int
+    casts: int
+    in_flight: int
+    deadline_exceeded: int
+    cancelled: int
+    retried: int
+    stray_answers: int  # answers to no call of ours, late ones included, or from a node that was not asked
+    streams: int  # calls with streams that are open now
+    overruns: int  # items of streamed replies past what was granted
+
+
+# What a call waits for: the node that was asked, the future of the answer, the target, and where its deadline is held.
+_Pending = tuple[str, "asyncio.Future[Body]", str, set[int]]
+
+
+class Caller:
+    """The sending side of messaging. All methods belong to the data plane's loop.
+
+    Args:
+        node: Our own node id: calls to it do not touch the network.
+
+    Attributes:
+        here: This node as the origin of its own calls.
+        rng: The source of chance for pauses.
+        streams: The calls with streams; set before anything comes in.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        links: DataLinks,
+        directory: Directory,
+        dispatcher: Dispatcher,
+        settings: Settings,
+        loop: asyncio.AbstractEventLoop,
+        rng: random.Random,
+    ) -> None:
+        self._node = node
+        self._data_links = links
+        self._directory = directory
+        self._routes = directory.routes
+        self._dispatcher = dispatcher
+        self._loop = loop
+        self._now = loop.time
+        self.rng = rng
+        self._timeout_s = settings.calls.timeout_s
+        self._retries = Retries(Retry(settings.calls.retries), loop.time())
+        self._in_flight_max = settings.calls.in_flight_max
+        self._body_bytes_max = settings.data.body_bytes_max
+        self._large_bytes = min(settings.data.chunk_bytes, self._body_bytes_max)
+        self._sends_per_pass_max = settings.data.sends_per_pass_max
+        self._turn_at = self._sends_per_pass_max  # the number of casts at which the loop has its turn
+        self._sent = settled(None, loop)
+        self._pending: dict[int, _Pending] = {}
+        self._deadlines: Deadlines[int] = Deadlines(self._on_deadline, loop)
+        self._next_id = rng.getrandbits(64)
+        self._ways = Connector(node, links, loop, refuses=settings.data.when_full == "refuse")
+        self._links = self._ways.links  # the hot path looks here first
+        self._run = CLOSED_RUN  # which the last casts have joined
+        self._run_route: Route | None = None  # of those that may join it, too
+        self._run_counted = 0  # those in it that `_n_casts` knows of
+        self.here = Loopback(node, dispatcher, self, loop)
+        self.streams: OpenCalls
+        self._n_calls = self._n_casts = self._n_late = self._n_cancelled = self._n_retried = self._n_stray = 0
+
+    def cast(self, target: str, payload: Any = None) -> Awaitable[None]:
+        """Send without waiting for an answer. At most once; casts from one task to one node arrive in order.
+
+        Small ones may overtake large ones, which go in pieces.
+
+        Sent at once where a link with room is open; the `await` waits while the receiver grants no credit or the link
+        is not open.
+
+        Raises (where it is awaited):
+            NotFound: Nobody offers `target`.
+            Unreachable: Nobody that offers it can be reached.
+            BadRequest: The payload cannot be sent.
+            DeadlineExceeded: The scope's deadline passed while waiting.
+        """
+        route = self._routes.get(target)
+        if route is None:
+            return self._cast_slowly(target, payload)
+        body = payload
+        if type(payload) is not bytes:
+            try:
+                body = encode(payload)
+            except BadRequest as unsendable:
+                return _raise(unsendable)
+        scope = scope_var.get()
+        if route is self._run_route and scope is None and self._run.add(body):
+            return self._sent  # the hot path
+        node = route.only or route.next()
+        if body is not None and len(body) > self._large_bytes:
+            if len(body) > self._body_bytes_max:
+                return _raise(self._too_large(target, len(body)))
+            return self._cast_late(route, node, body, scope)
+        link = self._links.get(node)
+        connection = None if link is None else link.connection
+        if connection is None or connection.full:
+            return self._cast_late(route, node, body, scope)
+        if self._run_route is not None:
+            self._leave_run()
+        self._n_casts = casts = self._n_casts + 1
+        if scope is not None:
+            connection.send(Envelope(_CAST, route.to, 0, 0, inherited_meta(scope), body), scope.deadline_at)
+        else:
+            run = connection.send_cast(route.to, body)
+            if run.room and route.only:
+                self._run, self._run_route, self._run_counted = run, route, len(run.bodies)
+                run.messages_max = min(run.messages_max, self._run_counted + self._turn_at - casts - 1)
+        if casts < self._turn_at:
+            return self._sent
+        note_callee(target)  # of some casts only, and of the first to each target
+        return self._give_turn()
+
+    def _leave_run(self) -> None:
+        self._n_casts += len(self._run.bodies) - self._run_counted
+        self._run, self._run_route, self._run_counted = CLOSED_RUN, None, 0
+
+    async def cast_with(self, target: str, payload: Any, options: SendOptions) -> None:
+        """`cast` with a key, a priority or a name, over one of the lanes to the node.
+
+        Messages of one key go to one node, as long as the nodes that offer `target` stay the same.
+
+        Raises:
+            As `cast`; and Overloaded: There is no room, and `options.refuse`.
+        """
+        note_callee(target)
+        route = self.route(target, options)
+        body = self.checked_body(target, payload)
+        scope = scope_var.get()
+        deadline_at = 0.0 if scope is None else scope.deadline_at
+        meta = None if scope is None else inherited_meta(scope)
+        envelope = Envelope(_CAST, route.to, 0, 0, options.add_to(meta), body)
+        self._n_casts += 1
+        ends_at = deadline_at or self._loop.time() + self._timeout_s
+        first = route.next() if options.key is None else node_of_key(options.key, route.nodes)  # which keeps the order
+        node, connection = await self._ways.reach(route, first, (), ends_at)
+        if connection is None:
+            self.here.send(envelope, deadline_at)
+        else:
+            _, sender = await self._ways.lane(node, options, body, ends_at)
+            sender.send(envelope, deadline_at)
+        if self._n_casts >= self._turn_at:
+            await self._give_turn()
+
+    async def call(
+        self,
+        target: str,
+        payload: Any,
+        timeout_s: float | None,
+        decoder: "msgspec.msgpack.Decoder[Any]",
+        retry: Retry | None,
+        options: SendOptions | None = None,
+    ) -> Any:
+        """Send and wait for the answer.
+
+        Args:
+            timeout_s: Seconds for all tries together; None takes `calls.timeout_s`. A tighter scope's deadline wins.
+            decoder: For the result.
+            retry: None takes `calls.retries`.
+            options: As for `cast_with`.
+
+        Raises:
+            DeadlineExceeded: No answer in time. Whether the work was done is not known.
+            RemoteError: The handler raised; shows the remote traceback.
+            Error: As the handler raised it, or as `cast` raises.
+        """
+        started = self._now()
+        deadline_at = started + (self._timeout_s if timeout_s is None else timeout_s)
+        scope = scope_var.get()
+        headers: Mapping[str, str] | None = None
+        trace_id = b""
+        if scope is not None:
+            if scope.deadline_at and scope.deadline_at < deadline_at:
+                deadline_at = scope.deadline_at
+            trace_id, headers = scope.trace_id, scope.headers
+        body = payload
+        if type(payload) is not bytes or len(payload) > self._large_bytes:
+            body = self.checked_body(target, payload)
+        if deadline_at <= started:
+            self._n_late += 1
+            raise DeadlineExceeded(f"the deadline had passed before {target} was called", hint="nothing was sent")
+        self._n_calls += 1
+        note_callee(target)
+        tried: list[str] = []
+        while True:
+            route = (self._routes.get(target) if options is None else None) or self.route(target, options)
+            # A call outside any trace begins one where it arrives: it need not travel.
+            meta: dict[int, Any] | None = {_TRACE: (trace_id, new_span(), 1)} if trace_id else None
+            if headers:
+                meta = meta or {}
+                meta[_HEADERS] = headers
+            node = route.next_but(tried) if tried else route.only or route.next()
+            try:
+                link = self._links.get(node)
+                connection = None if link is None else link.connection
+                if connection is None or options is not None:
+                    if options is not None and options.key is not None and not tried:
+                        node = route.of_key(options.key)
+                    node, connection = await self._ways.reach(route, node, tried, deadline_at)
+                elif connection.full or connection.bulk_full:
+                    await self._ways.wait_room(connection, node, deadline_at, body)
+                sender: Connection | LaneSender | None = connection
+                if options is not None:
+                    meta = options.add_to(meta)
+                    if connection is not None:
+                        _, sender = await self._ways.lane(node, options, body, deadline_at)
+                # Here and not in a method of its own: one coroutine less for each call.
+                call_id, future = self._ask(route.to, node, sender, meta, body, deadline_at)
+                if route.watch is not None:
+                    route.watch(node, future)
+                try:
+                    answer = await future
+                except (asyncio.CancelledError, GeneratorExit):
+                    self._on_left(call_id)
+                    raise
+                try:
+                    return decoder.decode(answer) if type(answer) is not Parcel else open_parcel(answer, decoder)
+                except MISFITS as misfit:
+                    raise does_not_fit(misfit) from misfit
+            except Error as error:
+                tried.append(node)
+                is_going = error.facts.get("not_begun") and error.node == node
+                if is_going and any(other not in tried for other in route.nodes):
+                    self._n_retried += 1  # it went away just then, and surely has not done it
+                    continue
+                now = self._now()
+                pause = self._retries.pause_before(tried, error, retry, self._n_calls, now, self.rng)
+                if pause is None or now + pause >= deadline_at:
+                    raise
+            self._n_retried += 1
+            if pause:
+                await self.pause(pause)
+
+    async def way(
+        self, target: str, deadline_at: float, tried: Sequence[str] = (), options: SendOptions | None = None
+    ) -> Way:
+        """The way to one of the nodes that offer `target`, with room for a message.
+
+        Args:
+            tried: Nodes to be asked only if there is no other.
+            options: As for `cast_with`.
+
+        Raises:
+            As `cast`.
+        """
+        note_callee(target)
+        route = self.route(target, options)
+        key = None if options is None or tried else options.key
+        first = route.next_but(tried) if key is None else route.of_key(key)
+        node, connection = await self._ways.reach(route, first, tried, deadline_at)
+        if connection is None:
+            return Way(route, node, None, self.here.send, lambda: DirectOutlet(self.here.send))
+        if options is not None:
+            lane, sender = await self._ways.lane(node, options, None, deadline_at)
+            return Way(route, node, lane, sender.send, lambda: LinkOutlet(lane))
+        if connection.full:
+            await self._ways.wait_room(connection, node, deadline_at)
+        link = self._links[node]
+        return Way(route, node, link, connection.send, lambda: LinkOutlet(link))
+
+    def route(self, target: str, options: SendOptions | None) -> Route:
+        """Where a message to `target` with these options may go.
+
+        Raises:
+            NotFound: Nobody offers it, or nobody that matches.
+        """
+        if options is None or not options.match:
+            return self._directory.route(target)
+        return self._directory.route_matching(target, options.match)
+
+    def next_id(self) -> int:
+        """An id that no open call has."""
+        call_id = self._next_id or 1
+        self._next_id = (call_id + 1) & _ID_MASK
+        return call_id
+
+    def checked_body(self, target: str, payload: Any) -> Any:
+        """The encoded payload.
+
+        Raises:
+            BadRequest: It cannot be sent, or is too large.
+        """
+        body = encode(payload)
+        if body is not None and len(body) > self._body_bytes_max:
+            raise self._too_large(target, len(body))
+        return body
+
+    async def ping(self, node: str, channel: Channel, timeout_s: float) -> None:
+        """Return when `node` has answered on this channel.
+
+        Raises:
+            Unreachable: There is no way to it.
+            DeadlineExceeded: No answer in time.
+        """
+        deadline_at = self._loop.time() + timeout_s
+        connection: Connection | None = None
+        if node != self._node:
+            try:
+                async with asyncio.timeout_at(deadline_at):
+                    connection = await self._data_links.link(node, channel).wait_open()
+            except TimeoutError:
+                raise DeadlineExceeded(f"the {channel} link to node {node} did not open in time") from None
+        call_id, future = self._ask(PING, node, connection, None, None, deadline_at)
+        try:
+            await future
+        except (asyncio.CancelledError, GeneratorExit):
+            self._on_left(call_id)
+            raise
+
+    def fail_peer(self, node: str, reason: str) -> None:
+        """Calls in flight to `node` cannot be answered any more."""
+        for call_id, (asked, future, _, bucket) in list(self._pending.items()):
+            if asked != node:
+                continue
+            del self._pending[call_id]
+            bucket.discard(call_id)
+            if not future.done():
+                future.set_exception(
+                    Unreachable(
+                        f"node {node} was lost while a call to it was under way: {reason}",
+                        hint="the call may have been carried out; give a Retry where that does no harm",
+                        maybe_carried_out=True,
+                    )
+                )
+        self._links.pop(node, None)
+        self.streams.fail_peer(
+            node, Unreachable(f"node {node} was lost in the middle of a stream: {reason}", hint="begin it again")
+        )
+
+    def forget_link(self, node: str) -> None:
+        """Messages to `node` take another way from now on; what is in flight is answered all the same."""
+        self._links.pop(node, None)
+
+    def stats(self) -> CallerStats:
+        return CallerStats(
+            calls=self._n_calls,
+            casts=self._n_casts + len(self._run.bodies) - self._run_counted,
+            in_flight=len(self._pending),
+            deadline_exceeded=self._n_late,
+            cancelled=self._n_cancelled,
+            retried=self._n_retried,
+            stray_answers=self._n_stray,
+            streams=self.streams.count,
+            overruns=self.streams.overruns,
+        )
+
+    # -- the data plane calls these
+
+    def on_reply(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        """A REPLY came in."""
+        call_id = envelope.id
+        pending = self._pending.get(call_id)
+        if pending is None or pending[0] != origin.peer or origin.is_client:
+            if not self.streams.on_reply(origin, envelope):
+                self._n_stray += 1
+            return
+        del self._pending[call_id]
+        pending[3].discard(call_id)
+        future = pending[1]
+        if not future.done():
+            future.set_result(envelope.body)
+
+    def on_error(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        """An ERROR came in."""
+        if not envelope.id and not origin.is_client:  # about a cast or an event of ours, for which nobody waits
+            self._dispatcher.results.report_failed_cast(f"node {origin.peer}", _error_in(envelope))
+            return
+        pending = self._answered(origin, envelope)
+        if pending is None:
+            if not self.streams.on_error(origin, envelope):
+                self._n_stray += 1
+        elif not pending[1].done():
+            pending[1].set_exception(_error_in(envelope))
+
+    def on_refused(self, node: str, message: Envelope, error: Error) -> None:
+        """A node has not taken a large message of ours."""
+        pending = self._pending.get(message.id) if message.kind == Kind.CALL else None
+        if pending is not None:
+            self._forget(message.id)
+            if not pending[1].done():
+                pending[1].set_exception(error)
+        elif message.kind in (Kind.CALL, Kind.ITEM):
+            self.streams.on_refused(node, message.id, error)
+        else:  # at most once, so nobody waits to hear of it
+            _log.warning("a large message to %s is lost: %s", message.to, error, extra={"peer": node})
+
+    def count_stray(self, origin: Origin, envelope: Envelope) -> None:
+        """An ITEM or END came in that belongs to no open stream: a plain call's, perhaps, which expected neither."""
+        pending = self._answered(origin, envelope)
+        if pending is None:
+            self._n_stray += 1
+            return
+        self._send_cancel(envelope.id, pending[0])
+        if not pending[1].done():
+            pending[1].set_exception(
+                BadRequest("the handler answers with a stream", hint="use `node.stream(...)` and iterate over it")
+            )
+
+    # -- one try
+
+    def _ask(
+        self,
+        to: str,
+        node: str,
+        connection: Connection | LaneSender | None,
+        meta: dict[int, Any] | None,
+        body: Any,
+        deadline_at: float,
+    ) -> "tuple[int, asyncio.Future[Body]]":
+        """Send a CALL: its id, and the future of its answer."""
+        if len(self._pending) >= self._in_flight_max:
+            raise Overloaded(
+                f"{len(self._pending)} calls of this node await an answer (calls.in_flight_max)",
+                hint="make fewer at once, or raise calls.in_flight_max",
+            )
+        call_id = self._next_id or 1
+        self._next_id = (call_id + 1) & _ID_MASK
+        future: asyncio.Future[Body] = asyncio.Future(loop=self._loop)
+        self._pending[call_id] = node, future, to, self._deadlines.add(call_id, deadline_at)
+        envelope = Envelope(_CALL, to, call_id, 0, meta, body)
+        try:
+            if connection is None:
+                self.here.send(envelope, deadline_at)
+            else:
+                connection.send(envelope, deadline_at)
+        except OversizedEnvelope as error:
+            self._forget(call_id)
+            raise does_not_fit_frame(error, node) from error
+        except BaseException:
+            self._forget(call_id)
+            raise
+        return call_id, future
+
+    def _answered(self, origin: Origin, envelope: Envelope) -> _Pending | None:
+        """The call that is answered now, and waits no more; None if it is none of this origin's."""
+        pending = self._pending.get(envelope.id)
+        if pending is None or pending[0] != origin.peer or origin.is_client:
+            return None
+        return self._forget(envelope.id)
+
+    def _forget(self, call_id: int) -> _Pending | None:
+        pending = self._pending.pop(call_id, None)
+        if pending is not None:
+            pending[3].discard(call_id)
+        return pending
+
+    def _on_left(self, call_id: int) -> None:
+        """Nobody awaits this call any more."""
+        self._n_cancelled += 1
+        pending = self._forget(call_id)
+        if pending is not None:
+            pending[1].cancel()  # for whoever watches; it is not yet where the coroutine was closed, not cancelled
+            self._send_cancel(call_id, pending[0])
+
+    def _on_deadline(self, call_id: int) -> None:
+        pending = self._forget(call_id)
+        if pending is None or pending[1].done():
+            return
+        node, future, to, _ = pending
+        self._n_late += 1
+        self._send_cancel(call_id, node)
+        future.set_exception(
+            DeadlineExceeded(
+                f"no answer to {to} from node {node} before the deadline",
+                hint="it may have been carried out; allow more time, or see `fdn members` for a stalled node",
+                node=node,
+            )
+        )
+
+    def _send_cancel(self, call_id: int, node: str) -> None:
+        cancel = Envelope(Kind.CANCEL, "", call_id)
+        if node == self._node:
+            self.here.send(cancel)
+            return
+        link = self._links.get(node)
+        if link is not None:
+            link.send_exempt(cancel)  # it may have been closed as idle while the call ran
+            for lane in link.siblings:  # the CALL may have gone there, and only there nothing overtakes it
+                if lane.connection is not None:
+                    lane.connection.send_exempt(cancel)
+
+    # -- casts that have to wait
+
+    async def _cast_slowly(self, target: str, payload: Any) -> None:
+        note_callee(target)
+        route = self._directory.route(target)
+        await self._cast_late(route, route.next(), self.checked_body(target, payload), scope_var.get())
+
+    async def _cast_late(self, route: Route, node: str, body: Any, scope: Scope | None) -> None:
+        envelope = Envelope(_CAST, route.to, 0, 0, None if scope is None else inherited_meta(scope), body)
+        deadline_at = 0.0 if scope is None else scope.deadline_at
+        link = self._links.get(node)
+        connection = None if link is None else link.connection
+        wait_until = deadline_at or self._loop.time() + self._timeout_s
+        self._n_casts += 1
+        if connection is None:
+            node, connection = await self._ways.reach(route, node, (), wait_until)
+        if connection is None:
+            self.here.send(envelope, deadline_at)
+        else:
+            if connection.full or connection.bulk_full:
+                await self._ways.wait_room(connection, node, wait_until, body)
+            try:
+                connection.send(envelope, deadline_at)
+            except OversizedEnvelope as error:
+                raise does_not_fit_frame(error, node) from error
+        if self._n_casts >= self._turn_at:
+            await self._give_turn()
+
+    async def _give_turn(self) -> None:
+        self._turn_at = self._n_casts + self._sends_per_pass_max
+        await loop_pass()
+
+    async def pause(self, seconds: float) -> None:
+        """Wait."""
+        await pause(self._loop, seconds)
+
+    def _too_large(self, target: str, size: int) -> BadRequest:
+        return BadRequest(
+            f"body of {size} bytes for {target!r} exceeds data.body_bytes_max={self._body_bytes_max}",
+            hint="send less at once, or raise data.body_bytes_max on every node",
+        )
+
+
+async def _raise(error: Error) -> None:
+    raise error
+
+
+def _error_in(envelope: Envelope) -> Error:
+    try:
+        return from_wire(decode(envelope.body))
+    except BadRequest as unreadable:
+        return unreadable

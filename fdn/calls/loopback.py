@@ -1,0 +1,109 @@
+"""This node as the other side of its own calls: what it sends to itself is dispatched at once, without any network.
+
+It arrives in the form that it would have after the network, so that a handler cannot tell, and cannot change what its
+caller still holds.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final, Protocol
+
+from fdn.calls.open_calls import OpenCalls
+from fdn.handlers.dispatch import Dispatcher
+from fdn.messages.payloads import arrive
+from fdn.runtime.data_plane import NoTicket, Origin, Ticket
+from fdn.runtime.outlets import Outlet
+from fdn.transports.wire.envelope import Envelope, Kind
+
+__all__ = ("DirectOutlet", "Loopback", "ReplySink")
+
+_NO_TICKET: Final = NoTicket()
+_EPSILON_MS: Final = 1  # a deadline written as 0 would mean "the receiver's default"
+
+
+class ReplySink(Protocol):
+    """What takes the answers to our own calls.
+
+    Attributes:
+        streams: The calls with streams among them.
+    """
+
+    streams: OpenCalls
+
+    def on_reply(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None: ...
+
+    def on_error(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None: ...
+
+
+class Loopback:
+    """This node as the `Origin` of its own calls.
+
+    Attributes:
+        peer: Our own node id.
+    """
+
+    __slots__ = ("_answers", "_dispatcher", "_loop", "answer", "outlet", "peer")
+    is_client = False
+
+    def __init__(self, node: str, dispatcher: Dispatcher, answers: ReplySink, loop: asyncio.AbstractEventLoop) -> None:
+        self.peer = node
+        self.answer: Callable[[Envelope], None] = self._on_answer
+        self.outlet: Callable[[], Outlet] = lambda: DirectOutlet(self.answer)
+        self._dispatcher = dispatcher
+        self._answers = answers
+        self._loop = loop
+
+    def send(self, envelope: Envelope, deadline_at: float = 0.0) -> None:
+        """Dispatch it here.
+
+        Args:
+            deadline_at: As loop time; 0.0 for none.
+        """
+        arrive(envelope)
+        if deadline_at:
+            envelope.deadline_ms = max(_EPSILON_MS, int((deadline_at - self._loop.time()) * 1000))
+        match envelope.kind:
+            case Kind.CALL:
+                self._dispatcher.on_call(self, envelope, _NO_TICKET)
+            case Kind.CAST:
+                self._dispatcher.on_cast(self, envelope, _NO_TICKET)
+            case Kind.CANCEL:
+                self._dispatcher.on_cancel(self, envelope, _NO_TICKET)
+            case Kind.CREDIT:
+                self._dispatcher.on_credit(self, envelope)
+            case _:
+                self._dispatcher.on_item(self, envelope, _NO_TICKET)
+
+    def withdraw(self, call_id: int) -> None:
+        """Nothing is ever on its way."""
+
+    def _on_answer(self, envelope: Envelope) -> None:
+        arrive(envelope)
+        match envelope.kind:
+            case Kind.REPLY:
+                self._answers.on_reply(self, envelope, _NO_TICKET)
+            case Kind.ERROR:
+                self._answers.on_error(self, envelope, _NO_TICKET)
+            case Kind.CREDIT:
+                self._answers.streams.on_credit(self, envelope)
+            case Kind.ITEM:
+                self._answers.streams.on_item(self, envelope, _NO_TICKET)
+            case Kind.END:
+                self._answers.streams.on_end(self, envelope, _NO_TICKET)
+
+
+class DirectOutlet:
+    """An `Outlet` whose envelopes arrive at once."""
+
+    __slots__ = ("_deliver",)
+
+    def __init__(self, deliver: Callable[[Envelope], None]) -> None:
+        self._deliver = deliver
+
+    def try_send(self, envelope: Envelope) -> bool:
+        """See `Outlet.try_send`."""
+        self._deliver(envelope)
+        return True
+
+    async def wait_room(self) -> None:
+        """There is always room: each stream's own window is the bound."""

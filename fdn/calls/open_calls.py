@@ -1,0 +1,36 @@
+"""What a `Caller` knows of calls with streams: they share its ids, so an answer to none of its own may be theirs."""
+
+from typing import Protocol
+
+from fdn.errors import Error
+from fdn.runtime.data_plane import Origin, Ticket
+from fdn.transports.wire.envelope import Envelope
+
+__all__ = ("OpenCalls",)
+
+
+class OpenCalls(Protocol):
+    """The calls with streams that are open now.
+
+    Attributes:
+        overruns: Items that came past what was granted.
+    """
+
+    overruns: int
+
+    @property
+    def count(self) -> int: ...
+
+    def on_reply(self, origin: Origin, envelope: Envelope) -> bool: ...
+
+    def on_error(self, origin: Origin, envelope: Envelope) -> bool: ...
+
+    def on_item(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None: ...
+
+    def on_end(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None: ...
+
+    def on_credit(self, origin: Origin, envelope: Envelope) -> None: ...
+
+    def on_refused(self, node: str, call_id: int, error: Error) -> None: ...
+
+    def fail_peer(self, who: object, error: Exception) -> None: ...

@@ -1,0 +1,87 @@
+"""When a call that failed may be made again, elsewhere, within the same deadline."""
+
+import dataclasses
+import random
+from collections.abc import Sequence
+
+from fdn.calls.retry_budget import RETRY_SHARE_MAX, RetryBudget
+from fdn.errors import ConfigError, Error, Overloaded
+
+__all__ = ("Retries", "Retry", "was_not_begun")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Retry:
+    """Up to `attempts` further tries of a call that failed in a way that may pass (`Error.retryable`).
+
+    A call whose node was lost may have run there: retry only what may run twice. The deadline covers all tries.
+
+    Attributes:
+        attempts: Further tries after the first.
+        pause_s: Pause before the second further try; the first goes out at once, to another node if there is one.
+            It doubles up to `pause_max_s`, with full jitter.
+        pause_max_s: The cap.
+    """
+
+    attempts: int
+    pause_s: float = 0.02
+    pause_max_s: float = 1.0
+
+    def __post_init__(self) -> None:
+        if self.attempts < 0 or self.pause_s < 0 or self.pause_max_s < self.pause_s:
+            raise ConfigError(
+                f"{self} is not possible",
+                hint="expected attempts >= 0 and 0 <= pause_s <= pause_max_s",
+            )
+
+    def pause_before(self, attempt: int, error: Error, rng: random.Random) -> float | None:
+        """Seconds to wait before further try number `attempt` (from 1), or None to give up."""
+        return None if attempt > self.attempts or not error.retryable else self.pause(attempt, rng)
+
+    def pause(self, attempt: int, rng: random.Random) -> float:
+        """Seconds to wait before further try number `attempt` (from 1)."""
+        if attempt == 1:
+            return 0.0
+        return rng.uniform(0.0, min(self.pause_max_s, self.pause_s * 2.0 ** (attempt - 2)))
+
+
+class Retries:
+    """Decides on the further tries of all calls of one node, which share a budget.
+
+    Args:
+        usual: For calls that do not say themselves. Nobody vouches for these: only what surely was not carried out is
+            tried again.
+        now: The time.
+    """
+
+    def __init__(self, usual: Retry, now: float) -> None:
+        self._usual = usual
+        self._budget = RetryBudget(RETRY_SHARE_MAX, now)
+
+    def pause_before(
+        self, tried: Sequence[str], error: Error, wanted: Retry | None, calls: int, now: float, rng: random.Random
+    ) -> float | None:
+        """Seconds to wait before the next try, or None to give up.
+
+        Args:
+            tried: The nodes that were asked, in order.
+            wanted: What the caller said of this call.
+            calls: How many this node has made so far.
+        """
+        if wanted is None and not was_not_begun(error, tried[-1]):
+            return None
+        pause = (wanted or self._usual).pause_before(len(tried), error, rng)
+        return pause if pause is not None and self._budget.take(calls, now) else None
+
+
+def was_not_begun(error: Error, asked: str) -> bool:
+    """Whether a call that failed surely was not carried out by the node that was `asked` (empty: whichever it was).
+
+    What came from a node behind that one is no such error, whatever it says: half of the work may be done. A handler
+    that raises `Overloaded` itself says that it has done nothing.
+    """
+    if not error.retryable or error.facts.get("maybe_carried_out"):
+        return False
+    if not error.node:
+        return True  # nothing was sent
+    return error.node == (asked or error.node) and bool(isinstance(error, Overloaded) or error.facts.get("not_begun"))

@@ -1,0 +1,41 @@
+"""What came of a request to Raft, as an error for whoever made it."""
+
+from fdn.consensus.raft import Outcome, Refusal, RequestResult
+from fdn.errors import BadRequest, Conflict, Error, NoQuorum, NotLeader, Overloaded
+
+__all__ = ("ended", "error_of", "unknown")
+
+
+def ended() -> Error:
+    """This node takes no part any more."""
+    return Error("this node's part in consensus has ended", hint="its log says why; start the node anew")
+
+
+def unknown(why: str) -> Error:
+    """Nobody can say whether it was carried out, or will be."""
+    return Error(
+        f"{why} while a request to consensus was under way",
+        hint="it may yet be carried out; ask again within the same session",
+        maybe_carried_out=True,
+    )
+
+
+def error_of(answer: RequestResult) -> Error:
+    """For an answer whose outcome is not `DONE`."""
+    detail = f": {answer.detail}" if answer.detail else ""
+    if answer.outcome is Outcome.UNKNOWN:
+        return unknown(f"leadership ended{detail}")
+    match answer.refusal:
+        case Refusal.NOT_LEADER:
+            where = f"node {answer.leader} does" if answer.leader else "and nobody is known to"
+            return NotLeader(f"this node does not lead, {where}", hint="ask the leader", leader=answer.leader or "")
+        case Refusal.OVERLOADED:
+            return Overloaded(f"consensus has too much under way{detail}", hint="ask again in a moment")
+        case Refusal.NO_ANSWER | Refusal.TIMED_OUT | Refusal.NOT_CAUGHT_UP:
+            return NoQuorum(f"consensus: {answer.refusal.value}{detail}", hint="are the voters running, and reachable?")
+        case Refusal.CHANGE_UNDER_WAY | Refusal.TRANSFERRING | Refusal.SUPERSEDED:
+            return Conflict(f"consensus: {answer.refusal.value}{detail}", hint="ask again when that is done")
+        case Refusal.STOPPED:
+            return ended()
+    reason = "refused" if answer.refusal is None else answer.refusal.value
+    return BadRequest(f"consensus: {reason}{detail}", hint="its voters are what they were")

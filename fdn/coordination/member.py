@@ -1,0 +1,590 @@
+"""This node's seat in consensus: when it begins, who holds the log, who leads, and the way there.
+
+Nothing of it runs, and little is imported, before somebody wants it. It begins in one of three ways:
+
+- A node that was started without anybody to join founds a group of one when consensus is first used anywhere in its
+  cluster. Of several such nodes the one whose id comes first does.
+- Nodes with `expect=N` wait until N of them have met; the one whose id comes first founds, and makes the others voters.
+- A node that holds a log goes on with it.
+
+A node that was given somebody to join never founds: it would split the cluster when it is merely cut off. Founding
+mints the cluster's id, which all members take over and keep; those with different ones refuse each other. From then on
+the leader's autopilot decides who else holds the log. A member begins to hold it when the leader first writes to it.
+"""
+
+import asyncio
+import contextlib
+import logging
+import random
+import secrets
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.machine import MachineLimits, State
+from fdn.consensus.raft import Changed, Configuration, RaftSettings, Role, Snapshot
+from fdn.consensus.storage import MemoryStorage, Opened, SqliteStorage, Storage, StorageError, Write
+from fdn.coordination.autopilot_driver import CHANGE_S, AutopilotDriver
+from fdn.coordination.claim_requests import ClaimRequests
+from fdn.coordination.copying import NewsTeller
+from fdn.coordination.group import Group, state_of
+from fdn.coordination.keys_copy import KeysCopy
+from fdn.coordination.kv_requests import KvRequests
+from fdn.coordination.lazy_consensus import RAFT, LazyConsensus
+from fdn.coordination.lease_keeper import LeaseKeeper
+from fdn.coordination.messages import (
+    PROTOCOL,
+    Answer,
+    Answers,
+    Ask,
+    News,
+    Question,
+    Questions,
+    decode,
+    encode,
+)
+from fdn.coordination.permissions import objection
+from fdn.coordination.raft_requests import RaftRequests
+from fdn.coordination.requester import Requester
+from fdn.coordination.responder import Responder
+from fdn.coordination.splitting import send_fitting
+from fdn.errors import BadRequest, ConfigError, Error, NotLeader, to_wire
+from fdn.keys.rules import beginning
+from fdn.messages.reporting import FailureLog
+from fdn.runtime.facts import LeaderChanged
+from fdn.runtime.identity import LOG_FOLDER
+from fdn.runtime.storage_thread import StorageThread
+from fdn.transports.errors import OversizedEnvelope
+
+__all__ = ("ConsensusMember",)
+
+_log = logging.getLogger("fdn.coordination.seat")
+_LEASE_BEATS: Final = 2  # so that it holds until the next heartbeat is answered, however late that is
+_GOODBYE_S: Final = 0.5
+
+
+class ConsensusMember:
+    """See the module. It belongs to the control plane's loop.
+
+    Args:
+        place: Whose seat it is.
+        boottime: See `Group`.
+
+    Attributes:
+        asker: For what this node itself asks.
+        leases: On which its locks stand.
+        group: This node's copy of the log, if it holds one.
+    """
+
+    def __init__(
+        self, place: LazyConsensus, loop: asyncio.AbstractEventLoop, rng: random.Random, boottime: Callable[[], float]
+    ) -> None:
+        self._place = place
+        self._control = place.control
+        self._settings = settings = place.settings
+        self._identity = place.identity
+        self._loop = loop
+        self._unreadable = FailureLog(loop, "%d message(s) of members are no consensus, the last of %s: %s")
+        self._rng = rng
+        self._boottime = boottime
+        self._me = NodeId(place.identity.node)
+        self._leader = ""  # as others say
+        self._term = 0
+        self._voters: tuple[str, ...] = ()  # as the leader said last
+        self._is_wanted = False
+        self._is_announced = True  # False while those who founded with us do not vote yet
+        self._said: tuple[Any, ...] = ()
+        self._told_leader: NodeId | None = None
+        self._pinned: frozenset[NodeId] = frozenset()
+        self._opening: asyncio.Task[None] | None = None
+        self._thread: StorageThread[Write, Opened] | None = None
+        self._answerer: Responder | None = None
+        self._steering: AutopilotDriver | None = None
+        self._closed = False
+        self.group: Group | None = None
+        own = settings.consensus
+        self.asker = Requester(
+            place.identity.name,
+            self,
+            loop,
+            session_ttl_s=own.session_ttl_s,
+            unanswered_max=own.requests_max,
+            is_well=self._control.is_well,
+        )
+        self._copy = KeysCopy(self.asker.ask, loop, rng, own.copy_bytes_max, self._stand_soon)
+        self._copiers: tuple[str, ...] = ()  # who wants to hear what is committed
+        self._teller: NewsTeller | None = None
+        self.leases = LeaseKeeper(place.identity.name, self.asker, loop, boottime, self._control.is_well)
+        self._kv_requests = KvRequests(self.asker, loop, own.client_sessions_max)
+        self._line_requests = ClaimRequests(self.asker, loop)
+        self._raft_requests = RaftRequests(self, loop)
+
+    # -- life
+
+    async def start(self) -> None:
+        """Go on with the log, if there is one.
+
+        Raises:
+            ConfigError: It cannot be used; says why.
+        """
+        if self._identity.has_log:
+            await self._open(Configuration())
+
+    async def leave(self) -> None:
+        """Hand leadership over and end the session, while there is still a way to the others."""
+        group = self.group
+        if group is not None and group.status().role is Role.LEADER and len(group.status().configuration.voters) > 1:
+            with contextlib.suppress(Error):  # they will find out
+                await group.transfer(None, _GOODBYE_S)
+        await self.leases.close()
+        await self.asker.close()
+
+    async def close(self) -> None:
+        """Let go of everything. Idempotent."""
+        self._closed = True
+        await self._copy.close()
+        await self.asker.close()
+        if self._teller is not None:
+            self._teller.close()
+        if self._steering is not None:
+            await self._steering.close()
+        if self._opening is not None:
+            self._opening.cancel()
+            await asyncio.gather(self._opening, return_exceptions=True)
+        if self._answerer is not None:
+            await self._answerer.close()
+        if self.group is not None:
+            self.group.close()
+        if self._thread is not None:
+            await self._thread.close()
+
+    # -- what can be asked of it
+
+    async def answer(self, name: str, payload: Any) -> Any:
+        """Answer a system request.
+
+        Raises:
+            Error: As the request says.
+        """
+        if name.startswith("fdn.raft."):
+            return await self._raft_requests.answer(name, payload)
+        requests = self._line_requests if name.startswith("fdn.line.") else self._kv_requests
+        return await requests.answer(name, payload)
+
+    async def ask_member(self, node: str, request: str, payload: Any, timeout_s: float) -> Any:
+        """Pass a system request on to another member; raises what that one does."""
+        return await self._control.ask(node, request, payload, timeout_s)
+
+    @property
+    def me(self) -> NodeId:
+        """This node."""
+        return self._me
+
+    @property
+    def cluster_id(self) -> str:
+        """Empty before consensus has begun."""
+        return self._identity.cluster_id
+
+    def name_of(self, node: str) -> str:
+        """A node's name for people, or its id if it is not known."""
+        member = self._place.members.get(node)
+        return node if member is None else member.name
+
+    def is_to_witness(self, node: str) -> bool:
+        """Whether a member says that it would hold no data."""
+        member = self._place.members.get(node)
+        return member is not None and member.standing is not None and member.standing.witness
+
+    # -- the place tells
+
+    def on_message(self, sender: str, protocol: str, body: msgspec.Raw | bytearray) -> None:
+        """A member has sent something for this seat."""
+        if protocol == RAFT:
+            if self.group is not None:
+                self.group.receive(NodeId(sender), body)
+            else:
+                self._open_soon()  # the leader wants us to hold the log
+            return
+        try:
+            message = decode(body)
+        except ValueError as error:
+            self._unreadable.report(sender, BadRequest(str(error)))
+            return
+        if isinstance(message, Answers):
+            self.asker.on_answers(message.answers)
+        elif isinstance(message, News):
+            self._copy.on_news(message)
+        else:
+            self._on_questions(sender, message.questions)
+
+    def on_lost(self, node: str, detail: str) -> None:
+        """The connection to a member ended, or it is held dead."""
+        if self.group is not None:
+            self.group.lost(NodeId(node), detail)
+        self.asker.on_lost(node)
+
+    def on_view(self) -> None:
+        """The cluster looks different."""
+        leader, term = "", self._term
+        copiers = []
+        for member in self._place.members.values():
+            standing = member.standing
+            if standing is None or member.me or member.status not in ("alive", "suspect"):
+                continue
+            if standing.copies:
+                copiers.append(member.node)
+            if standing.role == "leader" and standing.term >= term and member.node not in self._place.foreign:
+                leader, term, self._voters = member.node, standing.term, standing.voters
+        self._copiers = tuple(copiers)
+        if (leader, term) != (self._leader, self._term):
+            self._leader, self._term = leader, term
+            self.asker.on_leader()
+        if self.group is None and (self._is_wanted or self._settings.expect):
+            self._found_if_due()
+        elif self._is_witness():
+            self._stand_soon()  # its log does not tell who votes: the leader does
+
+    # -- ways, for the asker
+
+    def leader(self) -> str:
+        """See `fdn.coordination.requester.LeaderRoutes`."""
+        if self.group is not None:
+            known = self.group.known_leader
+            if known == self._me and not self._is_announced:
+                return ""
+            if known is not None:
+                return known
+        return self._leader
+
+    def holder(self, question: Question) -> str:
+        """See `fdn.coordination.requester.LeaderRoutes`."""
+        if self._holds_data() or (question.about is Ask.LOCAL_READ and self._copy.serves(question.max_age_s)):
+            return self._me
+        able = [node for node in self._voters if self._has_data(node)]
+        if question.about is Ask.COPY and able:
+            return self._rng.choice(able)  # there may be many copies
+        return self.leader() or next(iter(able), "")
+
+    def ask(self, node: str, questions: Sequence[Question]) -> bool:
+        """See `fdn.coordination.requester.LeaderRoutes`."""
+        if node == self._me:
+            self._on_questions(node, questions)
+            return True
+        return send_fitting(
+            questions, lambda some: self._control.send(node, PROTOCOL, encode(Questions(tuple(some)))), self._unsendable
+        )
+
+    def _unsendable(self, question: Question, misfit: OversizedEnvelope) -> None:
+        self._refuse(
+            self._me,
+            [question],
+            BadRequest(f"too much for one request: {misfit.size} bytes of {misfit.limit}", hint="ask for less at once"),
+        )
+
+    def why_not(self) -> str:
+        """See `fdn.coordination.requester.LeaderRoutes`."""
+        voters: Iterable[str] = self._voters
+        if self.group is not None and self.group.configuration.voters and not self._is_witness():
+            voters = self.group.configuration.voters
+        if voters:
+            missing = [self.name_of(node) for node in voters if not self._is_up(node)]
+            everybody = ", ".join(map(self.name_of, voters))
+            if missing:
+                return f"{', '.join(missing)} of the voters {everybody} cannot be reached"
+            return "" if self.leader() else f"none of the voters {everybody} leads"
+        if self._settings.expect:
+            met = ", ".join(sorted(self.name_of(node) for node in self._expecting()))
+            return f"it begins when {self._settings.expect} nodes with expect={self._settings.expect} have met: {met}"
+        if self._identity.cluster_id:
+            return f"nobody who holds the log of cluster {self._identity.cluster_id} can be reached"
+        return "it has not begun: that takes a node which was started without anybody to join, or expect=N on N nodes"
+
+    def begin(self) -> None:
+        """See `fdn.coordination.requester.LeaderRoutes`."""
+        self._is_wanted = True
+        if self.group is None and self._opening is None:
+            self._found_if_due()
+
+    # -- founding
+
+    def _found_if_due(self) -> None:
+        if self._opening is not None or self._identity.cluster_id or self._closed:
+            return
+        if self._settings.expect:
+            expecting = self._expecting()
+            with_data = [node for node in expecting if not self.is_to_witness(node)]
+            if len(expecting) >= self._settings.expect and min(with_data, default="") == self._me:
+                self._spawn_found(with_data)  # a witness follows, if it is of use
+            return
+        able = [
+            member.node
+            for member in self._place.members.values()
+            if member.standing is not None and member.standing.founds and self._is_up(member.node)
+        ]
+        if able and min(able) == self._me:
+            self._spawn_found([self._me])
+        elif able:
+            self._control.send(min(able), PROTOCOL, encode(Questions(())))  # which says that it is wanted
+
+    def _expecting(self) -> list[str]:
+        wanted = self._settings.expect
+        return [
+            member.node
+            for member in self._place.members.values()
+            if member.standing is not None and member.standing.expect == wanted and self._is_up(member.node)
+        ]
+
+    def _spawn_found(self, members: Sequence[str]) -> None:
+        self._opening = self._loop.create_task(self._found(members))
+        self._opening.add_done_callback(self._on_opened)
+
+    async def _found(self, members: Sequence[str]) -> None:
+        self._is_announced = len(members) == 1
+        await self._open(Configuration((self._me,)))
+        _log.info("consensus of cluster %s begins here", self._identity.cluster_id)
+        group = self.group
+        if len(members) > 1 and group is not None:
+            voters = sorted(members)[: self._settings.consensus.voters_target]
+            try:
+                await group.confirm(CHANGE_S)  # from then on it may be changed
+                await group.change_members(map(NodeId, voters), (), CHANGE_S)
+            except Error as error:
+                _log.warning("not all of %s vote yet: %s", ", ".join(map(self.name_of, voters)), error)
+            self._is_announced = True
+            self._stand()
+            self.asker.on_leader()
+
+    # -- the log
+
+    def _open_soon(self) -> None:
+        if self._opening is None and not self._closed:
+            self._opening = self._loop.create_task(self._open(Configuration()))
+            self._opening.add_done_callback(self._on_opened)
+
+    def _on_opened(self, opening: "asyncio.Task[None]") -> None:
+        self._opening = None
+        self.asker.on_leader()
+        if not opening.cancelled() and (error := opening.exception()) is not None:
+            _log.error("this node cannot hold the log of consensus: %s", error)
+
+    async def _open(self, founding: Configuration) -> None:
+        snapshot = Snapshot(LogIndex(0), Term(0), founding)
+        folder = self._identity.folder
+        storage: Storage
+        if folder is None:
+            storage = MemoryStorage(snapshot)
+        else:
+            storage = SqliteStorage(Path(folder, LOG_FOLDER), self._me, snapshot)
+        thread = StorageThread(storage, f"fdn-log-{self._identity.name}", self._loop, self._on_storage_failed)
+        try:
+            opened = await thread.open()
+            if opened.is_new and self._identity.has_log:
+                raise ConfigError(
+                    f"the log in {folder}/{LOG_FOLDER} is gone, and with it how this node has voted",
+                    hint=f"delete {folder}/{LOG_FOLDER} as a whole: the node comes back as a new member",
+                )
+            state = await _state_of(thread, opened, self._loop)
+            # The id before the first vote: nobody who has forgotten his log may take part under the same name.
+            cluster_id = self._identity.cluster_id or (secrets.token_hex(8) if founding.voters else "")
+            self._identity.belong(cluster_id, folder is not None)
+        except BaseException as error:
+            await thread.close()
+            if isinstance(error, StorageError):
+                raise ConfigError(f"consensus cannot begin: {error}") from error
+            raise
+        if opened.loss:
+            _log.error(
+                "the log of consensus is shorter than it was: %s; it is fetched again before this node votes",
+                opened.loss,
+            )
+        self._thread = thread
+        self.group = group = Group(
+            self._me,
+            opened,
+            thread,
+            lambda peer, body: self._control.send(peer, RAFT, body),
+            self._loop,
+            self._rng,
+            settings=RaftSettings(
+                heartbeat_interval_s=self._settings.consensus.heartbeat_interval_s,
+                election_timeout_s=self._settings.consensus.election_timeout_s,
+                lease_s=_LEASE_BEATS * self._settings.consensus.heartbeat_interval_s,
+            ),
+            boottime=self._boottime,
+            on_changed=self._on_changed,
+            on_applied=self._on_applied,
+            on_members=self._stand_soon,
+        )
+        self._answerer = Responder(self._me, group, self._loop, self._send_answers)
+        self._teller = NewsTeller(group.machine, self._loop, self._tell_news)
+        self._steering = AutopilotDriver(self._place, group, self._loop, self._may_steer, self._stand)
+        group.start(state)
+        self._stand()
+
+    def _on_storage_failed(self, error: StorageError) -> None:
+        if self.group is not None:
+            self.group.storage_failed(error)
+
+    def _on_applied(self) -> None:
+        if self._answerer is not None:
+            self._answerer.on_applied()
+        if self._teller is not None and self.group is not None:
+            self._teller.on_applied(bool(self._copiers) and self.group.known_leader == self._me)
+
+    def _tell_news(self, news: News) -> None:
+        restrict, body = self._place.restrict, encode(news)
+        if restrict is None:
+            self._control.broadcast(PROTOCOL, body, self._copiers)
+            return
+        for node in self._copiers:  # not along the trees: who passes it on may be one who may not read it
+            object_to = restrict(node)
+            if object_to is None or object_to("read", beginning("")) is None:
+                self._control.send(node, PROTOCOL, body)
+
+    def _on_changed(self, changed: Changed) -> None:
+        _log.info(
+            "consensus: %s in term %d, led by %s: %s",
+            changed.role.value,
+            changed.term,
+            self.name_of(changed.leader or "") or "nobody",
+            changed.cause.value,
+            extra={"role": changed.role.value, "term": changed.term, "leader": changed.leader},
+        )
+        if changed.leader != self._told_leader:
+            self._told_leader = changed.leader
+            leader = changed.leader or ""
+            self._control.tell(
+                LeaderChanged(changed.at, leader, self.name_of(leader), changed.term, changed.cause.value)
+            )
+        # The core is in the middle of a step: what follows from this may ask it again.
+        self._loop.call_soon(self._after_change)
+
+    def _after_change(self) -> None:
+        if self._closed or self.group is None:
+            return
+        self._stand()
+        self.asker.on_leader()
+
+    def _stand_soon(self) -> None:
+        if not self._closed:
+            self._loop.call_soon(self._stand)
+
+    def _stand(self) -> None:
+        """Tell the cluster where we stand, if that is new."""
+        role, term, voters = "", 0, tuple[str, ...]()
+        if self._is_witness():
+            votes = self._me in self._voters
+            role = "witness" if votes else ""
+            self._control.pin(self._voters if votes else ())
+        elif self.group is not None:
+            status = self.group.status()
+            log_holders = (*status.configuration.voters, *status.configuration.learners)
+            self._control.pin(log_holders if self._me in log_holders else ())
+            if status.role is Role.LEADER and self._is_announced:
+                role, term, voters = "leader", status.term, status.configuration.voters
+            elif status.configuration.is_voter(self._me):
+                role = "voter"
+            elif self._me in status.configuration.learners:
+                role = "learner"
+        said = (self._identity.cluster_id, role, term, voters, self._copy.is_kept)
+        if said != self._said:
+            self._said = said
+            self._place.stand(role, term, voters, self._copy.is_kept)
+
+    def _may_steer(self) -> bool:
+        """Those who founded with us are to vote first."""
+        if self.group is not None and self.group.status().role is Role.LEADER:
+            self._stand()
+            return self._is_announced
+        return True
+
+    def _is_witness(self) -> bool:
+        """Whether this node votes, or would, and holds no data. Until its voice is first needed its log is empty."""
+        if self.group is None:
+            return False
+        known = self.group.configuration
+        return self._me in known.witnesses if known.members else self._settings.consensus.witness
+
+    def _holds_data(self) -> bool:
+        return self.group is not None and self._me in self.group.configuration.members and not self._is_witness()
+
+    # -- questions
+
+    def _on_questions(self, sender: str, questions: Sequence[Question]) -> None:
+        if not questions:
+            self.begin()
+            return
+        if self._place.restrict is not None:
+            questions = self._allowed(sender, questions, self._place.restrict(sender))
+        if self._answerer is not None and self._holds_data():
+            self._answerer.answer(sender, questions)
+        elif sender == self._me:  # only what the copy can answer is asked here
+            self._loop.call_soon(self._send_answers, sender, list(map(self._copy.answer, questions)))
+        else:
+            leader = self.leader()
+            self._refuse(sender, questions, NotLeader("this node holds no log", leader=leader))
+
+    def _allowed(
+        self, sender: str, questions: Sequence[Question], object_to: Callable[[str, str], Error | None] | None
+    ) -> Sequence[Question]:
+        """Those that a member may ask; it is told why it may not ask the others."""
+        if object_to is None:
+            return questions
+        allowed = []
+        for question in questions:
+            denied = objection(question, object_to)
+            if denied is None:
+                allowed.append(question)
+            else:
+                self._refuse(sender, [question], denied)
+        return allowed
+
+    def _refuse(self, sender: str, questions: Sequence[Question], why: Error) -> None:
+        error = to_wire(why, node=self._me)
+        self._loop.call_soon(self._send_answers, sender, [Answer(question.id, error=error) for question in questions])
+
+    def _send_answers(self, asker: str, answers: list[Answer]) -> None:
+        if asker == self._me:
+            self.asker.on_answers(answers)
+        else:
+            send_fitting(
+                answers,
+                lambda some: self._control.send(asker, PROTOCOL, encode(Answers(tuple(some)))),
+                lambda answer, misfit: self._refuse_answer(asker, answer, misfit),
+            )
+
+    def _refuse_answer(self, asker: str, answer: Answer, misfit: OversizedEnvelope) -> None:
+        error = BadRequest(
+            f"too much for one answer: {misfit.size} bytes of {misfit.limit}",
+            hint="read less at once, as with `limit`; what was to be changed is changed",
+        )
+        self._send_answers(asker, [Answer(answer.id, error=to_wire(error, node=self._me))])
+
+    def _has_data(self, node: str) -> bool:
+        return self._is_up(node) and not self.is_to_witness(node)
+
+    def _is_up(self, node: str) -> bool:
+        member = self._place.members.get(node)
+        return member is not None and member.status in ("alive", "suspect")
+
+
+async def _state_of(
+    thread: StorageThread[Write, Opened], opened: Opened, loop: asyncio.AbstractEventLoop
+) -> State | None:
+    """That of the snapshot to begin with, if there is one."""
+    snapshot = opened.durable.snapshot
+    if not snapshot.size:
+        return None
+    read: asyncio.Future[State] = loop.create_future()
+
+    def done(state: State | StorageError) -> None:
+        if isinstance(state, StorageError):
+            read.set_exception(state)
+        else:
+            read.set_result(state)
+
+    thread.on_files(lambda files: state_of(files, snapshot, MachineLimits()), done)
+    return await read

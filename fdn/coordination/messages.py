@@ -1,0 +1,232 @@
+"""What a node asks of the one that leads, or that holds the log, and how it is answered.
+
+Questions and answers travel in batches on `coordination`, as core messages `fdn.consensus`. Both are MessagePack
+arrays; fields are only ever appended, with defaults.
+"""
+
+import enum
+from typing import Any, Final
+
+import msgspec
+
+from fdn.consensus.claims import Claim, Kind
+from fdn.consensus.identity import LogIndex
+from fdn.consensus.machine import Failure, KeyChange, KeyValue, TxnResult
+
+__all__ = (
+    "PROTOCOL",
+    "Answer",
+    "Answers",
+    "Ask",
+    "Changes",
+    "Copied",
+    "CopyFor",
+    "LineFor",
+    "LineIs",
+    "LineShown",
+    "News",
+    "Question",
+    "Questions",
+    "Until",
+    "WatchFor",
+    "decode",
+    "encode",
+)
+
+PROTOCOL: Final = "fdn.consensus"
+
+
+class Ask(enum.IntEnum):
+    """What a question is about, and so what its body holds."""
+
+    COMMAND = 0  # to be put into the log: an encoded command
+    READ = 1  # an encoded `Get`, answered with all that was answered before
+    LEASE_READ = 2  # the same, under the leader's lease if it has one
+    LOCAL_READ = 3  # the same, of what the asked node holds
+    RENEW = 4  # a session's handle: its owner lives
+    WATCH = 5  # an encoded `WatchFor`
+    LINE = 6  # an encoded `LineFor`
+    COPY = 7  # an encoded `CopyFor`
+
+
+class WatchFor(msgspec.Struct, frozen=True, array_like=True):
+    """Which changes are wanted.
+
+    Attributes:
+        key: Of this key, or of all that begin with it.
+        prefix: Which of both.
+        since: The first revision of interest; 0: from now on.
+        wait_s: How long to wait for one, if there is none.
+    """
+
+    key: str
+    prefix: bool
+    since: int
+    wait_s: float
+
+
+class Changes(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """What changed, in order; the next question goes on at `next`.
+
+    Attributes:
+        compacted: The oldest revision that is still known, if that asked for is not any more; else 0.
+    """
+
+    changes: tuple[KeyChange, ...]
+    next: int
+    compacted: int = 0
+
+
+class CopyFor(msgspec.Struct, frozen=True, array_like=True):
+    """What a copy of the keys lacks.
+
+    Attributes:
+        revision: That it has; 0: it has nothing.
+        start: Of a copy that is being made: the first key that is wanted.
+    """
+
+    revision: int
+    start: str = ""
+
+
+class Copied(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """What changed since that revision; or the rows themselves, if that was too long ago.
+
+    Attributes:
+        revision: With these changes the copy is of this one; of rows, the one at which they were read.
+        changes: In order, without what was before.
+        rows: In the order of their keys; None if changes will do.
+        next: Of rows, the key to go on with; empty if there are no more.
+        has_more: There are later changes already.
+    """
+
+    revision: int
+    changes: tuple[KeyChange, ...] = ()
+    rows: tuple[KeyValue, ...] | None = None
+    next: str = ""
+    has_more: bool = False
+
+
+class Until(enum.IntEnum):
+    """What to wait for, of a line."""
+
+    NOW = 0  # nothing: how it is
+    HELD = 1  # the claim holds, or has gone
+    GONE = 2  # the claim has gone
+    LEFT = 3  # nobody holds with the token
+    CHANGED = 4  # its `changed` is another one; that of a line where nobody is counts as 0
+
+
+class LineFor(msgspec.Struct, frozen=True, array_like=True):
+    """Which line is of interest, and when to answer.
+
+    Attributes:
+        kind: See there.
+        name: Empty for all of this kind, as they are now.
+        until: See there.
+        number: Of the claim, the token, or the change.
+        wait_s: How long to wait at most; the asker asks again.
+    """
+
+    kind: Kind
+    name: str
+    until: Until = Until.NOW
+    number: int = 0
+    wait_s: float = 0.0
+
+
+class LineShown(msgspec.Struct, frozen=True, array_like=True):
+    """A line for those who look at it.
+
+    Attributes:
+        holders: The first ones, in the order in which they came; items of a queue without their values.
+        waiting: The first ones.
+        held: How many hold.
+        waits: How many wait.
+        items: Of a queue, how many nobody holds.
+        owners: The names of their sessions.
+        changed: The revision of the last change.
+    """
+
+    kind: Kind
+    name: str
+    size: int
+    holders: tuple[Claim, ...]
+    waiting: tuple[Claim, ...]
+    held: int
+    waits: int
+    items: int
+    owners: dict[int, str]
+    changed: int
+
+
+class LineIs(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """How it is; everything that was answered before the question is in it.
+
+    Attributes:
+        met: What was waited for is so.
+        claim: Of HELD and GONE: the claim, if it is there.
+        lines: Of NOW and CHANGED.
+    """
+
+    met: bool
+    claim: Claim | None = None
+    lines: tuple[LineShown, ...] = ()
+
+
+class Question(msgspec.Struct, frozen=True, array_like=True):
+    """One question; its number is the asker's."""
+
+    id: int
+    about: Ask
+    body: bytes
+    max_age_s: float = 0.0  # of a LOCAL_READ or COPY: how old it may be; 0 for any age
+
+
+class Answer(msgspec.Struct, frozen=True, array_like=True):
+    """One answer, or the error that takes its place, as in ERROR envelopes."""
+
+    id: int
+    result: TxnResult | Claim | Failure | Changes | LineIs | Copied | LogIndex | None = None
+    error: dict[str, Any] | None = None
+    age_s: float = 0.0  # of a LOCAL_READ or COPY
+
+
+class Questions(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """All that one pass of the loop brought."""
+
+    questions: tuple[Question, ...]
+
+
+class Answers(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """The same."""
+
+    answers: tuple[Answer, ...]
+
+
+class News(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """What was committed lately, told to all who keep a copy of the keys.
+
+    Attributes:
+        since: Whoever has this revision, or a later one, has with `changes` that of `revision`.
+    """
+
+    since: int
+    revision: int
+    changes: tuple[KeyChange, ...]
+
+
+encode = msgspec.msgpack.Encoder().encode
+_decoder: msgspec.msgpack.Decoder[Questions | Answers | News] = msgspec.msgpack.Decoder(Questions | Answers | News)
+
+
+def decode(data: bytes | bytearray | memoryview | msgspec.Raw) -> Questions | Answers | News:
+    """The message in these bytes.
+
+    Raises:
+        ValueError: They hold none.
+    """
+    try:
+        return _decoder.decode(data)
+    except RecursionError as error:
+        raise ValueError("nested too deeply") from error

@@ -1,0 +1,87 @@
+"""What one node of the cluster does for all, for as long as it is the one."""
+
+import asyncio
+import functools
+import inspect
+import logging
+from collections.abc import Callable
+from typing import Any, Final
+
+from fdn.coordination.claims import Hold
+from fdn.coordination.election import Election
+from fdn.coordination.lease import LeaseState
+from fdn.errors import Error
+
+__all__ = ("SingletonTimer",)
+
+_log = logging.getLogger("fdn.coordination.duty")
+_PAUSE_S: Final = 1.0  # after something that may pass, such as no majority
+
+
+class SingletonTimer:
+    """Campaigns in an election again and again, and runs something only while this node leads.
+
+    What runs when leadership is lost is cancelled, before another node can lead: as far as a lease can tell, see
+    `fdn.coordination.lock.Lock`.
+
+    Args:
+        name: For the log.
+        election: Makes the election, once the node runs.
+    """
+
+    def __init__(self, name: str, election: Callable[[], Election]) -> None:
+        self._name = name
+        self._election = election
+        self._hold: Hold | None = None
+        self._campaign: asyncio.Task[None] | None = None
+        self._runs: set[asyncio.Task[Any]] = set()
+
+    def begin(self) -> None:
+        """Stand for election from now on."""
+        self._campaign = asyncio.create_task(self._lead(), name=f"fdn-duty-{self._name}")
+
+    async def close(self) -> None:
+        """Lead no more. Idempotent."""
+        if self._campaign is not None:
+            self._campaign.cancel()
+            await asyncio.wait([self._campaign])
+
+    def is_ours(self) -> bool:
+        """Whether this node may begin anything of it now."""
+        return self._hold is not None and self._hold.state is LeaseState.SAFE
+
+    def bound(self, handler: Callable[..., Any]) -> Callable[..., Any]:
+        """The same function; while it runs, it is cancelled if another node may soon lead."""
+
+        @functools.wraps(handler)
+        async def run(*arguments: Any, **given: Any) -> Any:
+            task = asyncio.current_task()
+            assert task is not None
+            self._runs.add(task)
+            try:
+                result = handler(*arguments, **given)
+                return await result if inspect.isawaitable(result) else result
+            finally:
+                self._runs.discard(task)
+
+        return run
+
+    async def _lead(self) -> None:
+        while True:
+            try:
+                self._hold = await self._election().acquire()
+                _log.info("this node does %s for all now", self._name)
+                await self._hold.wait_lost()
+                hold = self._hold
+                self._end_runs()
+                _log.warning("this node does %s no more: another one may", self._name)
+                await hold.release()
+            except Error as error:
+                _log.info("nobody is known to do %s: %s", self._name, error)
+                self._end_runs()
+                await asyncio.sleep(_PAUSE_S)
+
+    def _end_runs(self) -> None:
+        self._hold = None
+        for task in self._runs:
+            task.cancel()

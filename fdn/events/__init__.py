@@ -1,0 +1,3 @@
+"""Publish and subscribe, and the delivery guarantees of events and casts."""
+
+__all__ = ()

@@ -1,0 +1,143 @@
+"""What comes in and wants an ACK: on to the subscriptions and services here, and acknowledged when they have it.
+
+One ACK a stream answers for all of a loop pass.
+"""
+
+import asyncio
+import collections
+from collections.abc import Callable, Iterable
+
+from fdn.errors import Error
+from fdn.events.delivery.causal import CausalPast
+from fdn.events.delivery.frames import pack_ack, read_causal, read_message_id, read_tag
+from fdn.events.delivery.receiver import Arrival, Outcome, Receiver
+from fdn.events.service import Events
+from fdn.handlers.dispatch import Dispatcher
+from fdn.messages.payloads import encode
+from fdn.runtime.data_plane import Origin, Ticket
+from fdn.transports.wire.envelope import Envelope, Kind
+
+__all__ = ("Intake",)
+
+
+class _Incoming:
+    """A message on its way in."""
+
+    __slots__ = ("deadline_at", "envelope", "handed", "holds", "label", "origin", "ticket")
+
+    def __init__(self, origin: Origin, envelope: Envelope, ticket: Ticket, deadline_at: float, label: str) -> None:
+        self.origin = origin
+        self.envelope = envelope
+        self.ticket = ticket
+        self.deadline_at = deadline_at
+        self.label = label
+        self.handed = False
+        self.holds = False  # the credit of its batch, because it waits
+
+
+class Intake:
+    """See the module.
+
+    Args:
+        past: Learns what was delivered under each causal label.
+        on_held: Called when a message has to wait for its causes, so that `on_time` comes in time.
+
+    Attributes:
+        object_to: Why what a peer has sent must not be handled; None if it may. Without it everything may.
+        expired: Messages whose deadline had passed.
+        malformed: Those that could not be read.
+    """
+
+    def __init__(
+        self,
+        receiver: Receiver,
+        past: CausalPast,
+        dispatcher: Dispatcher,
+        events: Events,
+        loop: asyncio.AbstractEventLoop,
+        on_held: Callable[[], None],
+    ) -> None:
+        self._receiver = receiver
+        self._past = past
+        self._dispatcher = dispatcher
+        self._events = events
+        self._loop = loop
+        self._on_held = on_held
+        self._answers: dict[tuple[str, int], Origin] = {}  # who is to be sent an ACK of which stream
+        self._is_acknowledging = self._closed = False
+        self.object_to: Callable[[Origin, Envelope], Error | None] | None = None
+        self.expired = self.malformed = 0
+
+    def on_message(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        """A CAST or EVENT came in."""
+        if self._closed:
+            return  # nobody would handle it; its sender hears that we left
+        meta = envelope.meta or {}
+        tag = read_tag(meta)
+        if tag is None:
+            self.malformed += 1
+            return
+        label, past = read_causal(meta) or ("", ())
+        deadline_at = self._loop.time() + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0
+        item = _Incoming(origin, envelope, ticket, deadline_at, label)
+        peer = origin.peer
+        self._answers[peer, tag.stream] = origin
+        ready = self._receiver.on_message(peer, tag, envelope.id, item, self._loop.time(), read_message_id(meta), past)
+        self._hand_over(ready)
+        if not item.handed and self._receiver.holds(peer, tag.stream, envelope.id) is item:
+            item.holds = True  # what waits here counts against what its sender may send
+            ticket.held += 1
+            envelope.body = envelope.body.copy()
+            self._on_held()
+
+    def on_time(self, now: float) -> None:
+        """What has waited too long for its causes is handed over without them."""
+        self._hand_over(self._receiver.on_time(now))
+
+    def on_gone(self, node: str) -> None:
+        """Nothing more comes from this node, and nobody waits for what it would have sent."""
+        self._hand_over(self._receiver.on_gone(node))
+
+    def close(self) -> None:
+        """Take nothing more."""
+        self._closed = True
+
+    def _hand_over(self, ready: Iterable[Arrival]) -> None:
+        queue = collections.deque(ready)
+        while queue:
+            arrival = queue.popleft()
+            item: _Incoming = arrival.item
+            outcome = self._take(item)
+            if outcome is Outcome.ACCEPTED and item.label:
+                self._past.on_delivered(item.label, arrival.past)
+            if item.holds:
+                item.ticket.release()
+                self._answers[arrival.peer, arrival.stream] = item.origin
+            queue.extend(self._receiver.on_outcome(arrival, outcome, self._loop.time()))
+        for dropped in self._receiver.take_dropped():
+            if dropped.holds:
+                dropped.ticket.release()
+        if self._answers and not self._is_acknowledging:
+            self._is_acknowledging = True
+            self._loop.call_soon(self._acknowledge)
+
+    def _take(self, item: _Incoming) -> Outcome:
+        item.handed = True
+        if item.deadline_at and self._loop.time() >= item.deadline_at:
+            self.expired += 1
+            return Outcome.ACCEPTED
+        if self.object_to is not None and self.object_to(item.origin, item.envelope) is not None:
+            return Outcome.REFUSED
+        if item.envelope.kind == Kind.CAST:
+            return self._dispatcher.take(item.origin, item.envelope, item.ticket)
+        return self._events.take(item.envelope, item.origin.peer, item.ticket, item.deadline_at)
+
+    def _acknowledge(self) -> None:
+        """Once for all of a loop pass."""
+        self._is_acknowledging = False
+        answers, self._answers = self._answers, {}
+        for peer, ack in self._receiver.take_acks():
+            origin = answers.get((peer, ack.stream))
+            if origin is not None:  # else it is acknowledged when it comes again
+                stream, body = pack_ack(ack)
+                origin.answer(Envelope(Kind.ACK, "", stream, 0, None, encode(body)))

@@ -1,0 +1,154 @@
+"""Sends what a `Sender` has to send: on the links of its streams, as far as they have room, and again when it is time.
+
+An open link with room costs no task. Where a link is not open, or has no room, one task for it waits; where something
+is not acknowledged, one timer.
+"""
+
+import asyncio
+from typing import Final
+
+from fdn.errors import Unreachable
+from fdn.events.delivery.backoff import Backoff
+from fdn.events.delivery.sender import Sender, Transmission, Way
+from fdn.runtime.data_links import DataLinks
+from fdn.runtime.link import Link
+from fdn.runtime.pausing import pause
+from fdn.transports.channel import Channel
+from fdn.transports.transport import Connection
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+
+__all__ = ("DeliveryPump",)
+
+_CHANNELS: Final = {channel.value: channel for channel in (Channel.EVENTS, Channel.DATA)}
+
+
+class DeliveryPump:
+    """See the module.
+
+    Args:
+        blocked_s: After so long, what has a link but no credit is tried again.
+    """
+
+    def __init__(
+        self,
+        sender: Sender,
+        links: DataLinks,
+        backoff: Backoff,
+        blocked_s: float,
+        loop: asyncio.AbstractEventLoop,
+    ) -> None:
+        self._sender = sender
+        self._data_links = links
+        self._backoff = backoff
+        self._blocked_s = blocked_s
+        self._loop = loop
+        self._connections: dict[Way, Connection] = {}  # that were last sent on
+        self._timers: dict[Way, asyncio.TimerHandle] = {}
+        self._carriers: dict[Way, asyncio.Task[None]] = {}
+        self._closed = False
+
+    def send(self, way: Way) -> None:
+        """Send what is due on one way, as far as there is room; see to the rest later."""
+        if not self._sender.has_open(way) or self._closed:
+            return
+        link = self._link(way)
+        connection = None if link is None else link.connection
+        now = self._loop.time()
+        if connection is not None:
+            if self._connections.get(way) is not connection:
+                if way in self._connections:
+                    self._sender.on_open(way)  # what was sent on the one before may be lost
+                self._connections[way] = connection
+            while not connection.full:
+                # What was sent before, and waits at the other side or for its credit, is not lost.
+                transmission = self._sender.take(way, now, only_new=not connection.has_credit)
+                if transmission is None:
+                    break
+                message = transmission.consignment.message
+                if link is not None and transmission.consignment.sends > 1:
+                    link.retransmitted += 1
+                if message.priority:
+                    connection.send_ranked(_envelope(transmission), message.priority, "", message.deadline_at)
+                else:
+                    connection.send(_envelope(transmission), message.deadline_at)
+        if self._sender.has_due(way, now):
+            if connection is None or connection.full:
+                if way not in self._carriers:
+                    self._carriers[way] = self._loop.create_task(self._carry(way), name="fdn-delivery")
+            else:
+                self._set_timer(way, now + self._blocked_s)
+        else:
+            self._set_timer(way, self._sender.next_deadline(way))
+
+    def forget(self, way: Way) -> None:
+        """The node is gone."""
+        self._connections.pop(way, None)
+        timer = self._timers.pop(way, None)
+        if timer is not None:
+            timer.cancel()
+
+    async def close(self) -> None:
+        """Send nothing more."""
+        self._closed = True
+        carriers = list(self._carriers.values())
+        for carrier in carriers:
+            carrier.cancel()
+        for timer in self._timers.values():
+            timer.cancel()
+        await asyncio.gather(*carriers, return_exceptions=True)
+
+    async def _carry(self, way: Way) -> None:
+        """Wait for the link, and for room on it, until all that is due has been sent."""
+        failures = 0
+        try:
+            while self._sender.has_due(way, self._loop.time()):
+                try:
+                    link = self._data_links.link(way[0], _CHANNELS[way[1]])
+                    connection = await link.wait_open()
+                    await connection.wait_room()
+                except Unreachable:
+                    failures += 1  # its own pauses apply, too; this one is for those that have none
+                    await pause(self._loop, self._backoff.pause(failures))
+                    continue
+                failures = 0
+                self.send(way)
+                if link.connection is connection and not connection.full:
+                    return  # what is left has no credit: the timer sees to it
+        finally:
+            del self._carriers[way]
+            if not self._closed:
+                self._set_timer(way, self._sender.next_deadline(way))
+
+    def _link(self, way: Way) -> Link | None:
+        try:
+            return self._data_links.link(way[0], _CHANNELS[way[1]])
+        except Unreachable:
+            return None
+
+    def _set_timer(self, way: Way, at: float | None) -> None:
+        timer = self._timers.get(way)
+        if at is None or (timer is not None and timer.when() <= at):
+            return
+        if timer is not None:
+            timer.cancel()
+        self._timers[way] = self._loop.call_at(at, self._on_timer, way)
+
+    def _on_timer(self, way: Way) -> None:
+        timer = self._timers.pop(way)
+        now = self._loop.time()
+        if now - timer.when() > self._blocked_s / 2:
+            self._set_timer(way, now + self._blocked_s / 2)  # this loop stood still: what is unread may be the ACK
+        else:
+            self._sender.remind(way, now)
+            self.send(way)
+
+
+def _envelope(transmission: Transmission) -> Envelope:
+    consignment = transmission.consignment
+    message = consignment.message
+    meta = {**message.meta, int(MetaKey.DELIVERY): transmission.tag}
+    if consignment.sends > 1:
+        meta[int(MetaKey.ATTEMPT)] = consignment.sends - 1
+    if consignment.group and message.kind == Kind.EVENT:
+        meta[int(MetaKey.GROUPS)] = [consignment.group]
+    return Envelope(message.kind, message.to, consignment.number, 0, meta, message.body)

@@ -1,0 +1,429 @@
+"""The sending side of events: from `await node.publish(...)` to each node that wants the subject, this one included."""
+
+import asyncio
+import contextlib
+import sys
+from collections.abc import AsyncIterator, Awaitable, Sequence
+from typing import Any, Final
+
+from fdn.context import inherited_meta, scope_var
+from fdn.errors import BadRequest, DeadlineExceeded, Unreachable
+from fdn.events.interests import Group, Interests, Route
+from fdn.events.local_subscriptions import LocalSubscriptions
+from fdn.events.queue import Delivery
+from fdn.events.subscriptions import Subscription
+from fdn.events.trees import EventTrees
+from fdn.handlers.workers import loop_pass
+from fdn.messages.payloads import arrive, encode
+from fdn.messages.settled import Settled, settled
+from fdn.messages.subjects import valid_subject
+from fdn.runtime.data_links import DataLinks
+from fdn.runtime.data_plane import NoTicket
+from fdn.runtime.link import Link, LinkState
+from fdn.runtime.outlets import does_not_fit_frame
+from fdn.runtime.send_options import Key, SendOptions, node_of_key
+from fdn.runtime.view import View
+from fdn.settings import Settings
+from fdn.transports.channel import Channel
+from fdn.transports.errors import OversizedEnvelope
+from fdn.transports.transport import Connection
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+
+__all__ = ("PLAIN_GROUP", "Publisher")
+
+PLAIN_GROUP: Final = ""  # in `groups`: the subscribers that are in none
+_NO_TICKET: Final = NoTicket()
+_EVENT: Final = int(Kind.EVENT)  # to look up a member of an enum costs as much as to make an envelope
+
+
+class Publisher:
+    """All methods belong to the data plane's loop.
+
+    Args:
+        node: Our own node id.
+        here: The subscriptions of this node.
+        wanted: Who wants what.
+        trees: For what many nodes want where links are few.
+
+    Attributes:
+        published: Events since the start.
+        sent: Envelopes to other nodes; an event that nobody wants is not sent.
+        unreachable: Nodes that wanted an event and could not be reached.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        links: DataLinks,
+        here: LocalSubscriptions,
+        wanted: Interests,
+        trees: EventTrees,
+        settings: Settings,
+        loop: asyncio.AbstractEventLoop,
+    ) -> None:
+        self._node = node
+        self._data_links = links
+        self._here = here
+        self._wanted = wanted
+        self._routes = wanted.routes
+        self._trees = trees
+        self._loop = loop
+        self._timeout_s = settings.calls.timeout_s
+        self._body_bytes_max = settings.data.body_bytes_max
+        self._large_bytes = min(settings.data.chunk_bytes, self._body_bytes_max)
+        self._sends_per_pass_max = settings.data.sends_per_pass_max
+        self._turn_at = self._sends_per_pass_max  # the number of events at which the loop has its turn
+        self._sent_to: dict[int, Settled[int]] = {}  # the answers of events that had nothing to wait for
+        self._direct_max_of_few = settings.events.direct_max
+        self._direct_max = sys.maxsize  # nodes; events for more of them go along the trees
+        self._links: dict[str, Link] = {}
+        self._failing: dict[str, Link] = {}  # those that could not be opened the last time
+        self.published = self.sent = self.unreachable = 0
+
+    def publish(self, subject: str, payload: Any = None) -> Awaitable[int]:
+        """Send to every node that wants the subject. At most once; events of one task arrive in order.
+
+        Small ones may overtake large ones, which go in pieces.
+
+        Sent at once where open links have room; the `await` waits while a receiver grants no credit, or a link to one
+        is not open yet.
+
+        Returns:
+            How many nodes it was sent to, this one included; 0 if nobody is interested.
+
+        Raises (where it is awaited):
+            BadRequest: The subject is none, or the payload cannot be sent.
+            DeadlineExceeded: A receiver granted no credit in time; the others have got it.
+        """
+        route = self._routes.get(subject)
+        if route is None:
+            return self._publish_slowly(subject, payload)
+        body = payload
+        if type(payload) is not bytes:
+            try:
+                body = encode(payload)
+            except BadRequest as unsendable:
+                return _raise(unsendable)
+        if body is not None and len(body) > self._large_bytes:
+            if len(body) > self._body_bytes_max:
+                return _raise(self._too_large(subject, len(body)))
+            return self.publish_with(subject, body, None)
+        scope = scope_var.get()
+        meta: dict[int, Any] | None = None
+        deadline_at = 0.0
+        if scope is not None:
+            deadline_at = scope.deadline_at
+            meta = inherited_meta(scope)
+        self.published = published = self.published + 1
+        link = self._links.get(route.only)
+        connection = None if link is None else link.connection
+        if connection is not None and not connection.full:
+            connection.send(Envelope(_EVENT, subject, 0, 0, meta, body), deadline_at)
+            self.sent += 1
+            sent = 1
+        else:
+            event = Envelope(_EVENT, subject, 0, 0, meta, body)
+            if not self._send_at_once(route, event, deadline_at):
+                return self._publish_late(route, event, deadline_at)
+            sent = len(route.nodes)
+        if published < self._turn_at:
+            return self._sent_to.get(sent) or self._sent_to.setdefault(sent, settled(sent, self._loop))
+        return self._after_a_turn(sent)
+
+    async def publish_with(self, subject: str, payload: Any, options: SendOptions | None) -> int:
+        """`publish` with a key, a priority or a name, over one of the lanes to each node.
+
+        Within a queue group, events of one key go to one node as long as its nodes stay the same.
+
+        Raises:
+            As `publish`; and Overloaded: There is no room to a node, and `options.refuse`; the others have got it.
+        """
+        route = self._routes.get(subject) or self._wanted.route(valid_subject(subject))
+        body = encode(payload)
+        if body is not None and len(body) > self._body_bytes_max:
+            raise self._too_large(subject, len(body))
+        scope = scope_var.get()
+        meta = None if scope is None else inherited_meta(scope)
+        deadline_at = 0.0 if scope is None else scope.deadline_at
+        self.published += 1
+        event = Envelope(_EVENT, subject, 0, 0, meta if options is None else options.add_to(meta), body)
+        sent = await self._send_to_all(route, event, deadline_at, options)
+        return sent if self.published < self._turn_at else await self._after_a_turn(sent)
+
+    def route(self, subject: str) -> Route:
+        """Who gets the events of a subject.
+
+        Raises:
+            BadRequest: It is none.
+        """
+        return self._routes.get(subject) or self._wanted.route(valid_subject(subject))
+
+    def pick(self, group: Group, subject: str) -> str:
+        """The node whose turn it is, or another one, if it has no room or could not be reached."""
+        node = first = group.next()
+        for _ in group.nodes:
+            if self._may_take(node, group.name, subject):
+                return node
+            node = group.next()
+        return first
+
+    async def send_here(self, event: Envelope, plain: bool, groups: Sequence[Group], deadline_at: float) -> bool:
+        """Hand an event to subscriptions on this node, when they have room.
+
+        Returns:
+            False if there is none, or all have ended before they had.
+
+        Raises:
+            DeadlineExceeded: They had none in time.
+        """
+        errand = _Errand(self._node, plain, groups)
+        if not self._try_here(errand, event, deadline_at):
+            await self._wait_and_send(errand, event, deadline_at)
+        return any(not subscription.closed for subscription in errand.here)
+
+    def forget_link(self, node: str) -> None:
+        """Events to `node` take another way from now on."""
+        self._links.pop(node, None)
+        self._failing.pop(node, None)
+
+    def on_view(self, view: View) -> None:
+        """The cluster has changed."""
+        self._direct_max = self._direct_max_of_few if view.few_links else sys.maxsize
+        for links in (self._links, self._failing):
+            for node in [node for node in links if node not in view.members]:
+                del links[node]
+
+    async def _publish_slowly(self, subject: str, payload: Any) -> int:
+        self._wanted.route(valid_subject(subject))  # remembered, so that `publish` finds it
+        return await self.publish(subject, payload)
+
+    async def _publish_late(self, route: Route, event: Envelope, deadline_at: float) -> int:
+        sent = await self._send_to_all(route, event, deadline_at)
+        return sent if self.published < self._turn_at else await self._after_a_turn(sent)
+
+    async def _after_a_turn(self, sent: int) -> int:
+        self._turn_at = self.published + self._sends_per_pass_max
+        await loop_pass()
+        return sent
+
+    def _send_at_once(self, route: Route, event: Envelope, deadline_at: float) -> bool:
+        """Send to all if all are other nodes that can take it now, and to none otherwise."""
+        if route.groups or len(route.nodes) > self._direct_max:
+            return False
+        connections: list[Connection] = []
+        for node in route.nodes:
+            link = self._links.get(node)
+            connection = None if link is None else link.connection
+            if connection is None or connection.full:
+                return False
+            connections.append(connection)
+        for connection in connections:
+            if deadline_at:  # what is left of it is written into the envelope when it leaves
+                event = Envelope(_EVENT, event.to, 0, 0, event.meta, event.body)
+            connection.send(event, deadline_at)
+        self.sent += len(connections)
+        return True
+
+    async def _send_to_all(
+        self, route: Route, event: Envelope, deadline_at: float, options: SendOptions | None = None
+    ) -> int:
+        """First to those that can take it now, then to the rest, all at once: nobody's delay is another's."""
+        reached: set[str] = set()
+        if len(route.nodes) > self._direct_max and await self._trees.spread(event, deadline_at):
+            reached.update(route.nodes)
+            route = Route((self._node,) if self._node in reached else (), route.groups)
+        later: list[_Errand] = []
+        links = self._links
+        size = 0 if event.body is None else len(event.body)
+        plainly = not route.groups and options is None
+        for errand in map(_Errand, route.nodes) if plainly else self._errands(route, event.to, options):
+            link = links.get(errand.node)
+            connection = None if link is None else link.connection
+            if connection is not None and options is not None:
+                lanes = self._data_links.lanes(errand.node, Channel.EVENTS)
+                connection = lanes.try_reach(options, size)
+            if connection is not None and connection.has_room(size):
+                self._send(connection, errand, event, deadline_at)
+            elif errand.node != self._node or not self._try_here(errand, event, deadline_at):
+                later.append(errand)
+                continue
+            reached.add(errand.node)
+        if len(later) == 1:
+            await self._see_to(later[0], {later[0].node}, reached, event, deadline_at)
+        elif later:
+            tried = {errand.node for errand in later}
+            work = (self._see_to(errand, tried, reached, event, deadline_at) for errand in later)
+            failures = [each for each in await asyncio.gather(*work, return_exceptions=True) if each is not None]
+            if failures:
+                raise failures[0]
+        return len(reached)
+
+    async def _see_to(
+        self, errand: "_Errand", tried: set[str], reached: set[str], event: Envelope, deadline_at: float
+    ) -> None:
+        """Send it when there is room or a link. What was for a group and could not be sent goes to another member."""
+        errands = [errand]
+        while errands:
+            errand = errands.pop()
+            try:
+                await self._wait_and_send(errand, event, deadline_at)
+                reached.add(errand.node)
+            except Unreachable:
+                self.unreachable += 1
+                for group in errand.groups:
+                    other = group.next_but(tried)
+                    if other is not None:
+                        tried.add(other)
+                        errands.append(_Errand(other, False, (group,), errand.options))
+
+    def _errands(self, route: Route, subject: str, options: SendOptions | None) -> "list[_Errand]":
+        picked: dict[str, list[Group]] = {}
+        key = None if options is None else options.key
+        for group in route.groups:
+            node = self.pick(group, subject) if key is None else self._pick_by_key(group, key)
+            picked.setdefault(node, []).append(group)
+        return [
+            _Errand(node, node in route.nodes, picked.get(node, ()), options)
+            for node in dict.fromkeys((*route.nodes, *picked))
+        ]
+
+    def _pick_by_key(self, group: Group, key: Key) -> str:
+        """Its node, even if it has no room: order is what a key is for. Another only if it could not be reached."""
+        node = node_of_key(key, group.nodes)
+        link = self._failing.get(node)
+        return group.next() if link is not None and self._still_fails(node, link) else node
+
+    def _may_take(self, node: str, group: str, subject: str) -> bool:
+        if node == self._node:
+            turns = self._here.of(subject).groups.get(group)
+            return turns is not None and turns.has_room  # none: it has ended since the route was made
+        link = self._links.get(node)
+        if link is not None and link.connection is not None and not link.connection.has_credit:
+            return False
+        return node not in self._failing or not self._still_fails(node, self._failing[node])
+
+    def _still_fails(self, node: str, link: Link) -> bool:
+        """Whether there is no open link yet where the last attempt failed. Makes another attempt, in the background:
+        a node with one bad channel must not hold up every publisher, each time.
+        """
+        link.open()
+        if link.connection is None and link.state is not LinkState.CLOSED:
+            return True
+        self._failing.pop(node, None)
+        return False
+
+    def _try_here(self, errand: "_Errand", event: Envelope, deadline_at: float) -> bool:
+        errand.here = targets = self._targets_here(event.to, errand)
+        if any(subscription.full for subscription in targets):
+            return False
+        self._deliver_here(targets, errand, event, deadline_at)
+        return True
+
+    async def _wait_and_send(self, errand: "_Errand", event: Envelope, deadline_at: float) -> None:
+        ends_at = deadline_at or self._loop.time() + self._timeout_s
+        if errand.node == self._node:
+            targets = errand.here or self._targets_here(event.to, errand)
+            async with self._until(ends_at, "a subscription on this node took nothing in", errand.node):
+                while (blocked := next((each for each in targets if each.full), None)) is not None:
+                    await blocked.wait_room()  # another may have become full meanwhile
+            self._deliver_here(targets, errand, event, deadline_at)
+            return
+        link = self._data_links.link(errand.node, Channel.EVENTS)
+        if self._failing.get(errand.node) is link and self._still_fails(errand.node, link):
+            raise Unreachable(f"the events link to node {errand.node} cannot be opened: {link.last_failure}")
+        async with self._until(ends_at, f"the events link to node {errand.node} did not open", errand.node):
+            try:
+                connection = await link.wait_open()
+            except Unreachable:
+                self._failing[errand.node] = link
+                raise
+        self._links[errand.node] = link
+        async with self._until(ends_at, f"node {errand.node} granted no credit", errand.node):
+            size = 0 if event.body is None else len(event.body)
+            if errand.options is None:
+                await connection.wait_room(size)
+            else:
+                link, connection = await self._data_links.lanes(errand.node, Channel.EVENTS).reach(errand.options, size)
+        if link.connection is not connection:
+            raise Unreachable(f"the events link to node {errand.node} was lost while events waited for room")
+        self._send(connection, errand, event, deadline_at)
+
+    def _send(self, connection: Connection, errand: "_Errand", event: Envelope, deadline_at: float) -> None:
+        if errand.groups or deadline_at:  # what is left of a deadline is written into the envelope when it leaves
+            event = Envelope(_EVENT, event.to, 0, 0, errand.meta(event.meta), event.body)
+        try:
+            if errand.options is None:
+                connection.send(event, deadline_at)
+            else:
+                lanes = self._data_links.lanes(errand.node, Channel.EVENTS)
+                lanes.send(connection, event, errand.options, deadline_at)
+        except OversizedEnvelope as error:
+            raise does_not_fit_frame(error, errand.node) from error
+        self.sent += 1
+
+    @contextlib.asynccontextmanager
+    async def _until(self, ends_at: float, what: str, node: str) -> AsyncIterator[None]:
+        try:
+            async with asyncio.timeout_at(ends_at):
+                yield
+        except TimeoutError:
+            raise DeadlineExceeded(
+                f"{what} before the deadline",
+                hint="a subscriber is slower than what is published: publish less, add members to its queue group, or "
+                "give it a policy that drops; the other nodes have got the event",
+                node=node,
+            ) from None
+
+    def _targets_here(self, subject: str, errand: "_Errand") -> Sequence[Subscription[Any]]:
+        local = self._here.of(subject)
+        groups = [group for group in errand.groups if group.name in local.groups]
+        return (*(local.plain if errand.plain else ()), *(local.groups[group.name].next() for group in groups))
+
+    def _deliver_here(
+        self, targets: Sequence[Subscription[Any]], errand: "_Errand", event: Envelope, deadline_at: float
+    ) -> None:
+        """Deliver what would otherwise have crossed the network, in the form that it would have there."""
+        envelope = Envelope(_EVENT, event.to, 0, 0, errand.meta(event.meta), event.body)
+        arrive(envelope)
+        delivery = Delivery(envelope, self._node, deadline_at)
+        for subscription in targets:
+            subscription.deliver(delivery, _NO_TICKET)
+
+    def _too_large(self, subject: str, size: int) -> BadRequest:
+        return BadRequest(
+            f"payload of {size} bytes for {subject!r} exceeds data.body_bytes_max={self._body_bytes_max}",
+            hint="publish less at once, or raise data.body_bytes_max on every node",
+        )
+
+
+class _Errand:
+    """One event for one node: for whom there it is.
+
+    Attributes:
+        node: Its node id.
+        plain: Whether it is for the subscriptions in no group.
+        groups: Of which it is for one member each.
+        here: Whose turn it is, if the node is this one.
+        options: Of the event, or None.
+    """
+
+    __slots__ = ("groups", "here", "node", "options", "plain")
+
+    def __init__(
+        self, node: str, plain: bool = True, groups: Sequence[Group] = (), options: SendOptions | None = None
+    ) -> None:
+        self.node = node
+        self.plain = plain
+        self.groups = groups
+        self.options = options
+        self.here: Sequence[Subscription[Any]] = ()
+
+    def meta(self, common: dict[int, Any] | None) -> dict[int, Any] | None:
+        if not self.groups:
+            return common
+        names = [group.name for group in self.groups]
+        return {**(common or {}), int(MetaKey.GROUPS): [PLAIN_GROUP, *names] if self.plain else names}
+
+
+async def _raise(error: BadRequest) -> int:
+    raise error

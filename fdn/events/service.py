@@ -1,0 +1,367 @@
+"""Publish and subscribe: at most once, from a publisher to those nodes that want the subject, and to nobody else.
+
+The publisher sends one envelope to each node with plain subscribers, and to one node of each queue group; the node
+hands it to its own subscriptions. An envelope without `groups` is for the plain subscribers; one with it names the
+groups that this node was picked for, and by the empty name the plain subscribers too. Where links are few, what many
+nodes want goes to their plain subscribers along trees (`fdn.events.trees`).
+
+Nobody is told of an event that could not be delivered. What holds a publisher up is credit: a subscription that waits
+(`wait`) keeps that of the batch which it cannot take in, and so, in the end, the whole link from that publisher's node.
+"""
+
+import asyncio
+import dataclasses
+import inspect
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, Protocol
+
+import msgspec
+
+from fdn.context import DEADLINE_S_MAX, scope_var
+from fdn.errors import ConfigError, Error, Overloaded
+from fdn.events.handlers import HandledSubscription, OrderedBy
+from fdn.events.interests import Interests
+from fdn.events.local_subscriptions import Local, LocalSubscriptions
+from fdn.events.publisher import PLAIN_GROUP, Publisher
+from fdn.events.queue import Delivery
+from fdn.events.subscriptions import Subscription, policy_of
+from fdn.events.trees import EventTrees, EventTreesStats, Spread
+from fdn.handlers.workers import loop_pass
+from fdn.messages.directory import Balance
+from fdn.messages.interceptors import Incoming, Interceptor, compose_dispatch
+from fdn.messages.offers import Interest
+from fdn.messages.outcome import Outcome
+from fdn.messages.payloads import arrive
+from fdn.runtime.data_plane import DataPlane, Handler, NoTicket, Origin, Ticket
+from fdn.runtime.view import View
+from fdn.settings import Settings
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+
+__all__ = ("ClientEvents", "Events", "EventsStats")
+
+_NO_TICKET: Final = NoTicket()
+_EVENT: Final = int(Kind.EVENT)  # to look up a member of an enum costs as much as to make an envelope
+_GROUPS: Final = int(MetaKey.GROUPS)
+_TOO_MANY: Final = "prefer few subscriptions with wide patterns"
+
+
+class ClientEvents(Protocol):
+    """Who takes the events of clients: they are for the whole cluster, not for this node alone."""
+
+    def publish(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None: ...
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class EventsStats:
+    """Counters since the start."""
+
+    published: int  # events published here
+    sent: int  # envelopes to other nodes; an event that nobody wants is not sent
+    unreachable: int  # nodes that wanted an event and could not be reached
+    received: int  # from other nodes
+    unwanted: int  # received, and no subscription here matched any more
+    malformed: int
+    dropped: int  # by subscriptions whose queue was full
+    failed: int  # payloads that did not fit, handlers that raised
+    expired: int  # events whose deadline had passed
+    pending: int  # waiting in subscriptions now
+    subscriptions: int
+    trees: EventTreesStats
+
+
+class Events:
+    """The subscriptions of one node, and what comes in for them. All methods belong to the data plane's loop.
+
+    Args:
+        node: Our own node id.
+        node_name: For contexts.
+        generation: Of our boot.
+        interceptors: Around every handler.
+        announce: Tells the cluster what is wanted here, and returns, after at most so many seconds, the names of those
+            living members that have not confirmed; with None it waits for nobody.
+
+    Attributes:
+        publisher: The sending side.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        node_name: str,
+        generation: int,
+        plane: DataPlane,
+        settings: Settings,
+        loop: asyncio.AbstractEventLoop,
+        interceptors: Sequence[Interceptor],
+        announce: Callable[[float | None], Awaitable[tuple[str, ...]]],
+    ) -> None:
+        self._node = node
+        self._node_name = node_name
+        self._loop = loop
+        self._announce = announce
+        self._settings = settings.events
+        self._intercept = compose_dispatch(interceptors, _invoke) if interceptors else None
+        self._here = LocalSubscriptions()
+        self._trees = EventTrees(node, generation, plane, settings.events, loop, self._on_spread)
+        self._wanted = Interests(node, self.interests)
+        self.publisher = Publisher(node, plane.links, self._here, self._wanted, self._trees, settings, loop)
+        # Those that have not begun, by timeout; None is for changes that nobody waits for.
+        self._announcements: dict[float | None, asyncio.Task[tuple[str, ...]]] = {}
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._closed = False
+        self.for_clients: ClientEvents | None = None
+        self.on_numbered: Handler | None = None  # takes EVENTs that want an ACK
+        # Why a node may not do something; asked of what comes along trees, where nobody else sees the publisher, and of
+        # what is wanted here.
+        self.object_to: Callable[[str, str, str], Error | None] | None = None
+        self._n_received = self._n_unwanted = self._n_malformed = 0
+
+    # -- subscribe
+
+    def add(
+        self,
+        pattern: str,
+        handler: Callable[..., Any] | None,
+        *,
+        queue: str,
+        policy: str,
+        queue_max: int | None,
+        concurrency: int,
+        ordered_by: OrderedBy | None = None,
+        decoder: "msgspec.msgpack.Decoder[Any]",
+    ) -> Subscription[Any]:
+        """A subscription that gets events from now on, this node's own at least: the cluster is not told yet.
+
+        Raises:
+            ConfigError: The pattern, the group, the policy or the handler is not possible.
+            Overloaded: There are `events.subscriptions_max` of them.
+            Denied: This node may not hear that.
+        """
+        if len(self._here) >= self._settings.subscriptions_max:
+            raise Overloaded(
+                f"this node has {len(self._here)} subscriptions (events.subscriptions_max)", hint=_TOO_MANY
+            )
+        if self.object_to is not None and (denied := self.object_to(self._node, "subscribe", pattern)):
+            raise denied
+        shape: dict[str, Any] = {
+            "queue": queue,
+            "policy": policy_of(policy),
+            "events_max": self._settings.queue_max if queue_max is None else queue_max,
+            "bytes_max": self._settings.queue_bytes_max,
+            "loop": self._loop,
+            "detach": self._detach,
+            "withdraw": self._withdraw,
+        }
+        if handler is None:
+            if concurrency != 1 or ordered_by is not None:
+                raise ConfigError(
+                    f"concurrency={concurrency}, ordered_by={ordered_by!r} without a handler",
+                    hint="whoever iterates decides how many events are worked on at once; leave them out",
+                )
+            subscription: Subscription[Any] = Subscription(pattern, decoder=decoder, **shape)
+        else:
+            subscription = HandledSubscription(
+                pattern,
+                handler,
+                concurrency=concurrency,
+                ordered_by=ordered_by,
+                node_name=self._node_name,
+                intercept=self._intercept,
+                **shape,
+            )
+        if self._here.add(subscription):
+            self._wanted.own_changed()
+        return subscription
+
+    async def announced(self, subscription: Subscription[Any], timeout_s: float | None = None) -> None:
+        """Return when the members know of it, and set its `unaware` to those that do not. Closes it if that fails.
+
+        An `fdn.deadline` around it shortens the time.
+        """
+        try:
+            if timeout_s is not None and not 0 <= timeout_s <= DEADLINE_S_MAX:
+                raise ConfigError(f"timeout={timeout_s!r}", hint=f"expected seconds, 0 to {DEADLINE_S_MAX}")
+            subscription.unaware = await self._announced(timeout_s)
+        except BaseException:
+            await subscription.close()
+            raise
+
+    def balance_groups(self, balance: Callable[[str, Sequence[str]], Balance | None]) -> None:
+        """From now on `balance` says whose turn it is in a queue group, by its name and nodes."""
+        self._wanted.balance = balance
+
+    def interests(self) -> tuple[Interest, ...]:
+        """What the cluster is told, sorted."""
+        return () if self._closed else self._here.interests()
+
+    def on_view(self, view: View) -> None:
+        """The cluster has changed."""
+        self._wanted.on_view(view)
+        self._trees.neighbours(view.broadcast_peers)
+        self.publisher.on_view(view)
+
+    def on_event(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        """An EVENT came in."""
+        if origin.is_client:
+            if self.for_clients is not None:
+                self.for_clients.publish(origin, envelope, ticket)
+            return
+        if envelope.id and self.on_numbered is not None:
+            self.on_numbered(origin, envelope, ticket)
+            return
+        self._n_received += 1
+        local = self._here.by_subject.get(envelope.to) or self._here.of(envelope.to)
+        deadline_at = self._loop.time() + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0
+        delivery = Delivery(envelope, origin.peer, deadline_at)
+        if envelope.meta is None or _GROUPS not in envelope.meta:
+            targets: Sequence[Subscription[Any]] = local.plain
+        else:
+            targets = self._named(local, envelope.meta[_GROUPS])
+        if not targets:
+            self._n_unwanted += 1
+        for subscription in targets:
+            subscription.deliver(delivery, ticket)
+
+    def _on_spread(self, publisher: str, event: Spread) -> None:
+        """An event came along a tree. They all come, whether or not they are wanted here."""
+        local = self._here.of(event.subject)
+        if not local.plain or (self.object_to is not None and self.object_to(publisher, "publish", event.subject)):
+            return
+        self._n_received += 1
+        deadline_at = self._loop.time() + event.deadline_ms / 1000 if event.deadline_ms else 0.0
+        delivery = Delivery(Envelope(_EVENT, event.subject, 0, 0, event.meta, event.body), publisher, deadline_at)
+        for subscription in local.plain:
+            subscription.deliver(delivery, _NO_TICKET)
+
+    def restrict(self, judge: Callable[[str], Callable[[str, str], Error | None] | None]) -> None:
+        """From now on members are sent only what they may hear; call it again when other rules are in force."""
+        self._wanted.restrict = judge
+        self._wanted.own_changed()
+
+    # -- for acknowledged delivery
+
+    def take_here(self, event: Envelope, group: str, ticket: Ticket, deadline_at: float) -> bool:
+        """Hand an event to a member of a group on this node at once; False if there is none."""
+        turns = self._here.of(event.to).groups.get(group)
+        if turns is None:
+            return False
+        envelope = Envelope(_EVENT, event.to, 0, 0, event.meta, event.body)
+        arrive(envelope)
+        turns.next().deliver(Delivery(envelope, self._node, deadline_at), ticket)
+        return True
+
+    def take(self, envelope: Envelope, peer: str, ticket: Ticket, deadline_at: float) -> Outcome:
+        """Hand over an event that came in and wants an ACK."""
+        local = self._here.of(envelope.to)
+        groups = None if envelope.meta is None else envelope.meta.get(MetaKey.GROUPS)
+        targets = local.plain if groups is None else self._named(local, groups)
+        if not targets:
+            self._n_unwanted += 1
+            return Outcome.ACCEPTED if groups is None else Outcome.REFUSED
+        if isinstance(ticket, NoTicket) and any(subscription.full for subscription in targets):
+            return Outcome.FULL  # it was sent without credit, and so would be dropped
+        self._n_received += 1
+        delivery = Delivery(envelope, peer, deadline_at)
+        for subscription in targets:
+            subscription.deliver(delivery, ticket)
+        return Outcome.ACCEPTED
+
+    # -- the end
+
+    @property
+    def handling(self) -> int:
+        """Subscriptions whose handlers have something to do."""
+        return sum(isinstance(subscription, HandledSubscription) and subscription.busy for subscription in self._here)
+
+    async def drain(self) -> None:
+        """Return when no event waits for a handler. What waits in iterators is their readers' affair."""
+        for subscription in self._here:
+            if isinstance(subscription, HandledSubscription):
+                await subscription.wait_idle()
+
+    async def close(self) -> None:
+        """End every subscription; what has arrived can still be read."""
+        self._closed = True
+        self._trees.close()
+        subscriptions = list(self._here)
+        for subscription in subscriptions:
+            subscription.end()
+            self._here.discard(subscription)
+        self._wanted.own_changed()
+        for task in self._tasks:
+            task.cancel()
+        handled = (each.cancel() for each in subscriptions if isinstance(each, HandledSubscription))
+        await asyncio.gather(*self._tasks, *handled, return_exceptions=True)
+
+    def stats(self) -> EventsStats:
+        dropped, failed, expired = self._here.counts()
+        return EventsStats(
+            published=self.publisher.published,
+            sent=self.publisher.sent,
+            unreachable=self.publisher.unreachable,
+            received=self._n_received,
+            unwanted=self._n_unwanted,
+            malformed=self._n_malformed,
+            dropped=dropped,
+            failed=failed,
+            expired=expired,
+            pending=sum(subscription.pending for subscription in self._here),
+            subscriptions=len(self._here),
+            trees=self._trees.stats(),
+        )
+
+    # -- subscriptions here
+
+    def _detach(self, subscription: Subscription[Any]) -> None:
+        if self._here.discard(subscription) and not self._closed:
+            self._wanted.own_changed()
+            self._soon(None)
+
+    async def _withdraw(self, subscription: Subscription[Any]) -> None:
+        if self._here.withdraw(subscription) and not self._closed:
+            self._wanted.own_changed()
+            await self._announced(None)
+
+    def _named(self, local: Local, names: object) -> list[Subscription[Any]]:
+        if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
+            self._n_malformed += 1
+            return []
+        targets = list(local.plain) if PLAIN_GROUP in names else []
+        targets += [local.groups[name].next() for name in dict.fromkeys(names) if name in local.groups]
+        return targets
+
+    # -- telling the cluster
+
+    async def _announced(self, timeout_s: float | None) -> tuple[str, ...]:
+        if timeout_s is None:
+            timeout_s = self._settings.subscribe_timeout_s
+        scope = scope_var.get()
+        if scope is not None and scope.deadline_at:
+            timeout_s = max(0.0, min(timeout_s, scope.deadline_at - self._loop.time()))
+        return await asyncio.shield(self._soon(timeout_s))
+
+    def _soon(self, timeout_s: float | None) -> "asyncio.Task[tuple[str, ...]]":
+        """One announcement for all changes of one loop pass: the record is sent whole each time."""
+        task = self._announcements.get(timeout_s)
+        if task is None:
+            task = self._announcements[timeout_s] = self._loop.create_task(self._announce_once(timeout_s))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+            task.add_done_callback(_look_at)
+        return task
+
+    async def _announce_once(self, timeout_s: float | None) -> tuple[str, ...]:
+        await loop_pass()
+        del self._announcements[timeout_s]  # what changes from here on is not in it
+        return await self._announce(timeout_s)
+
+
+def _look_at(task: "asyncio.Task[Any]") -> None:
+    """An announcement that nobody waits for any more may fail, too, and must not be reported as forgotten."""
+    if not task.cancelled():
+        task.exception()
+
+
+async def _invoke(incoming: Incoming) -> Any:
+    result = incoming.handler(*incoming.arguments)
+    return await result if inspect.isawaitable(result) else result

@@ -1,0 +1,203 @@
+"""Events along trees: where links are few, one that many nodes want goes from neighbour to neighbour (Plumtree).
+
+It crosses the `events` channel of every node, whoever wants it, on the user's loop: never where heartbeats go. A node
+whose loop stands passes nothing on; those behind it hear from their other neighbours that there is something, and ask.
+"""
+
+import asyncio
+import dataclasses
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgspec
+
+from fdn.errors import Unreachable
+from fdn.events.sequence import EventSequence
+from fdn.runtime.data_plane import DataPlane, Origin, Ticket
+from fdn.runtime.pump import CorePump
+from fdn.settings import EventSettings
+from fdn.topologies import plumtree
+from fdn.topologies.errors import RemoteProtocolError
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim import Tick
+from fdn.transports.channel import Channel
+from fdn.transports.parcel import Parcel
+from fdn.transports.transport import Connection
+from fdn.transports.wire.envelope import Envelope, Kind
+
+__all__ = ("EVENT_TREES", "EventTrees", "EventTreesStats", "Spread")
+
+EVENT_TREES: Final = "fdn.events"
+_SETTINGS: Final = plumtree.PlumtreeSettings()
+
+
+class Spread(msgspec.Struct, frozen=True, array_like=True):
+    """What travels: an event.
+
+    Attributes:
+        subject: Its subject.
+        meta: As in an envelope.
+        deadline_ms: What was left when it was published; 0: no end.
+        body: The payload, encoded.
+    """
+
+    subject: str
+    meta: dict[int, Any] | None
+    deadline_ms: int
+    body: msgspec.Raw
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class EventTreesStats:
+    """Counters since the start."""
+
+    plumtree: plumtree.PlumtreeStats
+    lost: int  # events that others have published and that never came
+    late: int  # that came when they were given up, and were dropped
+    malformed: int
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decoder = msgspec.msgpack.Decoder(Spread)
+
+
+class EventTrees:
+    """See the module. All methods belong to the data plane's loop.
+
+    Args:
+        node: Our own node id.
+        generation: Of our boot.
+        deliver: Called once with each event of another node: the node's id, and the event. In the order in which that
+            node spread them.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        generation: int,
+        plane: DataPlane,
+        settings: EventSettings,
+        loop: asyncio.AbstractEventLoop,
+        deliver: Callable[[str, Spread], None],
+    ) -> None:
+        self._node = NodeId(node)
+        self._data_links = plane.links
+        self._loop = loop
+        self._deliver = deliver
+        self._core = plumtree.Plumtree(self._node, generation, _SETTINGS)
+        self._sequence: EventSequence[tuple[str, Spread]] = EventSequence(settings.gap_s, _SETTINGS.missing_max)
+        self._pump = CorePump(loop, lambda: None)
+        self._driven = self._pump.drive(self._core, self._carry_out)
+        self._pump.drive(_Gaps(self._sequence), lambda event: self._deliver(*event))
+        self._peers: frozenset[str] = frozenset()
+        self._malformed = 0
+        plane.protocols[EVENT_TREES] = self._on_message
+
+    def neighbours(self, peers: frozenset[str]) -> None:
+        """These pass on what we send, and send us what others do."""
+        if peers == self._peers:
+            return
+        for peer in sorted(self._peers - peers):
+            self._driven.feed(plumtree.NeighborDown(NodeId(peer)))
+        for peer in sorted(peers - self._peers):
+            self._driven.feed(plumtree.NeighborUp(NodeId(peer)))
+        self._peers = peers
+
+    async def spread(self, event: Envelope, deadline_at: float) -> bool:
+        """Send an event to all other nodes, as soon as a neighbour has room.
+
+        Args:
+            event: Its body as `fdn.messages.payloads.encode` makes it.
+            deadline_at: Loop time after which nobody wants it; 0.0: no end.
+
+        Returns:
+            False if there is no neighbour, or the event is too large.
+        """
+        if not self._peers or type(event.body) is Parcel:
+            return False
+        body = event.body if isinstance(event.body, msgspec.Raw) else msgspec.Raw(_encode(event.body))
+        if len(body) > _SETTINGS.payload_bytes_max:
+            return False
+        await self._wait_room()
+        left_ms = max(1, int((deadline_at - self._loop.time()) * 1000)) if deadline_at else 0
+        payload = _encode(Spread(event.to, event.meta, left_ms, body))
+        if len(payload) > _SETTINGS.payload_bytes_max:
+            return False
+        self._driven.feed(plumtree.Broadcast(payload))
+        return True
+
+    def close(self) -> None:
+        """Pass nothing on any more. Idempotent."""
+        self._pump.close()
+
+    def stats(self) -> EventTreesStats:
+        return EventTreesStats(self._core.stats(), self._sequence.lost, self._sequence.late, self._malformed)
+
+    async def _wait_room(self) -> None:
+        """Return when a neighbour can take more. The others may be slower: they ask for what they miss."""
+        connections = self._connections()
+        if connections and all(connection.full for connection in connections):
+            waiting = [self._loop.create_task(connection.wait_room()) for connection in connections]
+            try:
+                await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                for each in waiting:
+                    each.cancel()
+
+    def _connections(self) -> list[Connection]:
+        found = []
+        for peer in self._core.eager_push_peers():
+            try:
+                connection = self._data_links.link(peer, Channel.EVENTS).connection
+            except Unreachable:
+                continue
+            if connection is not None:
+                found.append(connection)
+        return found
+
+    def _on_message(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        try:
+            if origin.is_client:
+                raise RemoteProtocolError("a client is nobody's neighbour")
+            message = plumtree.decode(envelope.body)
+        except RemoteProtocolError:
+            self._malformed += 1
+            return
+        self._driven.feed(plumtree.PlumtreeReceived(NodeId(origin.peer), message))
+
+    def _carry_out(self, effect: plumtree.PlumtreeEffect) -> None:
+        match effect:
+            case plumtree.PlumtreeSend(peer, message):
+                self._send(peer, message)
+            case plumtree.Delivered(id, payload) if id.root != self._node:
+                self._take(id, payload)
+            case _:
+                pass  # what is missed leaves a gap, which is given up in time
+
+    def _send(self, peer: str, message: plumtree.Message) -> None:
+        try:
+            link = self._data_links.link(peer, Channel.EVENTS)
+        except Unreachable:
+            return  # it has just gone
+        link.send_exempt(Envelope(Kind.CORE, EVENT_TREES, body=msgspec.Raw(plumtree.encode(message))))
+
+    def _take(self, id: plumtree.MessageId, payload: bytes) -> None:
+        try:
+            event = _decoder.decode(payload)
+        except (ValueError, RecursionError):
+            self._malformed += 1
+            return
+        now = self._loop.time()
+        for root, ready in self._sequence.take(id.root, id.generation, id.number, (id.root, event), now):
+            self._deliver(root, ready)
+
+
+class _Gaps:
+    """`EventSequence` as the pump drives it."""
+
+    def __init__(self, sequence: EventSequence[tuple[str, Spread]]) -> None:
+        self._sequence = sequence
+        self.next_deadline = sequence.next_deadline
+
+    def handle(self, input: Tick, now: float, /) -> list[tuple[str, Spread]]:
+        return self._sequence.expire(now)

@@ -1,0 +1,57 @@
+"""What becomes of what a handler returned or raised: the body of an answer, or a line in the log."""
+
+import asyncio
+from typing import Any
+
+from fdn.errors import BadRequest, Error, Overloaded, to_wire
+from fdn.messages.payloads import encode
+from fdn.messages.reporting import FailureLog
+
+__all__ = ("Results",)
+
+
+class Results:
+    """See the module.
+
+    Args:
+        node: Our own node id, which errors name.
+        body_bytes_max: A result that is larger cannot be sent.
+
+    Attributes:
+        failed: Handlers that raised something that is not an `fdn.Error`, and casts that failed.
+    """
+
+    def __init__(self, node: str, body_bytes_max: int, loop: asyncio.AbstractEventLoop) -> None:
+        self.failed = 0
+        self._node = node
+        self._body_bytes_max = body_bytes_max
+        self._log = FailureLog(loop, "%d cast(s) failed, the last to %s: %s")
+
+    def body_of(self, result: Any) -> Any:
+        """The body of an answer.
+
+        Raises:
+            BadRequest: The result cannot be sent, or is too large.
+        """
+        body = encode(result)
+        if body is not None and len(body) > self._body_bytes_max:
+            raise BadRequest(
+                f"a result of {len(body)} bytes exceeds data.body_bytes_max={self._body_bytes_max}",
+                hint="return less at once, or raise data.body_bytes_max on every node",
+            )
+        return body
+
+    def error_body(self, error: BaseException) -> Any:
+        """The body of an ERROR."""
+        if not isinstance(error, Error):
+            self.failed += 1
+        try:
+            return encode(to_wire(error, node=self._node))
+        except Exception as broken:  # a user's own error class; the caller must be answered all the same
+            return encode(to_wire(broken, node=self._node))
+
+    def report_failed_cast(self, target: str, error: BaseException) -> None:
+        """Nobody waits for a cast, so the log is where its failure shows."""
+        if not isinstance(error, Overloaded):
+            self.failed += 1
+        self._log.report(target, error)

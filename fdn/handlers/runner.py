@@ -1,0 +1,138 @@
+"""The coroutine of a job whose handler wants more than arguments: a context, streams, interceptors, a thread."""
+
+import asyncio
+import contextlib
+import contextvars
+from collections.abc import Awaitable, Coroutine, Mapping, Sequence
+from typing import Any
+
+from fdn.context import Context, Scope
+from fdn.handlers.jobs import STREAMED, CallJob, Job
+from fdn.handlers.request_items import RequestItems
+from fdn.handlers.results import Results
+from fdn.handlers.services import Relay
+from fdn.handlers.stream_flow import StreamSender
+from fdn.messages.interceptors import Dispatch, Incoming, Interceptor, compose_dispatch
+from fdn.messages.payloads import encode
+from fdn.transports.wire.envelope import Envelope, MetaKey
+
+__all__ = ("Runner",)
+
+
+class Runner:
+    """See the module.
+
+    Args:
+        node_name: For contexts.
+        interceptors: Around every handler.
+    """
+
+    def __init__(
+        self, node_name: str, results: Results, interceptors: Sequence[Interceptor], loop: asyncio.AbstractEventLoop
+    ) -> None:
+        self._node_name = node_name
+        self._results = results
+        self._loop = loop
+        self._intercept: Dispatch | None = compose_dispatch(interceptors, _invoke) if interceptors else None
+
+    def run(self, job: Job, scope: Scope) -> Coroutine[Any, Any, Any]:
+        """The coroutine, to be run in the context that this is called in.
+
+        Raises:
+            BadRequest: The body does not fit the handler.
+        """
+        method, envelope = job.method, job.envelope
+        if method.relay is not None:
+            return self._run_relay(job, method.relay, scope)
+        arguments = method.signature.arguments(envelope.body)
+        if self._intercept is None and method.plain:
+            coroutine: Coroutine[Any, Any, Any] = method.function(*arguments)
+            return coroutine
+        name = method.signature.context_name
+        about = self.context(job.origin.peer, envelope, scope)
+        keywords: dict[str, Any] = {} if name is None else {name: about}
+        if isinstance(job, CallJob):
+            if job.incoming is not None and method.signature.stream_name is not None:
+                keywords[method.signature.stream_name] = RequestItems(job.incoming, method.signature.stream_decoder)
+                job.incoming.open()
+            if job.sender is not None:
+                return self._run_stream(job, job.sender, arguments, keywords, about)
+        return self._run_job(job, arguments, keywords, about)
+
+    def context(self, caller: str, envelope: Envelope, scope: Scope) -> Context:
+        """What a handler is told about its message."""
+        return Context(
+            node=self._node_name,
+            caller=caller,
+            target=envelope.to,
+            trace_id=scope.trace_id.hex(),
+            span_id=scope.span_id.hex(),
+            deadline_at=scope.deadline_at,
+            headers=scope.headers or {},
+            redelivered=envelope.meta is not None and bool(envelope.meta.get(MetaKey.ATTEMPT)),
+        )
+
+    async def _run_job(
+        self, job: Job, arguments: tuple[Any, ...], keywords: Mapping[str, Any], context: Context
+    ) -> Any:
+        method = job.method
+
+        def handler(*values: Any) -> Any:
+            if method.service.executor is None or method.is_coroutine:
+                return method.function(*values, **keywords)
+            inner = contextvars.copy_context()
+            return self._loop.run_in_executor(
+                method.service.executor, lambda: inner.run(method.function, *values, **keywords)
+            )
+
+        incoming = Incoming(job.envelope.to, arguments, job.is_call, context, handler)
+        return await (_invoke if self._intercept is None else self._intercept)(incoming)
+
+    def _run_relay(self, job: Job, relay: Relay, scope: Scope) -> Coroutine[Any, Any, Any]:
+        if self._intercept is None:
+            return relay(job)
+        context = self.context(job.origin.peer, job.envelope, scope)
+
+        def handler(body: Any) -> Coroutine[Any, Any, Any]:
+            job.envelope.body = encode(body)  # an interceptor may have changed it
+            return relay(job)
+
+        incoming = Incoming(job.envelope.to, (job.envelope.body,), job.is_call, context, handler)
+        return _awaited(self._intercept(incoming))
+
+    async def _run_stream(
+        self,
+        job: CallJob,
+        sender: StreamSender,
+        arguments: tuple[Any, ...],
+        keywords: Mapping[str, Any],
+        context: Context,
+    ) -> object:
+        function, body_of, try_send = job.method.function, self._results.body_of, sender.try_send
+
+        async def handler(*values: Any) -> None:
+            async with contextlib.aclosing(function(*values, **keywords)) as items:
+                async for item in items:
+                    body = body_of(item)
+                    if not try_send(body):
+                        await sender.send(body)
+
+        incoming = Incoming(job.envelope.to, arguments, True, context, handler)
+        try:
+            await (_invoke if self._intercept is None else self._intercept)(incoming)
+        except Exception as error:
+            if not sender.items or job.cancelled:
+                raise
+            await sender.end(self._results.error_body(error))  # behind the items, which are good
+        else:
+            await sender.end()
+        return STREAMED
+
+
+async def _awaited(work: Awaitable[Any]) -> Any:
+    return await work
+
+
+async def _invoke(incoming: Incoming) -> Any:
+    result = incoming.handler(*incoming.arguments)
+    return await result if asyncio.iscoroutine(result) or asyncio.isfuture(result) else result

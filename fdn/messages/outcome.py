@@ -1,0 +1,13 @@
+"""The result of offering a message to a service or a subscription."""
+
+import enum
+
+__all__ = ("Outcome",)
+
+
+class Outcome(enum.Enum):
+    """What became of a message that was handed over."""
+
+    ACCEPTED = "accepted"
+    REFUSED = "refused"  # nobody here wants it: it may go elsewhere
+    FULL = "full"  # not now: it is to come again

@@ -1,0 +1,140 @@
+"""HTTP and DNS for whoever does not speak fdn: opened where the settings say so, and else not even imported."""
+
+import asyncio
+import dataclasses
+import logging
+import random
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Final
+
+from fdn.addresses import parse_listen
+from fdn.errors import ConfigError, Conflict
+from fdn.services.catalog import Catalog
+from fdn.services.registry.service import Registry
+from fdn.settings import Settings
+from fdn.transports.endpoint import Endpoint
+
+if TYPE_CHECKING:
+    from fdn.services.dns.service import DnsService
+    from fdn.services.http.service import HttpService
+
+__all__ = ("HttpDns", "OutsideStats")
+
+_log = logging.getLogger("fdn.services.outside")
+_PORTS_TRIED_MAX: Final = 64
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class OutsideStats:
+    """Questions of those who do not speak fdn, by HTTP and DNS."""
+
+    http_requests: int = 0
+    http_refused: int = 0  # not understood, or one too many
+    http_waiting: int = 0  # to be answered when there is something new
+    dns_answered: int = 0
+    dns_dropped: int = 0  # what was no question
+
+
+class HttpDns:
+    """See the module.
+
+    Args:
+        registry: Every instance.
+        settings: All settings of the node.
+        loop: That of the user's code.
+        first_index: See `Catalog`.
+    """
+
+    def __init__(
+        self, registry: Registry, settings: Settings, loop: asyncio.AbstractEventLoop, first_index: int
+    ) -> None:
+        self._registry = registry
+        self._settings = settings
+        self._loop = loop
+        self._catalog = Catalog(registry, first_index)
+        self._http: HttpService | None = None
+        self._dns: DnsService | None = None
+
+    @property
+    def http(self) -> str:
+        """Where HTTP is answered."""
+        return "" if self._http is None else self._http.address
+
+    @property
+    def dns(self) -> str:
+        """Where DNS is answered."""
+        return "" if self._dns is None else self._dns.address
+
+    async def open(self, node: str, node_id: str, address: str, is_ready: Callable[[], bool], seed: int) -> None:
+        """Listen where the settings say so.
+
+        Args:
+            node: This node's name.
+            node_id: Its id.
+            address: The host where others find it.
+            is_ready: Whether it takes new work.
+            seed: Of all chance.
+
+        Raises:
+            Conflict: A port is taken.
+            ConfigError: A library that is needed is not installed.
+        """
+        try:
+            if self._settings.http:
+                from fdn.services.http.consul import Consul
+                from fdn.services.http.service import HttpService
+
+                consul = Consul(self._catalog, self._settings.cluster, node, node_id, address)
+                self._http = HttpService(self._registry, self._catalog, consul, is_ready, self._loop)
+                await _open(self._http.open, self._settings.http)
+                _log.info("node %s answers HTTP at %s", node, self.http, extra={"node": node_id})
+            if self._settings.dns:
+                from fdn.services.dns.answers import DnsZone
+                from fdn.services.dns.service import DnsService
+
+                self._dns = DnsService(self._catalog, DnsZone(self._catalog, random.Random(seed)), self._loop)
+                await _open(self._dns.open, self._settings.dns)
+                _log.info("node %s answers DNS at %s", node, self.dns, extra={"node": node_id})
+        except ModuleNotFoundError as error:
+            key = "http" if self._http is None and self._settings.http else "dns"
+            raise ConfigError(
+                f"{key} needs {error.name}, which is not installed",
+                hint="install it with the clone's extra: pip install '/path/to/the/clone[http]'",
+                key=key,
+            ) from error
+
+    async def close(self) -> None:
+        """Answer no more. Idempotent."""
+        for service in (self._http, self._dns):
+            if service is not None:
+                await service.close()
+
+    def on_change(self) -> None:
+        """The registry has changed."""
+        if self._http is not None:
+            self._http.on_change()
+
+    def stats(self) -> OutsideStats:
+        """Counters of both."""
+        http, dns = self._http, self._dns
+        return OutsideStats(
+            http_requests=0 if http is None else http.requests,
+            http_refused=0 if http is None else http.refused,
+            http_waiting=0 if http is None else http.waiting,
+            dns_answered=0 if dns is None else dns.answered,
+            dns_dropped=0 if dns is None else dns.dropped,
+        )
+
+
+async def _open(listen: Callable[[Endpoint], Awaitable[None]], where: str) -> None:
+    """Listen at an address of the settings, or at the next port that is free."""
+    bind = parse_listen(where)
+    last = min(bind.port + _PORTS_TRIED_MAX, 65_535) if bind.search else bind.port
+    for port in range(bind.port, last + 1):
+        try:
+            await listen(dataclasses.replace(bind.base, port=port))
+        except Conflict:
+            if port == last:
+                raise
+        else:
+            return

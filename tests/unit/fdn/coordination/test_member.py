@@ -1,0 +1,125 @@
+"""Who founds, who votes, and who takes the place of the dead: on a virtual clock."""
+
+import asyncio
+
+import pytest
+
+from fdn.consensus.machine import Put
+from fdn.errors import BadRequest, NoQuorum
+from fdn.node import Node
+from fdn.settings import ConsensusSettings
+from fdn.testing import Cluster, until, virtual
+
+
+def roles(node: Node) -> dict[str, str]:
+    """By name, of the living."""
+    return {
+        member.name: member.standing.role
+        for member in node.members()
+        if member.standing is not None and member.status == "alive"
+    }
+
+
+@virtual
+async def test_those_who_are_expected_begin_together() -> None:
+    async with Cluster(expect=3) as cluster:
+        one = await cluster.start("n1", join=())
+        with pytest.raises(NoQuorum, match="3 nodes with expect=3"):
+            await one.kv.put("too", "early", timeout=1.0)
+        await cluster.start("n2")
+        await cluster.start("n3")
+        await until(lambda: sorted(roles(one).values()) == ["leader", "voter", "voter"], "all vote")
+
+
+@virtual
+async def test_a_dead_voter_is_replaced_by_a_spare() -> None:
+    async with Cluster(8) as cluster:
+        await cluster[0].kv.put("k", "v")
+        await until(lambda: sorted(roles(cluster[0]).values()).count("voter") == 4, "five vote")
+        await until(lambda: sorted(roles(cluster[0]).values()).count("learner") == 2, "two are spares")
+        dead = next(name for name, role in roles(cluster[0]).items() if role == "voter")
+        cluster.kill(dead)
+        survivor = next(node for node in cluster.nodes if node.name != dead)
+        await until(lambda: sorted(roles(survivor).values()).count("voter") == 4, "a spare votes")
+        await until(lambda: sorted(roles(survivor).values()).count("learner") == 2, "and has a successor")
+        assert await survivor.kv.get("k") is not None
+
+
+@virtual
+async def test_a_voter_that_died_a_moment_ago_keeps_its_place() -> None:
+    """It may only have been restarted."""
+    async with Cluster(8) as cluster:
+        await cluster[0].kv.put("k", "v")
+        await until(lambda: sorted(roles(cluster[0]).values()).count("voter") == 4, "five vote")
+        await until(lambda: sorted(roles(cluster[0]).values()).count("learner") == 2, "two are spares")
+        await cluster.advance(3.0)  # so that they are ready
+        survivor, *others = (cluster[name] for name, role in roles(cluster[0]).items() if role == "voter")
+        dead = others[0].id
+        cluster.kill(others[0].name)
+
+        def voters() -> tuple[str, ...]:
+            return next(it.standing.voters for it in survivor.members() if it.standing and it.standing.role == "leader")
+
+        await until(
+            lambda: next(it.status for it in survivor.members() if it.node == dead) == "dead", "it is held dead"
+        )
+        await cluster.advance(3.0)
+        assert dead in voters()
+        await until(lambda: dead not in voters(), "it is replaced")
+
+
+@virtual
+async def test_a_node_that_was_to_join_somebody_never_begins_alone() -> None:
+    async with Cluster(2) as cluster:
+        cluster.kill(0)
+        with pytest.raises(NoQuorum, match="it has not begun"):
+            await cluster[1].kv.put("k", "v", timeout=1.0)
+
+
+@virtual
+async def test_the_leader_hands_over_before_it_stops() -> None:
+    async with Cluster(3) as cluster:
+        await cluster[0].kv.put("k", "v")
+        await until(lambda: sorted(roles(cluster[0]).values()).count("voter") == 2, "three vote")
+        leader = next(name for name, role in roles(cluster[0]).items() if role == "leader")
+        other = next(node for node in cluster.nodes if node.name != leader)
+        await cluster[leader].stop()
+        assert "leader" in roles(other).values()
+
+
+@pytest.mark.parametrize("other", range(3))
+@virtual
+async def test_with_a_witness_half_of_those_with_data_may_die_at_once(other: int) -> None:
+    """Each pair with the leader in it; and what was answered is there."""
+    async with Cluster(4, seed=other, consensus=ConsensusSettings(learners_target=0)) as cluster:
+        await cluster[0].kv.put("k", "before")
+        witness = await cluster.start("w", consensus=ConsensusSettings(learners_target=0, witness=True))
+        await until(lambda: sorted(roles(witness).values()) == ["leader", *["voter"] * 3, "witness"], "all vote")
+        await cluster[0].kv.put("k", "v")
+        leader = next(name for name, role in roles(witness).items() if role == "leader")
+        followers = [name for name, role in roles(witness).items() if role == "voter"]
+        for dead in (leader, followers.pop(other)):
+            cluster.kill(dead)
+        row = await cluster[followers[0]].kv.get("k", timeout=1.0)
+        assert row is not None
+        assert row.value == b"v"
+        await witness.kv.put("k", "after", timeout=1.0)
+        row = await witness.kv.get("k", consistency="local")
+        assert row is not None, "it asks somebody who holds data"
+
+
+@virtual
+async def test_much_at_once_travels_in_several_messages() -> None:
+    async with Cluster(2) as cluster:
+        value = b"x" * 1_000_000  # 17 of them are more than a frame takes
+        for node in cluster.nodes:  # one of them leads, and the other asks it
+            await asyncio.gather(*(node.kv.put(f"k{number:02}", value) for number in range(20)))
+            rows = await asyncio.gather(*(node.kv.get(f"k{number:02}") for number in range(20)))
+            assert [row.value for row in rows if row is not None] == [value] * 20
+        follower = next(node for node in cluster.nodes if roles(node)[node.name] != "leader")
+        with pytest.raises(BadRequest, match="too much for one answer"):
+            await follower.kv.list()
+        assert len(await follower.kv.list(limit=10)) == 10
+        with pytest.raises(BadRequest, match="too much for one request"):
+            await follower.kv.txn(then=[Put(str(number), value) for number in range(20)])
+        await follower.kv.put("small", "1")

@@ -1,0 +1,63 @@
+from typing import Any
+
+import msgspec
+import pytest
+
+from fdn.consensus.claims import Enter, Kind, Leave, Push, Resize
+from fdn.consensus.identity import LogIndex
+from fdn.consensus.machine import (
+    Add,
+    Compare,
+    Delete,
+    Do,
+    Get,
+    Guard,
+    OpenSession,
+    Operator,
+    Property,
+    Put,
+    Txn,
+)
+from fdn.coordination.messages import Ask, CopyFor, LineFor, Question, WatchFor
+from fdn.coordination.permissions import objection
+from fdn.errors import Denied, Error
+
+TXN = Txn(
+    (Compare("a", Property.VERSION, Operator.EQUAL, 0),),
+    (Put("b", b""), Delete("c/d", True)),
+    (Get("e"), Add("f")),
+    (Guard(Kind.LOCK, "nightly", 1),),
+)
+OF_TXN = [("read", "a"), ("write", "b"), ("write", "c/>"), ("read", "e"), ("write", "f"), ("hold", "lock/nightly")]
+
+
+@pytest.mark.parametrize(
+    ("about", "body", "acts"),
+    [
+        (Ask.READ, Get("a/b"), [("read", "a/b")]),
+        (Ask.LOCAL_READ, Get("a/b", True), [("read", "a/>")]),
+        (Ask.WATCH, WatchFor("a/", True, 0, 1.0), [("read", "a/>")]),
+        (Ask.COPY, CopyFor(7), [("read", ">")]),
+        (Ask.LINE, LineFor(Kind.QUEUE, ""), [("hold", "queue/>")]),
+        (Ask.RENEW, 7, []),
+        (Ask.COMMAND, OpenSession("n1", 1.0), []),
+        (Ask.COMMAND, Do(LogIndex(1), 1, 0, TXN), OF_TXN),
+        (Ask.COMMAND, Do(LogIndex(1), 1, 0, Enter(Kind.ELECTION, "chief")), [("hold", "election/chief")]),
+        (Ask.COMMAND, Do(LogIndex(1), 1, 0, Leave(Kind.BARRIER, "gate", 1)), [("hold", "barrier/gate")]),
+        (Ask.COMMAND, Do(LogIndex(1), 1, 0, Push("jobs", b"")), [("hold", "queue/jobs")]),
+        (Ask.COMMAND, Do(LogIndex(1), 1, 0, Resize("db", 3)), [("hold", "semaphore/db")]),
+        (Ask.COMMAND, "no command", []),
+    ],
+)
+def test_what_a_question_does(about: Ask, body: Any, acts: list[tuple[str, str]]):
+    question = Question(1, about, msgspec.msgpack.encode(body))
+    asked: list[tuple[str, str]] = []
+
+    def allow(*act: str) -> Error | None:
+        asked.append(act)  # type: ignore[arg-type]
+        return None
+
+    assert objection(question, allow) is None
+    assert asked == acts
+    denied = Denied("no")
+    assert objection(question, lambda act, what: denied) is (denied if acts else None)

@@ -1,0 +1,72 @@
+import msgspec
+import pytest
+
+from fdn.messages.offers import (
+    Interest,
+    Offer,
+    Offers,
+    decode_interests,
+    decode_offer,
+    decode_offers,
+    encode_offers,
+    split_offers,
+)
+
+
+def test_there_and_back():
+    offers = Offers((Offer("math", ("add", "sub"), "1.2", ("cpu",)), Offer("who")))
+    assert decode_offers(encode_offers(offers)) == offers
+    assert encode_offers(offers) == encode_offers(Offers(offers.services))
+
+
+NONSENSE = [
+    b"",
+    b"\xc0",
+    b"\xc1",
+    b"\x93",
+    b"\x91" * 3000,
+    msgspec.msgpack.encode({"services": 7}),
+    b"\x81\xa8services\x91\x81\xa4name\xa1\xff",  # no UTF-8
+]
+
+
+@pytest.mark.parametrize("encoded", NONSENSE, ids=lambda encoded: encoded[:12].hex())
+def test_what_a_peer_of_another_version_wrote_offers_nothing(encoded: bytes):
+    assert decode_offers(encoded) == Offers()
+
+
+def test_unknown_fields_are_ignored():
+    encoded = msgspec.msgpack.encode({"services": [{"name": "math", "colour": "red"}], "more": [1]})
+    assert decode_offers(encoded) == Offers((Offer("math"),))
+
+
+def test_interests_travel_along_and_cost_nothing_where_there_are_none():
+    offers = Offers((Offer("math"),), (Interest("orders.>"), Interest("orders.>", "billing")))
+    assert decode_offers(encode_offers(offers)) == offers
+    assert encode_offers(Offers((Offer("math"),))) == msgspec.msgpack.encode({"services": [{"name": "math"}]})
+
+
+def test_each_service_by_itself():
+    offers = Offers((Offer("math", ("add",)), Offer("who")), (Interest("a"),), (Offer("db", external=True),))
+    encoded = encode_offers(offers)
+    assert [decode_offer(part) for part in split_offers(encoded)] == [*offers.services, *offers.aside]
+    assert decode_interests(encoded) == offers.interests
+
+
+@pytest.mark.parametrize("encoded", NONSENSE, ids=lambda encoded: encoded[:12].hex())
+def test_nonsense_has_no_parts(encoded: bytes):
+    assert [decode_offer(part) for part in split_offers(encoded)] in ([], [None])
+    assert decode_interests(encoded) == ()
+    assert decode_offer(encoded) is None
+
+
+def test_what_versions_before_the_registry_must_not_call_they_do_not_see():
+    class Former(msgspec.Struct):
+        name: str
+        methods: tuple[str, ...] = ()
+
+    class FormerOffers(msgspec.Struct):
+        services: tuple[Former, ...] = ()
+
+    encoded = encode_offers(Offers((Offer("math", labels={"zone": "eu"}),), aside=(Offer("who", ready=False),)))
+    assert msgspec.msgpack.decode(encoded, type=FormerOffers) == FormerOffers((Former("math"),))

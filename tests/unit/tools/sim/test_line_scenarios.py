@@ -1,0 +1,21 @@
+"""What the simulator proves of locks; that it would notice is shown by the planted bugs in tests/mutants/lines."""
+
+import pytest
+
+from tools.sim import line_scenarios
+from tools.sim.report import run_seeds
+
+SCENARIOS = {scenario.name: scenario for scenario in line_scenarios.SCENARIOS}
+
+
+@pytest.mark.parametrize("name", ["locks", "locks-clocks"])
+def test_holds_over_seeds(name):
+    runs = run_seeds(SCENARIOS[name], range(2))
+    assert sum(done.figures["fenced"] for done in runs) > 0, "somebody was stopped for too long, and tried to write"
+    for done in runs:
+        assert done.figures["ok"] > 400
+
+
+def test_without_tokens_writes_are_lost():
+    runs = run_seeds(SCENARIOS["locks-unguarded"], range(2))
+    assert sum(done.figures["lost"] for done in runs) > 0

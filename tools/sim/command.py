@@ -1,0 +1,261 @@
+"""`sim`: plays a scenario of `tools.sim` with many seeds; of one that fails it says how to see it again.
+
+Or it makes a study: measures what a paper measured, and prints the figures of both.
+"""
+
+import argparse
+import concurrent.futures
+import contextlib
+import functools
+import gc
+import json
+import os
+import sys
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from tools import lines_real, mutants, raft_real
+from tools.sim import Run, Scenario, run
+from tools.sim.scenarios import SCENARIOS, STUDIES
+from tools.sim.study import Study, StudyRequest
+
+__all__ = ("play",)
+
+_SEEDS_PER_JOB: Final = 10
+_MUTANTS: Final = "`mutants` instead of a scenario plays each planted bug of tests/mutants until a seed sees it."
+_REAL: Final = (
+    "`raft-real` is no simulation: it kills, stops and cuts off real nodes while clients use their store; `lines-real` "
+    "does so while they use locks and all that is like them, registers and what converges."
+)
+
+
+def play(arguments: Sequence[str]) -> int:
+    """Play, and return 1 if a seed failed."""
+    if arguments[:1] == ["mutants"]:
+        return _hunt(arguments[1:])
+    if arguments[:1] == ["raft-real"]:
+        return raft_real.play(arguments[1:])
+    if arguments[:1] == ["lines-real"]:
+        return lines_real.play(arguments[1:])
+    options = _parse(arguments)
+    if options.patch is not None:
+        return _play_patched(options.patch, arguments)
+    if options.scenario in STUDIES:
+        return _study(STUDIES[options.scenario], options)
+    scenario = SCENARIOS[options.scenario]
+    failed = 0
+    runs = []
+    for done in _runs(scenario, options):
+        runs.append(done)
+        if done.failure is not None:
+            failed += 1
+            print(f"{done}\n", file=sys.stderr, flush=True)
+            if not options.keep_going:
+                break
+    if options.json:
+        print(json.dumps(_summary(scenario, runs), indent=2))
+    else:
+        print("\n".join(_table(scenario, runs)))
+    return 1 if failed else 0
+
+
+def _study(study: Study, options: argparse.Namespace) -> int:
+    live, begun_at = sys.stderr.isatty(), time.monotonic()
+    gc.set_threshold(200_000, 20, 20)  # millions of objects live to the end, and are searched again and again in vain
+
+    def progress(text: str) -> None:
+        if live:
+            print(f"\r\x1b[K{study.name}: {text}", end="", file=sys.stderr, flush=True)
+        else:
+            # In one piece: branches speak at the same time.
+            print(f"{study.name}: {text}, {time.monotonic() - begun_at:.0f} s\n", end="", file=sys.stderr, flush=True)
+
+    request = StudyRequest(
+        nodes=options.nodes or study.nodes,
+        seed=options.seed,
+        messages=options.messages or study.messages,
+        cycles=options.cycles or study.cycles,
+        edges=options.edges,
+        seeds=options.study_seeds or study.seeds,
+        trace=options.trace,
+        progress=progress,
+    )
+    begun = _cpu_s()
+    result = {
+        "study": study.name,
+        "simulated": True,
+        "nodes": request.nodes,
+        "seed": request.seed,
+        "messages": request.messages,
+        "cycles": request.cycles,
+        **study.measure(request),
+        "cpu_s": _cpu_s() - begun,
+    }
+    if live:
+        print("\r\x1b[K", end="", file=sys.stderr)
+    if options.json:
+        print(json.dumps(result, indent=2))
+    else:
+        head = f"{study.name}, simulated: {request.nodes:,} nodes, seed {request.seed}, {request.cycles} cycles"
+        print("\n".join((head, *study.table(result))))
+    return 0
+
+
+def _cpu_s() -> float:
+    """Of this process and of those that it has waited for."""
+    return sum(os.times()[:4])
+
+
+def _parse(arguments: Sequence[str]) -> argparse.Namespace:
+    width = max(map(len, (*SCENARIOS, *STUDIES)))
+    every: tuple[Mapping[str, Scenario | Study], ...] = (SCENARIOS, STUDIES)
+    scenarios, studies = (
+        "\n".join(f"  {name:<{width}}  {it.summary} ({it.nodes} nodes)" for name, it in them.items()) for them in every
+    )
+    parser = argparse.ArgumentParser(
+        prog="python3 -m tools sim",
+        description=f"All of it in virtual time. {_MUTANTS} {_REAL}\n\n"
+        f"scenarios, for many seeds:\n{scenarios}\n\nstudies:\n{studies}",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("scenario", choices=[*SCENARIOS, *STUDIES], metavar="SCENARIO")
+    parser.add_argument("--seeds", type=_positive, default=None, metavar="N", help="how many seeds (10)")
+    parser.add_argument("--seed", type=int, default=0, metavar="S", help="the first of them; alone: only this one (0)")
+    parser.add_argument("--nodes", type=_positive, default=None, metavar="N", help="how many processes")
+    parser.add_argument(
+        "--faults", type=_places, default=None, metavar="I,J", help="of the seed's schedule only these, or `none`"
+    )
+    parser.add_argument("--messages", type=_positive, default=None, metavar="N", help="of a study: broadcasts a figure")
+    parser.add_argument("--cycles", type=_positive, default=None, metavar="N", help="of a study: cycles beforehand")
+    parser.add_argument(
+        "--edges", type=Path, default=None, metavar="FILE", help="of hyparview: links and hops, as JSON lines"
+    )
+    parser.add_argument(
+        "--trace",
+        type=Path,
+        default=None,
+        metavar="FILE",
+        help="of partition: each node's view over time, as JSON lines",
+    )
+    parser.add_argument(
+        "--patch", type=Path, default=None, metavar="FILE", help="plant a bug first, in a scratch copy of the source"
+    )
+    parser.add_argument("--no-shrink", action="store_true", help="do not look for the faults that a failure takes")
+    parser.add_argument("--keep-going", action="store_true", help="play the other seeds, too, when one has failed")
+    parser.add_argument("--json", action="store_true", help="a summary for programs instead of the table")
+    options = parser.parse_args(arguments)
+    options.study_seeds = options.seeds
+    if options.seeds is None:
+        # A seed that is named is meant alone, as in the command that replays a failure.
+        options.seeds = 1 if any(it == "--seed" or it.startswith("--seed=") for it in arguments) else 10
+    if options.faults is not None and options.seeds != 1:
+        parser.error("--faults names places in the schedule of one seed; say --seed S")
+    return options
+
+
+def _hunt(arguments: Sequence[str]) -> int:
+    parser = argparse.ArgumentParser(prog="python3 -m tools sim mutants", description=_MUTANTS)
+    parser.add_argument("names", nargs="*", metavar="NAME", help="only these, as raft/vote-twice")
+    parser.add_argument("--seeds", type=_positive, default=100, metavar="N", help="at most, for each (100)")
+    parser.add_argument("--json", action="store_true", help="for programs instead of the table")
+    options = parser.parse_args(arguments)
+    try:
+        return mutants.hunt(options.names, options.seeds, options.json)
+    except ValueError as error:
+        parser.error(str(error))
+
+
+def _play_patched(patch: Path, arguments: Sequence[str]) -> int:
+    """The same command, but for the patch, in a copy that has it."""
+    rest, skip = [], False
+    for argument in arguments:
+        if skip or argument.startswith("--patch="):
+            skip = False
+        elif argument == "--patch":
+            skip = True
+        else:
+            rest.append(argument)
+    try:
+        return mutants.play_patched(patch, rest)
+    except (OSError, ValueError) as error:
+        print(error, file=sys.stderr)
+        return 2
+
+
+def _runs(scenario: Scenario, options: argparse.Namespace) -> Iterator[Run]:
+    """In the order of the seeds, whichever is done first."""
+    begun = time.monotonic()
+    live = sys.stderr.isatty()
+    seeds = range(options.seed, options.seed + options.seeds)
+    play_one = functools.partial(
+        run, scenario, nodes=options.nodes, only=options.faults, shrink_runs_max=0 if options.no_shrink else 100
+    )
+    # Each seed is a world of its own, so they are spread over the processors once there are enough to be worth it.
+    jobs = min(os.cpu_count() or 1, options.seeds // _SEEDS_PER_JOB)
+    with concurrent.futures.ProcessPoolExecutor(jobs) if jobs > 1 else contextlib.nullcontext() as pool:
+        done = map(play_one, seeds) if pool is None else pool.map(play_one, seeds)
+        try:
+            for number, it in enumerate(done, start=1):
+                if live:
+                    text = f"{scenario.name}: {number} of {options.seeds}"
+                    print(f"\r\x1b[K{text}", end="" if number < options.seeds else "\r\x1b[K", file=sys.stderr)
+                elif number % 100 == 0:
+                    took = time.monotonic() - begun
+                    print(f"{scenario.name}: {number} of {options.seeds}, {took:.0f} s", file=sys.stderr)
+                yield it
+        finally:
+            if pool is not None:
+                pool.shutdown(cancel_futures=True)
+
+
+def _summary(scenario: Scenario, runs: Sequence[Run]) -> dict[str, Any]:
+    """Everything in virtual time, as the name of each says."""
+    good = [it for it in runs if it.failure is None]
+    figures = {
+        name: {"min": min(values), "mean": sum(values) / len(values), "max": max(values)}
+        for name in (good[0].figures if good else ())
+        if (values := [it.figures[name] for it in good])
+    }
+    return {
+        "scenario": scenario.name,
+        "simulated": True,
+        "nodes": runs[0].nodes,
+        "seeds": [it.seed for it in runs],
+        "violations": len(runs) - len(good),
+        "steps": sum(it.event_count for it in runs),
+        "virtual_hours": sum(it.virtual_s for it in runs) / 3600.0,
+        "figures_virtual": figures,
+        "failures": [
+            {"seed": it.seed, "reason": it.failure.reason, "command": it.failure.command}
+            for it in runs
+            if it.failure is not None
+        ],
+        "runs": [{"seed": it.seed, "digest": it.digest, "figures": dict(it.figures)} for it in runs],
+    }
+
+
+def _table(scenario: Scenario, runs: Sequence[Run]) -> list[str]:
+    summary = _summary(scenario, runs)
+    head = (
+        f"{scenario.name}, {summary['nodes']} nodes: {len(runs)} seeds, {summary['violations']} failed; "
+        f"{summary['steps']:,} events, {summary['virtual_hours']:.2f} virtual hours"
+    )
+    lines = [head]
+    for name, figure in summary["figures_virtual"].items():
+        lines.append(f"  {name:<16}{figure['min']:>14,.3f}{figure['mean']:>14,.3f}{figure['max']:>14,.3f}")
+    if len(lines) > 1:
+        lines.insert(1, f"  {'':<16}{'least':>14}{'mean':>14}{'most':>14}")
+    return lines
+
+
+def _positive(text: str) -> int:
+    number = int(text)
+    if number < 1:
+        raise ValueError(text)
+    return number
+
+
+def _places(text: str) -> tuple[int, ...]:
+    return () if text == "none" else tuple(int(place) for place in text.split(","))

@@ -1,0 +1,82 @@
+"""Large clusters in which all know all, and nobody comes or goes: what everybody knows is held once.
+
+Ten thousand members with tables of ten thousand entries would be a hundred million entries, and gigabytes. Here each
+has a table of its own changes over one that all share, and a place in one order in which all are probed.
+"""
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Final, TypeVar
+
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim import Claim
+
+__all__ = ("Everybody", "Layer")
+
+_Value = TypeVar("_Value")
+_ABSENT: Final[Any] = object()
+
+
+class Layer(dict[NodeId, _Value]):
+    """What one node has written, over what all have; itself left out. Nothing that is shared can be taken away.
+
+    Args:
+        below: Shared.
+        me: Whose table it is.
+    """
+
+    __slots__ = ("_below", "_me")
+
+    def __init__(self, below: Mapping[NodeId, _Value], me: NodeId) -> None:
+        super().__init__()
+        self._below = below
+        self._me = me
+
+    def __missing__(self, key: NodeId) -> _Value:
+        if key == self._me:
+            raise KeyError(key)
+        return self._below[key]
+
+    def get(self, key: NodeId, default: Any = None) -> Any:
+        own = super().get(key, _ABSENT)
+        if own is not _ABSENT:
+            return own
+        return default if key == self._me else self._below.get(key, default)
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._below and key != self._me
+
+    def __len__(self) -> int:
+        return len(self._below) - 1
+
+    def __iter__(self) -> Iterator[NodeId]:
+        return (key for key in self._below if key != self._me)
+
+    def values(self) -> Any:
+        """In the order of what is shared."""
+        return [self[key] for key in self]
+
+
+class Everybody:
+    """All members of a cluster, as all of them know them.
+
+    Args:
+        claims: What each says of itself.
+    """
+
+    def __init__(self, claims: Mapping[NodeId, Claim]) -> None:
+        self._claims = claims
+        self._unmeasured: dict[NodeId, float | None] = dict.fromkeys(claims)
+        self._places = {node: place for place, node in enumerate(claims)}
+        self._order = 2 * list(claims)  # nobody comes to the end of it, who begins behind himself
+
+    def known_to(self, me: NodeId) -> Layer[Claim]:
+        """The others, for the table of members."""
+        return Layer(self._claims, me)
+
+    def watched_by(self, me: NodeId) -> Layer[float | None]:
+        """The others, for the prober."""
+        return Layer(self._unmeasured, me)
+
+    def order_for(self, me: NodeId) -> tuple[list[NodeId], int]:
+        """In which order to probe, and from which place on: in each interval everybody is probed once."""
+        return self._order, self._places[me] + 1

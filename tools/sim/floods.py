@@ -1,0 +1,57 @@
+"""Broadcasts over an overlay at rest, at the price of a graph search.
+
+A flood that meets only open links to living nodes changes nothing: who gets it, and after how many hops, can be read
+off the graph. Only one that meets a dead neighbour is played message by message, as the links it uses then fail and the
+views are repaired. The hops are those of `OverlayNetwork.flood` with a constant latency.
+"""
+
+from collections.abc import Mapping
+
+from fdn.topologies.identity import NodeId
+from tools.sim.graphs import distances
+from tools.sim.overlay_network import OverlayNetwork
+
+__all__ = ("Floods",)
+
+
+class Floods:
+    """Broadcasts one after the other, while nothing else happens.
+
+    Args:
+        network: At rest, and left alone but for these floods.
+    """
+
+    def __init__(self, network: OverlayNetwork) -> None:
+        self._network = network
+        self._read()
+
+    def hops(self, origin: NodeId) -> Mapping[NodeId, int]:
+        """Send one; returns who got it after how many hops, the origin included."""
+        if self._is_quiet(origin):
+            return distances(self._open, origin)
+        flood = self._network.flood(origin)
+        self._network.settle()
+        self._read()
+        return flood.hops
+
+    def reached(self, origin: NodeId) -> int:
+        """Send one; returns how many got it, the origin included."""
+        return self._sizes[origin] if self._is_quiet(origin) else len(self.hops(origin))
+
+    def _is_quiet(self, origin: NodeId) -> bool:
+        if origin not in self._sizes:
+            found = distances(self._open, origin)
+            is_quiet = self._network.is_frozen or self._broken.isdisjoint(found)
+            self._sizes.update(dict.fromkeys(found, len(found) if is_quiet else 0))
+        return self._sizes[origin] > 0
+
+    def _read(self) -> None:
+        hosts = self._network.hosts
+        self._open: dict[NodeId, tuple[NodeId, ...]] = {}
+        self._broken: set[NodeId] = set()  # they will find a neighbour dead
+        self._sizes: dict[NodeId, int] = {}  # of the components that were asked for; 0: some link is broken
+        for host in self._network.living():
+            linked = [peer for peer in host.overlay.neighbours() if peer in host.links and host.links[peer].open]
+            self._open[host.id] = tuple(peer for peer in linked if hosts[peer].up)
+            if len(self._open[host.id]) < len(linked):
+                self._broken.add(host.id)

@@ -1,0 +1,281 @@
+"""Clients that take locks, permits, leadership and items, and meet at a barrier, and write down what they were told.
+
+Each has two sessions, as a node has: one asks, lasts, and makes sure that nothing is done twice; the other is the lease
+on which its claims stand, and ends when the client is stopped for too long. While it holds a lock a client counts up a
+number that is not its own: it reads, waits, and writes one more, guarded by its token or not.
+"""
+
+import dataclasses
+from collections.abc import Callable, Generator, Sequence
+from typing import Any, Final
+
+from fdn.consensus.claims import Claim, Enter, Kind, Leave, Push
+from fdn.consensus.identity import LogIndex
+from fdn.consensus.machine import (
+    Command,
+    Do,
+    Failure,
+    Guard,
+    OpenSession,
+    Operation,
+    Put,
+    Txn,
+    TxnResult,
+    encode_command,
+)
+from fdn.coordination.lease import Lease, LeaseState
+from tools.sim.history import History
+from tools.sim.history import Operation as Noted
+from tools.sim.process import Process
+from tools.sim.state_machine import Reply, Request
+
+__all__ = ("BARRIER_SIZE", "COUNTER", "SEMAPHORE_SIZE", "SIZES", "VERBS", "LineClient", "LineClientSettings")
+
+COUNTER: Final = "counter"
+SEMAPHORE_SIZE: Final = 3
+BARRIER_SIZE: Final = 2
+SIZES: Final = {Kind.SEMAPHORE: SEMAPHORE_SIZE, Kind.BARRIER: BARRIER_SIZE}
+VERBS: Final = {Kind.QUEUE: ("take", "done"), Kind.BARRIER: ("meet", "part")}  # to get in, and out again
+_LONG_S: Final = 10_000.0
+_REPEAT_S: Final = 0.3  # without an answer another member is asked
+_LOOK_S: Final = 0.05  # between two looks at a claim that waits
+
+Script = Generator["Request | float", Any, Any]
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class LineClientSettings:
+    """How a client behaves.
+
+    Attributes:
+        servers: The members that it may ask.
+        kinds: What it uses.
+        ttl_s: Of its lease.
+        guarded: Writes carry the token.
+        clocks_hold: Nobody's clock goes wrong, so no lease may end before its time.
+        ends_at_s: It takes nothing new after this much virtual time.
+    """
+
+    servers: Sequence[str]
+    kinds: Sequence[Kind] = (*Kind,)
+    ttl_s: float = 1.0
+    guarded: bool = True
+    clocks_hold: bool = True
+    ends_at_s: float
+
+
+class LineClient:
+    """The program of one client; see the module.
+
+    Args:
+        settings: See there.
+        history: Where it writes down what it does.
+        number: Its number in the history.
+        process: Where it runs.
+
+    Attributes:
+        counted: Writes to the counter that it was told were done.
+        answered_at: When it was last answered, by the world's clock.
+    """
+
+    def __init__(self, settings: LineClientSettings, history: History, number: int, process: Process) -> None:
+        self._settings = settings
+        self._history = history
+        self._number = number
+        self._process = process
+        self._serial = 0
+        self._server = settings.servers[number % len(settings.servers)]
+        self._asked: dict[int, tuple[Request, float, Callable[[Any], None]]] = {}  # and when to ask again
+        self._script: Script = self._live()
+        self._wakes_at: float | None = None
+        self._session = 0
+        self._sequence = 0
+        self._lease_session = 0
+        self._lease = Lease(0.0, 0.0)
+        self._renews_at: float | None = None
+        self._expiries: dict[int, Noted] = {}  # of the claims it has, by their number in the history
+        self._claims = 0
+        self._lives_true = 0.0  # no lease may end before this true time
+        self.counted = 0
+        self.answered_at = 0.0
+
+    # -- the program
+
+    def on_start(self) -> None:
+        self._go_on(None)
+
+    def on_message(self, sender: str, message: Reply) -> None:
+        asked = self._asked.get(message.serial)
+        if asked is None:
+            return  # answered before
+        if message.refused or (message.output is None and asked[0].op == "renew"):
+            self._server = message.leader or self._another()
+            self._asked[message.serial] = (asked[0], self._process.now + _LOOK_S, asked[2])
+            return
+        del self._asked[message.serial]
+        self.answered_at = self._process.world.now
+        asked[2](message.output)
+
+    def on_tick(self) -> None:
+        now = self._process.now
+        for serial, (request, again_at, done) in list(self._asked.items()):
+            if again_at <= now:
+                self._asked[serial] = (request, now + _REPEAT_S, done)
+                self._process.send(self._server, request)
+                self._server = self._another()
+        if self._renews_at is not None and self._renews_at <= now:
+            self._renew()
+        if self._wakes_at is not None and self._wakes_at <= now:
+            self._wakes_at = None
+            self._go_on(None)
+
+    def next_deadline(self) -> float | None:
+        times = [again_at for _, again_at, _ in self._asked.values()]
+        return min([at for at in (*times, self._wakes_at, self._renews_at) if at is not None], default=None)
+
+    def on_greeting(self, sender: str, greeting: Any) -> None:
+        """Nobody dials a client."""
+
+    def on_closed(self, peer: str) -> None:
+        """It holds no links."""
+
+    # -- asking
+
+    def _go_on(self, answer: Any) -> None:
+        """Run the script up to its next question, or its next pause."""
+        try:
+            wanted = self._script.send(answer)
+        except StopIteration:
+            self._renews_at = None
+            return
+        if isinstance(wanted, Request):
+            self._ask(wanted, self._go_on)
+        else:
+            self._wakes_at = self._process.now + wanted
+
+    def _ask(self, request: Request, done: Callable[[Any], None]) -> None:
+        self._asked[request.serial] = (request, self._process.now + _REPEAT_S, done)
+        self._process.send(self._server, request)
+
+    def _request(self, op: str, key: str = "", input: Any = None) -> Request:
+        self._serial += 1
+        return Request(self._serial, op, key, input)
+
+    def _command(self, command: Command) -> Request:
+        return self._request("command", input=encode_command(command))
+
+    def _do(self, operation: Operation) -> Request:
+        self._sequence += 1
+        return self._command(Do(LogIndex(self._session), self._sequence, self._sequence - 1, operation))
+
+    def _another(self) -> str:
+        return self._process.rng.choice(self._settings.servers)
+
+    # -- the lease
+
+    def _renew(self) -> None:
+        sent_at, true_at, session = self._process.now, self._process.world.now, self._lease_session
+        self._renews_at = sent_at + self._settings.ttl_s / 3
+
+        def renewed(lives: bool) -> None:
+            if session != self._lease_session:
+                return
+            if not lives:
+                self._lease = self._lease.ended()
+                return
+            self._lease = self._lease.renewed(sent_at, self._process.now)
+            self._lives_until(true_at + self._settings.ttl_s)
+
+        self._ask(self._request("renew", input=session), renewed)
+
+    def _lives_until(self, true_at: float) -> None:
+        if self._settings.clocks_hold:
+            self._lives_true = true_at
+            for expiry in self._expiries.values():
+                expiry.invoke_ns = max(expiry.invoke_ns, round(true_at * 1e9))
+
+    @property
+    def _is_safe(self) -> bool:
+        return self._lease.state(self._process.now) is not LeaseState.EXPIRED
+
+    # -- what it does
+
+    def _live(self) -> Script:
+        settings, rng = self._settings, self._process.rng
+        self._session = yield self._command(OpenSession(self._process.name, _LONG_S))
+        while self._process.world.elapsed_s < settings.ends_at_s:
+            if not self._is_safe:
+                self._expiries.clear()
+                sent_at, true_at = self._process.now, self._process.world.now
+                self._lease_session = yield self._command(OpenSession(self._process.name, settings.ttl_s))
+                self._lease = Lease(settings.ttl_s, sent_at)
+                self._lives_until(true_at + settings.ttl_s)
+                self._renews_at = self._process.now
+            yield from self._use(rng.choice(settings.kinds))
+            yield 0.1 * rng.random()
+
+    def _use(self, kind: Kind) -> Script:
+        rng, name = self._process.rng, f"{kind}"
+        for _ in range(rng.randint(0, 2) if kind is Kind.QUEUE else 0):
+            item = f"{self._process.name}-{self._process.life}-{self._serial}"
+            push = self._history.invoke(self._number, "push", name, item)
+            self._history.ok(push, (yield self._do(Push(name, item.encode()))) and None)
+        self._claims += 1
+        me = f"{self._process.name}-{self._process.life}-{self._claims}"
+        permits = rng.randint(1, SEMAPHORE_SIZE) if kind is Kind.SEMAPHORE else 1
+        size = SIZES.get(kind, 0)
+        verb = VERBS.get(kind, ("acquire", "release"))[0]
+        taken = self._history.invoke(self._number, verb, name, [me, permits] if kind not in VERBS else me)
+        self._expiries[self._claims] = self._history.invoke(self._number, "expire", name, me)
+        self._lives_until(self._lives_true)
+        claim = yield self._do(
+            Enter(kind, name, size, permits, value=me.encode(), session=self._lease_session)
+        )  # fmt: skip
+        if isinstance(claim, Failure):
+            self._history.fail(taken)
+            self._lease = self._lease.ended()
+            return
+        number, gives_up_at = claim.number, self._process.now + 3.0 * rng.random()
+        while claim is not None and not claim.token and self._is_safe and self._process.now < gives_up_at:
+            yield _LOOK_S
+            claim = yield self._request("claim", input=[kind, name, number])
+        if claim is not None and claim.token:
+            self._history.ok(taken, claim.item.value.decode() if claim.item else claim.token)
+            yield from self._hold(kind, name, me, claim)
+        yield from self._let_go(kind, name, me, number, taken)
+
+    def _hold(self, kind: Kind, name: str, me: str, claim: Claim) -> Script:
+        rng = self._process.rng
+        if kind is Kind.ELECTION:
+            observed = self._history.invoke(self._number, "observe", name)
+            self._history.ok(observed, (yield self._request("line", input=[kind, name])))
+        if kind is not Kind.LOCK:
+            yield 0.3 * rng.random()
+            return
+        for _ in range(rng.randint(1, 3)):
+            if not self._is_safe:
+                return  # it looks, and may be stopped right after
+            value = int((yield self._request("get", COUNTER)) or b"0")
+            yield 0.3 * rng.random()
+            guards = (Guard(kind, name, claim.token),) if self._settings.guarded else ()
+            write = self._history.invoke(self._number, "write", name, me)
+            result = yield self._do(Txn(then=(Put(COUNTER, b"%d" % (value + 1)),), guards=guards))
+            done = isinstance(result, TxnResult)
+            self.counted += done
+            if self._settings.guarded:
+                self._history.ok(write, done)
+
+    def _let_go(self, kind: Kind, name: str, me: str, number: int, taken: Noted) -> Script:
+        release = self._history.invoke(self._number, VERBS.get(kind, ("acquire", "release"))[1], name, me)
+        left = yield self._do(Leave(kind, name, number))
+        if taken.return_ns is None:  # it gave up waiting, and may have got it just then
+            if left is None:
+                return  # what became of it nobody knows
+            if not left.token:
+                self._history.fail(taken)
+                self._history.fail(release)
+                return
+            self._history.ok(taken, left.item.value.decode() if left.item else left.token)
+        self._history.ok(release, left is not None)
+        if left is not None:
+            self._expiries.pop(self._claims)

@@ -1,0 +1,72 @@
+"""An operator who cannot leave a Raft group alone: members come and go, and leadership is handed over.
+
+These are faults like any other, in the schedule of a seed, so a failing run is shrunk to the changes that it takes.
+"""
+
+import dataclasses
+import random
+from collections.abc import Callable, Sequence
+
+from fdn.consensus.identity import NodeId
+from fdn.consensus.raft import ChangeMembers, TransferLeadership
+from tools.sim.faults import Fault
+from tools.sim.raft_member import RaftMember
+from tools.sim.simulation import Simulation
+
+__all__ = ("Change", "HandOver", "changes")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Change:
+    """Whoever leads is asked to make these the members."""
+
+    at_s: float
+    voters: tuple[str, ...]
+    learners: tuple[str, ...] = ()
+    lasts_s: float = 0.0
+
+    def begin(self, simulation: Simulation) -> Callable[[], object]:
+        voters = frozenset(map(NodeId, self.voters))
+        learners = frozenset(map(NodeId, self.learners))
+        _ask_all(simulation, lambda request: ChangeMembers(request, voters, learners))
+        return _nothing
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class HandOver:
+    """Whoever leads is asked to hand over; to the one furthest along if nobody is named."""
+
+    at_s: float
+    target: str | None = None
+    lasts_s: float = 0.0
+
+    def begin(self, simulation: Simulation) -> Callable[[], object]:
+        target = None if self.target is None else NodeId(self.target)
+        _ask_all(simulation, lambda request: TransferLeadership(request, target))
+        return _nothing
+
+
+def changes(rng: random.Random, names: Sequence[str], seconds: float, per_minute: float) -> tuple[Fault, ...]:
+    """Draw changes of members, three or five of these names voting, and hand-overs."""
+    made: list[Fault] = []
+    at_s = rng.expovariate(per_minute / 60.0)
+    while at_s < seconds:
+        if rng.random() < 0.3:
+            made.append(HandOver(at_s, rng.choice([None, *names])))
+        else:
+            voters = rng.sample(names, rng.choice((3, min(5, len(names)))))
+            learners = [name for name in names if name not in voters and rng.random() < 0.3]
+            made.append(Change(at_s, tuple(sorted(voters)), tuple(learners)))
+        at_s += rng.expovariate(per_minute / 60.0)
+    return tuple(made)
+
+
+def _ask_all(simulation: Simulation, make: Callable[[int], ChangeMembers | TransferLeadership]) -> None:
+    """Those that do not lead refuse."""
+    for process in simulation.processes.values():
+        if process.up and isinstance(process.program, RaftMember):
+            process.call(process.program.ask, make)
+
+
+def _nothing() -> None:
+    pass

@@ -1,0 +1,244 @@
+"""What must hold of Raft under every fault there is: nothing answered is lost, and what was answered has an order.
+
+Clients put, get and compare-and-set while the nemesis is loose; the properties of figure 3.2 are checked as things
+happen, and afterwards that the group serves again, that all stores are equal, and that the history of the clients is
+linearizable.
+"""
+
+import dataclasses
+import functools
+import itertools
+import math
+from collections.abc import Sequence
+from typing import Final
+
+from fdn.consensus.raft import RaftSettings
+from tools.sim import faults, linearizability
+from tools.sim.faults import KINDS, ClockFault, Crash, Cut, Fault, Pause
+from tools.sim.history import History, Outcome, write_gap_s
+from tools.sim.kv import KvClient, KvClientSettings
+from tools.sim.raft_changes import changes
+from tools.sim.raft_member import RaftMember, RaftMemberSettings
+from tools.sim.raft_watch import RaftWatch
+from tools.sim.report import Figures, Scenario, Violation
+from tools.sim.simulation import Simulation
+
+__all__ = ("SCENARIOS",)
+
+_LOOSE_S: Final = 20.0
+_SERVES_AGAIN_S: Final = 10.0
+_SETTLES_S: Final = 5.0
+_WORKED_OFF_S: Final = 60.0  # by a disk that was slow: simulated members do not write at once what has gathered
+_CLIENTS: Final = 4
+
+# Small, so that what large settings make rare happens all the time.
+_SETTINGS: Final = RaftSettings(
+    append_bytes_max=512,
+    append_entries_max=2,
+    inflight_messages_max=4,
+    apply_bytes_max=64,
+    snapshot_after_entries=40,
+    trailing_entries=5,
+    snapshot_chunk_bytes=64,
+)
+# A voter whose clock runs fast takes its promise back too early: no lease holds beyond `clock_drift_max`. What tries a
+# lease most are a leader that is stopped and goes on as if nothing had happened, and clocks that jump (`_plan_leases`).
+_LEASE_SETTINGS: Final = dataclasses.replace(_SETTINGS, lease_s=0.25)
+_LEASE_KINDS: Final = (*(kind for kind in KINDS if kind != "drift"), *("pause",) * 12)
+_JUMPS: Final = 12
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class _Group:
+    """What is put up.
+
+    Attributes:
+        raft: Settings of the core.
+        lease_reads: Gets are content with a lease.
+        spares_count: Nodes beside the founders that may be added.
+        has_witness: The last of the founders holds no data.
+        write_gap_max_s: So long at most may nobody be told that a write was done.
+    """
+
+    raft: RaftSettings = _SETTINGS
+    lease_reads: bool = False
+    spares_count: int = 0
+    has_witness: bool = False
+    write_gap_max_s: float = math.inf
+
+    def members(self, count: int) -> RaftMemberSettings:
+        """Settings of all members, `count` of them founders."""
+        founders = tuple(f"n{number}" for number in range(count))
+        return RaftMemberSettings(
+            raft=self.raft,
+            voters=founders,
+            spares=tuple(f"s{number}" for number in range(self.spares_count)),
+            witnesses=founders[-1:] if self.has_witness else (),
+            lease_reads=self.lease_reads,
+        )
+
+
+_CHANGING: Final = _Group(spares_count=2)
+
+
+def _plan(kinds: Sequence[str], simulation: Simulation, count: int) -> tuple[Fault, ...]:
+    names = _Group().members(count).voters
+    return faults.plan(simulation.world.rng("faults"), names, _LOOSE_S, kinds, per_minute=60.0)
+
+
+def _plan_changes(simulation: Simulation, count: int) -> tuple[Fault, ...]:
+    members = _CHANGING.members(count)
+    names = (*members.voters, *members.spares)
+    schedule = faults.plan(simulation.world.rng("faults"), names, _LOOSE_S, KINDS, per_minute=60.0)
+    return (*schedule, *changes(simulation.world.rng("changes"), names, _LOOSE_S, per_minute=30.0))
+
+
+def _plan_elections(simulation: Simulation, count: int) -> tuple[Fault, ...]:
+    rng, names = simulation.world.rng("faults"), _Group().members(count).voters
+    kinds = ("crash", "kill", "partition", "slow", "loss", "slow-disk")
+    return faults.plan(rng, names, _LOOSE_S, kinds, per_minute=400.0, lasts_s=(0.01, 0.5))
+
+
+def _plan_leases(simulation: Simulation, count: int) -> tuple[Fault, ...]:
+    """Beside the rest, one is cut off, and just then the clocks of all others jump: if it led, is its lease over?"""
+    rng, names = simulation.world.rng("jumps"), _Group().members(count).voters
+    made = [*_plan(_LEASE_KINDS, simulation, count)]
+    for at_s in (rng.uniform(0.0, _LOOSE_S - 1.0) for _ in range(_JUMPS)):
+        alone = rng.choice(names)
+        others = tuple(name for name in names if name != alone)
+        made.append(Cut(at_s, 0.3, (alone,), others))
+        made += [ClockFault(at_s + 0.005, 0.0, name, jump_s=1.0) for name in others]
+    return tuple(made)
+
+
+def _plan_half(simulation: Simulation, count: int) -> tuple[Fault, ...]:
+    """Half of those that hold data go at one instant: each half, in each way, as the seeds go on."""
+    data = _Group().members(count).voters[:-1]
+    halves = [*itertools.combinations(data, len(data) // 2)]
+    way, place = divmod(simulation.world.seed, len(halves))
+    at_s, lasts_s = 3.0 + simulation.world.rng("faults").random(), 8.0
+    match way % 4:
+        case 0:
+            return tuple(Crash(at_s, lasts_s, name, power=False) for name in halves[place])
+        case 1:
+            return tuple(Crash(at_s, lasts_s, name) for name in halves[place])
+        case 2:
+            return tuple(Pause(at_s, lasts_s, name) for name in halves[place])
+        case _:
+            names = (*_Group().members(count).voters, *_client_names())
+            return (Cut(at_s, lasts_s, halves[place], tuple(it for it in names if it not in halves[place])),)
+
+
+def _client_names() -> list[str]:
+    return [f"c{number}" for number in range(_CLIENTS)]
+
+
+def _play(group: _Group, simulation: Simulation, count: int, schedule: Sequence[Fault]) -> Figures:
+    watch, history = RaftWatch(), History(simulation.world)
+    members = group.members(count)
+    names = (*members.voters, *members.spares)
+    for name in names:
+        simulation.add(name, functools.partial(RaftMember, members, watch))
+    clients = KvClientSettings(servers=names, ends_at_s=_LOOSE_S + _SERVES_AGAIN_S, pause_s=0.1, repeat_s=0.05)
+    for number, name in enumerate(_client_names()):
+        simulation.add(name, functools.partial(KvClient, clients, history, number))
+    faults.unleash(simulation, schedule)
+    simulation.run(_LOOSE_S + 1e-6)
+    calm = simulation.world.now
+    if simulation.run(_SERVES_AGAIN_S, lambda: all(it.answered_at > calm for it in _clients(simulation))) is None:
+        raise Violation(f"not all clients were served within {_SERVES_AGAIN_S:g} s after the last fault")
+    recovery_s = simulation.world.now - calm
+    for name in _client_names():
+        simulation.processes[name].crash()
+    if simulation.run(_WORKED_OFF_S, lambda: _disks_are_idle(watch)) is None:
+        raise Violation(f"a disk is still behind {_WORKED_OFF_S:g} s after the last write")
+    simulation.run(_SETTLES_S)
+    _same_stores(simulation, watch)
+    operations = history.operations
+    gap_s = write_gap_s(operations)
+    if gap_s > group.write_gap_max_s:
+        raise Violation(f"nobody could write for {gap_s:.3f} s; expected {group.write_gap_max_s:g} s at most")
+    verdict = linearizability.check(operations)
+    if not verdict.linearizable:
+        raise Violation(str(verdict))
+    return {
+        "operations": len(operations),
+        "ok": sum(it.outcome is Outcome.OK for it in operations),
+        "unknown": sum(it.outcome is Outcome.UNKNOWN for it in operations),
+        "terms": max(watch.leaders, default=0),
+        "faults": len(schedule),
+        "recovery_s": recovery_s,
+        "write_gap_s": gap_s,
+        "checker_steps": verdict.steps,
+    }
+
+
+def _clients(simulation: Simulation) -> list[KvClient]:
+    programs = (process.program for process in simulation.processes.values())
+    return [program for program in programs if isinstance(program, KvClient)]
+
+
+def _disks_are_idle(watch: RaftWatch) -> bool:
+    return all(it.stable_index == it.last_index for it in (core.status() for core in watch.cores.values()))
+
+
+def _same_stores(simulation: Simulation, watch: RaftWatch) -> None:
+    """All members hold the same, and no change of members is left half done."""
+    configuration = watch.cores[watch.leaders[max(watch.leaders)]].status().configuration
+    if configuration.is_joint:
+        raise Violation(f"{configuration} is still joint after {_SETTLES_S:g} s of quiet")
+    dumps = {}
+    for name in sorted(configuration.members - {*configuration.witnesses}):
+        member = simulation.processes[name].program
+        assert isinstance(member, RaftMember)
+        dumps[name] = member.store.dump()
+    first = min(dumps)
+    for name, dump in dumps.items():
+        if dump != dumps[first]:
+            raise Violation(f"the stores of {first} and {name} differ after {_SETTLES_S:g} s of quiet")
+
+
+SCENARIOS: Final = (
+    Scenario(
+        name="raft",
+        summary="twenty seconds of every fault, disks included: linearizable, served again, all stores equal",
+        nodes=3,
+        plan=functools.partial(_plan, tuple(KINDS)),
+        play=functools.partial(_play, _Group()),
+    ),
+    Scenario(
+        name="raft-elections",
+        summary="seven faults a second, all short, so that elections and crashes meet",
+        nodes=3,
+        plan=_plan_elections,
+        play=functools.partial(_play, _Group()),
+    ),
+    Scenario(
+        name="raft-members",
+        summary="every fault while members come and go, and leadership is handed over; two spares beside them",
+        nodes=3,
+        plan=_plan_changes,
+        play=functools.partial(_play, _CHANGING),
+    ),
+    Scenario(
+        name="raft-witness",
+        summary="every fault on four voters and a witness",
+        nodes=5,
+        plan=functools.partial(_plan, tuple(KINDS)),
+        play=functools.partial(_play, _Group(has_witness=True)),
+    ),
+    Scenario(
+        name="raft-half",
+        summary="half of the voters with data go at once, in four ways; with a witness writes resume within a second",
+        nodes=5,
+        plan=_plan_half,
+        play=functools.partial(_play, _Group(has_witness=True, write_gap_max_s=1.0)),
+    ),
+    Scenario(
+        name="raft-lease",
+        summary="every fault but clocks that drift past the bound, with lease reads",
+        nodes=3,
+        plan=_plan_leases,
+        play=functools.partial(_play, _Group(raft=_LEASE_SETTINGS, lease_reads=True)),
+    ),
+)

@@ -1,0 +1,185 @@
+"""What must hold of a Raft group after every step: figure 3.2 of the dissertation, and what its proof rests on.
+
+The watch sees all members at once, which no member can. It looks at what the cores say of themselves and at what they
+send, so that a bug shows where it is made and not where, with luck, it does harm; the harm itself is for the history of
+the clients to show.
+"""
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from fdn.consensus.identity import LogIndex, Term
+from fdn.consensus.raft import (
+    Configuration,
+    Durable,
+    Entry,
+    Message,
+    Persist,
+    Raft,
+    RaftStatus,
+    Restore,
+    Role,
+    Snapshot,
+)
+from fdn.consensus.raft.messages import AppendEntriesReply, PreVote, PreVoteReply, RequestVoteReply
+from tools.sim.report import Violation
+
+__all__ = ("RaftWatch", "SyncedLog")
+
+_NOTHING: Final = (Term(0), LogIndex(0))
+
+
+class SyncedLog:
+    """What the disk of one member holds for certain, whatever its core believes.
+
+    Attributes:
+        term: The newest that was synced.
+        last_index: Where the log ends.
+    """
+
+    def __init__(self, durable: Durable) -> None:
+        self.term = durable.term
+        self._begin(durable.snapshot, durable.entries)
+
+    def _begin(self, snapshot: Snapshot, entries: Sequence[Entry] = ()) -> None:
+        self._base_index = self.last_index = snapshot.index
+        self._terms: dict[LogIndex, Term] = {}
+        self._take(entries)
+
+    def _take(self, entries: Sequence[Entry]) -> None:
+        for entry in entries:
+            self._terms[entry.index] = entry.term
+            self.last_index = entry.index
+
+    def on_synced(self, write: Persist | Restore) -> None:
+        """A write is done."""
+        self.term = write.term
+        if isinstance(write, Restore):
+            self._begin(write.snapshot)
+        else:
+            self._take(write.entries)
+
+    def holds(self, index: LogIndex, term: Term) -> bool:
+        """Whether this entry is there, or in the snapshot."""
+        return index <= self._base_index or (index <= self.last_index and self._terms[index] == term)
+
+
+class RaftWatch:
+    """Watches a whole group.
+
+    Attributes:
+        leaders: By term.
+        applied: What was applied at each index, by anybody.
+        answered_index: Of the last entry whose effect any client was told.
+        cores: The core of each member, in its last life.
+    """
+
+    def __init__(self) -> None:
+        self.leaders: dict[int, str] = {}
+        self.applied: dict[int, Entry] = {}
+        self.answered_index = LogIndex(0)
+        self.cores: dict[str, Raft] = {}
+        self._seen: dict[str, RaftStatus] = {}
+        self._synced: dict[str, SyncedLog] = {}
+        self._votes: dict[tuple[str, int], str] = {}
+        self._claims: dict[str, tuple[Term, LogIndex]] = {}  # the last term in which a member said what it holds
+
+    def on_start(self, name: str, raft: Raft, durable: Durable) -> None:
+        """A life begins, with what the disk kept."""
+        self.cores[name] = raft
+        self._synced[name] = SyncedLog(durable)
+        self._seen[name] = raft.status()
+        self._check_claims(name, raft.status())
+
+    def on_synced(self, name: str, write: Persist | Restore) -> None:
+        """A write of a member is on its disk."""
+        self._synced[name].on_synced(write)
+
+    def on_step(self, name: str) -> None:
+        """A member has taken an input: nothing goes back, leaders are as they must be, and commits have a quorum.
+
+        Raises:
+            Violation: As all others here.
+        """
+        raft, before = self.cores[name], self._seen[name]
+        now = self._seen[name] = raft.status()
+        if now.term < before.term or (now.term == before.term and before.voted_for not in (None, now.voted_for)):
+            raise Violation(f"{name} takes back a vote or a term: {before} became {now}")
+        if now.commit_index < before.commit_index or now.applied_index < before.applied_index:
+            raise Violation(f"{name} takes back what was committed: {before} became {now}")
+        if not now.snapshot_index <= now.applied_index <= now.commit_index <= now.last_index:
+            raise Violation(f"the indexes of {name} are in disorder: {now}")
+        self._check_claims(name, now)
+        if now.stable_index > before.stable_index:
+            self._check_disk(name, now.stable_index)
+        if now.role is not Role.LEADER:
+            return
+        if before.role is not Role.LEADER or before.term != now.term:
+            self.on_leader(name, raft)
+        if now.commit_index > before.commit_index:
+            self._check_quorum(name, now, before.configuration)
+
+    def on_leader(self, name: str, raft: Raft) -> None:
+        """Election safety and leader completeness."""
+        status = raft.status()
+        known = self.leaders.setdefault(status.term, name)
+        if known != name:
+            raise Violation(f"election safety: {known} and {name} both lead in term {status.term}")
+        held = {entry.index: entry.term for entry in raft.entries()}
+        for index, entry in self.applied.items():
+            if index >= status.first_index and entry.term < status.term and held.get(LogIndex(index)) != entry.term:
+                raise Violation(
+                    f"leader completeness: {name}, leader of term {status.term}, lacks entry {index} of term "
+                    f"{entry.term}, which was committed"
+                )
+
+    def on_applied(self, name: str, entries: Iterable[Entry]) -> None:
+        """State machine safety."""
+        for entry in entries:
+            known = self.applied.setdefault(entry.index, entry)
+            if known != entry:
+                raise Violation(f"state machine safety: {name} applies {entry} where another applied {known}")
+
+    def on_send(self, name: str, peer: str, message: Message) -> None:
+        """Nothing is said that the disk does not hold, and no vote is given twice, whatever was forgotten between."""
+        synced = self._synced[name]
+        if message.term > synced.term and not isinstance(message, PreVote | PreVoteReply):
+            raise Violation(f"{name} sends {message}, and its disk knows of term {synced.term} only")
+        match message:
+            case RequestVoteReply(granted=True):
+                given = self._votes.setdefault((name, message.term), peer)
+                if given != peer:
+                    raise Violation(f"{name} votes for {peer} in term {message.term}, and had voted for {given}")
+            case AppendEntriesReply(rejected=False):
+                if message.match_index > synced.last_index:
+                    raise Violation(
+                        f"{name} claims to hold {message.match_index}, and its disk ends at {synced.last_index}"
+                    )
+                self._claims[name] = max((message.term, message.match_index), self._claims.get(name, _NOTHING))
+
+    def _check_claims(self, name: str, now: RaftStatus) -> None:
+        """What a member told the leader of a term that it holds stays there for that term at least."""
+        term, index = self._claims.get(name, _NOTHING)
+        if now.term == term and now.last_index < index:
+            raise Violation(f"{name} lost entries up to {index}, which it had told its leader to hold: {now}")
+
+    def _check_disk(self, name: str, index: LogIndex) -> None:
+        """What a member takes to be on its disk is there, and not another entry in its place."""
+        term = next((entry.term for entry in self.cores[name].entries() if entry.index == index), None)
+        if term is not None and not self._synced[name].holds(index, term):
+            raise Violation(f"{name} believes that its disk holds {index} of term {term}, and it does not")
+
+    def _check_quorum(self, name: str, leader: RaftStatus, configuration: Configuration) -> None:
+        """What a leader commits is on the disks of a majority of each half of the configuration that was in force, and
+        is of its own term: that of earlier ones could yet be replaced (figure 3.7).
+        """
+        index = leader.commit_index
+        term = next(entry.term for entry in self.cores[name].entries() if entry.index == index)
+        if term != leader.term:
+            raise Violation(f"{name}, leader of term {leader.term}, commits {index} of term {term} by counting copies")
+        for half in configuration.halves:
+            holders = [node for node in half if node in self._synced and self._synced[node].holds(index, term)]
+            if 2 * len(holders) <= len(half):
+                raise Violation(
+                    f"{name}, leader of term {leader.term}, commits {index}, which {holders} hold, of {half}"
+                )

@@ -1,0 +1,211 @@
+"""Replicas of registers, and clients that read and write them and write down what they were told.
+
+The clients drive `fdn.consensus.registers.Operation` as a node does: they ask again as long as there is time, turn to
+stand-ins where the quorum is a sloppy one, and go on repairing when the answer is out.
+"""
+
+import dataclasses
+import math
+import zlib
+from typing import Any, Final
+
+import msgspec
+
+from fdn.consensus.registers import Ask, Copies, Load, Operation, Quorum, Register, Stamp, Store
+from tools.sim.disk import DiskOutcome
+from tools.sim.history import History
+from tools.sim.history import Operation as Noted
+from tools.sim.process import Process
+
+__all__ = ("RegisterClient", "RegisterClientSettings", "RegisterReplica")
+
+_KEYS_MAX: Final = 10_000
+_SERIALS_A_LIFE: Final = 1_000_000
+_CHECK_BYTES: Final = 4
+_HAND_OVER_S: Final = 0.5
+_REPEAT_S: Final = 0.2
+_GIVE_UP_S: Final = 3.0
+_REPAIR_S: Final = 1.0  # after the answer, for replicas that are behind
+
+
+class _Kept(msgspec.Struct, frozen=True, array_like=True):
+    key: str
+    register: Register
+    owner: str
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decoder = msgspec.msgpack.Decoder(_Kept)
+
+
+class RegisterReplica:
+    """The program of one replica: what it has said to hold is on its disk."""
+
+    def __init__(self, process: Process) -> None:
+        self._process = process
+        self._hands_over_at = process.now + _HAND_OVER_S
+        self.copies = Copies(_KEYS_MAX, _KEYS_MAX)
+        for record in process.disk.records():
+            if zlib.crc32(record[_CHECK_BYTES:]) == int.from_bytes(record[:_CHECK_BYTES]):  # else it was torn
+                kept = _decoder.decode(record[_CHECK_BYTES:])
+                self.copies.store(kept.key, kept.register, kept.owner)
+
+    def on_start(self) -> None:
+        """What there was has been read."""
+
+    def on_message(self, sender: str, message: Any) -> None:
+        """A question of a client, or an answer of another replica that was handed something."""
+        match message:
+            case (serial, key, None, _):
+                self._process.send(sender, (serial, self.copies.load(key)))
+            case (serial, key, Register() as register, owner):
+                body = _encode(_Kept(key, register, owner))
+
+                def done(outcome: DiskOutcome) -> None:
+                    assert outcome is DiskOutcome.DURABLE
+                    self.copies.store(key, register, owner)
+                    self._process.send(sender, (serial, None))
+
+                self._process.persist([zlib.crc32(body).to_bytes(_CHECK_BYTES) + body], done)
+            case ((key, stamp), None):
+                self.copies.handed_over(sender, key, stamp)
+
+    def on_tick(self) -> None:
+        """Hand over what is kept for others."""
+        self._hands_over_at = self._process.now + _HAND_OVER_S
+        for owner in self.copies.owners():
+            for key, register in self.copies.owed(owner):
+                self._process.send(owner, ((key, register.stamp), key, register, ""))
+
+    def next_deadline(self) -> float | None:
+        return self._hands_over_at
+
+    def on_greeting(self, sender: str, greeting: Any) -> None:
+        """Nobody dials."""
+
+    def on_closed(self, peer: str) -> None:
+        """It holds no links."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class RegisterClientSettings:
+    """How a client behaves.
+
+    Attributes:
+        quorum: Whom it asks, and how many must answer.
+        stand_ins: For a sloppy quorum; None for one that is none.
+        keys: What it reads and writes.
+        ends_at_s: It begins nothing new after this much virtual time.
+    """
+
+    quorum: Quorum
+    stand_ins: tuple[str, ...] | None = None
+    keys: tuple[str, ...] = ("a", "b")
+    ends_at_s: float
+
+
+class RegisterClient:
+    """The program of one client; it has one operation at a time.
+
+    Args:
+        settings: See there.
+        history: Where it writes down what it does.
+        number: Its number in the history.
+        process: Where it runs.
+
+    Attributes:
+        answered_at: When it was last answered, by the world's clock.
+        answered: The stamp of the last write to each key that it was told is done.
+    """
+
+    def __init__(self, settings: RegisterClientSettings, history: History, number: int, process: Process) -> None:
+        self._settings = settings
+        self._history = history
+        self._number = number
+        self._process = process
+        self._serial = process.life * _SERIALS_A_LIFE  # a late answer to a former life must not meet a new question
+        self._asked: dict[int, tuple[Ask, float]] = {}  # and when to ask again
+        self._operation = Operation(settings.quorum)
+        self._key = ""
+        self._noted: Noted | None = None
+        self._next_at = process.now + 0.1 * process.rng.random()  # when to begin the next one, or to give this one up
+        self.answered_at = 0.0
+        self.answered: dict[str, Stamp] = {}
+
+    def on_start(self) -> None:
+        """It begins with its first tick."""
+
+    def on_message(self, sender: str, message: Any) -> None:
+        """A replica has answered."""
+        serial, register = message
+        ask, _ = self._asked.pop(serial, (None, 0.0))
+        if isinstance(ask, Load):
+            self._send(self._operation.loaded(ask, register))
+        elif ask is not None:
+            self._operation.stored(ask)
+        if self._noted is not None and self._operation.is_done:
+            result = self._operation.result
+            if self._noted.op == "put":
+                self._history.ok(self._noted)
+                self.answered[self._key] = result.stamp
+            else:
+                self._history.ok(self._noted, None if result.value is None else result.value.decode())
+            self._noted = None
+            self.answered_at = self._process.world.now
+            self._next_at = self._process.now + _REPAIR_S * self._process.rng.random() ** 4
+
+    def on_tick(self) -> None:
+        now = self._process.now
+        if now >= self._next_at:
+            self._begin()
+            return
+        for serial, (ask, again_at) in list(self._asked.items()):
+            if again_at <= now:
+                other = self._operation.failed(ask)
+                if other is not None:
+                    del self._asked[serial]
+                self._send([other or ask], None if other is not None else serial)
+
+    def next_deadline(self) -> float | None:
+        times = [again_at for _, again_at in self._asked.values()]
+        return min([*times, self._next_at])
+
+    def on_greeting(self, sender: str, greeting: Any) -> None:
+        """Nobody dials a client."""
+
+    def on_closed(self, peer: str) -> None:
+        """It holds no links."""
+
+    def _begin(self) -> None:
+        settings, rng, now = self._settings, self._process.rng, self._process.now
+        self._asked.clear()
+        self._noted = None  # what became of the last one, if it is not over, nobody knows
+        if self._process.world.elapsed_s >= settings.ends_at_s:
+            self._next_at = math.inf
+            return
+        self._next_at = now + _GIVE_UP_S
+        self._key = rng.choice(settings.keys)
+        new: tuple[bytes] | None = None
+        if rng.random() < 0.5:
+            new = (f"{self._process.name}-{self._process.life}-{self._serial}".encode(),)
+        self._noted = self._history.invoke(
+            self._number, "get" if new is None else "put", self._key, None if new is None else new[0].decode()
+        )
+        self._operation = Operation(
+            settings.quorum,
+            new,
+            rng.getrandbits(60),
+            counter_min=0 if settings.stand_ins is None else int(1000 * now),
+            stand_ins=settings.stand_ins,
+        )
+        self._send(self._operation.begin())
+
+    def _send(self, asks: list[Ask], serial: int | None = None) -> None:
+        for ask in asks:
+            if serial is None:
+                self._serial += 1
+            number = serial or self._serial
+            self._asked[number] = (ask, self._process.now + _REPEAT_S)
+            register = ask.register if isinstance(ask, Store) else None
+            owner = "" if ask.node == ask.replica else ask.replica
+            self._process.send(ask.node, (number, self._key, register, owner))
