@@ -5,6 +5,7 @@ import click
 from fdn.cli.checks import Verdict, examine
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
+from fdn.cli.member_checks import examine_members
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column
 from fdn.cli.security_checks import examine_security
@@ -23,7 +24,7 @@ def command(invocation: Invocation) -> int:
     """Check this machine, its settings and keys for what fdn needs.
 
     Each source of `discovery.sources` is asked once. With keys, or a node that runs, it looks for mistakes that let
-    strangers in or keep members out, too, and for services that are not well.
+    strangers in or keep members out, too, for members that report a problem, and for services that are not well.
 
     Exit status 9 when a check fails; a warning alone does not count.
     """
@@ -31,6 +32,7 @@ def command(invocation: Invocation) -> int:
         *examine(invocation),
         *examine_sources(invocation),
         *examine_security(invocation),
+        *examine_members(invocation),
         *examine_services(invocation),
     ]
     invocation.emit(checks, Column("verdict"), Column("name", "CHECK"), Column("detail", "FOUND"))

@@ -8,6 +8,7 @@ import click
 from fdn.cli.completing import complete_members
 from fdn.cli.connection import connected, find_member, members_of
 from fdn.cli.examples import examples
+from fdn.cli.member_checks import problems_of
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column
 from fdn.cli.watching import watch_option, watch_rows
@@ -44,12 +45,17 @@ def command(invocation: Invocation, /, status: str | None, watch: bool, name: st
     """List the members of the cluster, as one node sees them.
 
     The dead and those who left are listed for as long as they are remembered. NAME shows one member, by name or id.
+    REASON shows the problems that a living member reports, such as failed storage.
     """
 
     def fetch(client: Any) -> Sequence[dict[str, Any]]:
         rows = members_of(client)
         chosen = rows if name is None else [find_member(rows, name)]
-        return [row for row in chosen if status in (None, row["status"])]
+        return [
+            row | {"reason": "; ".join(problems_of(row)) or row["reason"]}
+            for row in chosen
+            if status in (None, row["status"])
+        ]
 
     if watch:
         # A round trip changes with every probe.

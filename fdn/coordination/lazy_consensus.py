@@ -28,8 +28,9 @@ if TYPE_CHECKING:
 __all__ = ("EVENTUAL", "PROTOCOLS", "RAFT", "LazyConsensus")
 
 _log = logging.getLogger("fdn.coordination.place")
+_PROBLEM_CHARS_MAX: Final = 600  # problems travel in the gossiped record
 RAFT: Final = "fdn.raft"
-PROTOCOLS: Final = (RAFT, "fdn.consensus")
+PROTOCOLS: Final = (RAFT, "fdn.consensus", "fdn.detour", "fdn.acknowledged")
 EVENTUAL: Final = "fdn.eventual"
 _REQUESTS: Final = (
     "fdn.kv.get",
@@ -99,6 +100,7 @@ class LazyConsensus:
         self._boottime = boottime
         self._wall = wall
         self._leaderless: asyncio.Task[LeaderlessPart] | None = None
+        self._problems: dict[str, str] = {}
         self._stood: tuple[str, int, tuple[str, ...], bool] = ("", 0, (), False)
         self._seat: ConsensusMember | None = None
         self._waking: asyncio.Task[ConsensusMember] | None = None
@@ -199,6 +201,19 @@ class LazyConsensus:
             if (part := self._ready_leaderless()) is not None:
                 await part.close()
 
+    def report(self, kind: str, problem: str) -> None:
+        """Log a problem of this node and publish it in `Standing.problems`. An empty `problem` clears that kind."""
+        problem = problem[:_PROBLEM_CHARS_MAX]
+        if problem == self._problems.get(kind, ""):
+            return
+        if problem:
+            _log.error("%s", problem, extra={"problem": kind})
+            self._problems[kind] = problem
+        else:
+            _log.info("the problem %r is resolved", kind, extra={"problem": kind})
+            del self._problems[kind]
+        self.stand(*self._stood)
+
     def stand(self, role: str = "", term: int = 0, voters: tuple[str, ...] = (), copies: bool = False) -> None:
         """Tell the cluster, if anything of it is new; see `Standing`."""
         settings, self._stood = self.settings, (role, term, voters, copies)
@@ -214,6 +229,7 @@ class LazyConsensus:
                 storage="memory" if self.identity.folder is None else "disk",
                 witness=settings.consensus.witness,
                 copies=copies,
+                problems=dict(self._problems),
             )
         )
 

@@ -35,6 +35,7 @@ class Standing(msgspec.Struct, frozen=True, omit_defaults=True):
         aside: It was told not to hold the log.
         witness: It would vote, and hold no data.
         copies: It keeps a copy of the keys, and wants to hear what is committed.
+        problems: Faults that need an operator's attention, by kind. Each text states the cause and the remedy.
     """
 
     cluster_id: str = ""
@@ -47,6 +48,7 @@ class Standing(msgspec.Struct, frozen=True, omit_defaults=True):
     aside: bool = False
     witness: bool = False
     copies: bool = False
+    problems: dict[str, str] = {}
 
 
 class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
