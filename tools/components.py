@@ -150,30 +150,50 @@ def missing_script(name: str, root: Path) -> str:
     return "" if good else f"{script.title} does not find what it needs (Debian: {' '.join(script.packages)})"
 
 
-def ensure(root: Path) -> str:
-    """Install what is missing and can be installed here, and say in one line what there is."""
-    node, c = missing_node(root), missing_c(root)
+def ensure(root: Path, *, install_system: bool | None = None) -> str:
+    """Install the missing components, and return one line with the state of each.
+
+    Args:
+        install_system: Whether Debian packages may be installed outside the checkout. None asks at the terminal.
+    """
+    node, c = missing_node(root), _lacking_for_c(root)
+    programs = {name: PROGRAMS[name] for name in PROGRAMS if missing_program(name, root)}
+    scripts = [name for name in SCRIPTS if missing_script(name, root)]
+    packages = sorted(
+        {
+            *_debian(c),
+            *(one.package for one in programs.values() if one.source == "Debian" and not one.is_service),
+            *(package for name in scripts for package in SCRIPTS[name].packages),
+        }
+    )
+    if packages and _may_install(packages, install_system):
+        _install_debian(root, packages)
     states = dict.fromkeys(("Node.js with zeromq", "C with libzmq"), "found")
     if node:
         _install_node(root)
         states["Node.js with zeromq"] = _outcome(missing_node(root))
     if c:
-        _install_debian(root, _debian(_lacking_for_c(root)))
         states["C with libzmq"] = _outcome(missing_c(root))
-    states |= _ensure_programs(root)
-    missing = [name for name in SCRIPTS if missing_script(name, root)]
-    if missing:  # all at once: that takes half as long
-        _install_debian(root, sorted({package for name in missing for package in SCRIPTS[name].packages}))
+    states |= _ensure_programs(root, programs)
     for name, script in SCRIPTS.items():
-        states[script.title] = _outcome(missing_script(name, root)) if name in missing else "found"
+        states[script.title] = _outcome(missing_script(name, root)) if name in scripts else "found"
     return "components: " + "; ".join(f"{name} {state}" for name, state in states.items())
 
 
-def _ensure_programs(root: Path) -> dict[str, str]:
-    lacking = {name: PROGRAMS[name] for name in PROGRAMS if missing_program(name, root)}
-    debian = [package for source, package, is_service in lacking.values() if source == "Debian" and not is_service]
-    if debian:
-        _install_debian(root, debian)
+def _may_install(packages: list[str], allowed: bool | None) -> bool:
+    print(f"Some tests need these Debian packages on the system: {' '.join(packages)}", flush=True)
+    if os.geteuid() != 0 or shutil.which("apt-get") is None:
+        print("Installing them takes root and apt-get. Their tests are skipped.")
+        return False
+    if allowed is None and sys.stdin is not None and sys.stdin.isatty():
+        print("Install them with apt-get? [y/N] ", end="", flush=True)
+        allowed = sys.stdin.readline().strip().lower() in ("y", "yes")
+    if not allowed:
+        print("Their tests are skipped. Pass --install-system to install them.")
+    return bool(allowed)
+
+
+def _ensure_programs(root: Path, lacking: dict[str, Program]) -> dict[str, str]:
     for name, (source, package, is_service) in lacking.items():
         if is_service:
             _unpack_debian(root / _OWN / name, package)
@@ -202,8 +222,6 @@ def _install_node(root: Path) -> None:
 
 
 def _install_debian(root: Path, packages: list[str]) -> None:
-    if os.geteuid() != 0 or shutil.which("apt-get") is None:
-        return
     install = ["apt-get", "install", "--yes", "--no-install-recommends", *packages]
     title = f"Debian packages {' '.join(packages)}"
     if run_quietly(title, install, root)[0]:

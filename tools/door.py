@@ -24,11 +24,16 @@ INTERRUPTED: Final = 130
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Verb:
-    """One chore: what it does, what must be installed for it, and the function that does it."""
+    """One chore: what it does, what must be installed for it, and the function that does it.
+
+    Attributes:
+        options: The text of `--help`. None leaves `--help` to the verb's own parser, which needs `.venv`.
+    """
 
     summary: str
     extras: frozenset[str]
     run: Callable[[Path, Sequence[str]], int]
+    options: str | None = None
 
 
 def demo(root: Path, arguments: Sequence[str]) -> int:
@@ -39,9 +44,11 @@ def demo(root: Path, arguments: Sequence[str]) -> int:
 
 
 def test(root: Path, arguments: Sequence[str]) -> int:
-    """See to the other languages that tests talk to, then `checks.test`."""
-    print(components.ensure(root), flush=True)
-    return checks.test(root, arguments)
+    """Install the programs that tests talk to, then run `checks.test`."""
+    answers = {"--install-system": True, "--yes": True, "--no-install-system": False}
+    allowed = next((answers[word] for word in reversed(arguments) if word in answers), None)
+    print(components.ensure(root, install_system=allowed), flush=True)
+    return checks.test(root, [word for word in arguments if word not in answers])
 
 
 def docs(root: Path, arguments: Sequence[str]) -> int:
@@ -103,13 +110,20 @@ def fuzz(root: Path, arguments: Sequence[str]) -> int:
 
 _RUN: Final = frozenset[str]()
 _DEV: Final = frozenset({"dev"})
+_TEST_OPTIONS: Final = """
+  --no-check              skip format, lint, types and import contracts
+  --install-system, --yes install missing Debian packages without asking (as root)
+  --no-install-system     install nothing outside the checkout, and skip the tests that need more
+
+Without a flag, the command lists the missing Debian packages and asks. Without a terminal, the answer is no.
+"""
 
 VERBS: Final = {
     "demo": Verb(
         "a cluster of three processes at real work; arguments go to `fdn up 3 --demo` (try --exit)", _RUN, demo
     ),
-    "test": Verb("check, then every test; arguments go to pytest; --no-check leaves the first part out", _DEV, test),
-    "check": Verb("format, lint, types, import contracts, layout", _DEV, checks.check),
+    "test": Verb("check, then every test; arguments go to pytest; --help", _DEV, test, _TEST_OPTIONS),
+    "check": Verb("format, lint, types, import contracts, layout", _DEV, checks.check, ""),
     "bench": Verb(
         "casts and calls beside bare pyzmq; `bench events`: events beside nats-py; --help", _RUN, bench.bench
     ),
@@ -120,9 +134,11 @@ VERBS: Final = {
         soak,
     ),
     "fuzz": Verb("a hostile peer with real sockets against real nodes: crashes, memory, latency; --help", _RUN, fuzz),
-    "docs": Verb("the tests that hold the documents to the code; --write makes the pages that are made", _DEV, docs),
+    "docs": Verb(
+        "the tests that hold the documents to the code; --write makes the pages that are made", _DEV, docs, ""
+    ),
     "release": Verb(
-        "wheel and source archive in dist/, the wheel tested in an empty environment", _DEV, release.release
+        "wheel and source archive in dist/, the wheel tested in an empty environment", _DEV, release.release, ""
     ),
 }
 
@@ -136,7 +152,8 @@ def usage() -> str:
             "",
             *lines,
             "",
-            "The first run makes .venv in the checkout and installs fdn there; nothing outside it is touched.",
+            "The first run makes .venv in the checkout and installs fdn there.",
+            "`test` asks before it installs a package on the system.",
         )
     )
 
@@ -151,6 +168,17 @@ def main(arguments: Sequence[str]) -> int:
     if verb is None:
         print(f"tools: no verb {name!r}; there are: {', '.join(VERBS)}\n\n{usage()}", file=sys.stderr)
         return 2
+    wants_help = "--help" in rest or "-h" in rest
+    if wants_help and (verb.options is not None or not environment.is_complete(ROOT, verb.extras)):
+        options = (
+            "\nAfter the first run has made .venv, --help lists every option.\n"
+            if verb.options is None
+            else verb.options
+        )
+        print(
+            f"usage: python3 -m tools {name} [ARGUMENTS]\n\n{verb.summary.removesuffix('; --help')}\n{options}", end=""
+        )
+        return 0
     signal.signal(signal.SIGTERM, _end)  # for the installation only: `exec` puts the default back
     try:
         python = environment.ensure(ROOT, verb.extras)

@@ -21,7 +21,7 @@ from typing import Final
 
 from tools.progress import StepFailedError, describe, run_quietly
 
-__all__ = ("Plan", "Stamp", "ensure", "is_current", "plan")
+__all__ = ("Plan", "Stamp", "ensure", "is_complete", "is_current", "plan")
 
 _STAMP_NAME: Final = "fdn-tools.json"
 
@@ -94,6 +94,13 @@ def plan(held: Stamp | None, wanted: Stamp, *, exists: bool, works: bool) -> Pla
 def is_current(root: Path) -> bool:
     """Whether this very process runs in the `.venv` of the checkout."""
     return Path(sys.prefix).resolve() == (root / ".venv").resolve()
+
+
+def is_complete(root: Path, extras: Collection[str]) -> bool:
+    """Whether `.venv` holds fdn with these extras, so that `ensure` would install nothing."""
+    venv = root / ".venv"
+    works = (venv / "bin" / "python").exists()
+    return plan(Stamp.read(venv), Stamp.wanted(root, extras), exists=venv.exists(), works=works) is Plan.KEEP
 
 
 def ensure(root: Path, extras: Collection[str]) -> Path:

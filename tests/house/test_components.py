@@ -1,5 +1,6 @@
 """What some tests need: found, installed, or missing with the reason."""
 
+import io
 import json
 import os
 import shutil
@@ -78,7 +79,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
 
 
 def test_what_is_there_is_not_installed(machine: Machine) -> None:
-    said = components.ensure(machine.root)
+    said = components.ensure(machine.root, install_system=True)
     assert said.startswith(
         "components: Node.js with zeromq found; C with libzmq found; dnsmasq found; dig found; etcd found"
     )
@@ -90,9 +91,9 @@ def test_what_is_missing_is_installed(machine: Machine) -> None:
     machine.libzmq = False
     machine.programs.remove("make")
     machine.put_zeromq("6.0.0")
-    said = components.ensure(machine.root)
+    said = components.ensure(machine.root, install_system=True)
     assert said.startswith("components: Node.js with zeromq installed; C with libzmq installed; dnsmasq found; ")
-    npm, apt = machine.installs
+    apt, npm = machine.installs
     assert npm[:2] == ["npm", "ci"]
     assert "--ignore-scripts" in npm
     assert apt[-2:] == ["make", "libzmq3-dev"]
@@ -101,7 +102,7 @@ def test_what_is_missing_is_installed(machine: Machine) -> None:
 def test_programs_come_from_who_packages_them(machine: Machine) -> None:
     machine.programs -= {"dig", "vmagent", "traefik"}
     (machine.root / components.KMOCK / "kmock").rmdir()
-    said = components.ensure(machine.root)
+    said = components.ensure(machine.root, install_system=True)
     for name in ("dig", "vmagent", "traefik", "kmock"):
         assert f"{name} installed" in said
     apt, download, unpack, conda, pip = machine.installs
@@ -114,7 +115,7 @@ def test_programs_come_from_who_packages_them(machine: Machine) -> None:
 
 def test_list_of_packages_is_fetched_when_there_is_none(machine: Machine) -> None:
     machine.libzmq = machine.listed = False
-    assert "C with libzmq installed; dnsmasq found" in components.ensure(machine.root)
+    assert "C with libzmq installed; dnsmasq found" in components.ensure(machine.root, install_system=True)
     assert [command[1] for command in machine.installs] == ["install", "update", "install"]
 
 
@@ -134,14 +135,14 @@ def test_without_network_the_reason_is_named(
 ) -> None:
     machine.online = machine.listed = False
     spoil(machine)
-    said = components.ensure(machine.root)
+    said = components.ensure(machine.root, install_system=True)
     assert f"MISSING, its tests are skipped: {reason}" in said
     assert said.count("MISSING") == 1
 
 
 def test_languages_are_installed_together_with_what_they_need(machine: Machine) -> None:
     machine.programs -= {"ruby", "erlc"}
-    assert "Ruby installed; PHP found; Erlang installed" in components.ensure(machine.root)
+    assert "Ruby installed; PHP found; Erlang installed" in components.ensure(machine.root, install_system=True)
     install = ["apt-get", "install", "--yes", "--no-install-recommends", "erlang-base", "libzmq5", "ruby"]
     assert machine.installs == [install]
 
@@ -149,15 +150,36 @@ def test_languages_are_installed_together_with_what_they_need(machine: Machine) 
 def test_a_language_that_cannot_be_had_is_named(machine: Machine) -> None:
     machine.online = machine.listed = False
     machine.programs.discard("ruby")
-    said = components.ensure(machine.root)
+    said = components.ensure(machine.root, install_system=True)
     assert "Ruby MISSING, its tests are skipped: ruby is not installed (Debian: ruby libzmq5)" in said
 
 
 def test_nothing_is_installed_by_somebody_who_may_not(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     machine.libzmq = False
-    assert "MISSING" in components.ensure(machine.root)
+    assert "MISSING" in components.ensure(machine.root, install_system=True)
     assert machine.installs == []
+
+
+@pytest.mark.parametrize(
+    ("flag", "terminal", "typed", "installed"),
+    [
+        (None, True, " Yes\n", True),
+        (None, True, "\n", False),
+        (None, True, "", False),
+        (None, False, "y\n", False),
+        (False, True, "y\n", False),
+    ],
+)
+def test_system_packages_are_named_and_need_consent(machine, monkeypatch, capsys, flag, terminal, typed, installed):
+    keyboard, asked = io.StringIO(typed), []
+    keyboard.isatty = lambda: terminal
+    monkeypatch.setattr("sys.stdin", keyboard)
+    monkeypatch.setattr(components, "_lacking_for_c", lambda root: ["zmq.h"])
+    monkeypatch.setattr(components, "_install_debian", lambda root, packages: asked.extend(packages))
+    components.ensure(machine.root, install_system=flag)
+    assert "on the system: libzmq3-dev" in capsys.readouterr().out
+    assert asked == ["libzmq3-dev"] * installed
 
 
 def test_packages_are_pinned_and_no_registry_is_named() -> None:

@@ -37,6 +37,14 @@ def test_unknown_verb_lists_the_known(capsys: pytest.CaptureFixture[str]):
     assert all(name in error for name in door.VERBS)
 
 
+@pytest.mark.parametrize("verb", door.VERBS)
+def test_help_in_a_fresh_clone_installs_nothing(verb, checkout, monkeypatch, capsys):
+    monkeypatch.setattr(door, "ROOT", checkout)
+    assert door.main([verb, "--help"]) == 0
+    assert capsys.readouterr().out.startswith(f"usage: python3 -m tools {verb}")
+    assert not (checkout / ".venv").exists()
+
+
 def test_starts_from_anywhere(tmp_path: Path):
     done = subprocess.run(
         [sys.executable, ROOT / "tools", "--help"],
