@@ -3,7 +3,6 @@
 import os
 import re
 import shlex
-import socket
 import subprocess
 import sys
 import threading
@@ -14,6 +13,7 @@ from typing import IO
 import pytest
 
 from tests.docs.snippets import ROOT
+from tests.integration.ports import free_base
 
 PORTS = 32  # the documents count from 7400
 
@@ -110,24 +110,6 @@ def _drain(stream: IO[str]) -> None:
 
 @pytest.fixture
 def stage(tmp_path: Path) -> Iterator[Stage]:
-    made = Stage(tmp_path, free_ports())
+    made = Stage(tmp_path, free_base(groups=PORTS // 4))
     yield made
     made.end()
-
-
-def free_ports() -> int:
-    """The first of a group of free ports, below those that the system gives out by itself."""
-    first = 20_000 + os.getpid() * PORTS % 8_000
-    for base in range(first, first + 4_000, PORTS):
-        sockets = [socket.socket() for _ in range(PORTS)]
-        try:
-            for offset, one in enumerate(sockets):
-                one.bind(("127.0.0.1", base + offset))
-        except OSError:
-            continue
-        else:
-            return base
-        finally:
-            for one in sockets:
-                one.close()
-    raise RuntimeError("no free group of ports")

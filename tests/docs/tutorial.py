@@ -16,8 +16,9 @@ from typing import Any, Final
 
 import fdn
 import fdn.sync
-from tests.docs.conftest import Stage, free_ports
+from tests.docs.conftest import PORTS, Stage
 from tests.docs.snippets import ROOT, blocks, commands
+from tests.integration.ports import free_base
 
 __all__ = ("Killed", "survive")
 
@@ -107,7 +108,7 @@ def _until(true: Any, what: str) -> None:
 def main() -> int:
     """Run it, print the results, and say with the exit status whether no call failed."""
     with tempfile.TemporaryDirectory() as folder:
-        stage = Stage(Path(folder), free_ports())
+        stage = Stage(Path(folder), free_base(groups=PORTS // 4))
         try:
             results = survive(stage)
         finally:

@@ -9,10 +9,11 @@ __all__ = ("free_base",)
 def free_base(host: str = "127.0.0.1", groups: int = 2) -> int:
     """A base port with some free ones above it, below those that the system gives to whoever asks for any.
 
-    The documents' tests, which may run beside these, have those from 20,000 on.
+    Each pytest worker has a range of its own, so no other test takes a port between this check and its use.
     """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    for base in range(10_000 + os.getpid() % 500 * 16, 20_000, 16):
+    first = 10_000 + int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:]) % 8 * 1200
+    for base in range(first + os.getpid() % 40 * 16, first + 1200 - 4 * groups, 16):
         held = []
         try:
             for port in range(base, base + 4 * groups):
