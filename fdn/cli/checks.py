@@ -23,7 +23,6 @@ from fdn.units import format_size
 
 __all__ = ("Check", "Verdict", "examine")
 
-_ROOMS: Final = ("fdn", "transports", "topologies", "consensus")
 _PYTHON: Final = (3, 11)
 _LIBZMQ: Final = (4, 3, 4)
 # Four channels both ways are eight connections a pair, each a descriptor: with 1024 a node can hold some hundred peers.
@@ -99,21 +98,12 @@ def _libzmq() -> Check:
 
 
 def _packages() -> Check:
-    """Whether another distribution brings a package of one of our names, which then depends on luck and order.
-
-    That the packages loaded here are our own is known: `import fdn` has checked it, or this would not run.
-    """
-    owners = importlib.metadata.packages_distributions()
-    strangers = {room: sorted({name for name in owners.get(room, []) if name != "fdn-cluster"}) for room in _ROOMS}
-    found = [f"{room} is also in {', '.join(names)}" for room, names in strangers.items() if names]
-    if found:
-        return Check(
-            "packages",
-            Verdict.FAIL,
-            "; ".join(found),
-            "pip uninstall that distribution, then reinstall fdn-cluster: both write to the same folder",
-        )
-    return Check("packages", Verdict.OK, f"{', '.join(_ROOMS)} are fdn's own")
+    """Whether another distribution installs a package named `fdn`."""
+    others = sorted({*importlib.metadata.packages_distributions().get("fdn", [])} - {"fdn-cluster"})
+    if others:
+        hint = "pip uninstall that distribution, then reinstall fdn-cluster: both write to the same folder"
+        return Check("packages", Verdict.FAIL, f"fdn is also in {', '.join(others)}", hint)
+    return Check("packages", Verdict.OK, "no other distribution installs a package named fdn")
 
 
 def _descriptors() -> Check:

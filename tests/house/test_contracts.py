@@ -16,26 +16,26 @@ ROOMS = ("fdn", "transports", "topologies", "consensus")
 POINT_DOWN = "Imports point down"
 LOWER_ROOMS = "The lower rooms do not know fdn"
 PURE = "The cores are pure"
-ZEROMQ = "Only transports.zmq talks ZeroMQ"
+ZEROMQ = "Only fdn.transports.zmq talks ZeroMQ"
 CLIENT = "The client's core is pure and light"
 TERMINAL = "Only the command line draws on the terminal"
 
 # (package, what is imported there, the contracts that forbid it)
 PLANTS = [
-    ("topologies", "zmq", {PURE, ZEROMQ}),
-    ("topologies", "time", {PURE}),  # of the standard library
-    ("topologies", "asyncio", {PURE}),
-    ("consensus", "socket", {PURE}),
-    ("consensus", "threading", {PURE}),
-    ("transports", "fdn", {LOWER_ROOMS}),
-    ("topologies", "transports", {POINT_DOWN}),
-    ("transports", "consensus", {POINT_DOWN}),
-    ("fdn.runtime", "fdn.messaging", {POINT_DOWN}),
-    ("fdn.messaging", "zmq", {ZEROMQ}),
+    ("fdn.topologies", "zmq", {PURE, ZEROMQ}),
+    ("fdn.topologies", "time", {PURE}),  # of the standard library
+    ("fdn.topologies", "asyncio", {PURE}),
+    ("fdn.consensus", "socket", {PURE}),
+    ("fdn.consensus", "threading", {PURE}),
+    ("fdn.transports", "fdn.errors", {LOWER_ROOMS, POINT_DOWN}),
+    ("fdn.topologies", "fdn.transports", {POINT_DOWN, LOWER_ROOMS}),
+    ("fdn.transports", "fdn.consensus", {POINT_DOWN, LOWER_ROOMS}),
+    ("fdn.runtime", "fdn.calls", {POINT_DOWN}),
+    ("fdn.calls", "zmq", {ZEROMQ}),
     ("fdn.client", "asyncio", {CLIENT}),
     ("fdn.client", "msgspec", {CLIENT}),
     ("fdn.client", "zmq", {CLIENT, ZEROMQ}),
-    ("fdn.messaging", "click", {TERMINAL}),
+    ("fdn.calls", "click", {TERMINAL}),
     ("fdn.runtime", "structlog", {TERMINAL}),
 ]
 

@@ -1,4 +1,4 @@
-"""The built wheel holds the four packages and the `fdn` command, and works where nothing else is installed.
+"""The built wheel holds one package, three aliases and the `fdn` command, and works where nothing else is installed.
 
 `python3 -m tools release` names the wheel to test in WHEEL_UNDER_TEST; otherwise one is built here.
 """
@@ -73,7 +73,7 @@ def bare(empty: Environment, wheel: Path) -> tuple[Environment, set[str], set[st
     """The environment with the wheel alone: what that added to bin/ and to site-packages."""
     (site,) = empty.folder.glob("env/lib/python3*/site-packages")
     before = [{path.name for path in folder.iterdir()} for folder in (empty.bin, site)]
-    done = empty.run("python", "-m", "pip", "install", "--no-deps", "--no-index", wheel)
+    done = empty.run("python", "-m", "pip", "install", "--no-deps", "--no-index", "--no-compile", wheel)
     assert done.returncode == 0, done.stderr
     scripts, packages = (
         {path.name for path in folder.iterdir()} - old for folder, old in zip((empty.bin, site), before, strict=True)
@@ -84,14 +84,14 @@ def bare(empty: Environment, wheel: Path) -> tuple[Environment, set[str], set[st
 @pytest.fixture(scope="module")
 def installed(bare: tuple[Environment, set[str], set[str]], wheel: Path) -> Environment:
     environment = bare[0]
-    done = environment.run("python", "-m", "pip", "install", "--disable-pip-version-check", wheel)
+    done = environment.run("python", "-m", "pip", "install", "--disable-pip-version-check", "--no-compile", wheel)
     if done.returncode:
         skip_without_index(done.stdout + done.stderr)
     assert done.returncode == 0, done.stderr
     return environment
 
 
-def test_wheel_adds_four_packages_and_one_command(bare: tuple[Environment, set[str], set[str]]):
+def test_wheel_adds_one_package_three_aliases_and_one_command(bare: tuple[Environment, set[str], set[str]]):
     _, scripts, packages = bare
     assert scripts == {"fdn"}
     assert {name for name in packages if not name.endswith(".dist-info")} == set(ROOMS)
@@ -103,8 +103,11 @@ PROGRAMS = {"fdn/bench/erlang_peer.escript"}  # in other languages, to be measur
 def test_wheel_holds_every_module_and_nothing_else(wheel: Path):
     with zipfile.ZipFile(wheel) as archive:
         held = {name for name in archive.namelist() if ".dist-info/" not in name}
-    modules = {str(path.relative_to(ROOT)) for room in ROOMS for path in (ROOT / room).rglob("*.py")}
-    assert held == modules | {f"{room}/py.typed" for room in ROOMS} | PROGRAMS
+    packages = [ROOT / "fdn", *(ROOT / "fdn" / room for room in ROOMS[1:])]
+    files = {
+        str(path.relative_to(ROOT)) for package in packages for path in (*package.rglob("*.py"), package / "py.typed")
+    }
+    assert held == files | {f"{alias}/__init__.py" for alias in ROOMS[1:]} | PROGRAMS
 
 
 def test_wheel_carries_its_licence(wheel: Path):
@@ -119,6 +122,11 @@ def test_public_names_work_when_installed(installed: Environment):
     whole, file = done.stdout.split()
     assert whole == "True"
     assert Path(file).is_relative_to(installed.folder)
+
+
+def test_aliases_work_when_installed(installed: Environment):
+    done = installed.run("python", "-c", "from consensus.machine import Put; print(Put.__module__)")
+    assert done.stdout == "fdn.consensus.machine.commands\n", done.stderr
 
 
 def test_command_works_when_installed(installed: Environment):

@@ -95,11 +95,11 @@ def test_a_pyzmq_that_cannot_be_imported(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_another_distribution_with_one_of_our_names(monkeypatch: pytest.MonkeyPatch) -> None:
-    owners = {"fdn": ["fdn-cluster"], "transports": ["fdn-cluster", "buses"], "topologies": ["graphs"]}
+    owners = {"fdn": ["fdn-cluster", "fdn"], "transports": ["fdn-cluster", "buses"], "topologies": ["graphs"]}
     monkeypatch.setattr(importlib.metadata, "packages_distributions", lambda: owners)
     found = checks._packages()
     assert found.verdict is Verdict.FAIL
-    assert found.detail == "transports is also in buses; topologies is also in graphs"
+    assert found.detail == "fdn is also in fdn"
     monkeypatch.setattr(importlib.metadata, "packages_distributions", dict)
     assert checks._packages().verdict is Verdict.OK
 
