@@ -3,17 +3,19 @@
 import contextlib
 import dataclasses
 import inspect
+import math
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from fdn.durations import Duration, to_seconds
 from fdn.errors import ConfigError
 from fdn.events.handlers import OrderedBy
 from fdn.events.subscriptions import policy_of
 from fdn.handlers.services import valid_name
 from fdn.messages.interceptors import Interceptor
 from fdn.messages.subjects import valid_pattern, valid_queue
-from fdn.runtime.schedule import Interval, Schedule, seconds
+from fdn.runtime.schedule import Interval, Schedule
 from fdn.services.registry.check import Check, Looking, checks_of
 from fdn.services.registry.description import Description
 
@@ -169,11 +171,11 @@ class App:
 
     def every(
         self,
-        period: float | str | None = None,
+        period: Duration | None = None,
         *,
         cron: str = "",
         timezone: str = "UTC",
-        jitter: float | str = 0.0,
+        jitter: Duration = 0.0,
         at_once: bool = False,
         singleton: bool = False,
     ) -> Callable[[H], H]:
@@ -212,9 +214,9 @@ class App:
         else:
             if timezone != "UTC":
                 raise ConfigError(f"timezone={timezone!r} is for cron; a period has none", hint="leave it out")
-            schedule = Interval(seconds("period", period))
-        jitter_s = seconds("jitter", jitter)
-        if jitter_s < 0 or (isinstance(schedule, Interval) and jitter_s >= schedule.period_s):
+            schedule = Interval(to_seconds("period", period, error=ConfigError, longest=None))
+        jitter_s = to_seconds("jitter", jitter, error=ConfigError, longest=None, required=True)
+        if not 0 <= jitter_s < math.inf or (isinstance(schedule, Interval) and jitter_s >= schedule.period_s):
             raise ConfigError(f"jitter={jitter!r}: expected 0 or more, and less than the period of {period!r}")
 
         def declare(handler: H) -> H:

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.durations import NO_LIMIT_S, Duration, to_seconds
 from fdn.errors import BadRequest
 from fdn.transports.wire.envelope import MetaKey
 
@@ -35,7 +36,7 @@ __all__ = (
     "unpack_trace",
 )
 
-DEADLINE_S_MAX = 86_400.0 * 365  # as milliseconds it fits the wire, and no timer overflows
+DEADLINE_S_MAX = NO_LIMIT_S
 _TRACE_BYTES, _SPAN_BYTES = 16, 8  # W3C Trace Context, section 3.2
 _SAMPLED = 1
 HEADERS_BYTES_MAX: Final = 8192  # of names and values together, as UTF-8: they travel with every message
@@ -99,17 +100,18 @@ class Context(msgspec.Struct, frozen=True):
 
 
 @contextlib.contextmanager
-def deadline(seconds: float) -> Iterator[None]:
+def deadline(seconds: Duration) -> Iterator[None]:
     """Give everything called inside at most this long, at this node and at those it calls in turn.
 
     Deadlines only shrink: inside a tighter one, a wider one changes nothing. When it passes, the waiting call raises
     `DeadlineExceeded` and the work at the far side is cancelled. It needs a running event loop.
 
     Raises:
-        ValueError: `seconds` is not positive, or more than `DEADLINE_S_MAX`.
+        ValueError: `seconds` is not a duration above 0.
     """
-    if not 0 < seconds <= DEADLINE_S_MAX:
-        raise ValueError(f"deadline of {seconds!r} s; expected seconds above 0, at most {DEADLINE_S_MAX}")
+    seconds = to_seconds("deadline", seconds, error=ValueError, required=True)
+    if seconds <= 0:
+        raise ValueError(f"deadline of {seconds!r} s; expected seconds above 0")
     outer = scope_var.get()
     at = asyncio.get_running_loop().time() + seconds
     if outer is None:

@@ -4,40 +4,77 @@ import math
 import re
 from typing import Final
 
-__all__ = ("format_duration", "format_size", "parse_duration", "parse_size")
+from fdn.text import unquote
+
+__all__ = ("format_duration", "format_size", "parse_duration", "parse_number", "parse_size")
 
 _SECONDS: Final = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
-_DURATION_PART: Final = re.compile(r"([0-9]+(?:\.[0-9]+)?)(us|ms|s|m|h|d)")
+_UNIT_NAMES: Final = {
+    name: seconds
+    for names, seconds in {
+        "us \u03bcs usec microsecond microseconds": 1e-6,
+        "ms msec msecs millisecond milliseconds": 1e-3,
+        "s sec secs second seconds": 1.0,
+        "m min mins minute minutes": 60.0,
+        "h hr hrs hour hours": 3600.0,
+        "d day days": 86400.0,
+        "w week weeks": 604800.0,
+    }.items()
+    for name in names.split()
+}
+_NO_LIMIT: Final = ("inf", "infinity", "forever", "unlimited")
+_NUMBER: Final = r"([0-9]+(?:_[0-9]+)*(?:[.,][0-9]+)?|\.[0-9]+)"
+_DURATION_PART: Final = re.compile(_NUMBER + r"\s*([a-z\u03bc]+)\s*")
 _BYTES: Final = {"B": 1, "KiB": 1024, "MiB": 1024**2, "GiB": 1024**3, "TiB": 1024**4}
-_SIZE: Final = re.compile(r"([0-9]+(?:\.[0-9]+)?) ?([A-Za-z]*)")
+_SIZE_NAMES: Final = {"byte": 1, "bytes": 1} | {
+    name.lower(): size for unit, size in _BYTES.items() for name in (unit, unit.removesuffix("B"))
+}
+_SIZE: Final = re.compile(_NUMBER + r"\s*([a-z]*)")
 # More digits than a double holds exactly are a slip of the hand, or hostile: both deserve a message, not a number.
 _CHARACTERS_MAX: Final = 32
+
+
+def parse_number(text: str, expected: str = "expected a number") -> float:
+    """A finite number with a decimal point or a decimal comma.
+
+    Raises:
+        ValueError: With `expected`. A comma that may separate thousands is refused with both readings.
+    """
+    text = unquote(text)
+    if re.fullmatch(r"\+?[1-9][0-9]{0,2},[0-9]{3}", text):
+        raise ValueError(
+            f"{text} is ambiguous; write {text.replace(',', '')} or {text.replace(',', '.').rstrip('0').rstrip('.')}"
+        )
+    try:
+        number = float(text.replace(",", "."))
+    except ValueError:
+        number = math.nan
+    if not (text.isascii() and math.isfinite(number)):
+        raise ValueError(expected)
+    return number
 
 
 def parse_duration(text: str) -> float:
     """Seconds. A bare number is in seconds; parts go from the largest unit to the smallest, each at most once.
 
+    "inf" is `math.inf`. Letter case and blanks around units do not matter.
+
     Raises:
         ValueError: It is not a duration; the text says what one looks like.
     """
-    stripped = text.strip()
-    if len(stripped) <= _CHARACTERS_MAX and stripped.isascii():
-        try:
-            seconds = float(stripped)
-        except ValueError:
-            pass
-        else:
-            if math.isfinite(seconds) and seconds >= 0:
-                return seconds
-        parts = _DURATION_PART.findall(stripped)
-        units = [_SECONDS[unit] for _, unit in parts]
-        if (
-            parts
-            and "".join(number + unit for number, unit in parts) == stripped
-            and units == sorted(set(units), reverse=True)
-        ):
-            return math.fsum(float(number) * _SECONDS[unit] for number, unit in parts)
-    raise ValueError('expected seconds as a number, or a duration such as "250ms", "5s" or "1m30s"')
+    expected = 'expected seconds as a number, or a duration such as "250ms", "5s" or "1m30s"'
+    text = unquote(text).casefold()
+    if text in _NO_LIMIT:
+        return math.inf
+    if len(text) > _CHARACTERS_MAX or text.startswith("-"):
+        raise ValueError(expected)
+    if not text[-1:].isalpha():
+        return parse_number(text, expected)
+    parts = [(number, _UNIT_NAMES.get(unit, 0.0)) for number, unit in _DURATION_PART.findall(text)]
+    units = [unit for _, unit in parts]
+    if _DURATION_PART.sub("", text) or not all(units) or units != sorted(set(units), reverse=True):
+        raise ValueError(expected)
+    return math.fsum(parse_number(number) * unit for number, unit in parts)
 
 
 def parse_size(text: str) -> int:
@@ -47,19 +84,19 @@ def parse_size(text: str) -> int:
         ValueError: It is not a size; the text says what one looks like.
     """
     expected = 'expected a whole number of bytes, or a size such as "64KiB" or "8MiB"'
-    match = _SIZE.fullmatch(text.strip()) if len(text) <= _CHARACTERS_MAX else None
+    match = _SIZE.fullmatch(unquote(text).lower()) if len(text) <= _CHARACTERS_MAX else None
     if match is None:
         raise ValueError(expected)
-    number, unit = match[1], match[2] or "B"
-    if unit not in _BYTES:
-        if unit.lower() in {"k", "kb", "m", "mb", "g", "gb", "t", "tb"}:
+    number, unit = match.groups()
+    if unit not in _SIZE_NAMES:
+        if unit in {"k", "kb", "m", "mb", "g", "gb", "t", "tb"}:
             # 8MB may mean 8 000 000 or 8 388 608 bytes; a guess here would surprise half of the readers.
             raise ValueError(f'{expected}; units are powers of 1024 and written so: "{number}{unit[0].upper()}iB"')
         raise ValueError(expected)
-    size = float(number) * _BYTES[unit]
-    if not size.is_integer():
+    size = parse_number(number) * _SIZE_NAMES[unit]
+    if not size.is_integer() or (_SIZE_NAMES[unit] == 1 and number.endswith(".000")):  # a point for thousands
         raise ValueError(expected)
-    return int(number) * _BYTES[unit] if number.isdigit() else int(size)
+    return int(number) * _SIZE_NAMES[unit] if number.isdigit() else int(size)
 
 
 def format_duration(seconds: float) -> str:

@@ -5,6 +5,7 @@ import random
 from collections.abc import Sequence
 
 from fdn.calls.retry_budget import RETRY_SHARE_MAX, RetryBudget
+from fdn.durations import to_seconds
 from fdn.errors import ConfigError, Error, Overloaded
 
 __all__ = ("Retries", "Retry", "was_not_begun")
@@ -28,6 +29,13 @@ class Retry:
     pause_max_s: float = 1.0
 
     def __post_init__(self) -> None:
+        if (
+            type(self.pause_s) is not float
+            or type(self.pause_max_s) is not float
+            or not self.pause_s <= self.pause_max_s
+        ):
+            for name in ("pause_s", "pause_max_s"):
+                object.__setattr__(self, name, to_seconds(name, getattr(self, name), error=ConfigError, required=True))
         if self.attempts < 0 or self.pause_s < 0 or self.pause_max_s < self.pause_s:
             raise ConfigError(
                 f"{self} is not possible",

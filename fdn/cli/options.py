@@ -17,7 +17,9 @@ import click
 from fdn.cli.contexts import ContextStore
 from fdn.cli.output import Column, Output, Printer, note
 from fdn.config_file import Loaded, load
+from fdn.durations import NO_LIMIT_S
 from fdn.errors import ConfigError, Unreachable
+from fdn.text import unquote
 from fdn.units import parse_duration
 
 __all__ = ("DEFAULT_TARGET", "Invocation", "default_target", "duration", "output_options", "target_options")
@@ -29,9 +31,9 @@ _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
 def duration(text: str) -> float:
-    """The type of an option that takes a duration, in seconds or with a unit."""
+    """The type of an option that takes a duration, in seconds or with a unit; `inf` sets no limit."""
     try:
-        return parse_duration(text)
+        return min(parse_duration(text), NO_LIMIT_S)
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 
@@ -85,7 +87,7 @@ class Invocation:
             Unreachable: The one that was named belongs to a cluster that has ended.
         """
         store = self.contexts
-        named = self.context or self.env.get("FDN_CONTEXT", "")
+        named = self.context or unquote(self.env.get("FDN_CONTEXT", ""))
         name = named or store.current()
         if not name or (not named and name not in store.names()):
             return None

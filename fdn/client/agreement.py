@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from fdn.client.driver import Driver
+from fdn.durations import TTL_S_MAX, Duration, to_seconds
 
 if TYPE_CHECKING:
     from fdn.client.claims import ClaimSteps
@@ -24,10 +25,12 @@ class AgreeingDriver(Driver, Generic[_Claim]):
     if TYPE_CHECKING:
         _do: Callable[[Steps[Any]], Any]
 
-        def call(self, target: str, payload: Any = None, *, timeout: float | None = None, channel: str = "data") -> Any:
+        def call(
+            self, target: str, payload: Any = None, *, timeout: Duration | None = None, channel: str = "data"
+        ) -> Any:
             """The clients' own."""
 
-    def _held(self, steps: "ClaimSteps", timeout: float | None) -> _Claim:
+    def _held(self, steps: "ClaimSteps", timeout: Duration | None) -> _Claim:
         """What is held, in the client's way."""
         raise NotImplementedError
 
@@ -42,7 +45,7 @@ class AgreeingDriver(Driver, Generic[_Claim]):
 
         return ClientKv(self._do, self._verbs, time.monotonic)
 
-    def lock(self, name: str, *, ttl: float = 15.0, timeout: float | None = None, shared: bool = False) -> _Claim:
+    def lock(self, name: str, *, ttl: Duration = 15.0, timeout: Duration | None = None, shared: bool = False) -> _Claim:
         """A lock of the whole cluster: `with client.lock("nightly-job") as lock`, or `async with`.
 
         What it protects should look at `lock.token`: see `fdn.coordination.lock.Lock` for what is guaranteed.
@@ -55,7 +58,9 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         """
         return self.claim("lock", name, ttl=ttl, timeout=timeout, shared=shared)
 
-    def claim(self, kind: str, name: str, *, ttl: float = 15.0, timeout: float | None = None, **fields: Any) -> _Claim:
+    def claim(
+        self, kind: str, name: str, *, ttl: Duration = 15.0, timeout: Duration | None = None, **fields: Any
+    ) -> _Claim:
         """The same for a `semaphore`, an `election`, a `barrier` or a `queue`.
 
         Args:
@@ -67,6 +72,7 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         """
         from fdn.client.claims import ClaimSteps
 
+        ttl = to_seconds("ttl", ttl, longest=TTL_S_MAX, required=True)
         owner = f"{os.uname().nodename} pid {self._pid}"
         return self._held(ClaimSteps(self._verbs, _since_boot, owner, kind, name, ttl, fields), timeout)
 

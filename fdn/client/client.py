@@ -22,6 +22,7 @@ from fdn.client.signals import Wait
 from fdn.client.streams import ClientStream, ClientSubscription, end_task
 from fdn.client.verbs import END, FOREVER, Steps
 from fdn.client.wires import Wires
+from fdn.durations import Duration
 from fdn.errors import ConfigError, Error
 
 if TYPE_CHECKING:
@@ -68,7 +69,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         self,
         *seeds: str,
         cluster: str = "fdn",
-        timeout: float = 5.0,
+        timeout: Duration = 5.0,
         reconnect: bool = True,
         key_file: str = "",
     ) -> None:
@@ -142,7 +143,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         payload: Any = None,
         *,
         items: Iterable[Any] | AsyncIterable[Any] | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         headers: Mapping[str, str] | None = None,
         retry: "Retry | int | None" = None,
         channel: str = "data",
@@ -203,7 +204,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         payload: Any = None,
         *,
         items: Iterable[Any] | AsyncIterable[Any] | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         headers: Mapping[str, str] | None = None,
         key: str | bytes | None = None,
         priority: int = 0,
@@ -269,7 +270,7 @@ class Client(AgreeingDriver["ClientClaim"]):
             return
         await self._do(self._verbs.publish(subject, payload, headers, wishes))
 
-    async def flush(self, timeout: float | None = None) -> None:
+    async def flush(self, timeout: Duration | None = None) -> None:
         """Return when the node has received all that was published here.
 
         Raises:
@@ -284,7 +285,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         handler: Callable[[ClientEvent], Any] | None = None,
         *,
         queue: str = "",
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> "ClientSubscription":
         """Get the events of a subject, or of all that match a pattern: `async for event in subscription`.
 
@@ -344,13 +345,13 @@ class Client(AgreeingDriver["ClientClaim"]):
         )
         return ClientService(self, service)
 
-    async def ping(self, channel: str = "data", timeout: float | None = None) -> float:
+    async def ping(self, channel: str = "data", timeout: Duration | None = None) -> float:
         """Round trip to the node on one channel, in seconds."""
         return await self._do(self._verbs.ping(channel, timeout))
 
     # -- the driver
 
-    def _held(self, steps: "ClaimSteps", timeout: float | None) -> "ClientClaim":
+    def _held(self, steps: "ClaimSteps", timeout: Duration | None) -> "ClientClaim":
         from fdn.client.held import ClientClaim
 
         return ClientClaim(self, steps, timeout)

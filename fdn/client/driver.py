@@ -6,7 +6,9 @@ from typing import TYPE_CHECKING, Any
 
 from fdn.client.core import Core
 from fdn.client.verbs import Verbs
+from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest
+from fdn.text import full_address
 
 if TYPE_CHECKING:
     from fdn.client.keys import ClientKeys
@@ -26,10 +28,12 @@ class Driver:
     """
 
     def __init__(
-        self, seeds: tuple[str, ...], cluster: str, timeout: float, reconnect: bool, key_file: str = ""
+        self, seeds: tuple[str, ...], cluster: str, timeout: Duration, reconnect: bool, key_file: str = ""
     ) -> None:
         if not seeds:
             raise BadRequest("Client() needs an address", hint="name a node: Client('tcp://127.0.0.1:7400')")
+        seeds = tuple(map(full_address, seeds))
+        timeout = to_seconds("timeout", timeout, required=True)
         self.cluster = cluster
         self.key_file = key_file
         self._keys = _keys_of(key_file) if key_file else None
@@ -64,8 +68,8 @@ class Driver:
         return self._verbs.timeout_s
 
     @timeout.setter
-    def timeout(self, seconds: float) -> None:
-        self._verbs.timeout_s = seconds
+    def timeout(self, seconds: Duration) -> None:
+        self._verbs.timeout_s = to_seconds("timeout", seconds, required=True)
 
     @property
     def connections(self) -> int:

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from fdn.client.claims import ClaimSteps
 from fdn.coordination.lease import LeaseState
+from fdn.durations import Duration, to_seconds
 from fdn.errors import Error
 
 if TYPE_CHECKING:
@@ -22,10 +23,10 @@ class ClientClaim:
     token, not mutual exclusion.
     """
 
-    def __init__(self, client: "Client", steps: ClaimSteps, timeout: float | None) -> None:
+    def __init__(self, client: "Client", steps: ClaimSteps, timeout: Duration | None) -> None:
         self._client = client
         self._steps = steps
-        self._timeout = timeout
+        self._timeout = to_seconds("timeout", timeout)
         self._keeper: asyncio.Task[None] | None = None
 
     @property
@@ -48,11 +49,11 @@ class ClientClaim:
         """When the last sign of life was sent that the cluster has confirmed, in seconds since this machine started."""
         return self._steps.heard_at
 
-    async def wait_lost(self, timeout: float | None = None) -> bool:
+    async def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Return True as soon as it is lost, or False after so many seconds."""
-        return await self._client._do(self._steps.wait_lost(timeout))
+        return await self._client._do(self._steps.wait_lost(to_seconds("timeout", timeout)))
 
-    async def acquire(self, timeout: float | None = None) -> bool:
+    async def acquire(self, timeout: Duration | None = None) -> bool:
         """Wait for one's turn; False if it was not to wait, and would have had to.
 
         Raises:
@@ -60,7 +61,7 @@ class ClientClaim:
             Conflict: Others use it in another way.
             NoQuorum: No majority can be reached.
         """
-        limit = self._timeout if timeout is None else timeout
+        limit = self._timeout if timeout is None else to_seconds("timeout", timeout)
         await self._client._do(self._steps.open(limit))
         self._keeper = self._client._bind().create_task(self._client._do(self._steps.keep()), name="fdn-lock")
         try:

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from fdn.client.verbs import Steps, Verbs
 from fdn.coordination.session import SessionRequests
+from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, Conflict
 
 __all__ = ("ClientKv",)
@@ -35,23 +36,23 @@ class ClientKv:
         self._session: SessionRequests | None = None
         self._ends_at = 0.0
 
-    def get(self, key: str, *, consistency: str = "linearizable", timeout: float | None = None) -> Any:
+    def get(self, key: str, *, consistency: str = "linearizable", timeout: Duration | None = None) -> Any:
         """A key's row, or None. See `fdn.coordination.kv.Kv.get`."""
         return self._do(self._get(key, consistency, timeout))
 
-    def list(self, prefix: str = "", *, start: str = "", timeout: float | None = None) -> Any:
+    def list(self, prefix: str = "", *, start: str = "", timeout: Duration | None = None) -> Any:
         """The rows of keys that begin with `prefix`, in order, 1000 at most; the next page starts behind the last."""
         return self._do(self._read({"key": prefix, "prefix": True, "start": start}, timeout))
 
-    def put(self, key: str, value: bytes | str, *, timeout: float | None = None) -> Any:
+    def put(self, key: str, value: bytes | str, *, timeout: Duration | None = None) -> Any:
         """Set a key; the revision of the change."""
         return self._do(self._change({"op": "put", "key": key, "value": value}, timeout))
 
-    def delete(self, key: str, *, prefix: bool = False, timeout: float | None = None) -> Any:
+    def delete(self, key: str, *, prefix: bool = False, timeout: Duration | None = None) -> Any:
         """Remove a key, or all that begin with it; the revision of the change."""
         return self._do(self._change({"op": "delete", "key": key, "prefix": prefix}, timeout))
 
-    def cas(self, key: str, value: bytes | str, *, revision: int, timeout: float | None = None) -> Any:
+    def cas(self, key: str, value: bytes | str, *, revision: int, timeout: Duration | None = None) -> Any:
         """Set a key only if it was changed last at `revision`, 0 if there is to be none; raises `Conflict` if not."""
         return self._do(self._cas(key, value, revision, timeout))
 
@@ -61,24 +62,24 @@ class ClientKv:
         then: Iterable[Mapping[str, Any]] = (),
         otherwise: Iterable[Mapping[str, Any]] = (),
         *,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Any:
         """Several changes at once, as `fdn.kv.txn` takes them; a map of `succeeded`, `rows` and `revision`."""
         return self._do(self._txn([*when], [*then], [*otherwise], timeout))
 
-    def _get(self, key: str, consistency: str, timeout: float | None) -> Steps[Any]:
+    def _get(self, key: str, consistency: str, timeout: Duration | None) -> Steps[Any]:
         rows = yield from self._read({"key": key, "consistency": consistency}, timeout)
         return rows[0] if rows else None
 
-    def _read(self, wanted: dict[str, Any], timeout: float | None) -> Steps[Any]:
+    def _read(self, wanted: dict[str, Any], timeout: Duration | None) -> Steps[Any]:
         answer = yield from self._ask("fdn.kv.get", wanted, timeout)
         return answer["rows"]
 
-    def _change(self, operation: dict[str, Any], timeout: float | None) -> Steps[Any]:
+    def _change(self, operation: dict[str, Any], timeout: Duration | None) -> Steps[Any]:
         done = yield from self._txn([], [operation], [], timeout)
         return done["revision"]
 
-    def _cas(self, key: str, value: bytes | str, revision: int, timeout: float | None) -> Steps[Any]:
+    def _cas(self, key: str, value: bytes | str, revision: int, timeout: Duration | None) -> Steps[Any]:
         if revision < 0:
             raise BadRequest(f"revision={revision}", hint="expected that of a row, or 0 for a key that there is not")
         when, put = {"key": key, "modified": revision}, {"op": "put", "key": key, "value": value}
@@ -88,7 +89,7 @@ class ClientKv:
             raise Conflict(f"{key!r} was not changed last at revision {revision}", hint="read it anew", row=row)
         return done["revision"]
 
-    def _txn(self, when: Any, then: Any, otherwise: Any, timeout: float | None) -> Steps[Any]:
+    def _txn(self, when: Any, then: Any, otherwise: Any, timeout: Duration | None) -> Steps[Any]:
         if self._session is None or self._session.full or self._clock() > self._ends_at:
             ends_at = self._clock() + _SESSION_TTL_S / 2
             number = yield from self._ask("fdn.session.open", {"owner": "client", "ttl_s": _SESSION_TTL_S}, timeout)
@@ -109,9 +110,9 @@ class ClientKv:
         finally:
             session.end(sequence)
 
-    def _ask(self, request: str, payload: dict[str, Any], timeout: float | None) -> Steps[Any]:
+    def _ask(self, request: str, payload: dict[str, Any], timeout: Duration | None) -> Steps[Any]:
         # The node gives up a moment earlier: its error says who is missing.
-        payload["timeout_s"] = 0.9 * (self._verbs.timeout_s if timeout is None else timeout)
+        payload["timeout_s"] = 0.9 * (self._verbs.timeout_s if timeout is None else to_seconds("timeout", timeout))
         return (
             yield from self._verbs.call(
                 request, payload, timeout=timeout, headers=None, retry=_TRIES, channel="coordination"

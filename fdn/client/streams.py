@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from fdn.client.inbox import ClientEvent, Inbox
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.verbs import END, FOREVER, Steps
+from fdn.durations import Duration, to_seconds
 from fdn.errors import Error
 
 if TYPE_CHECKING:
@@ -28,7 +29,7 @@ class ClientStream:
         client: "Client",
         opening: Steps[Pending],
         items: Iterable[Any] | AsyncIterable[Any] | None,
-        timeout: float | None,
+        timeout: Duration | None,
     ) -> None:
         self._client = client
         self._opening: Steps[Pending] | None = opening
@@ -136,12 +137,13 @@ class ClientSubscription:
         """Names of the members that had not confirmed that they know of it when the node answered."""
         return self._inbox.unaware
 
-    async def next(self, timeout: float) -> ClientEvent | None:
+    async def next(self, timeout: Duration) -> ClientEvent | None:
         """The next event, or None if none comes in so many seconds.
 
         Raises:
             Error: The node has ended the subscription, or is lost and the client does not reconnect.
         """
+        timeout = to_seconds("timeout", timeout, required=True)
         return await self._next(time.monotonic() + timeout)
 
     async def close(self) -> None:

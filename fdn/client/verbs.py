@@ -16,6 +16,7 @@ from fdn.client.inbox import ClientEvent, Inbox
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.serving import Job, Service
 from fdn.client.signals import Signal, Wait
+from fdn.durations import NO_LIMIT_S, Duration, to_seconds
 from fdn.errors import BadRequest, DeadlineExceeded, Error, Unreachable
 from fdn.messages.subjects import valid_pattern, valid_queue, valid_subject
 
@@ -26,7 +27,6 @@ Steps: TypeAlias = Generator[Wait, None, T]
 
 END: Final = object()  # what comes after the last item, or event
 FOREVER: Final = float("inf")
-_YEAR_S: Final = 365 * 86_400.0  # the deadline of a stream with no end in sight
 _SUBSCRIBE_S: Final = 5.0  # more than a node waits for its members by itself
 _PING: Final = "fdn.node.ping"
 _RETRY_PAUSE_S: Final = 0.02  # before the second further try, as in `fdn.Retry`; the first goes out at once
@@ -63,7 +63,7 @@ class Verbs:
         target: str,
         payload: Any,
         *,
-        timeout: float | None,
+        timeout: Duration | None,
         headers: Mapping[str, str] | None,
         retry: Any,
         channel: str,
@@ -100,7 +100,7 @@ class Verbs:
             yield Wait(pending.signal, pending.deadline_at)
         return pending.result()
 
-    def ping(self, channel: str, timeout: float | None) -> Steps[float]:
+    def ping(self, channel: str, timeout: Duration | None) -> Steps[float]:
         """A round trip, in seconds."""
         yield from self._linked(channel if channel in CHANNELS else "data", self._deadline_at(timeout))
         started = self._clock()
@@ -126,7 +126,7 @@ class Verbs:
         target: str,
         payload: Any,
         *,
-        timeout: float | None,
+        timeout: Duration | None,
         headers: Mapping[str, str] | None,
         streams_reply: bool,
         streams_request: bool,
@@ -140,11 +140,11 @@ class Verbs:
         made = ReplyStream if streams_reply else Pending
         pending = made(target, "data", self.core.new_number(), deadline_at)
         if streams_reply:  # `timeout` is the longest silence; who wants an end closes the stream
-            pending.deadline_at = self._clock() + (_YEAR_S if whole is None else whole)
+            pending.deadline_at = self._clock() + (NO_LIMIT_S if whole is None else whole)
         self.core.call(pending, body, headers=headers, streams=streams_request, wishes=wishes)
         return pending
 
-    def next_item(self, stream: ReplyStream, timeout: float | None) -> Steps[Any]:
+    def next_item(self, stream: ReplyStream, timeout: Duration | None) -> Steps[Any]:
         """The next item of the reply, or `END`."""
         silent_at = self._deadline_at(timeout)
         while not len(stream.reply):
@@ -226,7 +226,7 @@ class Verbs:
                     raise
             yield from self.sleep(_RETRY_PAUSE_S)
 
-    def flush(self, timeout: float | None) -> Steps[None]:
+    def flush(self, timeout: Duration | None) -> Steps[None]:
         """Return when the node has all that was published."""
         deadline_at = self._deadline_at(timeout)
         yield from self._linked("events", deadline_at)
@@ -246,8 +246,9 @@ class Verbs:
                 maybe_carried_out=True,
             )
 
-    def subscribe(self, pattern: str, queue: str, timeout: float | None) -> Steps[Inbox]:
+    def subscribe(self, pattern: str, queue: str, timeout: Duration | None) -> Steps[Inbox]:
         """Want events; return when the node has confirmed it."""
+        timeout = to_seconds("timeout", timeout)
         valid_pattern(pattern)
         valid_queue(queue)
         deadline_at = self._deadline_at(None) + (_SUBSCRIBE_S if timeout is None else timeout)
@@ -393,13 +394,13 @@ class Verbs:
         finally:
             self.core.forget(pending)
 
-    def _timeout(self, timeout: float | None) -> float:
-        return self.timeout_s if timeout is None else timeout
+    def _timeout(self, timeout: Duration | None) -> float:
+        return self.timeout_s if timeout is None else to_seconds("timeout", timeout)
 
-    def _deadline_at(self, timeout: float | None) -> float:
+    def _deadline_at(self, timeout: Duration | None) -> float:
         seconds = self._timeout(timeout)
-        if not 0 < seconds <= _YEAR_S:
-            raise BadRequest(f"timeout={timeout!r}", hint=f"expected seconds above 0, at most {_YEAR_S:g}")
+        if seconds <= 0:
+            raise BadRequest(f"timeout={seconds:g}", hint="expected seconds above 0; math.inf sets no limit")
         return self._clock() + seconds
 
 

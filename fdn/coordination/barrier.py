@@ -5,6 +5,7 @@ import contextlib
 from fdn.consensus.claims import Enter, Kind
 from fdn.coordination.claimable import Claimable
 from fdn.coordination.claims import Desk, Hold
+from fdn.durations import Duration
 from fdn.errors import Error
 
 __all__ = ("Barrier",)
@@ -41,12 +42,12 @@ class Barrier(Claimable):
         parties: int,
         *,
         party: str = "",
-        ttl: float | None = None,
-        timeout: float | None = None,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> None:
         super().__init__(desk, Enter(Kind.BARRIER, name, parties, party=party), ttl=ttl, timeout=timeout)
 
-    async def wait(self, *, timeout: float | None = None) -> int:
+    async def wait(self, *, timeout: Duration | None = None) -> int:
         """Return when all are there, with the number of the meeting.
 
         Raises:

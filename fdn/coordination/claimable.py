@@ -11,6 +11,7 @@ from fdn.consensus.claims import Enter
 from fdn.coordination.claims import Desk, Hold, lost
 from fdn.coordination.lease import LeaseState
 from fdn.coordination.messages import LineShown
+from fdn.durations import TTL_S_MAX, Duration, to_seconds
 from fdn.errors import BadRequest, Error
 
 __all__ = ("Claimable",)
@@ -35,20 +36,20 @@ class Claimable:
         desk: Desk,
         wanted: Enter,
         *,
-        ttl: float | None = None,
-        delay: float = 0.0,
-        timeout: float | None = None,
+        ttl: Duration | None = None,
+        delay: Duration = 0.0,
+        timeout: Duration | None = None,
         beside: "Claimable | None" = None,
     ) -> None:
         self._desk = desk
         self._wanted = wanted
-        self._ttl = ttl
-        self._delay = delay
-        self._timeout = timeout
+        self._ttl = to_seconds("ttl", ttl, longest=TTL_S_MAX)
+        self._delay = to_seconds("delay", delay, longest=TTL_S_MAX, required=True)
+        self._timeout = to_seconds("timeout", timeout)
         # By whoever is within `async with`.
         self._held: dict[asyncio.Task[Any] | None, Hold] = {} if beside is None else beside._held
 
-    async def acquire(self, *, timeout: float | None = None) -> Hold:
+    async def acquire(self, *, timeout: Duration | None = None) -> Hold:
         """Wait for one's turn, in the order of requests; `release` what is returned.
 
         Args:
@@ -59,7 +60,7 @@ class Claimable:
             NoQuorum: No majority can be reached.
             Conflict: Others use it in another way.
         """
-        wait = self._timeout if timeout is None else timeout
+        wait = self._timeout if timeout is None else to_seconds("timeout", timeout)
         hold = await self._desk.enter(self._wanted, ttl=self._ttl, delay=self._delay, timeout=wait)
         assert hold is not None
         return hold

@@ -4,6 +4,7 @@ import asyncio
 
 from fdn.consensus.machine import Add
 from fdn.coordination.kv import Kv
+from fdn.durations import Duration
 from fdn.errors import BadRequest
 
 __all__ = ("Counter", "Sequence")
@@ -23,7 +24,7 @@ class Counter:
         self._kv = kv
         self._key = f"fdn.counter/{name}"
 
-    async def add(self, amount: int = 1, *, timeout: float | None = None) -> int:
+    async def add(self, amount: int = 1, *, timeout: Duration | None = None) -> int:
         """Add to it, and return what it is then. It begins with 0.
 
         Raises:
@@ -32,7 +33,7 @@ class Counter:
         result = await self._kv.txn(then=[Add(self._key, amount)], timeout=timeout)
         return int(result.rows[0][0].value)
 
-    async def get(self, *, timeout: float | None = None) -> int:
+    async def get(self, *, timeout: Duration | None = None) -> int:
         """What it is.
 
         Raises:

@@ -9,6 +9,7 @@ from fdn.context import DEADLINE_S_MAX
 from fdn.coordination.claimable import Claimable
 from fdn.coordination.claims import Desk
 from fdn.coordination.messages import LineShown
+from fdn.durations import Duration
 
 __all__ = ("Election", "Leader")
 
@@ -51,7 +52,13 @@ class Election(Claimable):
     """
 
     def __init__(
-        self, desk: Desk, name: str, *, value: bytes | str = b"", ttl: float | None = None, timeout: float | None = None
+        self,
+        desk: Desk,
+        name: str,
+        *,
+        value: bytes | str = b"",
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> None:
         said = value.encode() if isinstance(value, str) else value
         wait = DEADLINE_S_MAX if timeout is None else timeout

@@ -28,6 +28,7 @@ from fdn.consensus.machine import (
 )
 from fdn.coordination.bridge import Bridge
 from fdn.coordination.messages import Ask, Changes, WatchFor
+from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error
 
 if TYPE_CHECKING:
@@ -75,8 +76,8 @@ class Kv:
         key: str,
         *,
         consistency: Consistency = "linearizable",
-        max_age: float | None = None,
-        timeout: float | None = None,
+        max_age: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> KeyValue | None:
         """A key's row, or None if there is none.
 
@@ -95,7 +96,7 @@ class Kv:
         rows = await self._read(Get(key), consistency, max_age, timeout)
         return rows[0] if rows else None
 
-    async def age(self, *, timeout: float | None = None) -> float:
+    async def age(self, *, timeout: Duration | None = None) -> float:
         """How old, at most, that is which `consistency="local"` answers here, in seconds; infinity if nobody knows.
 
         Raises:
@@ -112,8 +113,8 @@ class Kv:
         start: str = "",
         limit: int = 0,
         consistency: Consistency = "linearizable",
-        max_age: float | None = None,
-        timeout: float | None = None,
+        max_age: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> tuple[KeyValue, ...]:
         """The rows of all keys that begin with `prefix`, by the order of their code points.
 
@@ -138,7 +139,7 @@ class Kv:
         *,
         ephemeral: bool = False,
         guard: "Guarding | None" = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> int:
         """Set a key; returns the revision of the change. When it returns, a majority has it on its disks.
 
@@ -160,7 +161,7 @@ class Kv:
         return result.revision
 
     async def delete(
-        self, key: str, *, prefix: bool = False, guard: "Guarding | None" = None, timeout: float | None = None
+        self, key: str, *, prefix: bool = False, guard: "Guarding | None" = None, timeout: Duration | None = None
     ) -> int:
         """Remove a key, or all that begin with it; returns how many there were (1000 at most are counted).
 
@@ -178,7 +179,7 @@ class Kv:
         revision: int | None = None,
         expected: bytes | str | None = None,
         guard: "Guarding | None" = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> int:
         """Compare and set: change a key only if it is what it was; returns the new revision.
 
@@ -215,7 +216,7 @@ class Kv:
         otherwise: Sequence[Put | Delete | Get | Add] = (),
         *,
         guard: "Guarding | None" = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> TxnResult:
         """If all conditions hold, do these in their order, else those; nothing else happens in between.
 
@@ -263,7 +264,7 @@ class Kv:
             since = changes.next
 
     async def wait(
-        self, key: str, wanted: Callable[[KeyValue | None], bool], *, timeout: float | None = None
+        self, key: str, wanted: Callable[[KeyValue | None], bool], *, timeout: Duration | None = None
     ) -> KeyValue | None:
         """Return a key's row as soon as it is as wanted, at once if it is; None stands for no such key.
 
@@ -292,24 +293,26 @@ class Kv:
             raise DeadlineExceeded(f"{key!r} was not as wanted within {limit:g} s", hint="wait longer") from None
 
     async def _read(
-        self, wanted: Get, consistency: str, max_age: float | None, timeout: float | None
+        self, wanted: Get, consistency: str, max_age: Duration | None, timeout: Duration | None
     ) -> tuple[KeyValue, ...]:
         self._check()
         about = _READS.get(consistency)
         if about is None:
             raise BadRequest(f"consistency={consistency!r}", hint=f"expected one of {', '.join(_READS)}")
-        answer = await self._bridge.ask(about, _encode(wanted), self._timeout(timeout), max_age or 0.0)
+        answer = await self._bridge.ask(
+            about, _encode(wanted), self._timeout(timeout), to_seconds("max_age", max_age) or 0.0
+        )
         assert isinstance(answer.result, TxnResult)
         return answer.result.rows[0]
 
-    async def _do(self, operation: Txn, timeout: float | None) -> TxnResult:
+    async def _do(self, operation: Txn, timeout: Duration | None) -> TxnResult:
         self._check()
         answer = await self._bridge.do(operation, self._timeout(timeout))
         assert isinstance(answer.result, TxnResult)
         return answer.result
 
-    def _timeout(self, timeout: float | None) -> float:
-        return self._timeout_s if timeout is None else timeout
+    def _timeout(self, timeout: Duration | None) -> float:
+        return self._timeout_s if timeout is None else to_seconds("timeout", timeout)
 
 
 def _guards(guard: Guarding | None) -> tuple[Guard, ...]:

@@ -32,6 +32,7 @@ from fdn.consensus.machine import (
 )
 from fdn.coordination.messages import Answer, Ask, Changes, WatchFor
 from fdn.coordination.requester import Requester, error_of, new_handle, settle
+from fdn.durations import NO_LIMIT_S
 from fdn.errors import BadRequest, Overloaded
 from fdn.runtime.control_requests import asking
 
@@ -233,11 +234,9 @@ def bounded(timeout_s: float) -> float:
     Raises:
         BadRequest: It is not.
     """
-    if not 0 < timeout_s <= _TIMEOUT_MAX_S:
-        raise BadRequest(
-            f"timeout_s={timeout_s}", hint=f"expected a number of seconds above 0, at most {_TIMEOUT_MAX_S}"
-        )
-    return timeout_s
+    if not 0 < timeout_s <= NO_LIMIT_S:
+        raise BadRequest(f"timeout_s={timeout_s}", hint=f"expected a number of seconds above 0, at most {NO_LIMIT_S}")
+    return min(timeout_s, _TIMEOUT_MAX_S)
 
 
 def read(payload: Any, kind: Any) -> Any:

@@ -2,6 +2,7 @@
 
 from fdn.consensus.machine import ABSENT, Add, Compare, Get, Operator, Property, Put
 from fdn.coordination.kv import Kv
+from fdn.durations import Duration
 
 __all__ = ("Gate", "Latch")
 
@@ -23,7 +24,7 @@ class Latch:
         self._key = f"fdn.latch/{name}"
         self._count = count
 
-    async def count_down(self, *, timeout: float | None = None) -> int:
+    async def count_down(self, *, timeout: Duration | None = None) -> int:
         """Return how often is left, 0 or less when it is open.
 
         Raises:
@@ -34,7 +35,7 @@ class Latch:
         result = await self._kv.txn([new], [first, Get(self._key)], [Add(self._key, -1)], timeout=timeout)
         return int(result.rows[-1][0].value)
 
-    async def wait(self, *, timeout: float | None = None) -> None:
+    async def wait(self, *, timeout: Duration | None = None) -> None:
         """Return when it is open.
 
         Raises:
@@ -84,7 +85,7 @@ class Gate:
         """
         await self._kv.delete(self._key)
 
-    async def wait(self, *, timeout: float | None = None) -> None:
+    async def wait(self, *, timeout: Duration | None = None) -> None:
         """Return when it is open, at once if it is.
 
         Raises:

@@ -5,6 +5,7 @@ import functools
 from fdn.consensus.claims import Enter, Kind
 from fdn.coordination.claimable import Claimable
 from fdn.coordination.claims import Desk
+from fdn.durations import Duration
 
 __all__ = ("Lock", "RwLock")
 
@@ -56,9 +57,9 @@ class RwLock:
         desk: Desk,
         name: str,
         *,
-        ttl: float | None = None,
-        delay: float = 0.0,
-        timeout: float | None = None,
+        ttl: Duration | None = None,
+        delay: Duration = 0.0,
+        timeout: Duration | None = None,
         prefer_writers: bool = False,
     ) -> None:
         make = functools.partial(Lock, desk, ttl=ttl, delay=delay, timeout=timeout)

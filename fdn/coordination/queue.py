@@ -3,6 +3,7 @@
 from fdn.consensus.claims import Enter, Kind, Push
 from fdn.coordination.claimable import Claimable
 from fdn.coordination.claims import Desk
+from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest
 
 __all__ = ("Queue",)
@@ -29,10 +30,10 @@ class Queue(Claimable):
         timeout: Seconds to wait for an item; None takes `calls.timeout_s`.
     """
 
-    def __init__(self, desk: Desk, name: str, *, ttl: float | None = None, timeout: float | None = None) -> None:
+    def __init__(self, desk: Desk, name: str, *, ttl: Duration | None = None, timeout: Duration | None = None) -> None:
         super().__init__(desk, Enter(Kind.QUEUE, name), ttl=ttl, timeout=timeout)
 
-    async def put(self, value: bytes | str, *, timeout: float | None = None) -> int:
+    async def put(self, value: bytes | str, *, timeout: Duration | None = None) -> int:
         """Add an item at the end; returns its number, which rises.
 
         Raises:
@@ -42,7 +43,7 @@ class Queue(Claimable):
         if not isinstance(value, bytes | str):
             raise BadRequest(f"an item of type {type(value).__name__}", hint="expected bytes, or a string")
         said = value.encode() if isinstance(value, str) else value
-        number: int = await self._desk.do(Push(self._wanted.name, said), timeout)
+        number: int = await self._desk.do(Push(self._wanted.name, said), to_seconds("timeout", timeout))
         return number
 
     async def size(self) -> int:

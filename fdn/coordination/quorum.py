@@ -3,6 +3,8 @@
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any, NamedTuple
 
+from fdn.durations import Duration, to_seconds
+
 __all__ = ("QuorumRegisters", "QuorumRow")
 
 
@@ -65,7 +67,7 @@ class QuorumRegisters:
         self._ask = ask
         self._fields = {"name": name, "replicas": [*replicas], "r": r, "w": w, "sloppy": sloppy}
 
-    async def read(self, key: str, *, timeout: float | None = None) -> QuorumRow | None:
+    async def read(self, key: str, *, timeout: Duration | None = None) -> QuorumRow | None:
         """A register, or None if it was never written, or deleted.
 
         Args:
@@ -77,13 +79,13 @@ class QuorumRegisters:
             Conflict: Others have named other replicas for these registers.
             BadRequest: There can be no such quorum.
         """
-        found = await self._ask("fdn.quorum.read", self._fields | {"key": key}, timeout)
+        found = await self._ask("fdn.quorum.read", self._fields | {"key": key}, to_seconds("timeout", timeout))
         if found["value"] is None:
             return None
         said = {replica: (stamp[0], stamp[1]) for replica, stamp in found["said"].items()}
         return QuorumRow(found["value"], (found["version"][0], found["version"][1]), said)
 
-    async def write(self, key: str, value: bytes | str, *, timeout: float | None = None) -> tuple[int, int]:
+    async def write(self, key: str, value: bytes | str, *, timeout: Duration | None = None) -> tuple[int, int]:
         """Write a register; returns the version.
 
         Raises:
@@ -91,13 +93,15 @@ class QuorumRegisters:
             Conflict: As `read`.
             BadRequest: As `read`; or the value is too large.
         """
-        high, low = await self._ask("fdn.quorum.write", self._fields | {"key": key, "value": value}, timeout)
+        high, low = await self._ask(
+            "fdn.quorum.write", self._fields | {"key": key, "value": value}, to_seconds("timeout", timeout)
+        )
         return high, low
 
-    async def delete(self, key: str, *, timeout: float | None = None) -> None:
+    async def delete(self, key: str, *, timeout: Duration | None = None) -> None:
         """Delete a register. Its replicas remember that, so it goes on taking a little room.
 
         Raises:
             As `write`.
         """
-        await self._ask("fdn.quorum.write", self._fields | {"key": key, "value": None}, timeout)
+        await self._ask("fdn.quorum.write", self._fields | {"key": key, "value": None}, to_seconds("timeout", timeout))

@@ -3,6 +3,7 @@
 from fdn.consensus.claims import Enter, Kind, Resize
 from fdn.coordination.claimable import Claimable
 from fdn.coordination.claims import Desk
+from fdn.durations import Duration
 
 __all__ = ("Semaphore",)
 
@@ -35,8 +36,8 @@ class Semaphore(Claimable):
         permits: int,
         *,
         take: int = 1,
-        ttl: float | None = None,
-        timeout: float | None = None,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> None:
         super().__init__(desk, Enter(Kind.SEMAPHORE, name, permits, take), ttl=ttl, timeout=timeout)
 

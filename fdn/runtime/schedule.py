@@ -4,9 +4,8 @@ import math
 from typing import Final, Protocol
 
 from fdn.errors import ConfigError
-from fdn.units import parse_duration
 
-__all__ = ("Interval", "Schedule", "seconds")
+__all__ = ("Interval", "Schedule")
 
 _PERIOD_S_MIN: Final = 0.001
 _PERIOD_S_MAX: Final = 86_400.0 * 366
@@ -49,23 +48,3 @@ class Interval:
     def after(self, due: float, now: float) -> tuple[float, int]:
         missed = max(0, math.floor((now - due) / self.period_s))
         return due + (missed + 1) * self.period_s, missed
-
-
-def seconds(name: str, value: float | str) -> float:
-    """A duration as an argument gives it: seconds, or text such as "1m30s".
-
-    Raises:
-        ConfigError: It is not a duration.
-    """
-    if isinstance(value, str):
-        try:
-            return parse_duration(value)
-        except ValueError as error:
-            raise ConfigError(f"{name}={value!r}: {error}") from None
-    try:
-        number = float(value)
-    except (TypeError, ValueError):  # whatever an unchecked program gives
-        number = math.nan
-    if math.isfinite(number):
-        return number
-    raise ConfigError(f"{name}={value!r}: expected seconds as a number, or text such as '1m30s'")

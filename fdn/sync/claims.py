@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from fdn.client.claims import ClaimSteps
 from fdn.coordination.lease import LeaseState
+from fdn.durations import Duration, to_seconds
 from fdn.errors import Error
 
 if TYPE_CHECKING:
@@ -21,10 +22,10 @@ class ClientClaim:
     lease and a token, not mutual exclusion.
     """
 
-    def __init__(self, client: "Client", steps: ClaimSteps, timeout: float | None) -> None:
+    def __init__(self, client: "Client", steps: ClaimSteps, timeout: Duration | None) -> None:
         self._client = client
         self._steps = steps
-        self._timeout = timeout
+        self._timeout = to_seconds("timeout", timeout)
         self._keeper: threading.Thread | None = None
 
     @property
@@ -42,11 +43,11 @@ class ClientClaim:
         """`safe`; `jeopardy` when the cluster has not answered for a while; `expired`: it is lost, or was released."""
         return self._steps.state
 
-    def wait_lost(self, timeout: float | None = None) -> bool:
+    def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Return True as soon as it is lost, or False after so many seconds."""
-        return self._client._do(self._steps.wait_lost(timeout))
+        return self._client._do(self._steps.wait_lost(to_seconds("timeout", timeout)))
 
-    def acquire(self, timeout: float | None = None) -> bool:
+    def acquire(self, timeout: Duration | None = None) -> bool:
         """Wait for one's turn; False if it was not to wait, and would have had to.
 
         Raises:
@@ -54,7 +55,7 @@ class ClientClaim:
             Conflict: Others use it in another way.
             NoQuorum: No majority can be reached.
         """
-        limit = self._timeout if timeout is None else timeout
+        limit = self._timeout if timeout is None else to_seconds("timeout", timeout)
         self._client._do(self._steps.open(limit))
         self._keeper = threading.Thread(target=self._keep, name="fdn-lock", daemon=True)
         self._keeper.start()

@@ -22,6 +22,7 @@ from fdn.client.serving import Job, Service
 from fdn.client.signals import Wait
 from fdn.client.verbs import END, FOREVER, Steps
 from fdn.client.wires import Wires
+from fdn.durations import Duration
 from fdn.errors import ConfigError, Error
 from fdn.sync.client_streams import ClientStream, ClientSubscription
 from fdn.sync.waiter import Waiter
@@ -67,7 +68,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         self,
         *seeds: str,
         cluster: str = "fdn",
-        timeout: float = 5.0,
+        timeout: Duration = 5.0,
         reconnect: bool = True,
         key_file: str = "",
     ) -> None:
@@ -128,7 +129,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         payload: Any = None,
         *,
         items: Iterable[Any] | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         headers: Mapping[str, str] | None = None,
         retry: "Retry | int | None" = None,
         channel: str = "data",
@@ -188,7 +189,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         payload: Any = None,
         *,
         items: Iterable[Any] | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         headers: Mapping[str, str] | None = None,
         key: str | bytes | None = None,
         priority: int = 0,
@@ -254,7 +255,7 @@ class Client(AgreeingDriver["ClientClaim"]):
             return
         self._do(self._verbs.publish(subject, payload, headers, wishes))
 
-    def flush(self, timeout: float | None = None) -> None:
+    def flush(self, timeout: Duration | None = None) -> None:
         """Return when the node has received all that was published here.
 
         Raises:
@@ -269,7 +270,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         handler: Callable[[ClientEvent], Any] | None = None,
         *,
         queue: str = "",
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> "ClientSubscription":
         """Get the events of a subject, or of all that match a pattern: `for event in subscription`.
 
@@ -329,7 +330,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         )
         return ClientService(self, service)
 
-    def ping(self, channel: str = "data", timeout: float | None = None) -> float:
+    def ping(self, channel: str = "data", timeout: Duration | None = None) -> float:
         """Round trip to the node on one channel, in seconds."""
         return self._do(self._verbs.ping(channel, timeout))
 
@@ -340,7 +341,7 @@ class Client(AgreeingDriver["ClientClaim"]):
 
     # -- the driver
 
-    def _held(self, steps: "ClaimSteps", timeout: float | None) -> "ClientClaim":
+    def _held(self, steps: "ClaimSteps", timeout: Duration | None) -> "ClientClaim":
         from fdn.sync.claims import ClientClaim
 
         return ClientClaim(self, steps, timeout)

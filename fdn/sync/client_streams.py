@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from fdn.client.inbox import ClientEvent, Inbox
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.verbs import END, FOREVER, Steps
+from fdn.durations import Duration, to_seconds
 from fdn.errors import Error
 
 if TYPE_CHECKING:
@@ -23,7 +24,7 @@ class ClientStream:
     """
 
     def __init__(
-        self, client: "Client", opening: Steps[Pending], items: Iterable[Any] | None, timeout: float | None
+        self, client: "Client", opening: Steps[Pending], items: Iterable[Any] | None, timeout: Duration | None
     ) -> None:
         self._client = client
         self._opening: Steps[Pending] | None = opening
@@ -118,12 +119,13 @@ class ClientSubscription:
         """Names of the members that had not confirmed that they know of it when the node answered."""
         return self._inbox.unaware
 
-    def next(self, timeout: float) -> ClientEvent | None:
+    def next(self, timeout: Duration) -> ClientEvent | None:
         """The next event, or None if none comes in so many seconds.
 
         Raises:
             Error: The node has ended the subscription, or is lost and the client does not reconnect.
         """
+        timeout = to_seconds("timeout", timeout, required=True)
         return self._next(time.monotonic() + timeout)
 
     def close(self) -> None:

@@ -15,6 +15,7 @@ from fdn.app import App
 from fdn.blobs.blobs import BlobSource
 from fdn.calls.retry import Retry
 from fdn.calls.streams import Stream
+from fdn.durations import Duration
 from fdn.errors import Error
 from fdn.events.delivery.classes import DeliveryClass
 from fdn.events.queue import Gap
@@ -133,7 +134,7 @@ class Node(BlockingAgreement):
         payload: Any = None,
         *,
         returns: type[T] | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         retry: Retry | int | None = None,
         items: Iterable[Any] | AsyncIterable[Any] | None = None,
         key: Key | None = None,
@@ -241,7 +242,7 @@ class Node(BlockingAgreement):
         """An array in such memory. See `fdn.Node.shared_array`."""
         return self._node.shared_array(shape, dtype)
 
-    def flush(self, timeout: float | None = None) -> int:
+    def flush(self, timeout: Duration | None = None) -> int:
         """Return when all that was sent with `delivery=` is acknowledged or given up. See `fdn.Node.flush`."""
         return self._do(lambda: self._node.flush(timeout))
 
@@ -252,7 +253,7 @@ class Node(BlockingAgreement):
         *,
         items: Iterable[Any] | AsyncIterable[Any] | None = None,
         returns: type[T] | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         key: Key | None = None,
         priority: int | None = None,
         when_full: WhenFull | None = None,
@@ -284,7 +285,7 @@ class Node(BlockingAgreement):
         queue: str = "",
         policy: str = "wait",
         queue_max: int | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> "NodeSubscription[T]":
         """Get the events of a subject, or of all that match a pattern: `for event in subscription`.
 
@@ -391,11 +392,11 @@ class Node(BlockingAgreement):
         """As `fdn.Node.registry`: `node.registry.find("gpu & zone=eu")`. `watch` is read by `for`."""
         return Blocking(self, self._on_loop(lambda: self._node.registry))
 
-    def ping(self, node: str, channel: str = "data", timeout: float = 1.0) -> float:
+    def ping(self, node: str, channel: str = "data", timeout: Duration = 1.0) -> float:
         """Round trip to a member on one channel, in seconds."""
         return self._do(lambda: self._node.ping(node, channel, timeout))
 
-    def ask(self, node: str, request: str, payload: Any = None, *, timeout: float | None = None) -> Any:
+    def ask(self, node: str, request: str, payload: Any = None, *, timeout: Duration | None = None) -> Any:
         """Ask a member's control plane a system request. See `fdn.Node.ask`."""
         return self._do(lambda: self._node.ask(node, request, payload, timeout=timeout))
 

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from fdn.calls.streams import Stream
-from fdn.context import DEADLINE_S_MAX
+from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, Error
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription
@@ -103,9 +103,10 @@ class NodeSubscription(Generic[T]):
         """Names of the members that had not confirmed that they know of it."""
         return self._subscription.unaware
 
-    def next(self, timeout: float) -> Event[T] | Gap | None:
+    def next(self, timeout: Duration) -> Event[T] | Gap | None:
         """The next event or gap, or None if none comes in so many seconds, or none will come any more."""
-        if not 0 <= timeout <= DEADLINE_S_MAX:
+        timeout = to_seconds("timeout", timeout, required=True)
+        if timeout < 0:
             raise BadRequest(f"timeout={timeout!r}", hint="expected seconds, not below 0")
         return self._next(timeout)
 

@@ -13,6 +13,8 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, ParamSpec, TypeVar, TypeVarTuple
 
+from fdn.durations import Duration, to_seconds
+
 __all__ = ("STARTS_AT", "VirtualLoop", "until", "virtual")
 
 # A loop that never comes to rest would otherwise swallow whatever is meant to end the test. By processor time: how long
@@ -124,12 +126,13 @@ def virtual(test: Callable[_P, Awaitable[None]]) -> Callable[_P, None]:
     return run
 
 
-async def until(condition: Callable[[], object], what: str = "", timeout_s: float = 60.0) -> None:
+async def until(condition: Callable[[], object], what: str = "", timeout_s: Duration = 60.0) -> None:
     """Return when `condition()` is true. For virtual time.
 
     Raises:
         AssertionError: It was not within `timeout_s` virtual seconds.
     """
+    timeout_s = to_seconds("timeout_s", timeout_s, required=True)
     loop = asyncio.get_running_loop()
     gives_up_at = loop.time() + timeout_s
     while not condition():

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from fdn.app import App
+from fdn.durations import Duration, to_seconds
 from fdn.messages.interceptors import Interceptor
 from fdn.node import Node
 from fdn.testing.clock import STARTS_AT, until
@@ -169,7 +170,7 @@ class Cluster:
             node._identity.release()  # its data directory is free at once, as after the end of a process
         self._killed[node] = asyncio.get_running_loop().create_task(node._tear_down(), name=f"kill {node.name}")
 
-    async def settle(self, timeout_s: float = _SETTLE_S) -> None:
+    async def settle(self, timeout_s: Duration = _SETTLE_S) -> None:
         """Return when all nodes that run see each other, and what each offers.
 
         Raises:
@@ -184,9 +185,9 @@ class Cluster:
                 timeout_s,
             )
 
-    async def advance(self, seconds: float) -> None:
+    async def advance(self, seconds: Duration) -> None:
         """Let time pass, and with it all that happens in it."""
-        await asyncio.sleep(seconds)
+        await asyncio.sleep(to_seconds("seconds", seconds, required=True))
 
     # -- a bad network
 

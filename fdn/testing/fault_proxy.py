@@ -16,6 +16,7 @@ import threading
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final, TypeVar
 
+from fdn.durations import to_seconds
 from fdn.testing.relay import Fault, Relay, Traffic
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
@@ -73,6 +74,7 @@ class FaultProxy:
             channel: None changes all four.
             **changes: Fields of `Fault`; the others stay.
         """
+        changes |= {name: to_seconds(name, changes[name]) for name in changes.keys() & {"delay_s", "jitter_s"}}
 
         async def apply() -> None:
             for name in [channel] if channel else [channel.value for channel in Channel]:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from fdn.durations import Duration, to_seconds
 from fdn.errors import Error
 from fdn.processes import leash
 from fdn.processes.cluster import describe_end
@@ -27,12 +28,13 @@ _TAIL_LINES: Final = 40
 _T = TypeVar("_T")
 
 
-def eventually(what: str, probe: Callable[[], _T], timeout_s: float = 60.0) -> _T:
+def eventually(what: str, probe: Callable[[], _T], timeout_s: Duration = 60.0) -> _T:
     """Ask until the answer is true, and return it. An `fdn.Error` counts as no.
 
     Raises:
         AssertionError: It was not within `timeout_s`; says what the last answer was.
     """
+    timeout_s = to_seconds("timeout_s", timeout_s, required=True)
     give_up_at = time.monotonic() + timeout_s
     last: object = None
     while time.monotonic() < give_up_at:
@@ -47,10 +49,10 @@ def eventually(what: str, probe: Callable[[], _T], timeout_s: float = 60.0) -> _
     raise AssertionError(f"not within {timeout_s:g} s: {what}; last: {last!r}")
 
 
-def first_line(process: "subprocess.Popen[str]", timeout_s: float = _READY_S) -> str:
+def first_line(process: "subprocess.Popen[str]", timeout_s: Duration = _READY_S) -> str:
     """The next line of a command's standard output, or nothing when it ends, or takes too long."""
     assert process.stdout is not None
-    readable, _, _ = select.select([process.stdout], [], [], timeout_s)
+    readable, _, _ = select.select([process.stdout], [], [], to_seconds("timeout_s", timeout_s))
     return process.stdout.readline() if readable else ""
 
 
@@ -125,7 +127,7 @@ class NodeProcess:
         """What all its processes have written so far."""
         return self.log_file.read_text(encoding="utf-8", errors="replace") if self.log_file.exists() else ""
 
-    def wait_log(self, pattern: str, timeout_s: float = 60.0) -> str:
+    def wait_log(self, pattern: str, timeout_s: Duration = 60.0) -> str:
         """Return the first line in its log that holds a match of the regular expression, once there is one."""
         wanted = re.compile(pattern)
 
@@ -138,11 +140,11 @@ class NodeProcess:
 
     # -- what it says
 
-    def client(self, timeout_s: float = 20.0) -> Client:
+    def client(self, timeout_s: Duration = 20.0) -> Client:
         """A blocking client of it, to be used as a context manager."""
         return Client(self.endpoint, cluster=self._plan.cluster, timeout=timeout_s, reconnect=False)
 
-    def members(self, timeout_s: float = 20.0) -> dict[str, dict[str, Any]]:
+    def members(self, timeout_s: Duration = 20.0) -> dict[str, dict[str, Any]]:
         """Its view of the cluster, by name; the living win a name."""
         with self.client(timeout_s) as client:
             rows = client.call("fdn.node.members", channel="coordination")
@@ -171,16 +173,16 @@ class NodeProcess:
         assert self._process is not None
         self._process.send_signal(number)
 
-    def stop(self, timeout_s: float = _END_S) -> int:
+    def stop(self, timeout_s: Duration = _END_S) -> int:
         """SIGTERM: drain, leave and end. Returns the exit status: 0 if all went well."""
         self.send_signal(signal.SIGTERM)
         self.send_signal(signal.SIGCONT)  # one that is paused would never hear of it
         return self.wait(timeout_s)
 
-    def wait(self, timeout_s: float = _END_S) -> int:
+    def wait(self, timeout_s: Duration = _END_S) -> int:
         """Return when its process has ended: the exit status, or minus the signal."""
         assert self._process is not None
-        status = self._process.wait(timeout_s)
+        status = self._process.wait(to_seconds("timeout_s", timeout_s))
         if self._process.stdin is not None:
             self._process.stdin.close()
         return status

@@ -13,13 +13,14 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from fdn.durations import Duration, to_seconds
 from fdn.processes.views import is_whole
 from fdn.testing.fault_proxy import FaultProxy
 from fdn.testing.node_process import NodeProcess, Plan, audible_interrupts, eventually, tail_of
 from fdn.testing.relay import Traffic
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
-from fdn.units import parse_duration, parse_size
+from fdn.units import parse_size
 
 __all__ = ("ProcessCluster", "Which")
 
@@ -123,7 +124,7 @@ class ProcessCluster:
         self.settle()
         return fresh
 
-    def settle(self, timeout_s: float = 60.0) -> None:
+    def settle(self, timeout_s: Duration = 60.0) -> None:
         """Return when every node that runs sees exactly those that run alive and reachable."""
         running = self._running()
         wanted = [node.id for node in running]
@@ -158,9 +159,9 @@ class ProcessCluster:
         for which in nodes:
             self._change("", self._find(which).name, cut=True, reset=reset)
 
-    def slow_clients(self, node: Which, delay: str | float) -> None:
+    def slow_clients(self, node: Which, delay: Duration) -> None:
         """Have every byte between a node and its clients take so much longer, each way: `"50ms"`, or seconds."""
-        self._change("", self._find(node).name, delay_s=_seconds(delay))
+        self._change("", self._find(node).name, delay_s=to_seconds("delay", delay, error=ValueError, required=True))
 
     def heal(self) -> None:
         """Undo `cut`, `slow` and `lossy`, everywhere. What was held arrives, late and in order."""
@@ -171,8 +172,8 @@ class ProcessCluster:
         one: Which,
         other: Which,
         *,
-        delay: str | float = 0.0,
-        jitter: str | float = 0.0,
+        delay: Duration = 0.0,
+        jitter: Duration = 0.0,
         rate: str | float = 0,
         channel: str | None = None,
     ) -> None:
@@ -190,8 +191,8 @@ class ProcessCluster:
             self._find(one).name,
             self._find(other).name,
             channel,
-            delay_s=_seconds(delay),
-            jitter_s=_seconds(jitter),
+            delay_s=to_seconds("delay", delay, error=ValueError, required=True),
+            jitter_s=to_seconds("jitter", jitter, error=ValueError, required=True),
             bytes_per_s=_rate(rate),
         )
 
@@ -230,7 +231,9 @@ class ProcessCluster:
 
     # -- other commands
 
-    def command(self, *arguments: str, timeout_s: float = 60.0, given: str = "") -> "subprocess.CompletedProcess[str]":
+    def command(
+        self, *arguments: str, timeout_s: Duration = 60.0, given: str = ""
+    ) -> "subprocess.CompletedProcess[str]":
         """Run one `fdn` command in `folder` to its end."""
         with audible_interrupts():
             return subprocess.run(
@@ -240,7 +243,7 @@ class ProcessCluster:
                 input=given,
                 capture_output=True,
                 text=True,
-                timeout=timeout_s,
+                timeout=to_seconds("timeout_s", timeout_s, longest=2e6),  # poll() counts milliseconds in 31 bits
                 check=False,
             )
 
@@ -340,10 +343,6 @@ def _own_environment(home: Path) -> dict[str, str]:
     # What this process can import, its tests' apps among them, the nodes can.
     path = os.pathsep.join(os.path.abspath(entry) for entry in sys.path)
     return kept | {"XDG_CONFIG_HOME": str(home / "config"), "PYTHONPATH": path}
-
-
-def _seconds(text: str | float) -> float:
-    return parse_duration(text) if isinstance(text, str) else float(text)
 
 
 def _rate(text: str | float) -> float:

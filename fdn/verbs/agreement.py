@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import TYPE_CHECKING, Any
 
 from fdn.assembly import Assembly
+from fdn.durations import Duration
 
 if TYPE_CHECKING:
     from fdn.coordination.barrier import Barrier
@@ -36,7 +37,9 @@ class AgreementVerbs(Assembly):
 
         return Kv(self._bridge, self._check_running, self.settings.calls.timeout_s)
 
-    def lock(self, name: str, *, ttl: float | None = None, delay: float = 0.0, timeout: float | None = None) -> "Lock":
+    def lock(
+        self, name: str, *, ttl: Duration | None = None, delay: Duration = 0.0, timeout: Duration | None = None
+    ) -> "Lock":
         """A lock of the whole cluster, for `async with`: a lease and a token. See `fdn.coordination.lock.Lock`.
 
         Args:
@@ -54,9 +57,9 @@ class AgreementVerbs(Assembly):
         self,
         name: str,
         *,
-        ttl: float | None = None,
-        delay: float = 0.0,
-        timeout: float | None = None,
+        ttl: Duration | None = None,
+        delay: Duration = 0.0,
+        timeout: Duration | None = None,
         prefer_writers: bool = False,
     ) -> "RwLock":
         """A lock that readers share. See `fdn.coordination.lock.RwLock`."""
@@ -65,7 +68,7 @@ class AgreementVerbs(Assembly):
         return RwLock(self._desk, name, ttl=ttl, delay=delay, timeout=timeout, prefer_writers=prefer_writers)
 
     def semaphore(
-        self, name: str, permits: int, *, take: int = 1, ttl: float | None = None, timeout: float | None = None
+        self, name: str, permits: int, *, take: int = 1, ttl: Duration | None = None, timeout: Duration | None = None
     ) -> "Semaphore":
         """So many at a time in the whole cluster. See `fdn.coordination.semaphore.Semaphore`."""
         from fdn.coordination.semaphore import Semaphore
@@ -73,7 +76,7 @@ class AgreementVerbs(Assembly):
         return Semaphore(self._desk, name, permits, take=take, ttl=ttl, timeout=timeout)
 
     def election(
-        self, name: str, *, value: bytes | str = b"", ttl: float | None = None, timeout: float | None = None
+        self, name: str, *, value: bytes | str = b"", ttl: Duration | None = None, timeout: Duration | None = None
     ) -> "Election":
         """One leader at a time, whom all can ask for. See `fdn.coordination.election.Election`."""
         from fdn.coordination.election import Election
@@ -81,14 +84,14 @@ class AgreementVerbs(Assembly):
         return Election(self._desk, name, value=value, ttl=ttl, timeout=timeout)
 
     def barrier(
-        self, name: str, parties: int, *, party: str = "", ttl: float | None = None, timeout: float | None = None
+        self, name: str, parties: int, *, party: str = "", ttl: Duration | None = None, timeout: Duration | None = None
     ) -> "Barrier":
         """A place where so many meet, again and again. See `fdn.coordination.barrier.Barrier`."""
         from fdn.coordination.barrier import Barrier
 
         return Barrier(self._desk, name, parties, party=party, ttl=ttl, timeout=timeout)
 
-    def queue(self, name: str, *, ttl: float | None = None, timeout: float | None = None) -> "Queue":
+    def queue(self, name: str, *, ttl: Duration | None = None, timeout: Duration | None = None) -> "Queue":
         """Items in order, each for one taker until he is done. See `fdn.coordination.queue.Queue`."""
         from fdn.coordination.queue import Queue
 
@@ -119,7 +122,12 @@ class AgreementVerbs(Assembly):
         return Gate(self.kv, name)
 
     async def once(
-        self, name: str, work: Callable[[], Awaitable[bytes | str]], *, ttl: float | None = None, timeout: float = 60.0
+        self,
+        name: str,
+        work: Callable[[], Awaitable[bytes | str]],
+        *,
+        ttl: Duration | None = None,
+        timeout: Duration = 60.0,
     ) -> bytes:
         """Run `work` on one node, and return its result to every caller. See `fdn.coordination.run_once.once`."""
         from fdn.coordination.run_once import once

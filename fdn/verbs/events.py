@@ -5,6 +5,8 @@ from threading import get_ident
 from typing import Any, Literal, overload
 
 from fdn.assembly import Assembly
+from fdn.durations import Duration, to_seconds
+from fdn.errors import ConfigError
 from fdn.events.delivery.classes import DeliveryClass, Promise, promise
 from fdn.events.handlers import OrderedBy
 from fdn.events.queue import Gap
@@ -83,7 +85,7 @@ class EventVerbs(Assembly):
             return self._publish_as(subject, payload, **options)
         return self._publish(subject, payload)
 
-    async def flush(self, timeout: float | None = None) -> int:
+    async def flush(self, timeout: Duration | None = None) -> int:
         """Return when all that was sent with `delivery=` is acknowledged, or was given up.
 
         Args:
@@ -96,7 +98,7 @@ class EventVerbs(Assembly):
         Raises:
             DeadlineExceeded: Some have not acknowledged in time; it names them.
         """
-        check_timeout(timeout)
+        timeout = check_timeout(timeout)
         self._check_running()
         return await self._courier.flush(timeout)
 
@@ -112,7 +114,7 @@ class EventVerbs(Assembly):
         queue_max: int | None = None,
         concurrency: int = 1,
         ordered_by: OrderedBy | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Subscription[Event[T]]: ...
 
     @overload
@@ -127,7 +129,7 @@ class EventVerbs(Assembly):
         queue_max: int | None = None,
         concurrency: int = 1,
         ordered_by: OrderedBy | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Subscription[Event[T] | Gap]: ...
 
     async def subscribe(
@@ -141,7 +143,7 @@ class EventVerbs(Assembly):
         queue_max: int | None = None,
         concurrency: int = 1,
         ordered_by: OrderedBy | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Subscription[Any]:
         """Get the events of a subject, or of all that match a pattern; `async for event in subscription`.
 
@@ -167,6 +169,7 @@ class EventVerbs(Assembly):
             ConfigError: The pattern, policy, group or handler is not possible.
             Overloaded: There are too many subscriptions, or their names do not fit into the node's record.
         """
+        timeout = to_seconds("timeout", timeout, error=ConfigError)
         self._check_running()
         subscription = self._events.add(
             pattern,

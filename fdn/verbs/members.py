@@ -8,6 +8,7 @@ from typing import Any
 from fdn.assembly import Assembly
 from fdn.blobs.blobs import BlobsStats
 from fdn.calls.caller import CallerStats
+from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, NotFound
 from fdn.events.delivery.courier import CourierStats
 from fdn.events.service import EventsStats
@@ -102,7 +103,7 @@ class MemberVerbs(Assembly):
         """What changes from now on: members, links, refusals. Bounded, see `FactsMissed`; ends with the node."""
         return self._facts.read()
 
-    async def ping(self, node: str, channel: str = "data", timeout: float = 1.0) -> float:
+    async def ping(self, node: str, channel: str = "data", timeout: Duration = 1.0) -> float:
         """Round trip to a member on one channel, in seconds.
 
         Raises:
@@ -110,6 +111,7 @@ class MemberVerbs(Assembly):
             Unreachable: No way there on that channel.
             DeadlineExceeded: No answer.
         """
+        timeout = to_seconds("timeout", timeout, required=True)
         self._check_running()
         if channel not in tuple(Channel):
             raise BadRequest(f"channel={channel!r}", hint=f"expected one of {', '.join(Channel)}")
@@ -129,7 +131,7 @@ class MemberVerbs(Assembly):
             await self._caller.ping(member.node, Channel(channel), timeout)
         return self._loop.time() - started
 
-    async def ask(self, node: str, request: str, payload: Any = None, *, timeout: float | None = None) -> Any:
+    async def ask(self, node: str, request: str, payload: Any = None, *, timeout: Duration | None = None) -> Any:
         """Ask a member's control plane a system request (`fdn.node.info` and the like): answered even while user code
         over there is stuck.
 
@@ -142,7 +144,7 @@ class MemberVerbs(Assembly):
         member = self._view.named(node)
         if member is None:
             raise NotFound(f"no member is named {node!r}", hint="`fdn members` lists them")
-        timeout_s = self.settings.calls.timeout_s if timeout is None else timeout
+        timeout_s = self.settings.calls.timeout_s if timeout is None else to_seconds("timeout", timeout)
         return await self._host.run(self._control.ask(member.node, request, payload, timeout_s))
 
     async def stats(self) -> NodeStats:

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING, Any, Literal
 
-from fdn.context import DEADLINE_S_MAX
+from fdn.durations import NO_LIMIT_S, Duration, to_seconds
 from fdn.errors import BadRequest
 from fdn.runtime.send_options import Key, SendOptions
 
@@ -39,11 +39,15 @@ def send_options(
     return SendOptions(key, priority or 0, latest or "", (when_full or otherwise) == "refuse", match or "")
 
 
-def check_timeout(timeout: float | None) -> None:
-    """Refuse what cannot be waited for.
+def check_timeout(timeout: Duration | None) -> float | None:
+    """The seconds of a `timeout` argument.
 
     Raises:
-        BadRequest: It is no number of seconds above 0, or too many.
+        BadRequest: It is not a duration above 0.
     """
-    if timeout is not None and not 0 < timeout <= DEADLINE_S_MAX:
-        raise BadRequest(f"timeout={timeout!r}", hint=f"expected a number of seconds above 0, at most {DEADLINE_S_MAX}")
+    if (type(timeout) is float or type(timeout) is int) and 0 < timeout <= NO_LIMIT_S:
+        return timeout
+    seconds = to_seconds("timeout", timeout)
+    if seconds is not None and seconds <= 0:
+        raise BadRequest(f"timeout={timeout!r}", hint="expected a number of seconds above 0; math.inf sets no limit")
+    return seconds

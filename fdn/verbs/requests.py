@@ -14,6 +14,7 @@ from fdn.calls.retry import Retry
 from fdn.calls.stream_calls import Items, OpenCall
 from fdn.calls.streams import Stream
 from fdn.context import deadline
+from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest
 from fdn.events.delivery.classes import DeliveryClass, Promise, promise
 from fdn.messages.interceptors import Outgoing, compose_send
@@ -98,7 +99,7 @@ class RequestVerbs(Assembly):
         payload: Any = None,
         *,
         returns: type[T] | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         retry: Retry | int | None = None,
         items: Items | None = None,
         key: Key | None = None,
@@ -138,7 +139,7 @@ class RequestVerbs(Assembly):
         if get_ident() != self._thread:
             raise self._out_of_place()
         if timeout is not None:
-            check_timeout(timeout)
+            timeout = check_timeout(timeout)
         decoder = PLAIN if returns is None else decoder_for(returns)  # type: ignore[arg-type]
         tries = Retry(retry) if isinstance(retry, int) else retry
         options = self._no_options
@@ -157,7 +158,7 @@ class RequestVerbs(Assembly):
         *,
         items: Items | None = None,
         returns: type[T] | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         key: Key | None = None,
         priority: int | None = None,
         when_full: WhenFull | None = None,
@@ -186,7 +187,7 @@ class RequestVerbs(Assembly):
         Raises (when it is read):
             As `call`; and `DeadlineExceeded` when nothing came for that long.
         """
-        check_timeout(timeout)
+        timeout = check_timeout(timeout)
         self._check_running()
         decoder = PLAIN if returns is None else decoder_for(returns)  # type: ignore[arg-type]
         timeout_s = self.settings.calls.timeout_s if timeout is None else timeout
@@ -203,7 +204,7 @@ class RequestVerbs(Assembly):
         name: str,
         *,
         retry: Retry | int | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         balance: str | None = None,
         policy: Policy | None = None,
         match: str | None = None,
@@ -243,7 +244,7 @@ class RequestVerbs(Assembly):
             held = policy or self.settings.services.get(name.partition("@")[0]) or self.settings.services.get("*")
             policy = dataclasses.replace(held or Policy(), balance=balance)
         # Not `type[T]`: to mypy a Protocol is no concrete class, and it would refuse to hand one over.
-        proxy: T = make_proxy(self, protocol, name, retry, timeout, policy, match)  # type: ignore[arg-type]
+        proxy: T = make_proxy(self, protocol, name, retry, to_seconds("timeout", timeout), policy, match)  # type: ignore[arg-type]
         return proxy
 
     # -- how they leave

@@ -8,8 +8,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeAlias
 from urllib.parse import urlsplit
 
+from fdn.durations import to_seconds
 from fdn.errors import ConfigError
-from fdn.runtime.schedule import seconds
 
 __all__ = ("Check", "Looking", "checks_of")
 
@@ -58,8 +58,9 @@ class Check:
     name: str = ""
 
     def __post_init__(self) -> None:
-        every_s, timeout_s = seconds("every", self.every), seconds("timeout", self.timeout)
-        if not (_INTERVAL_S_MIN <= every_s < math.inf and 0 < timeout_s < math.inf and min(self.fall, self.rise) >= 1):
+        every_s = to_seconds("every", self.every, error=ConfigError, longest=None, required=True)
+        timeout_s = to_seconds("timeout", self.timeout, error=ConfigError, required=True)
+        if not (_INTERVAL_S_MIN <= every_s < math.inf and timeout_s > 0 and min(self.fall, self.rise) >= 1):
             raise ConfigError(
                 f"{self} is not possible",
                 hint=f"expected every of at least {_INTERVAL_S_MIN} s, a timeout above 0, fall and rise of at least 1",

@@ -3,6 +3,7 @@
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+from fdn.durations import Duration
 from fdn.errors import BadRequest
 from fdn.runtime.control_plane import ControlPlane
 from fdn.runtime.control_requests import Answer
@@ -38,7 +39,7 @@ class Topology:
         """
         return dict(await self._ask(_SHOW, None, timeout=None))
 
-    async def set(self, name: str, timeout: float = _TIMEOUT_S) -> dict[str, Any]:
+    async def set(self, name: str, timeout: Duration = _TIMEOUT_S) -> dict[str, Any]:
         """Change the topology of the whole cluster, while it works on. Returns when it has been done or given up.
 
         The new links are made before the old ones go; if they cannot be, everything stays as it is.

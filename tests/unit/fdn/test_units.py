@@ -20,6 +20,14 @@ from fdn.units import format_duration, format_size, parse_duration, parse_size
         ("0.25", 0.25),
         ("0", 0.0),
         (" 5s ", 5.0),
+        ("5 S", 5),
+        ("1,5s", 1.5),
+        ("0,250", 0.25),
+        ("1h 30m", 5400),
+        ("'2 minutes'\r", 120),
+        ("5\u00a0\u00b5s", 5e-6),
+        (".5sec", 0.5),
+        ("inf", math.inf),
     ],
 )
 def test_durations_that_are_read(text: str, seconds: float) -> None:
@@ -28,7 +36,24 @@ def test_durations_that_are_read(text: str, seconds: float) -> None:
 
 @pytest.mark.parametrize(
     "text",
-    ["", "s", "5 s", "-1s", "-1", "nan", "inf", "1e999", "30s1m", "1s1s", "5sec", "5S", "1m30", "٣s", "9" * 400],
+    [
+        "",
+        "s",
+        "1 5s",
+        "-1s",
+        "-1",
+        "nan",
+        "-inf",
+        "1e999",
+        "30s1m",
+        "1s1s",
+        "5 months",
+        "1:30",
+        "1.000,5s",
+        "1m30",
+        "٣s",
+        "9" * 400,
+    ],
 )
 def test_durations_that_are_refused(text: str) -> None:
     with pytest.raises(ValueError, match="250ms"):
@@ -43,6 +68,8 @@ def test_durations_that_are_refused(text: str) -> None:
         ("1GiB", 1 << 30),
         ("1.5KiB", 1536),
         ("100", 100),
+        ("1,5 kib", 1536),
+        ("5Mi", 5 << 20),
         ("100B", 100),
         ("1 MiB", 1 << 20),
     ],
@@ -51,7 +78,7 @@ def test_sizes_that_are_read(text: str, size: int) -> None:
     assert parse_size(text) == size
 
 
-@pytest.mark.parametrize("text", ["", "B", "-1", "1.5", "1.1B", "5kib", "5Mi", "8 M iB", "1e3", "9" * 400])
+@pytest.mark.parametrize("text", ["", "B", "-1", "1.5", "1.1B", "64.000", "1 024", "8 M iB", "1e3", "9" * 400])
 def test_sizes_that_are_refused(text: str) -> None:
     with pytest.raises(ValueError, match="64KiB"):
         parse_size(text)
@@ -99,3 +126,8 @@ def test_no_text_makes_the_readers_fail_in_another_way(text: str) -> None:
             assert read(text) >= 0
         except ValueError:
             pass  # what a reader may raise, and nothing else
+
+
+def test_a_comma_that_may_separate_thousands_is_refused_with_both_readings():
+    with pytest.raises(ValueError, match=r"write 1500 or 1\.5$"):
+        parse_duration("1,500ms")

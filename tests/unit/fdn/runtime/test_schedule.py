@@ -1,9 +1,7 @@
-from typing import Any
-
 import pytest
 
 from fdn.errors import ConfigError
-from fdn.runtime.schedule import Interval, seconds
+from fdn.runtime.schedule import Interval
 
 
 def test_an_interval_keeps_its_grid():
@@ -26,14 +24,3 @@ def test_a_clock_that_goes_back_misses_nothing():
 def test_periods_that_cannot_be(period: float):
     with pytest.raises(ConfigError, match="a period of"):
         Interval(period)
-
-
-@pytest.mark.parametrize(("value", "read"), [(3, 3.0), (0.5, 0.5), ("250ms", 0.25), ("1m30s", 90.0)])
-def test_durations(value: Any, read: float):
-    assert seconds("period", value) == read
-
-
-@pytest.mark.parametrize("value", ["soon", float("inf"), float("nan"), None, [1]])
-def test_what_is_no_duration(value: Any):
-    with pytest.raises(ConfigError, match="period="):
-        seconds("period", value)
