@@ -31,12 +31,17 @@ def bench(root: Path, arguments: Sequence[str]) -> int:
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the numbers there (not those of events)")
     parser.add_argument("--peers", type=_peers, metavar="NAME,NAME", help=f"{', '.join(_PEERS)}: measure beside these")
     parser.add_argument("--grid", action="store_true", help="round trips, payloads and senders, beside Erlang")
-    parser.add_argument("--quick", action="store_true", help="with --peers or --grid: rough figures, soon")
+    parser.add_argument("--quick", action="store_true", help="with --peers, --grid or --against: rough figures")
     parser.add_argument("--parts", type=_parts, metavar="NAME,NAME", help=f"with --peers: only {', '.join(_PARTS)}")
     parser.add_argument("--out", type=Path, default=_RESULTS, metavar="FOLDER", help="for events (build/bench)")
     parser.add_argument("--subscribers", type=_numbers, default="1,5,50", metavar="N,N", help="for events (1,5,50)")
     parser.add_argument("--duration", type=float, default=3.0, metavar="SECONDS", help="of each figure of events (3)")
+    parser.add_argument("--against", metavar="COMMIT", help="cast, call, lone call and kv.put beside that commit")
     options = parser.parse_args(arguments)
+    if options.against is not None:
+        from tools import against  # here, because it imports fdn, which is only in .venv
+
+        return against.run(root, options.against, 1 if options.quick else 7, options.json)
     kinds = options.kinds or _DEFAULT_KINDS
     if unknown := [kind for kind in kinds if kind not in _KINDS]:
         parser.error(f"{unknown[0]!r} is none of {', '.join(_KINDS)}")

@@ -96,7 +96,7 @@ def test_what_is_missing_is_installed(machine: Machine) -> None:
     apt, npm = machine.installs
     assert npm[:2] == ["npm", "ci"]
     assert "--ignore-scripts" in npm
-    assert apt[-2:] == ["make", "libzmq3-dev"]
+    assert apt[-2:] == ["libzmq3-dev", "make"]
 
 
 def test_programs_come_from_who_packages_them(machine: Machine) -> None:
