@@ -30,6 +30,7 @@ from fdn.consensus.storage import MemoryStorage, Opened, SqliteStorage, Storage,
 from fdn.coordination.autopilot_driver import CHANGE_S, AutopilotDriver
 from fdn.coordination.claim_requests import ClaimRequests
 from fdn.coordination.copying import NewsTeller
+from fdn.coordination.detours import DETOUR, Detours
 from fdn.coordination.group import Group, state_of
 from fdn.coordination.keys_copy import KeysCopy
 from fdn.coordination.kv_requests import KvRequests
@@ -114,6 +115,7 @@ class ConsensusMember:
             unanswered_max=own.requests_max,
             is_well=self._control.is_well,
         )
+        self._detours = Detours(place, loop, rng, self.on_message, self.asker.on_lost)
         self._copy = KeysCopy(self.asker.ask, loop, rng, own.copy_bytes_max, self._stand_soon)
         self._copiers: tuple[str, ...] = ()  # who wants to hear what is committed
         self._teller: NewsTeller | None = None
@@ -147,6 +149,7 @@ class ConsensusMember:
         self._closed = True
         await self._copy.close()
         await self.asker.close()
+        self._detours.close()
         if self._teller is not None:
             self._teller.close()
         if self._steering is not None:
@@ -175,8 +178,8 @@ class ConsensusMember:
         return await requests.answer(name, payload)
 
     async def ask_member(self, node: str, request: str, payload: Any, timeout_s: float) -> Any:
-        """Pass a system request on to another member; raises what that one does."""
-        return await self._control.ask(node, request, payload, timeout_s)
+        """Pass a system request on to the leader, or to the relay that reaches it. Raises what the leader does."""
+        return await self._control.ask(self._detours.next_hop(node), request, payload, timeout_s)
 
     @property
     def me(self) -> NodeId:
@@ -203,20 +206,26 @@ class ConsensusMember:
     def on_message(self, sender: str, protocol: str, body: msgspec.Raw | bytearray) -> None:
         """A member has sent something for this seat."""
         if protocol == RAFT:
+            self._detours.heard(sender)
             if self.group is not None:
                 self.group.receive(NodeId(sender), body)
             else:
                 self._open_soon()  # the leader wants us to hold the log
             return
         try:
+            if protocol == DETOUR:
+                self._detours.on_message(sender, body)
+                return
             message = decode(body)
-        except ValueError as error:
+        except (ValueError, RecursionError) as error:
             self._unreadable.report(sender, BadRequest(str(error)))
             return
+        if isinstance(message, News):  # a broadcast proves nothing about the link to its sender
+            self._copy.on_news(message)
+            return
+        self._detours.heard(sender)
         if isinstance(message, Answers):
             self.asker.on_answers(message.answers)
-        elif isinstance(message, News):
-            self._copy.on_news(message)
         else:
             self._on_questions(sender, message.questions)
 
@@ -274,7 +283,7 @@ class ConsensusMember:
             self._on_questions(node, questions)
             return True
         return send_fitting(
-            questions, lambda some: self._control.send(node, PROTOCOL, encode(Questions(tuple(some)))), self._unsendable
+            questions, lambda some: self._detours.send(node, PROTOCOL, encode(Questions(tuple(some)))), self._unsendable
         )
 
     def _unsendable(self, question: Question, misfit: OversizedEnvelope) -> None:
@@ -405,7 +414,7 @@ class ConsensusMember:
             self._me,
             opened,
             thread,
-            lambda peer, body: self._control.send(peer, RAFT, body),
+            lambda peer, body: self._detours.send(peer, RAFT, body),
             self._loop,
             self._rng,
             settings=RaftSettings(
@@ -517,6 +526,9 @@ class ConsensusMember:
         if not questions:
             self.begin()
             return
+        member = self._place.members.get(sender)
+        if member is not None and member.status == "dead":
+            return  # no answer would reach it, so it must not keep its sessions and locks alive
         if self._place.restrict is not None:
             questions = self._allowed(sender, questions, self._place.restrict(sender))
         if self._answerer is not None and self._holds_data():
@@ -552,7 +564,7 @@ class ConsensusMember:
         else:
             send_fitting(
                 answers,
-                lambda some: self._control.send(asker, PROTOCOL, encode(Answers(tuple(some)))),
+                lambda some: self._detours.send(asker, PROTOCOL, encode(Answers(tuple(some)))),
                 lambda answer, misfit: self._refuse_answer(asker, answer, misfit),
             )
 

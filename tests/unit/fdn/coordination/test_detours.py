@@ -1,0 +1,68 @@
+import asyncio
+
+import pytest
+
+from fdn.errors import DeadlineExceeded, NoQuorum
+from fdn.settings import ConsensusSettings, RelaySettings
+from fdn.testing import Cluster, until, virtual
+
+THREE_VOTE = ConsensusSettings(voters_target=3, learners_target=0, stable_s=0.1, session_ttl_s=4.0)
+
+
+def in_role(cluster, role):
+    return [cluster[it.name] for it in cluster[0].members() if it.standing and it.standing.role == role]
+
+
+async def leader_and(cluster, role):
+    await cluster[0].kv.put("k", "before")
+    await until(lambda: len(in_role(cluster, "voter")) == 2, "three members vote")
+    return in_role(cluster, "leader")[0], in_role(cluster, role)[0]
+
+
+def next_hop(node, peer):
+    return node._place.awake._detours.next_hop(peer.id)
+
+
+@pytest.mark.parametrize("role", ["voter", ""])
+@virtual
+async def test_a_member_cut_from_the_leader_keeps_its_keys_locks_and_session(role):
+    async with Cluster(4, consensus=THREE_VOTE) as cluster:
+        leader, node = await leader_and(cluster, role)
+        await node.kv.put("mine", "v", ephemeral=True)
+        async with node.lock("l", ttl=4.0):
+            cluster.cut(leader, node)
+            assert [await node.counter("c").add(1) for _ in range(3)] == [1, 2, 3]
+            await cluster.advance(12.0)
+            assert await leader.lock("l").try_acquire() is None
+        assert await node.kv.get("mine") is not None
+        await leader.kv.put("k", "after")
+        await cluster.advance(0.5)
+        assert (await node.kv.get("k", consistency="local")).value == b"after"
+        assert in_role(cluster, "leader") == [leader]
+        cluster.heal()
+        await until(lambda: (next_hop(node, leader), next_hop(leader, node)) == (leader.id, node.id), "direct again")
+
+
+@virtual
+async def test_a_waiter_gets_its_lock_across_the_cut_and_survives_its_relay():
+    async with Cluster(4, consensus=THREE_VOTE) as cluster:
+        leader, node = await leader_and(cluster, "")
+        async with leader.lock("l"):
+            waiting = asyncio.ensure_future(node.lock("l").acquire(timeout=4.0))
+            await cluster.advance(1.0)
+            cluster.cut(leader, node)
+        await waiting
+        cluster.kill(next(it for it in cluster.nodes if it.id == next_hop(node, leader)))
+        await node.kv.put("k", "after")
+
+
+@pytest.mark.parametrize("why", ["relaying is off", "the only relay is restricted"])
+@virtual
+async def test_no_detour_is_taken_if(why):
+    async with Cluster(3, consensus=THREE_VOTE, relay=RelaySettings(enabled=why != "relaying is off")) as cluster:
+        leader, node = await leader_and(cluster, "voter")
+        if why != "relaying is off":
+            leader._place.restrict = lambda peer: None if peer in (leader.id, node.id) else lambda act, what: None
+        cluster.cut(leader, node)
+        with pytest.raises((DeadlineExceeded, NoQuorum)):
+            await node.kv.put("k", "after")
