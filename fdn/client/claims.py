@@ -15,6 +15,7 @@ __all__ = ("ClaimSteps",)
 
 _RENEWALS: Final = 3  # within a session's time
 _LOOK_S: Final = 5.0  # of one question that waits; then it is asked again
+_NODE_SHARE: Final = 0.9  # of a timeout, so that the node's error arrives before the client gives up
 _PAUSE_S: Final = 0.1  # after an error that may pass
 
 
@@ -163,7 +164,7 @@ class ClaimSteps:
         return (
             yield from self._verbs.call(
                 request,
-                {**payload, "timeout_s": limit},
+                {**payload, "timeout_s": _NODE_SHARE * limit},
                 timeout=limit,
                 headers=None,
                 retry=None,

@@ -48,10 +48,10 @@ class Bridge:
         seat = await self._host.run(self._place.seat())
         return await self._host.run(seat.leases.take(ttl_s, delay_s, timeout_s))
 
-    async def why_late(self) -> Error:
-        """What to tell somebody whose command is not answered, and may yet be carried out."""
+    async def why_late(self, maybe: bool = True) -> Error:
+        """The error for an unanswered request; `maybe` says that it may yet be carried out."""
         seat = await self._host.run(self._place.seat())
-        return await self._host.call(lambda: seat.asker.late(True))
+        return await self._host.call(lambda: seat.asker.late(maybe))
 
     def _put(self, item: tuple["asyncio.Future[Answer]", Ask | None, Any, float, float]) -> "asyncio.Future[Answer]":
         if not self._asked:

@@ -12,7 +12,7 @@ from fdn.coordination.claims import Desk, Hold, lost
 from fdn.coordination.lease import LeaseState
 from fdn.coordination.messages import LineShown
 from fdn.durations import TTL_S_MAX, Duration, to_seconds
-from fdn.errors import BadRequest, Error
+from fdn.errors import BadRequest, Error, NoQuorum
 
 __all__ = ("Claimable",)
 
@@ -63,16 +63,20 @@ class Claimable:
         wait = self._timeout if timeout is None else to_seconds("timeout", timeout)
         hold = await self._desk.enter(self._wanted, ttl=self._ttl, delay=self._delay, timeout=wait)
         assert hold is not None
+        hold._on_exit = self.end
         return hold
 
     async def try_acquire(self) -> Hold | None:
-        """The same without waiting for others; None if somebody else has it.
+        """Acquire without waiting; None if another holder has it. Use the result in `async with`, or release it.
 
         Raises:
             Error: As `acquire`.
         """
         wanted = msgspec.structs.replace(self._wanted, waits=False)
-        return await self._desk.enter(wanted, ttl=self._ttl, delay=self._delay)
+        hold = await self._desk.enter(wanted, ttl=self._ttl, delay=self._delay)
+        if hold is not None:
+            hold._on_exit = self.end
+        return hold
 
     async def look(self) -> LineShown | None:
         """Who holds it, and who waits; None if nobody does.
@@ -110,7 +114,10 @@ class Claimable:
         """
         was_held = hold.state is not LeaseState.EXPIRED  # which is known without a majority, too
         try:
-            was_held = await hold.release(done=error is None)
+            if isinstance(error, NoQuorum):
+                hold._leave(done=False)  # waiting for the answer would delay this error past the caller's deadline
+            else:
+                was_held = await hold.release(done=error is None)
         except Error as late:
             _log.warning("%s %r is given back later: %s", self._wanted.kind, self._wanted.name, late)
         if was_held:

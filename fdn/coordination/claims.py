@@ -9,17 +9,19 @@ import asyncio
 import functools
 import logging
 import time
-from collections.abc import AsyncIterator, Callable
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Final, Self
 
 import msgspec
 
 from fdn.consensus.claims import Claim, Enter, Kind, Leave, LineOperation, Tell
 from fdn.consensus.machine import Guard
 from fdn.context import current_scope
+from fdn.coordination.leak_watch import watch_for_leak
 from fdn.coordination.lease import LeaseState
 from fdn.coordination.messages import Answer, Ask, LineFor, LineIs, LineShown, Until
-from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error
+from fdn.coordination.time_limit import before_deadline
+from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, NoQuorum
 
 if TYPE_CHECKING:
     from fdn.coordination.bridge import Bridge
@@ -33,11 +35,12 @@ _SETTLE_S: Final = 3600.0  # for what must be carried out though nobody waits fo
 _EXPLAIN_S: Final = 0.5  # to find out who holds what was not to be had
 _AGAIN_S: Final = 0.2
 _TICK_S: Final = 0.001  # less time than that is none
+_WATCHED: Final = frozenset({Kind.LOCK, Kind.SEMAPHORE, Kind.QUEUE})  # leadership is meant to last
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class Hold:
-    """Something that was acquired, until it is released or lost.
+    """Something that was acquired, until it is released or lost. `async with hold:` releases it at the end.
 
     It is a lease and a token, not mutual exclusion: a process that is stopped for longer than the lease, and goes on,
     does not know yet that somebody else holds it. So let what it protects look at the token: `guard=` of `node.kv`
@@ -50,6 +53,8 @@ class Hold:
         attempt: Of a queue, how often the item was handed out, this time included.
     """
 
+    _on_exit: "Callable[[Hold, BaseException | None], Awaitable[None]]"  # set by the `Claimable` that acquired it
+
     def __init__(self, desk: "Desk", kind: Kind, name: str, claim: Claim, lease: "HeldLease") -> None:
         self.name = name
         self.token = claim.token
@@ -61,6 +66,15 @@ class Hold:
         self._lease = lease
         self._is_over = False
         self._left: asyncio.Future[Answer] | None = None  # once it was released
+        self._end_watch = desk.watch_hold(self, kind, lease)
+
+    async def __aenter__(self) -> Self:
+        if self._left is not None:
+            raise BadRequest(f"{self._kind} {self.name!r} was released already", hint="acquire it again")
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        await self._on_exit(self, error)
 
     def __repr__(self) -> str:
         return f"<{self._kind} {self.name!r} token={self.token} {self.state}>"
@@ -88,7 +102,7 @@ class Hold:
         try:
             while told is not LeaseState.EXPIRED:
                 if gone.done():
-                    self._is_over = True
+                    self._set_over()
                 if self.state is not told:
                     told = self.state
                     yield told
@@ -116,11 +130,7 @@ class Hold:
             DeadlineExceeded: There was no answer in time; the same.
             Conflict: This node was not heard for so long that the answer is forgotten; the same.
         """
-        if self._left is None:
-            self._is_over = True
-            self._lease.users -= 1
-            self._left = self._desk.leave(self._kind, self.name, self._claim, done=done)
-        left = await self._desk.wait_answer(self._left)
+        left = await self._desk.wait_answer(self._leave(done))
         return left is not None and left.token > 0
 
     async def proclaim(self, value: bytes | str) -> None:
@@ -132,9 +142,20 @@ class Hold:
         """
         said = value.encode() if isinstance(value, str) else value
         if await self._desk.do(Tell(self._kind, self.name, self._claim, said)) is None:
-            self._is_over = True
+            self._set_over()
             raise lost(self._kind, self.name)
         self.value = said
+
+    def _leave(self, done: bool) -> "asyncio.Future[Answer]":
+        if self._left is None:
+            self._set_over()
+            self._lease.users -= 1
+            self._left = self._desk.leave(self._kind, self.name, self._claim, done=done)
+        return self._left
+
+    def _set_over(self) -> None:
+        self._is_over = True
+        self._end_watch()
 
 
 class Desk:
@@ -144,7 +165,8 @@ class Desk:
         bridge: To consensus.
         check: Raises if the node cannot be used now, or here.
         timeout_s: Of whoever does not say.
-        ttl_s: The same.
+        ttl_s: Default length of a lease.
+        hold_warn_s: Seconds after which an unreleased hold is logged; 0 for never.
     """
 
     def __init__(
@@ -153,11 +175,13 @@ class Desk:
         check: Callable[[], None],
         timeout_s: float,
         ttl_s: float,
+        hold_warn_s: float = 0.0,
     ) -> None:
         self._bridge = bridge
         self._check = check
         self._timeout_s = timeout_s
         self._ttl_s = ttl_s
+        self._hold_warn_s = hold_warn_s
         self._leases: dict[tuple[float, float], HeldLease] = {}
         self._settling: set[asyncio.Future[Any]] = set()
         self._asked_ms = 0
@@ -202,6 +226,13 @@ class Desk:
                 return None
             # The lease has ended, as when this node was cut off for long: it stands in line anew.
 
+    def watch_hold(self, hold: Hold, kind: Kind, lease: "HeldLease") -> Callable[[], None]:
+        """Log the hold if its holder does not release it. Returns the function that ends the watch."""
+        if kind not in _WATCHED:
+            return lambda: None
+        what = f"{kind} {hold.name!r}"
+        return watch_for_leak(hold, what, lambda: lease.state is not LeaseState.EXPIRED, self._hold_warn_s)
+
     async def do(self, operation: LineOperation, timeout: float | None = None) -> Any:
         """Have an operation carried out, once.
 
@@ -222,7 +253,7 @@ class Desk:
         Raises:
             Error: As `Hold.release`.
         """
-        return _claim_of(await self._within(answered, self._now() + self._timeout_s))
+        return _claim_of(await self._within(answered, self._now() + before_deadline(self._timeout_s)))
 
     async def look(self, kind: Kind, name: str = "", *, timeout: float | None = None) -> tuple[LineShown, ...]:
         """Lines as they are: this one, or all of their kind. Where nobody is, there is none.
@@ -320,6 +351,8 @@ class Desk:
         what = f"{wanted.kind} {wanted.name!r}"
         try:
             lines = (await self._ask(LineFor(wanted.kind, wanted.name), self._now() + _EXPLAIN_S)).lines
+        except NoQuorum as error:
+            return error
         except Error:
             lines = ()
         if not lines:
@@ -371,7 +404,7 @@ class Desk:
     async def _ask(self, question: LineFor, ends_at: float) -> LineIs:
         # The answer to one that waits comes when its time is over, and needs some to get here.
         patience_s = max(0.0, ends_at - self._now()) + (self._timeout_s if question.wait_s else 0.0)
-        answer = await self._bridge.ask(Ask.LINE, _encode(question), patience_s)
+        answer = await self._bridge.ask(Ask.LINE, _encode(question), before_deadline(patience_s, reserve_share=0.5))
         assert isinstance(answer.result, LineIs)
         return answer.result
 
@@ -391,7 +424,7 @@ class Desk:
     def _ends_at(self, timeout: float | None) -> float:
         if timeout is not None and timeout < 0:
             raise BadRequest(f"timeout={timeout}", hint="expected seconds, 0 or more")
-        ends_at = self._now() + (self._timeout_s if timeout is None else timeout)
+        ends_at = self._now() + before_deadline(self._timeout_s if timeout is None else timeout)
         scope = current_scope()
         return min(ends_at, scope.deadline_at) if scope is not None and scope.deadline_at else ends_at
 

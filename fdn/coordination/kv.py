@@ -28,8 +28,9 @@ from fdn.consensus.machine import (
 )
 from fdn.coordination.bridge import Bridge
 from fdn.coordination.messages import Ask, Changes, WatchFor
+from fdn.coordination.time_limit import before_deadline
 from fdn.durations import Duration, to_seconds
-from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error
+from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, NoQuorum
 
 if TYPE_CHECKING:
     pass
@@ -272,7 +273,8 @@ class Kv:
             DeadlineExceeded: It was not in time.
             Error: As `get`.
         """
-        limit = self._timeout(timeout)
+        self._check()
+        limit, answer = self._timeout(timeout), None
         try:
             async with asyncio.timeout(limit):
                 while True:
@@ -290,6 +292,8 @@ class Kv:
         except TimeoutError as error:
             if isinstance(error, Error):
                 raise
+            if answer is None and isinstance(late := await self._bridge.why_late(maybe=False), NoQuorum):
+                raise late from None
             raise DeadlineExceeded(f"{key!r} was not as wanted within {limit:g} s", hint="wait longer") from None
 
     async def _read(
@@ -312,7 +316,7 @@ class Kv:
         return answer.result
 
     def _timeout(self, timeout: Duration | None) -> float:
-        return self._timeout_s if timeout is None else to_seconds("timeout", timeout)
+        return before_deadline(self._timeout_s if timeout is None else to_seconds("timeout", timeout))
 
 
 def _guards(guard: Guarding | None) -> tuple[Guard, ...]:

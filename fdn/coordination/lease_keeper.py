@@ -111,6 +111,9 @@ class LeaseKeeper:
             timer.cancel()
         sessions = list(self._timers)
         self._timers.clear()
+        for known in self._kept.values():
+            if known.done() and not known.exception():
+                known.result().lease = known.result().lease.ended()
         self._kept.clear()
         ended = [self._loop.create_future() for _ in sessions]
         for session, future in zip(sessions, ended, strict=True):

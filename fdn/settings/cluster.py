@@ -239,6 +239,9 @@ class ConsensusSettings:
     # rides out longer pauses of a busy machine.
     election_timeout_s: float = within(0.25, 0.01, 600.0)
 
+    # Seconds after which the log names a lock, permit or queue item that this node has not released; 0 for never.
+    hold_warn_s: float = within(60.0, 0.0, 86400.0)
+
     # Seconds for which this node may be silent before its session ends, and with it its ephemeral keys.
     session_ttl_s: float = within(15.0, 1.0, 3600.0)
 

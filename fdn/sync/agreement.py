@@ -62,13 +62,13 @@ class Blocking:
         return f"<blocking {self._thing!r}>"
 
     def __enter__(self) -> Any:
-        hold = self.acquire()
+        hold = self.acquire() if hasattr(self._thing, "acquire") else self.__aenter__()  # a hold enters itself
         self._held.setdefault(threading.get_ident(), []).append(hold)
         return hold
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: object) -> None:
         hold = self._held[threading.get_ident()].pop()._thing
-        self._node._do(lambda: self._thing.end(hold, error))
+        self._node._do(lambda: hold.__aexit__(kind, error, traceback))
 
     def _wrapped(self, result: Any) -> Any:
         if isinstance(result, AsyncIterator):

@@ -173,12 +173,13 @@ class AgreementVerbs(Assembly):
     def _bridge(self) -> "Bridge":
         from fdn.coordination.bridge import Bridge
 
-        self._check_running()
+        if self._state != "starting":  # a service's `__init__` may make locks and counters; each use checks again
+            self._check_running()
         return Bridge(self._host, self._place, self._loop)
 
     @functools.cached_property
     def _desk(self) -> "Desk":
         from fdn.coordination.claims import Desk
 
-        settings = self.settings
-        return Desk(self._bridge, self._check_running, settings.calls.timeout_s, settings.consensus.session_ttl_s)
+        timeout_s, own = self.settings.calls.timeout_s, self.settings.consensus
+        return Desk(self._bridge, self._check_running, timeout_s, own.session_ttl_s, own.hold_warn_s)
