@@ -213,6 +213,7 @@ def _runs(scenario: Scenario, options: argparse.Namespace) -> Iterator[Run]:
 def _summary(scenario: Scenario, runs: Sequence[Run]) -> dict[str, Any]:
     """Everything in virtual time, as the name of each says."""
     good = [it for it in runs if it.failure is None]
+    reasons = [it.failure.reason for it in runs if it.failure is not None]
     figures = {
         name: {"min": min(values), "mean": sum(values) / len(values), "max": max(values)}
         for name in (good[0].figures if good else ())
@@ -224,6 +225,7 @@ def _summary(scenario: Scenario, runs: Sequence[Run]) -> dict[str, Any]:
         "nodes": runs[0].nodes,
         "seeds": [it.seed for it in runs],
         "violations": len(runs) - len(good),
+        **{key: sum(it.startswith(text) for it in reasons) for key, text in scenario.counted.items()},
         "steps": sum(it.event_count for it in runs),
         "virtual_hours": sum(it.virtual_s for it in runs) / 3600.0,
         "figures_virtual": figures,

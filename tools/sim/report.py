@@ -32,6 +32,7 @@ class Scenario:
         nodes: How many processes it has unless told otherwise.
         plan: Draws the faults, given a simulation that has only just begun and the number of nodes.
         play: Plays, given simulation, number of nodes and faults. Raises what is wrong; returns what it measured.
+        counted: Keys of the JSON summary; each counts the failed runs whose reason begins with its text.
     """
 
     name: str
@@ -39,6 +40,7 @@ class Scenario:
     nodes: int
     plan: Callable[[Simulation, int], tuple[Fault, ...]]
     play: Callable[[Simulation, int, Sequence[Fault]], Figures]
+    counted: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

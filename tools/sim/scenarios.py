@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from tools.sim import eventual_scenarios, line_scenarios, raft_scenarios, register_scenarios, swim_scenarios
+from tools.sim.founding_scenario import FOUNDING
 from tools.sim.hyparview_study import HYPARVIEW
 from tools.sim.overhead_study import OVERHEAD
 from tools.sim.partition_study import PARTITION
@@ -24,6 +25,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         *line_scenarios.SCENARIOS,
         *register_scenarios.SCENARIOS,
         *eventual_scenarios.SCENARIOS,
+        FOUNDING,
     )
 }
 

@@ -1,0 +1,135 @@
+"""The founding rule: which node creates the consensus group of a cluster, and when. Pure.
+
+A group is founded in one of three ways:
+
+- A node without `join` founds on the first use of consensus.
+- A seed founds on the first use, after a wait for survivors. A seed is a node whose `join` names only itself.
+- Nodes with `expect=N` found when N of them have met.
+
+Any other node may merely be cut off from an existing group, so it never founds. `python3 -m tools sim founding` tests
+this module under crashes, freezes and partitions.
+"""
+
+import dataclasses
+from collections.abc import Collection, Mapping
+
+from fdn.runtime.view import Member
+from fdn.settings import Settings
+
+__all__ = ("FoundingDecision", "FoundingRule", "obstacle_to_founding")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class FoundingDecision:
+    """The next step towards a group.
+
+    Attributes:
+        reason: Why no group answers yet, for error messages.
+        voters: Node ids of the first voters, if this node founds now.
+        founder: Node id of another member that must be asked to found.
+    """
+
+    reason: str
+    voters: tuple[str, ...] = ()
+    founder: str = ""
+
+
+def obstacle_to_founding(settings: Settings, joins_only_itself: bool) -> str:
+    """Why a node may not found a group alone; empty if it may."""
+    if settings.expect:
+        return f"has expect={settings.expect}"
+    if settings.consensus.witness:
+        return "is a witness"
+    if settings.discovery.looks:
+        return "uses discovery"
+    if not settings.join:
+        return ""
+    if not joins_only_itself:
+        return "has addresses in `join` that are not its own"
+    if not settings.data_dir and not settings.bind_address.base.is_loopback:
+        # After a restart behind a partition, this node could not know that it has founded before.
+        return "listens beyond loopback and has no data_dir"
+    return ""
+
+
+class FoundingRule:
+    """The founding decisions of one process.
+
+    Args:
+        me: This node's id.
+        settings: This node's settings.
+        now: Monotonic seconds at which this node began to listen.
+
+    Attributes:
+        obstacle: The result of `obstacle_to_founding`. The driver updates it once it has resolved `join`.
+    """
+
+    def __init__(self, me: str, settings: Settings, now: float) -> None:
+        self._me = me
+        self._expect = settings.expect
+        self._is_seed = bool(settings.join)
+        self._wait_s = 2 * settings.links.redial_max_s
+        self._started_at = now
+        self._met = {me}
+        self.obstacle = obstacle_to_founding(settings, joins_only_itself=False)
+
+    def observe(self, members: Mapping[str, Member]) -> None:
+        """Remember which members have told this process their cluster id, or that they have none."""
+        self._met = {
+            node for node, it in members.items() if node in self._met or (it.reachable and it.standing is not None)
+        }
+
+    def decide(
+        self, cluster_id: str, members: Mapping[str, Member], joiners: Mapping[str, int], now: float
+    ) -> FoundingDecision:
+        """Decide the next step while consensus is wanted and this node holds no log.
+
+        Args:
+            cluster_id: The id that this node has stored or adopted; empty if it has none.
+            members: The current view, by node id.
+            joiners: Process ids, by node id, of the nodes on this host whose `join` names this node's address.
+            now: Monotonic seconds.
+        """
+        if cluster_id:
+            return FoundingDecision(
+                f"no member that holds the log of cluster {cluster_id} can be reached; start one, "
+                "or stop all nodes and start them with empty data directories"
+            )
+        live = [it for it in members.values() if it.status in ("alive", "suspect")]
+        if self._expect:
+            return self._decide_together(live)
+        able = [it for it in live if it.standing is not None and it.standing.founds]
+        if not able:
+            return _not_begun(
+                f"no running node may found it alone, and this node {self.obstacle}; start the first node, "
+                "or set expect=N on N nodes, which address lists, names with several addresses and discovery need"
+            )
+        first = min(able, key=lambda it: it.node)
+        if first.node != self._me:
+            reason = f"it has not begun: {first.name} founds it once no survivor of an earlier group can answer"
+            return FoundingDecision(reason, founder=first.node)
+        unheard = sorted(pid for node, pid in joiners.items() if node not in self._met)
+        if unheard:
+            return _not_begun(
+                f"process {', '.join(map(str, unheard))} on this host may belong to an earlier group, "
+                "and does not answer; resume or end it"
+            )
+        if self._is_seed:
+            if now - self._started_at < self._wait_s or any(it.standing is None for it in live):
+                return _not_begun(f"this node waits {self._wait_s:g} s from its start for survivors of a group")
+            if expecting := [it.name for it in live if it.standing is not None and it.standing.expect]:
+                return _not_begun(f"the nodes with `expect` found it: {', '.join(sorted(expecting))}")
+        return FoundingDecision("it has not begun: this node is opening its log", voters=(self._me,))
+
+    def _decide_together(self, live: Collection[Member]) -> FoundingDecision:
+        count = self._expect
+        met = [(it, it.standing.witness) for it in live if it.standing is not None and it.standing.expect == count]
+        with_data = tuple(sorted(it.node for it, is_witness in met if not is_witness))
+        names = ", ".join(sorted(it.name for it, _ in met))
+        is_due = len(met) >= count and with_data[:1] == (self._me,)
+        reason = f"it begins when {count} nodes with expect={count} have met: {names}"
+        return FoundingDecision(reason, voters=with_data if is_due else ())
+
+
+def _not_begun(why: str) -> FoundingDecision:
+    return FoundingDecision(f"it has not begun: {why}")
