@@ -6,6 +6,7 @@ A node has one port per channel, counted from a base port (`fdn.transports.endpo
 import dataclasses
 from typing import Final
 
+from fdn.text import full_address
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.errors import EndpointInvalid
@@ -44,7 +45,7 @@ def parse_bind(text: str) -> Bind:
     Raises:
         ValueError: It is not one; the text says what one looks like.
     """
-    text = _in_full(text)
+    text = full_address(text)
     search = text.startswith("tcp:") and text.endswith("+")
     base = _endpoint(text.removesuffix("+") if search else text)
     if base.port > _BASE_PORT_MAX:
@@ -79,7 +80,7 @@ def parse_advertise(text: str) -> str | dict[Channel, str]:
         name, _, endpoint = (piece.strip() for piece in part.partition("="))
         if name not in set(Channel):
             raise ValueError(f'"{name}" is not a channel; expected {", ".join(Channel)}')
-        endpoints[Channel(name)] = _dialable(endpoint)
+        endpoints[Channel(name)] = parse_join(endpoint)
     missing = [channel for channel in Channel if channel not in endpoints]
     if missing:
         raise ValueError(f"the map names no endpoint for {', '.join(missing)}")
@@ -92,11 +93,7 @@ def parse_join(text: str) -> str:
     Raises:
         ValueError: It cannot be dialled; the text says what is expected.
     """
-    return _dialable(_in_full(text))
-
-
-def _in_full(text: str) -> str:
-    return text if "://" in text else f"tcp://{text}"
+    return _dialable(full_address(text))
 
 
 def parse_listen(text: str) -> Bind:
@@ -107,7 +104,7 @@ def parse_listen(text: str) -> Bind:
     """
     if "://" in text:
         raise ValueError("expected HOST:PORT (IPv6 in brackets), without a scheme")
-    return Bind(_endpoint(f"tcp://{text.removesuffix('+')}"), search=text.endswith("+"))
+    return Bind(_endpoint(full_address(text.removesuffix("+"))), search=text.endswith("+"))
 
 
 def _dialable(text: str) -> str:

@@ -14,7 +14,6 @@ error.
 import dataclasses
 import difflib
 import re
-import tomllib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -22,7 +21,9 @@ from typing import Any, Final
 from fdn.environments import ENVIRONMENTS
 from fdn.errors import ConfigError
 from fdn.settings import TABLES, Settings, check_value, setting_fields
-from fdn.units import parse_duration, parse_size
+from fdn.settings.fields import is_path, read_field
+from fdn.text import unprintable, unquote
+from fdn.toml_file import read_toml
 
 __all__ = ("CONTEXT_KEYS", "DEFAULT_FILES", "OTHER_VARIABLES", "Loaded", "field_of", "load", "read_toml", "variable_of")
 
@@ -45,7 +46,6 @@ _TABLE: Final = re.compile(r"\s*\[\s*([^\[\]]+?)\s*\]\s*(?:#.*)?$")
 _KEY: Final = re.compile(
     r"""\s*((?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*')(?:\s*\.\s*(?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*'))*)\s*="""
 )
-_FILE_BYTES_MAX: Final = 1024 * 1024
 _WORDS: Final = {
     "1": True,
     "true": True,
@@ -133,48 +133,6 @@ def load(
     return Loaded(_assemble(values, origins), origins, tuple(ignored), tuple(paths))
 
 
-def read_toml(path: Path) -> tuple[dict[str, Any], str]:
-    """A TOML file, parsed, and its text.
-
-    Raises:
-        ConfigError: It cannot be read, is too large to be a configuration, or is not TOML; with the line.
-    """
-    try:
-        with path.open("rb") as stream:
-            content = stream.read(_FILE_BYTES_MAX + 1)
-    except OSError as error:
-        raise ConfigError(
-            f"{path} cannot be read: {error.strerror or error}",
-            hint="check the path and its permissions",
-            file=str(path),
-        ) from error
-    if len(content) > _FILE_BYTES_MAX:
-        raise ConfigError(
-            f"{path} is larger than {_FILE_BYTES_MAX} bytes", hint="name a configuration file", file=str(path)
-        )
-    try:
-        text = content.decode()
-    except UnicodeDecodeError as error:
-        line = content[: error.start].count(b"\n") + 1
-        raise ConfigError(
-            f"{path}:{line}: not UTF-8", hint="save the file as UTF-8", file=str(path), line=line
-        ) from error
-    try:
-        return tomllib.loads(text), text
-    except tomllib.TOMLDecodeError as error:
-        position = re.search(r"at line (\d+)", str(error))
-        # "at end of document" has no line of its own.
-        line = int(position[1]) if position else text.count("\n") + 1
-        raise ConfigError(
-            f"{path}:{line}: {error}",
-            hint='strings need quotes: bind = "tcp://127.0.0.1:7400"',
-            file=str(path),
-            line=line,
-        ) from error
-    except RecursionError as error:
-        raise ConfigError(f"{path}: nested too deeply to be a configuration", file=str(path)) from error
-
-
 def _from_file(path: Path, source: str, also: frozenset[str] = frozenset()) -> Iterator[_Found]:
     tree, text = read_toml(path)
     lines = _lines_of_keys(text)
@@ -189,7 +147,8 @@ def _from_file(path: Path, source: str, also: frozenset[str] = frozenset()) -> I
 
 
 def _from_env(env: Mapping[str, str], ignored: list[str]) -> Iterator[_Found]:
-    for variable, raw in sorted(env.items()):
+    for variable, written in sorted(env.items()):
+        raw = written if is_path(variable.lower()) and unquote(written) else unquote(written)  # see `user_path`
         if not variable.startswith("FDN_") or variable in OTHER_VARIABLES or not raw:
             continue
         key = _ALIASES.get(variable) or variable.removeprefix("FDN_").lower().replace("__", ".")
@@ -277,39 +236,40 @@ def _value(found: _Found) -> object:
     if field is None:
         raise _unknown(found.key, found.raw, found.where)
     try:
-        value = _converted(found, field.type)
+        value = read_field(field, _converted(found, field.type))
         check_value(found.key, field, value)
     except ValueError as error:
+        hidden = unprintable(_shown(found.raw))
         raise ConfigError(
-            f"{found.where}: {found.key} = {_shown(found.raw)}: {error}", key=found.key, where=found.where
+            f"{found.where}: {found.key} = {_shown(found.raw)}: {error}",
+            hint=hidden and f"the value has {hidden}",
+            key=found.key,
+            where=found.where,
         ) from None
     return value
 
 
 def _environment(found: _Found) -> str:
-    if found.raw not in ENVIRONMENTS:
+    name = unquote(str(found.raw)).lower()
+    if name not in ENVIRONMENTS:
         known = " or ".join(f'"{name}"' for name in ENVIRONMENTS)
         raise ConfigError(
             f"{found.where}: {found.key} = {_shown(found.raw)}: expected {known}", key=found.key, where=found.where
         )
-    return str(found.raw)
+    return name
 
 
 def _converted(found: _Found, kind: object) -> object:
     raw = found.raw
     if kind == tuple[str, ...]:
         if isinstance(raw, str) and not found.typed:
-            return tuple(part.strip() for part in raw.split(",") if part.strip())
+            listed = re.fullmatch(r"""\[\s*(["'].*)?\]""", raw, re.DOTALL)  # as in TOML or JSON
+            return tuple(filter(None, map(unquote, re.split(r"[,\n]", listed[1] or "" if listed else raw))))
         return tuple(raw) if isinstance(raw, list | tuple) else raw
     if kind is float and isinstance(raw, int) and not isinstance(raw, bool):
         return float(raw)
     if not isinstance(raw, str):
         return raw
-    # Units are written as strings everywhere; other numbers only where nothing but text can be written.
-    if kind is float:
-        return parse_duration(raw)
-    if kind is int and "_bytes" in found.key:
-        return parse_size(raw)
     if kind is int and not found.typed and re.fullmatch(r"[+-]?[0-9]{1,18}", raw.strip()):
         return int(raw)
     if kind is bool and not found.typed:
@@ -368,7 +328,7 @@ def _lines_of_keys(text: str) -> dict[str, int]:
     """
     lines: dict[str, int] = {}
     table = ""
-    for number, line in enumerate(text.splitlines(), start=1):
+    for number, line in enumerate(text.split("\n"), start=1):
         if header := _TABLE.match(line):
             table = _plain_key(header[1])
             lines.setdefault(table, number)

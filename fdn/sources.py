@@ -21,12 +21,15 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from fdn.addresses import parse_join
+from fdn.text import unquote
+from fdn.text_files import user_path
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.errors import EndpointInvalid
 
 __all__ = ("DEFAULT_PORT", "KINDS", "Source", "parse_source")
 
 DEFAULT_PORT: Final = 7400  # the base port of a node, where an address names none
+_PATH_OPTIONS: Final = ("account", "ca", "key_file", "token_file")
 _PORT_MAX: Final = 65532
 _SERVICE: Final = re.compile(r"[A-Za-z0-9_.-]{1,128}")
 # What an address may leave out. The group is one within an organisation, RFC 2365.
@@ -75,7 +78,8 @@ def parse_source(text: str) -> Source:
     Raises:
         ValueError: It is none; the text says what is expected.
     """
-    scheme, separator, _ = text.partition("://")
+    text = unquote(text)
+    scheme, separator, _ = text.lower().partition("://")
     if not separator or scheme in ("tcp", "ipc", "memory"):
         return Source(text, "static", parse_join(text))
     if scheme not in KINDS:
@@ -88,6 +92,7 @@ def parse_source(text: str) -> Source:
         options = dict(urllib.parse.parse_qsl(parts.query, keep_blank_values=True, strict_parsing=bool(parts.query)))
     except ValueError as error:
         raise ValueError(f"{error}; expected {_FORMS[scheme].example}") from None
+    options |= {name: user_path(options[name]) for name in _PATH_OPTIONS if name in options}
     source = Source(text, scheme, parts.hostname or "", port, urllib.parse.unquote(parts.path[1:]), options)
     form = _FORMS[scheme]
     unknown = sorted(options.keys() - form.options.keys())
@@ -98,7 +103,7 @@ def parse_source(text: str) -> Source:
         if not form.options[name](value):
             raise ValueError(f'{name} = "{value}" cannot be; expected {form.example}')
     if scheme == "file":
-        source = dataclasses.replace(source, host="", path=urllib.parse.unquote(parts.netloc + parts.path))
+        source = dataclasses.replace(source, host="", path=user_path(urllib.parse.unquote(parts.netloc + parts.path)))
     if scheme in _DEFAULTS:
         host, port = _DEFAULTS[scheme]
         source = dataclasses.replace(source, host=source.host or host, port=source.port or port)

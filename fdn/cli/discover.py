@@ -55,8 +55,10 @@ def command(invocation: Invocation, /, sources: tuple[str, ...], explain: bool, 
     for look in looks:
         for text in look.found.notes if explain else ():
             note(f"{look.source}: {text}")
+        if len(look.found.nodes) > (most := settings.discovery.nodes_max):
+            note(f"{look.source} names {len(look.found.nodes)} nodes; a node takes only {most} (discovery.nodes_max)")
         if look.failure:
-            note(f"{look.source} failed: {look.failure}")
+            note(f"{look.source} failed{' in part' if look.found.nodes else ''}: {look.failure}")
     return ExitCode.DEGRADED if any(look.failure for look in looks) else ExitCode.OK
 
 

@@ -33,7 +33,7 @@ def libcluster(invocation: Invocation, /, file: Path) -> int:
     """Print what the topologies of libcluster in FILE become, option by option, as a file of settings.
 
     FILE is Elixir as it is written, or JSON or TOML with the same names; nothing in it is run. Exit status 9 when
-    something is refused, because what it did is not done here.
+    something is refused or ignored, because what it did is not done here.
     """
     from fdn.discovery.libcluster import migrate, read_topologies
 
@@ -42,9 +42,10 @@ def libcluster(invocation: Invocation, /, file: Path) -> int:
         invocation.emit({"sources": migration.sources, "interval_s": migration.interval_s, "options": migration.steps})
     else:
         click.echo("\n".join(_lines(migration)))
-    for step in migration.refused:
-        note(f"{step.topology}: {step.option} is refused: {step.why}")
-    return ExitCode.DEGRADED if migration.refused else ExitCode.OK
+    lost = (*migration.refused, *migration.ignored)
+    for step in lost:
+        note(f"{step.topology}: {step.option} is {step.verdict}: {step.why}")
+    return ExitCode.DEGRADED if lost else ExitCode.OK
 
 
 def _lines(migration: "Migration") -> Iterator[str]:

@@ -1,10 +1,12 @@
 """`file:///PATH`: the addresses in a file, which is read again when it changes.
 
 One address a line, `HOST:PORT` or `tcp://HOST:PORT`; without a port it is 7400. What stands behind `#` or `%` is a
-comment. A line of Erlang's `.hosts.erlang`, `'host.example.org'.`, is read as that host.
+comment. A line of Erlang's `.hosts.erlang`, `'host.example.org'.`, is read as that host. A bad line is reported, and
+the other lines count.
 """
 
 import asyncio
+import ipaddress
 import os
 import re
 from pathlib import Path
@@ -12,12 +14,17 @@ from typing import ClassVar, Final
 
 from fdn.addresses import parse_join
 from fdn.discovery.strategy import Found, LookFailed, Surroundings
+from fdn.errors import ConfigError
 from fdn.sources import DEFAULT_PORT, Source
+from fdn.text import check_encoding, trim, unquote
+from fdn.text_files import read_text
 
 __all__ = ("AddressesFile", "read_address")
 
 _GLANCE_S: Final = 0.5
-_BYTES_MAX: Final = 1024 * 1024
+_FAULTS_SHOWN_MAX: Final = 10
+_COMMENT: Final = re.compile(r"#|%")
+_WITH_ZONE: Final = re.compile(r"""["']?(tcp://)?(\[[0-9a-f:.]+|fe80:[0-9a-f:]+)%""", re.IGNORECASE)
 _ERLANG_HOST: Final = re.compile(r"'([^']+)'\.")
 
 
@@ -33,16 +40,25 @@ class AddressesFile:
     async def look(self) -> Found:
         """See `fdn.discovery.strategy.Strategy`."""
         await self._change()
+        try:
+            text = read_text(self._path, strict=False)
+        except ConfigError as error:
+            raise LookFailed(error.message) from error
         nodes: dict[str, str] = {}
-        for number, line in enumerate(self._text().splitlines(), start=1):
-            written = re.split(r"[#%]", line, maxsplit=1)[0].strip()
-            if written:
-                where = f"{self._path}:{number}"
+        faults = []
+        for number, line in enumerate(text.splitlines(), start=1):
+            where = f"{self._path}:{number}"
+            if written := _without_comment(trim(line)).rstrip(",; \t"):
                 try:
+                    check_encoding(written)
                     nodes.setdefault(read_address(written), where)
                 except ValueError as error:
-                    raise LookFailed(f'{where}: "{written}": {error}') from None
-        return Found(nodes)
+                    faults.append(f"{where}: {written[:80]!r}: {str(error)[:200]}")
+        if len(faults) > _FAULTS_SHOWN_MAX:
+            faults[_FAULTS_SHOWN_MAX:] = [f"and {len(faults) - _FAULTS_SHOWN_MAX} more lines"]
+        if faults and not nodes:
+            raise LookFailed("; ".join(faults))
+        return Found(nodes, is_whole=not faults, fault="; ".join(faults))  # a mistyped node has not left
 
     async def close(self) -> None:
         """See `fdn.discovery.strategy.Strategy`."""
@@ -63,17 +79,11 @@ class AddressesFile:
             raise LookFailed(f"{self._path} cannot be read: {error.strerror}") from error
         return status.st_ino, status.st_size, status.st_mtime_ns
 
-    def _text(self) -> str:
-        try:
-            with self._path.open("rb") as stream:
-                content = stream.read(_BYTES_MAX + 1)
-            if len(content) > _BYTES_MAX:
-                raise LookFailed(f"{self._path} is larger than {_BYTES_MAX} bytes: it is no list of addresses")
-            return content.decode()
-        except OSError as error:
-            raise LookFailed(f"{self._path} cannot be read: {error.strerror}") from error
-        except UnicodeDecodeError as error:
-            raise LookFailed(f"{self._path} is not UTF-8") from error
+
+def _without_comment(line: str) -> str:
+    zone = _WITH_ZONE.match(line)  # the % of [fe80::1%eth0] begins no comment
+    comment = _COMMENT.search(line, zone.end() if zone else 0)
+    return line[: comment.start()] if comment else line
 
 
 def read_address(written: str) -> str:
@@ -83,7 +93,12 @@ def read_address(written: str) -> str:
         ValueError: It is none; the text says what is expected.
     """
     host = _ERLANG_HOST.fullmatch(written)
-    if host is not None:
-        written = host[1]
-    has_port = "://" in written or re.search(r":[0-9]+$", written) is not None
+    written = unquote(written if host is None else host[1]).rstrip("/")
+    if re.search(r"[,;]|:[0-9]+\s+\S", written):
+        raise ValueError("expected one address a line, and # before a comment")
+    if re.fullmatch(r"[0-9.]+", written):
+        ipaddress.IPv4Address(written)  # a port alone, or 10.0.0.1.7400, is no host name
+    if re.fullmatch(r"[0-9a-fA-F:]*::[0-9a-fA-F:]*(%.*)?", written):
+        raise ValueError("an IPv6 address goes in brackets: [::1]:7400")
+    has_port = ":" in written.lower().removeprefix("tcp://").rpartition("]")[2]
     return parse_join(written if has_port else f"{written}:{DEFAULT_PORT}")

@@ -5,10 +5,10 @@ the value can say what is missing.
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-__all__ = ("Atom", "Code", "read_values")
+__all__ = ("Atom", "Code", "Repeated", "keep_repeated", "read_values")
 
 _TOKEN: Final = re.compile(
     r"""
@@ -40,6 +40,27 @@ class Code(str):
     """An expression that would have to be run."""
 
     __slots__ = ()
+
+
+class Repeated(str):
+    """A key whose value is replaced by a later one of the same name. It equals no other key."""
+
+    __slots__ = ()
+    __hash__ = object.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        return self is other
+
+
+def keep_repeated(pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
+    """A dict in which the last value of a key counts, and each earlier value stays under a `Repeated` key."""
+    kept: dict[Any, Any] = {}
+    for written, value in pairs:
+        key = written if isinstance(written, str | int) else str(written)
+        if key in kept:
+            kept[Repeated(key)] = kept.pop(key)
+        kept[key] = value
+    return kept
 
 
 def read_values(text: str, name: str) -> Iterator[Any]:
@@ -99,7 +120,7 @@ class _Reader:
 
     def _inside(self, begin: "re.Match[str]", depth: int) -> Any:
         closing = "]" if begin.group() == "[" else "}"
-        keyed: dict[Any, Any] = {}
+        pairs: list[tuple[Any, Any]] = []
         plain: list[Any] = []
         while True:
             token = self._token(begin)
@@ -110,15 +131,16 @@ class _Reader:
             if token.lastgroup == "close":
                 raise ValueError(f"line {self._line(token)}: {token.group()} does not end {begin.group()}")
             if token.lastgroup == "key":
-                keyed[Atom(_unquoted(token.group()[:-1]))] = self.value(depth + 1)
+                pairs.append((Atom(_unquoted(token.group()[:-1])), self.value(depth + 1)))
                 continue
             self._place -= 1
             value = self.value(depth + 1)
             if self._place < len(self._tokens) and self._tokens[self._place].lastgroup == "arrow":
                 self._place += 1
-                keyed[value] = self.value(depth + 1)
+                pairs.append((value, self.value(depth + 1)))
             else:
                 plain.append(value)
+        keyed = keep_repeated(pairs)
         if begin.group() == "{":
             return (*plain, *([keyed] if keyed else []))
         if (
@@ -126,7 +148,7 @@ class _Reader:
             and not keyed
             and all(isinstance(one, tuple) and len(one) == 2 and type(one[0]) is Atom for one in plain)
         ):
-            return dict(plain)  # [{:key, value}] is the same as [key: value]
+            return keep_repeated(plain)  # [{:key, value}] is the same as [key: value]
         return plain or (keyed if keyed or begin.group() == "%{" else [])
 
     def _code(self, begin: "re.Match[str]", *, inside: bool) -> Code:

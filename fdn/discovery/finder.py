@@ -114,7 +114,7 @@ class Finder:
                 _log.exception("looking at %s failed", source)
                 why = f"{type(error).__name__}: {error}"
             else:
-                why = ""
+                why = found.fault
                 self._take(source, strategy, found)
             if why and why != said:
                 _log.warning("%s: %s; what it said before stands", source, why, extra={"source": source})

@@ -7,23 +7,23 @@ here, and whoever relied on it has to know. See `fdn.discovery.libcluster_strate
 import dataclasses
 import enum
 import json
-import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from fdn.discovery.elixir import Atom, Code, read_values
+from fdn.discovery.elixir import Atom, Code, Repeated, keep_repeated, read_values
 from fdn.discovery.libcluster_strategies import STRATEGIES, Options
 from fdn.errors import ConfigError
 from fdn.sources import Source, parse_source
+from fdn.text_files import read_text
+from fdn.toml_file import read_toml
 
 __all__ = ("Migration", "Step", "Verdict", "migrate", "read_topologies")
 
-_BYTES_MAX: Final = 1024 * 1024
 _DEFAULT_CALLS: Final = {
-    "connect": ("net_kernel", "connect_node"),
-    "disconnect": ("erlang", "disconnect_node"),
-    "list_nodes": ("erlang", "nodes"),
+    "connect": {"net_kernel.connect_node", "net_kernel.connect", "Node.connect"},
+    "disconnect": {"erlang.disconnect_node", "net_kernel.disconnect_node", "net_kernel.disconnect", "Node.disconnect"},
+    "list_nodes": {"erlang.nodes", "Node.list"},
 }
 
 
@@ -33,6 +33,7 @@ class Verdict(enum.StrEnum):
     KEPT = "kept"
     NEEDLESS = "not needed"
     REFUSED = "refused"
+    IGNORED = "ignored"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -67,6 +68,11 @@ class Migration:
         """What is not done here."""
         return tuple(step for step in self.steps if step.verdict is Verdict.REFUSED)
 
+    @property
+    def ignored(self) -> tuple[Step, ...]:
+        """The entries that have no effect, such as a name that stands twice. A node starts, with a warning."""
+        return tuple(step for step in self.steps if step.verdict is Verdict.IGNORED)
+
     def parsed(self) -> list[Source]:
         """The sources, with their secrets in place of the files that would hold them."""
         made = []
@@ -86,14 +92,10 @@ def read_topologies(path: Path) -> dict[str, Mapping[str, Any]]:
         ConfigError: It cannot be read, or holds none.
     """
     try:
-        with path.open("rb") as stream:
-            text = stream.read(_BYTES_MAX + 1).decode()
-        if len(text) > _BYTES_MAX:
-            raise ValueError(f"it is larger than {_BYTES_MAX} bytes")
-        topologies = dict(_topologies(path, text))
-    except (OSError, ValueError) as error:  # what json, tomllib and decoding raise are ValueErrors
+        topologies = keep_repeated(_topologies(path))
+    except (ValueError, RecursionError) as error:
         raise ConfigError(f"{path} cannot be read: {error}", file=str(path)) from error
-    if not topologies:
+    if not any(map(_is_topology, topologies.values())):
         raise ConfigError(
             f"{path} holds no topologies of libcluster", hint="it should say topologies: [NAME: [strategy: ...]]"
         )
@@ -107,6 +109,10 @@ def migrate(topologies: Mapping[str, Mapping[str, Any]]) -> Migration:
     secrets: dict[str, str] = {}
     intervals: list[float] = []
     for name, topology in topologies.items():
+        if isinstance(name, Repeated) or not _is_topology(topology):
+            why = _twice(name) if isinstance(name, Repeated) else f"{name} names no strategy as a value"
+            steps.append(Step(str(name), "topology", _shown("", topology), Verdict.IGNORED, why))
+            continue
         strategy = str(topology.get("strategy", "")).removeprefix("Elixir.")
         make = STRATEGIES.get(strategy)
         if make is None:
@@ -114,6 +120,8 @@ def migrate(topologies: Mapping[str, Mapping[str, Any]]) -> Migration:
             steps.append(Step(name, "strategy", strategy or "none", Verdict.REFUSED, why))
             continue
         config = topology.get("config") or {}
+        if not isinstance(config, Mapping):
+            steps.append(Step(name, "config", _shown("", config), Verdict.IGNORED, "write it as a list of options"))
         options = Options(config if isinstance(config, Mapping) else {})
         found = make(options)
         sources += found
@@ -122,7 +130,8 @@ def migrate(topologies: Mapping[str, Mapping[str, Any]]) -> Migration:
         became = ", ".join(found) if found else options.why_not
         steps.append(Step(name, "strategy", strategy, Verdict.KEPT if found else Verdict.REFUSED, became))
         steps += (
-            Step(name, option, _shown(option, value), *_judged(options, option, value)) for option, value in options
+            Step(name, str(option), _shown(option, value), *_judged(options, option, value))
+            for option, value in options
         )
         steps += (Step(name, option, "none", Verdict.REFUSED, why) for option, why in options.missing.items())
         steps += _others(name, topology)
@@ -130,8 +139,12 @@ def migrate(topologies: Mapping[str, Mapping[str, Any]]) -> Migration:
 
 
 def _judged(options: Options, option: str, value: Any) -> tuple[Verdict, str]:
+    if isinstance(option, Repeated):
+        return Verdict.IGNORED, _twice(option)
     if isinstance(value, Code) and option not in options.refused:
         return Verdict.REFUSED, "it is code, and only values are read: write down what it comes to"
+    if option in options.ignored:
+        return Verdict.IGNORED, options.ignored[option]
     if option in options.kept:
         return Verdict.KEPT, options.kept[option]
     if option in options.needless:
@@ -145,7 +158,11 @@ def _others(name: str, topology: Mapping[str, Any]) -> Iterator[Step]:
         if option in ("strategy", "config"):
             continue
         called = tuple(value[:2]) if isinstance(value, Sequence) and not isinstance(value, str) else ()
-        if called == _DEFAULT_CALLS.get(option) or (called and str(called[0]).lower().startswith("partisan")):
+        if isinstance(option, Repeated):
+            yield Step(name, str(option), _shown(option, value), Verdict.IGNORED, _twice(option))
+        elif ".".join(map(str, called)) in _DEFAULT_CALLS.get(option, ()) or (
+            called and str(called[0]).lower().startswith("partisan")
+        ):
             yield Step(name, option, _shown(option, value), Verdict.NEEDLESS, "nodes connect by themselves")
         else:
             why = (
@@ -156,38 +173,49 @@ def _others(name: str, topology: Mapping[str, Any]) -> Iterator[Step]:
             yield Step(name, option, _shown(option, value), Verdict.REFUSED, why)
 
 
-def _topologies(path: Path, text: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    if path.suffix in (".json", ".toml"):
-        tree = json.loads(text) if path.suffix == ".json" else tomllib.loads(text)
-        for above in ("libcluster", "topologies"):
-            if isinstance(tree, dict) and isinstance(tree.get(above), dict):
-                tree = tree[above]
-        found = [tree]
-    else:
-        found = [*read_values(text, "topologies")]
-    for topologies in found:
-        if isinstance(topologies, Mapping):
-            yield from (
-                (str(name), topology)
-                for name, topology in topologies.items()
-                if isinstance(topology, Mapping) and "strategy" in topology
-            )
+def _twice(name: str) -> str:
+    return f"{name} stands twice in the file, and only the last one counts; remove one, or rename it"
+
+
+def _is_topology(value: object) -> bool:
+    return isinstance(value, Mapping) and "strategy" in value
+
+
+def _topologies(path: Path) -> Iterator[tuple[str, Any]]:
+    match path.suffix.lower():
+        case ".json":
+            found = [json.loads(read_text(path), object_pairs_hook=keep_repeated)]
+        case ".toml":
+            found = [read_toml(path)[0]]
+        case _:
+            found = [*read_values(read_text(path), "topologies")]
+    for above in ("libcluster", "topologies"):
+        found = [inner for tree in found if isinstance(tree, Mapping) for inner in _below(tree, above) or [tree]]
+    return ((str(name), topology) for topologies in found for name, topology in topologies.items())
+
+
+def _below(tree: Mapping[str, Any], name: str) -> list[Mapping[str, Any]]:
+    return [
+        inner
+        for key, inner in tree.items()
+        if str(key) == name and isinstance(inner, Mapping) and not _is_topology(inner)
+    ]
 
 
 def _shown(option: str, value: Any) -> str:
-    if option == "secret":
+    if str(option) == "secret":
         return "..."
     match value:
         case Code():
-            return value
+            return str(value)
         case Atom():
-            return value if value[:1].isupper() else f":{value}"
+            return str(value) if value[:1].isupper() else f":{value}"
         case bool() | None:
             return {True: "true", False: "false", None: "nil"}[value]
         case str():
             return json.dumps(value)
         case Mapping():
-            return "[" + ", ".join(f"{name}: {_shown('', inner)}" for name, inner in value.items()) + "]"
+            return "[" + ", ".join(f"{name}: {_shown(name, inner)}" for name, inner in value.items()) + "]"
         case list():
             return "[" + ", ".join(_shown("", inner) for inner in value) + "]"
         case tuple():

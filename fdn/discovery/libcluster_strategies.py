@@ -4,12 +4,15 @@ libcluster 3.5 names nodes, `base@host`, and finds their ports through a name da
 port is needed, it is 7400, the base port of a node that says no other.
 """
 
+import math
 import urllib.parse
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from fdn.discovery.elixir import Code
 from fdn.sources import DEFAULT_PORT
+from fdn.text import trim
+from fdn.units import parse_duration
 
 __all__ = ("STRATEGIES", "Options")
 
@@ -27,6 +30,7 @@ class Options:
         kept: By option, what it became.
         needless: By option, why nothing is lost without it.
         refused: By option, why it cannot be had.
+        ignored: By option, why its value has no effect.
         missing: By option that is not there, why it has to be.
         intervals_s: How often to ask.
         secrets: See `fdn.discovery.libcluster.Migration`.
@@ -38,6 +42,7 @@ class Options:
         self.kept: dict[str, str] = {}
         self.needless: dict[str, str] = {}
         self.refused: dict[str, str] = {}
+        self.ignored: dict[str, str] = {}
         self.missing: dict[str, str] = {}
         self.intervals_s: list[float] = []
         self.secrets: dict[str, str] = {}
@@ -57,7 +62,7 @@ class Options:
         value = self.take(option, became)
         if not value:
             self.why_not = f"{option} is not given as a value"
-        return str(value or "")
+        return trim(str(value or ""))
 
     def drop(self, why: str, *options: str) -> None:
         """Nothing is lost without these."""
@@ -66,9 +71,16 @@ class Options:
     def poll(self) -> None:
         """How often to ask, in milliseconds there."""
         for option in ("polling_interval", "poll_interval"):
-            pause_ms = self.take(option, "discovery.interval_s")
-            if isinstance(pause_ms, int | float) and pause_ms > 0:
-                self.intervals_s.append(pause_ms / 1000)
+            pause = self.take(option, "discovery.interval_s")
+            text = trim(str(pause))
+            try:
+                pause_s = parse_duration(text) / (1 if text[-1:].isalpha() else 1000)
+            except ValueError:
+                pause_s = 0.0
+            if 0 < pause_s < math.inf:
+                self.intervals_s.append(pause_s)
+            else:
+                self.ignored[option] = "expected milliseconds above 0, such as 5000"
 
 
 def _epmd(options: Options) -> list[str]:
@@ -77,7 +89,11 @@ def _epmd(options: Options) -> list[str]:
     ports: dict[str, int] = {}
     sources = []
     for node in hosts if isinstance(hosts, list) else ():
-        host = str(node).partition("@")[2] or str(node)
+        if isinstance(node, Code) or "#{" in str(node):
+            options.kept.pop("hosts", None)
+            options.refused["hosts"] = f"{node} is code, and only values are read"
+            continue
+        host = trim(str(node).partition("@")[2] or str(node))
         ports[host] = port = ports.get(host, DEFAULT_PORT - _PORTS) + _PORTS
         sources.append(_address(host, port))
     options.why_not = "hosts names nobody"
@@ -96,7 +112,7 @@ def _erlang_hosts(options: Options) -> list[str]:
 def _gossip(options: Options) -> list[str]:
     port = options.take("port", "the port of the source") or 45892
     group = _ipv4(options.take("multicast_addr", "the address of the source") or "233.252.1.32")
-    if options.take("broadcast_only", "255.255.255.255 as the address"):
+    if str(options.take("broadcast_only", "255.255.255.255 as the address")).lower() in ("true", "yes", "1"):
         group = "255.255.255.255"
     query = {}
     for option in ("if_addr", "multicast_if"):

@@ -33,7 +33,8 @@ async def look_once(sources: Sequence[Source], cluster: str, timeout_s: float) -
     async def look(source: str, strategy: Strategy) -> Look:
         try:
             async with asyncio.timeout(timeout_s):
-                return Look(source, await strategy.look())
+                found = await strategy.look()
+            return Look(source, found, found.fault)
         except LookFailed as error:
             return Look(source, Found({}), str(error))
         except TimeoutError:

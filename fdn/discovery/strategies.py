@@ -1,6 +1,7 @@
 """Which strategy a source takes; each is imported, with the libraries that it needs, when it is first wanted."""
 
 import importlib
+import logging
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
@@ -12,6 +13,7 @@ from fdn.sources import Source, parse_source
 
 __all__ = ("make_strategy", "sources_of")
 
+_log = logging.getLogger(__name__)
 _STRATEGIES: Final[Mapping[str, tuple[str, str]]] = {
     "static": ("static", "Static"),
     "file": ("addresses_file", "AddressesFile"),
@@ -44,6 +46,8 @@ def sources_of(settings: DiscoverySettings) -> tuple[list[Source], float]:
             hint=f"`fdn migrate libcluster {settings.libcluster_topologies}` shows what would be left, to be set here",
             key="discovery.libcluster_topologies",
         )
+    for step in migration.ignored:
+        _log.warning("%s: %s: %s is ignored: %s", settings.libcluster_topologies, step.topology, step.option, step.why)
     return [*sources, *migration.parsed()], migration.interval_s or settings.interval_s
 
 

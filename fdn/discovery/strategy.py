@@ -20,11 +20,13 @@ class Found:
         nodes: Base addresses, each with how it was found, for people.
         notes: What was left out, and why.
         is_whole: Whether everybody was asked for who is there; else who is missing may be there all the same.
+        fault: The part of the source that could not be read, for the operator; `nodes` holds the rest.
     """
 
     nodes: Mapping[str, str]
     notes: tuple[str, ...] = ()
     is_whole: bool = True
+    fault: str = ""
 
 
 class LookFailed(Exception):

@@ -3,12 +3,14 @@
 import contextlib
 import ssl
 from collections.abc import AsyncIterator, Iterator, Mapping
-from pathlib import Path
 from typing import Final
 
 import aiohttp
 
 from fdn.discovery.strategy import LookFailed
+from fdn.errors import ConfigError
+from fdn.text import unquote
+from fdn.text_files import read_text
 
 __all__ = ("HttpResponse", "Web", "read_secret")
 
@@ -177,6 +179,6 @@ def read_secret(path: str) -> str:
         LookFailed: It cannot be read.
     """
     try:
-        return Path(path).read_text(encoding="utf-8").strip()
-    except (OSError, UnicodeDecodeError) as error:
-        raise LookFailed(f"the token {path} cannot be read: {error}") from error
+        return unquote(read_text(path))
+    except ConfigError as error:
+        raise LookFailed(f"the token {error.message}") from error

@@ -8,8 +8,9 @@ from typing import Any, Final
 from fdn.addresses import parse_advertise, parse_bind, parse_join, parse_listen
 from fdn.errors import ConfigError
 from fdn.settings.federation import check_link_value
-from fdn.settings.fields import check_field
+from fdn.settings.fields import check_field, read_field
 from fdn.sources import parse_source
+from fdn.text import unprintable
 
 __all__ = ("check_section", "check_value")
 
@@ -19,7 +20,7 @@ _TAGS_MAX: Final = 32
 
 
 def check_section(section: Any, prefix: str, but: Container[str] = ()) -> None:
-    """Check every field of a section, but for the nested sections, which have checked themselves, and those in `but`.
+    """Read and check every field of a section, except nested sections and the keys in `but`.
 
     Raises:
         ConfigError: Names the key, its value and what is expected.
@@ -34,6 +35,7 @@ def check_section(section: Any, prefix: str, but: Container[str] = ()) -> None:
                 raise ConfigError(f"{key} = {value!r}: expected a {field.type.__name__}", key=key)
             continue
         try:
+            object.__setattr__(section, field.name, value := read_field(field, value))
             check_value(key, field, value)
         except ValueError as error:
             shown = f'"{value}"' if isinstance(value, str) else value
@@ -66,7 +68,7 @@ def _check_grammar(key: str, value: object) -> None:
         case ("tags", tuple()):
             for tag in value:
                 if not _TAG.fullmatch(tag):
-                    raise ValueError(f'"{tag}": expected KEY=VALUE or KEY, of at most 64 and 256 characters')
+                    raise ValueError(f'"{tag}": expected KEY=VALUE or KEY; {_tag_fault(tag)}')
             if len(value) > _TAGS_MAX:
                 raise ValueError(f"expected at most {_TAGS_MAX}")
         case ("overlay.links", tuple()):
@@ -85,3 +87,14 @@ def _check_grammar(key: str, value: object) -> None:
         case ("join", tuple()):
             for address in value:
                 parse_join(address)
+
+
+def _tag_fault(tag: str) -> str:
+    key, _, value = tag.partition("=")
+    if character := unprintable(tag):
+        return f"remove {character}"
+    if key != key.strip() or value != value.lstrip():
+        return "remove the blanks around ="
+    if not _NAME.fullmatch(key):
+        return "KEY has 1 to 64 characters of a-z 0-9 . _ -"
+    return "VALUE cannot have a second =" if "=" in value else "VALUE has 1 to 256 characters"

@@ -7,7 +7,7 @@ from typing import Any, ClassVar, Final
 
 from fdn.addresses import parse_join
 from fdn.errors import ConfigError
-from fdn.settings.fields import check_field, within
+from fdn.settings.fields import check_field, read_field, within
 
 __all__ = ("FederationSettings", "check_link_value", "checked_links")
 
@@ -61,11 +61,9 @@ class FederationSettings:
     def __post_init__(self) -> None:
         for field in dataclasses.fields(self):
             value = getattr(self, field.name)
-            if isinstance(value, list):
-                value = tuple(value)
-                object.__setattr__(self, field.name, value)
             key = f"{self.KEY}.{field.name}"
             try:
+                object.__setattr__(self, field.name, value := read_field(field, value))
                 check_field(key, field, value)
                 check_link_value(field.name, value)
             except ValueError as error:

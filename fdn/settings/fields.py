@@ -1,11 +1,16 @@
 """What a field of the settings says of itself beside its type: its range or its choices; and the check against them."""
 
 import dataclasses
+import math
+import os
 from typing import Any, Final, TypeVar
 
-from fdn.units import format_size
+from fdn.durations import read_seconds
+from fdn.text import trim, unquote
+from fdn.text_files import user_path
+from fdn.units import format_size, parse_number, parse_size
 
-__all__ = ("check_field", "one_of", "within")
+__all__ = ("check_field", "is_path", "one_of", "read_field", "within")
 
 _KINDS: Final[dict[object, str]] = {
     float: "a number",
@@ -27,6 +32,42 @@ def one_of(default: str, *others: str) -> str:
     """A string that is one of these."""
     value: str = dataclasses.field(default=default, metadata={"choices": (default, *others)})
     return value
+
+
+def is_path(name: str) -> bool:
+    """Whether the setting with this name holds a path."""
+    return name.endswith(("_dir", "_file", "_topologies"))
+
+
+def read_field(field: dataclasses.Field[Any], value: object) -> object:
+    """The value that was meant, from a file, a variable, a flag or Python. `check_field` judges the result.
+
+    The field's name gives the unit: `_bytes` is a size, a final `_s` is a duration. An infinite duration becomes the
+    top of the field's range.
+
+    Raises:
+        ValueError: The value is not the duration, size, number or path that the field takes.
+    """
+    name, kind = field.name, field.type
+    if value is field.default or isinstance(value, bool):
+        return value
+    if kind is float and name.endswith("_s") and not name.endswith("_per_s"):
+        seconds = value if isinstance(value, int | float) else read_seconds(value)
+        return field.metadata.get("high", seconds) if seconds == math.inf else seconds
+    if kind is str and is_path(name) and isinstance(value, str | os.PathLike):
+        return user_path(value)
+    if isinstance(value, list | tuple):
+        return tuple(trim(item) if isinstance(item, str) else item for item in value)
+    if not isinstance(value, str):
+        return value
+    text = unquote(value)
+    if kind is int and "bytes" in name:
+        return parse_size(text)
+    if kind is float and "bytes" in name and text[-1:].isalpha():
+        return float(parse_size(text.removesuffix("/s")))
+    if kind is float:
+        return parse_number(text)
+    return text.lower() if "choices" in field.metadata else text
 
 
 def check_field(key: str, field: dataclasses.Field[Any], value: object) -> None:

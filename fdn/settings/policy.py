@@ -10,7 +10,7 @@ import dataclasses
 from typing import ClassVar
 
 from fdn.errors import ConfigError
-from fdn.settings.fields import check_field, one_of, within
+from fdn.settings.fields import check_field, one_of, read_field, within
 
 __all__ = ("BALANCES", "Policy")
 
@@ -106,6 +106,7 @@ class Policy:
         for field in dataclasses.fields(self):
             value = getattr(self, field.name)
             try:
+                object.__setattr__(self, field.name, value := read_field(field, value))
                 check_field(field.name, field, value)
             except ValueError as error:
                 raise ConfigError(f"Policy({field.name}={value!r}): {error}", key=field.name) from None

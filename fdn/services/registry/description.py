@@ -7,6 +7,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from fdn.errors import ConfigError
+from fdn.text import unprintable
 
 __all__ = ("Description",)
 
@@ -35,8 +36,12 @@ class Description:
         for name, value in self.labels.items():
             if not _is_label(name):
                 raise self._error(f"label {name!r}", "expected up to 64 letters, digits and _ . / -")
+            if character := unprintable(str(value)):
+                raise self._error(f"label {name}={value!r}", f"remove {character}: a label is printable text")
             if not _is_value(value):
-                raise self._error(f"label {name}={value!r}", f"expected up to {_VALUE_CHARACTERS_MAX} characters")
+                raise self._error(
+                    f"label {name}={value!r}", f"expected a string of up to {_VALUE_CHARACTERS_MAX} characters"
+                )
         if not _is_weight(self.weight):
             raise self._error(f"weight={self.weight!r}", f"expected 1 to {_WEIGHT_MAX}")
         if self.endpoint and not _is_endpoint(self.endpoint):
@@ -54,7 +59,7 @@ def _is_label(name: object) -> bool:
 
 
 def _is_value(value: object) -> bool:
-    return isinstance(value, str) and len(value) <= _VALUE_CHARACTERS_MAX and value.isprintable()
+    return isinstance(value, str) and len(value) <= _VALUE_CHARACTERS_MAX
 
 
 def _is_weight(weight: object) -> bool:

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from fdn import config_file
 from fdn.config_file import Loaded, load, read_toml
 from fdn.errors import ConfigError
-from fdn.settings import Settings, setting_fields
+from fdn.settings import Settings, setting_fields, value_of
 from fdn.settings.policy import Policy
 
 
@@ -239,3 +239,31 @@ def test_files_that_are_no_configuration_are_refused(folder: Path) -> None:
 @given(st.text(max_size=80))
 def test_no_text_makes_the_line_scan_fail(text: str) -> None:
     assert all(1 <= line <= len(text.splitlines()) for line in config_file._lines_of_keys(text).values())
+
+
+@pytest.mark.parametrize(
+    ("key", "written", "meant"),
+    [
+        ("data_dir", '"~/state"\r', "/home/u/state"),
+        ("data_dir", '""\r', ""),
+        ("cluster", "'shop'\r", "shop"),
+        ("insecure", '"True"', True),
+        ("expect", '"3" ', 3),
+        ("log.level", "DEBUG", "debug"),
+        ("calls.timeout_s", "1,5 s", 1.5),
+        ("join_timeout_s", "inf", 86400),
+        ("data.bulk_bytes_per_s", "2 MiB/s", 2 << 20),
+        ("services.a.breaker_share", "0,5", 0.5),
+        ("join", '["A:1", "tcp://b:2/"]', ("tcp://a:1", "tcp://b:2")),
+        ("join", '"[::1]:1, b:2"', ("tcp://[::1]:1", "tcp://b:2")),
+    ],
+)
+def test_a_variable_is_what_was_meant(key, written, meant, monkeypatch):
+    monkeypatch.setenv("HOME", "/home/u")
+    assert value_of(load(env={"FDN_" + key.upper().replace(".", "__"): written}, files=[]).settings, key) == meant
+
+
+@pytest.mark.parametrize(("tag", "cause"), [("a\u00a0b=c", "no-break"), ("a = b", "blanks"), ("A=b", "a-z")])
+def test_a_refused_tag_names_its_cause(tag, cause):
+    with pytest.raises(ConfigError, match=cause):
+        load({"tags": tag}, files=[])

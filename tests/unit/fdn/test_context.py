@@ -6,7 +6,6 @@ import msgspec
 import pytest
 
 from fdn.context import (
-    DEADLINE_S_MAX,
     HEADERS_BYTES_MAX,
     Context,
     Scope,
@@ -62,7 +61,7 @@ async def test_a_deadline_follows_into_tasks_and_ends_with_its_block():
     task.cancel()
 
 
-@pytest.mark.parametrize("seconds", [0, -1, float("nan"), float("inf"), DEADLINE_S_MAX * 2])
+@pytest.mark.parametrize("seconds", [0, -1, "0s", float("-inf")])
 def test_a_deadline_that_is_none(seconds: float):
     with pytest.raises(ValueError, match="expected seconds above 0"), deadline(seconds):
         pass

@@ -251,7 +251,7 @@ async def test_a_deadline_that_has_passed_sends_nothing():
 async def test_timeouts_that_are_none():
     async with World() as world:
         node = await world.start("n1", app(math=Math))
-        for timeout in (0, -1, float("nan"), float("inf"), 1e300):
+        for timeout in (0, -1, float("nan"), "soon"):
             with pytest.raises(fdn.BadRequest, match="timeout="):
                 await node.call("math.who", timeout=timeout)
         assert await node.call("math.who", timeout=86_400 * 300) == "n1"

@@ -133,7 +133,7 @@ def test_errors_that_do_not_pass_and_tries_that_are_used_up(world: World):
         call.value()
 
 
-@pytest.mark.parametrize("timeout", [0, -1.0, 1e12, float("nan")])
+@pytest.mark.parametrize("timeout", [0, -1.0, "soon", float("nan")])
 def test_timeouts_that_are_none(world: World, timeout: float):
     with pytest.raises(fdn.BadRequest, match="timeout"):
         begin_call(world, timeout=timeout).value()

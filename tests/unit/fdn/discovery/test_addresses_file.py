@@ -43,10 +43,10 @@ async def test_what_cannot_be_read_is_an_error_and_no_empty_list(tmp_path: Path)
     file = AddressesFile(parse_source(f"file://{path}"), AROUND)
     with pytest.raises(LookFailed, match="cannot be read: No such file"):
         await file.look()
-    path.write_text("n1:7400\nn 2\n")
-    with pytest.raises(LookFailed, match=r':2: "n 2": .* is neither a host name nor an address'):
+    path.write_text("\nn 2\n")
+    with pytest.raises(LookFailed, match=r":2: 'n 2': .* is neither a host name nor an address"):
         await file.look()
-    path.write_bytes(b"\xff\xfe")
+    path.write_bytes(b"k\xf6ln")
     with pytest.raises(LookFailed, match="not UTF-8"):
         await file.look()
     path.write_bytes(b"#" * (1024 * 1024 + 1))
@@ -54,3 +54,13 @@ async def test_what_cannot_be_read_is_an_error_and_no_empty_list(tmp_path: Path)
         await file.look()
     path.write_text("n1:7400\n")
     assert [*(await file.look()).nodes] == ["tcp://n1:7400"]
+
+
+@virtual
+async def test_a_bad_line_is_named_and_hides_no_good_one(tmp_path):
+    path = tmp_path / "nodes"
+    path.write_bytes(b'\xef\xbb\xbf"N1:1",\r\nn2:22OO4\r\n[fe80::1%eth0]:3 % K\xf6ln\r\nk\xf6ln\r\ntcp://n5/\r\n7400')
+    found = await AddressesFile(parse_source(f"FILE://{path} "), AROUND).look()
+    assert [*found.nodes] == ["tcp://n1:1", "tcp://[fe80::1%eth0]:3", "tcp://n5:7400"]
+    assert [number for number in range(7) if f"{path}:{number}: " in found.fault] == [2, 4, 6]
+    assert not found.is_whole

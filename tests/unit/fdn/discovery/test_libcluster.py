@@ -83,3 +83,35 @@ def test_options_that_it_never_had_are_refused_by_name() -> None:
     steps = {step.option: step for step in migrate({"a": topology}).steps}
     assert steps["hosts"].verdict is steps["since"].verdict is Verdict.REFUSED
     assert steps["hosts"].why == "the strategy has no such option"
+
+
+def _poll(query, more=""):
+    return f'shop: [strategy: Cluster.Strategy.DNSPoll, config: [query: "{query}"{more}]]'
+
+
+_POLL_JSON = '"shop": {"strategy": "Cluster.Strategy.DNSPoll", "config": {"query": "%s"}}'
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("a.exs", f"topologies: [{_poll('first')}]\ntopologies: [{_poll('last')}]"),
+        ("a.exs", f"topologies: [{_poll('first')}, {_poll('last')}]"),
+        ("a.exs", "topologies: [" + _poll("first", ', query: "last"') + "]"),
+        ("a.JSON", f"{{{_POLL_JSON % 'first'}, {_POLL_JSON % 'last'}}}"),
+    ],
+)
+def test_a_name_that_stands_twice_is_reported(name, text, tmp_path):
+    (tmp_path / name).write_text(text, encoding="utf-8-sig")
+    migration = migrate(read_topologies(tmp_path / name))
+    (step,) = migration.ignored
+    assert ("first" in step.value, "twice" in step.why) == (True, True)
+    assert (migration.sources, migration.refused) == (("dns://last:7400",), ())
+
+
+@pytest.mark.parametrize(("pause", "seconds"), [("5000", 5), ("2 s", 2), ("soon", None), (0, None)])
+def test_a_polling_interval_is_in_the_result_or_reported(pause, seconds):
+    config = {"query": "a", "polling_interval": pause}
+    usual = ("net_kernel", "disconnect_node", [])
+    migration = migrate({"shop": {"strategy": "Cluster.Strategy.DNSPoll", "config": config, "disconnect": usual}})
+    assert (migration.interval_s, bool(migration.ignored), migration.refused) == (seconds, seconds is None, ())

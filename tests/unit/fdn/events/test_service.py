@@ -221,7 +221,7 @@ async def test_who_does_not_wait_is_told_that_nobody_knows_yet():
         subscription = await first.subscribe("a", timeout=0)
         assert subscription.unaware == ("n2", "n3")
         await until(lambda: second._events._wanted.route("a").nodes == (first.id,), "n2 learns of it")
-        for timeout in (-1, float("nan"), float("inf")):
+        for timeout in (-1, float("nan"), "soon"):
             with pytest.raises(fdn.ConfigError, match="timeout="):
                 await first.subscribe("b", timeout=timeout)
         assert (await first.stats()).events.subscriptions == 1

@@ -79,7 +79,7 @@ def test_every_section_is_found_by_its_key() -> None:
         ({"topology": "ring"}, 'expected "full-mesh" or "hyparview" or "client-server" or "static"'),
         ({"tags": ("Zone=eu",)}, "expected KEY=VALUE or KEY"),
         ({"insecure": 1}, "true or false"),
-        ({"join_timeout_s": "5s"}, "expected a number"),
+        ({"join_timeout_s": "soon"}, "expected seconds as a number"),
         ({"join_timeout_s": True}, "expected a number"),
         ({"calls": {"timeout_s": 1}}, "expected a CallSettings"),
     ],

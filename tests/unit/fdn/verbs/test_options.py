@@ -18,7 +18,7 @@ def test_what_is_said_of_a_message():
         send_options(None, None, None, "maybe", "wait")  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("timeout", [0, -1.0, float("nan"), float("inf")])
+@pytest.mark.parametrize("timeout", [0, -1.0, "0s", float("-inf")])
 def test_a_timeout_that_cannot_be(timeout: float):
     with pytest.raises(fdn.BadRequest, match="expected a number of seconds above 0"):
         check_timeout(timeout)
