@@ -7,9 +7,11 @@ They live in one context variable, so that they follow the work through `await`,
 import asyncio
 import contextlib
 import contextvars
+import math
 import os
 import random
-from collections.abc import Iterator, Mapping
+import time
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -23,11 +25,14 @@ __all__ = (
     "HEADERS_BYTES_MAX",
     "Context",
     "Scope",
+    "callees_var",
+    "clock_var",
     "current_meta",
     "current_scope",
     "deadline",
     "headers",
     "inherited_meta",
+    "loop_time",
     "new_span",
     "new_trace",
     "pack_trace",
@@ -62,6 +67,18 @@ class Scope(msgspec.Struct, frozen=True):  # made for every call: a frozen datac
 
 
 scope_var: contextvars.ContextVar[Scope | None] = contextvars.ContextVar("fdn_scope", default=None)
+# Set in the context of every service and worker: see `fdn.handlers.callees`.
+callees_var: contextvars.ContextVar[set[str] | None] = contextvars.ContextVar("fdn_callees", default=None)
+# The event loop's clock, for threads. Only a loop in virtual time sets it.
+clock_var: contextvars.ContextVar[Callable[[], float]] = contextvars.ContextVar("fdn_clock", default=time.monotonic)
+
+
+def loop_time() -> float:
+    """Read the clock of deadlines, on the event loop or on any thread."""
+    try:
+        return asyncio.get_running_loop().time()
+    except RuntimeError:
+        return clock_var.get()()
 
 
 def current_scope() -> Scope | None:
@@ -95,8 +112,8 @@ class Context(msgspec.Struct, frozen=True):
     redelivered: bool = False
 
     def remaining_s(self) -> float:
-        """Seconds left before the deadline; negative when it has passed."""
-        return self.deadline_at - asyncio.get_running_loop().time()
+        """Seconds left before the deadline; negative when it has passed, `math.inf` without one. Thread-safe."""
+        return self.deadline_at - loop_time() if self.deadline_at else math.inf
 
 
 @contextlib.contextmanager
@@ -104,7 +121,7 @@ def deadline(seconds: Duration) -> Iterator[None]:
     """Give everything called inside at most this long, at this node and at those it calls in turn.
 
     Deadlines only shrink: inside a tighter one, a wider one changes nothing. When it passes, the waiting call raises
-    `DeadlineExceeded` and the work at the far side is cancelled. It needs a running event loop.
+    `DeadlineExceeded` and the work at the far side is cancelled. It works on any thread.
 
     Raises:
         ValueError: `seconds` is not a duration above 0.
@@ -113,7 +130,7 @@ def deadline(seconds: Duration) -> Iterator[None]:
     if seconds <= 0:
         raise ValueError(f"deadline of {seconds!r} s; expected seconds above 0")
     outer = scope_var.get()
-    at = asyncio.get_running_loop().time() + seconds
+    at = loop_time() + seconds
     if outer is None:
         inner = Scope(deadline_at=at)
     else:

@@ -18,7 +18,8 @@
     └── VersionMismatch            3                version_mismatch
 
 `.code` is the exit status of the `fdn` command. Retryable means that the same request may succeed later *and* was not
-carried out: a missed deadline is not retryable, because the work may have been done.
+carried out: a missed deadline is not retryable, because the work may have been done. The table shows class defaults.
+An `Unreachable` whose node died during the call is not retryable, only `transient`: `retry=` repeats it.
 
 An error crosses the network as the body of an ERROR envelope (`docs/spec/0001-wire.md`). Our own errors are answers
 and travel without a traceback; whatever else a handler raises is a crash there, and arrives as a `RemoteError` that
@@ -28,7 +29,7 @@ stitched.
 
 import traceback
 from collections.abc import Mapping
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, TypeVar
 
 __all__ = (
     "MESSAGE_BYTES_MAX",
@@ -49,9 +50,12 @@ __all__ = (
     "Unreachable",
     "VersionMismatch",
     "from_wire",
+    "may_have_run",
+    "raised_by_handler",
     "to_wire",
 )
 
+E = TypeVar("E", bound=BaseException)
 MESSAGE_BYTES_MAX: Final = 4 * 1024
 TRACEBACK_BYTES_MAX: Final = 16 * 1024
 _FACTS_MAX: Final = 16
@@ -81,6 +85,13 @@ class Error(Exception):
         self.hint = hint
         self.facts: dict[str, Any] = facts
         self.node = ""
+        if facts.get("maybe_carried_out"):
+            self.retryable = False
+
+    @property
+    def transient(self) -> bool:
+        """Whether the same request may succeed later. Unless the error is `retryable`, it may then run twice."""
+        return self.retryable or type(self).retryable or self.facts.get("transient") is True
 
     def __str__(self) -> str:
         return f"{self.message}; {self.hint}" if self.hint else self.message
@@ -236,6 +247,32 @@ _BY_WIRE_CODE: Final[Mapping[str, type[Error]]] = {
 }
 
 
+def may_have_run(error: E) -> E:
+    """Mark `error` as that of a request that may have been carried out, in whole or in part. Returns `error`."""
+    if isinstance(error, Error) and error.retryable:
+        error.retryable = False
+        error.facts.pop("not_begun", None)
+        error.facts["maybe_carried_out"] = True
+        if not _BY_WIRE_CODE.get(error.wire_code, Error).retryable:
+            error.facts["transient"] = True  # the receiver cannot tell from the code
+    return error
+
+
+def raised_by_handler(error: E) -> E:
+    """Mark an error that left a handler as not retryable, unless the handler itself refused the call.
+
+    A handler refuses by raising `Overloaded`, or a retryable error class of its own. An error from a nested request
+    says nothing about what the handler did before that request.
+    """
+    if not isinstance(error, Error) or not error.retryable:
+        return error
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    if error.node or (frames and frames[-1].f_globals.get("__name__", "").startswith("fdn.")):
+        return may_have_run(error)
+    error.retryable = bool(error.facts.get("not_begun")) or not isinstance(error, Unreachable | NoQuorum | NotLeader)
+    return error
+
+
 def to_wire(error: BaseException, *, node: str = "") -> dict[str, Any]:
     """The body of the ERROR envelope that reports `error`: plain values, bounded in size.
 
@@ -301,6 +338,8 @@ def from_wire(body: object) -> Error:
             error.wire_code = wire_code  # passed on as it came: whoever hears of it next may know it
     # Not through the constructor: a peer's fact named "hint" must not become an argument.
     error.facts = facts
+    if fields.get("retryable") is False or facts.get("maybe_carried_out"):
+        error.retryable = False
     return error
 
 

@@ -2,6 +2,7 @@
 
     first SIGINT or SIGTERM   drain: tell the cluster, finish what has begun, leave, exit 0
     the second                end at once, exit 130; what was under way is lost, and the peers find the node dead
+                              (a SIGTERM within a second of the first signal is a duplicate, and is ignored)
     SIGUSR1                   write members and counters to the log
     SIGHUP                    drain, when it says that the terminal was closed, and nohup was not asked for;
                               else as the caller says, or ignored when it says nothing
@@ -17,15 +18,18 @@ import os
 import signal
 import sys
 import threading
+import time
 import types
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from fdn.app import App
 from fdn.errors import Error
+from fdn.exits import run_loop
 from fdn.log_limit import LogLimit
 from fdn.node import Node
 from fdn.own_process import settle_process
+from fdn.stop_signals import StopSignals, ignore_sigterm_at_exit
 
 __all__ = ("INTERRUPTED", "run", "run_node")
 
@@ -54,7 +58,7 @@ def run_node(
     Raises:
         Error: The node could not start.
     """
-    return asyncio.run(_Process(node, on_ready, on_hangup, say).run())
+    return run_loop(_Process(node, on_ready, on_hangup, say).run())
 
 
 def run(*apps: App, **settings: Any) -> None:
@@ -101,7 +105,7 @@ class _Process:
         self._on_ready = on_ready
         self._on_hangup = on_hangup
         self._say = say
-        self._asked = False
+        self._signals = StopSignals()
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def run(self) -> int:
@@ -143,16 +147,18 @@ class _Process:
     def _on_sighup(self, number: int, frame: types.FrameType | None) -> None:
         if not self._has_terminal or _is_terminal_there():
             self._post(self._on_hangup)
-        elif not self._asked:  # the kernel and the shell both tell of one closed terminal: that is no second Ctrl-C
+        elif self._signals.first_at is None:  # the kernel and the shell both report one closed terminal
             self._on_stop(number, frame)
 
     def _on_stop(self, number: int, frame: types.FrameType | None) -> None:
-        if self._asked:
+        meaning = self._signals.take(number, time.monotonic())
+        if meaning == "abort":
             # Nothing that could wait: user code may hold the loop, and any lock.
             os.write(2, b"ended at once\n")
             os._exit(INTERRUPTED)
-        self._asked = True
-        self._post(lambda: self._stop(signal.Signals(number).name))
+        if meaning == "drain":
+            ignore_sigterm_at_exit()
+            self._post(lambda: self._stop(signal.Signals(number).name))
 
     def _stop(self, signal_name: str) -> None:
         if not self._starting.done():

@@ -20,7 +20,7 @@ from fdn.calls.loopback import DirectOutlet, Loopback
 from fdn.calls.open_calls import OpenCalls
 from fdn.calls.retry import Retries, Retry
 from fdn.context import Scope, inherited_meta, new_span, scope_var
-from fdn.errors import BadRequest, DeadlineExceeded, Error, Overloaded, Unreachable, from_wire
+from fdn.errors import BadRequest, DeadlineExceeded, Error, Overloaded, Unreachable, from_wire, may_have_run
 from fdn.handlers.callees import note_callee
 from fdn.handlers.dispatch import PING, Dispatcher
 from fdn.handlers.workers import loop_pass
@@ -244,8 +244,14 @@ class Caller:
         self._n_calls += 1
         note_callee(target)
         tried: list[str] = []
+        ran = False  # whether an earlier try may have run
         while True:
-            route = (self._routes.get(target) if options is None else None) or self.route(target, options)
+            try:
+                route = (self._routes.get(target) if options is None else None) or self.route(target, options)
+            except Error as error:
+                if ran:
+                    may_have_run(error)
+                raise
             # A call outside any trace begins one where it arrives: it need not travel.
             meta: dict[int, Any] | None = {_TRACE: (trace_id, new_span(), 1)} if trace_id else None
             if headers:
@@ -288,7 +294,10 @@ class Caller:
                 now = self._now()
                 pause = self._retries.pause_before(tried, error, retry, self._n_calls, now, self.rng)
                 if pause is None or now + pause >= deadline_at:
+                    if ran:
+                        may_have_run(error)
                     raise
+                ran = ran or not error.retryable
             self._n_retried += 1
             if pause:
                 await self.pause(pause)

@@ -13,7 +13,7 @@ __all__ = ("Retries", "Retry", "was_not_begun")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Retry:
-    """Up to `attempts` further tries of a call that failed in a way that may pass (`Error.retryable`).
+    """Up to `attempts` further tries of a call that failed in a way that may pass (`Error.transient`).
 
     A call whose node was lost may have run there: retry only what may run twice. The deadline covers all tries.
 
@@ -44,7 +44,7 @@ class Retry:
 
     def pause_before(self, attempt: int, error: Error, rng: random.Random) -> float | None:
         """Seconds to wait before further try number `attempt` (from 1), or None to give up."""
-        return None if attempt > self.attempts or not error.retryable else self.pause(attempt, rng)
+        return None if attempt > self.attempts or not error.transient else self.pause(attempt, rng)
 
     def pause(self, attempt: int, rng: random.Random) -> float:
         """Seconds to wait before further try number `attempt` (from 1)."""

@@ -17,7 +17,7 @@ import msgspec
 
 from fdn.calls.caller import Caller
 from fdn.context import DEADLINE_S_MAX, current_meta, scope_var
-from fdn.errors import BadRequest, Cancelled, DeadlineExceeded, Error, Overloaded, Unreachable, from_wire
+from fdn.errors import BadRequest, Cancelled, DeadlineExceeded, Error, Overloaded, Unreachable, from_wire, may_have_run
 from fdn.handlers.stream_flow import (
     REPLY_STREAM,
     REQUEST_STREAM,
@@ -253,8 +253,10 @@ class StreamCaller:
         for call in [call for call in self._open.values() if call.who == who]:
             self.fail(call, error)
 
-    def fail(self, call: OpenCall, error: Exception) -> None:
+    def fail(self, call: OpenCall, error: Exception, begun: bool = True) -> None:
         """End a call; its reader gets this error behind what has come. The other side, if it is there, hears CANCEL."""
+        if begun:
+            may_have_run(error)
         call.tell_first(error)
         if self._drop(call):
             call.received.end(error)
@@ -315,7 +317,7 @@ class StreamCaller:
         """A node has not taken the CALL, or an item of its request stream, because it was large."""
         call = self._open.get(call_id)
         if call is not None and call.who == node:
-            self.fail(call, error)
+            self.fail(call, error, begun=call.sender is not None and call.sender.items > 0)
 
     def close(self) -> None:
         """End all that is open; what is opened from now on fails."""
@@ -398,6 +400,8 @@ class StreamCaller:
                     await sender.send(body)
 
     def _end(self, call: OpenCall, error: Exception | None, at_once: bool = False) -> None:
+        if error is not None and call.received.items_came:
+            may_have_run(error)
         call.tell_first(error)
         self._drop(call)
         call.received.end(error, at_once)

@@ -23,7 +23,7 @@ from fdn.client.streams import ClientStream, ClientSubscription, end_task
 from fdn.client.verbs import END, FOREVER, Steps
 from fdn.client.wires import Wires
 from fdn.durations import Duration
-from fdn.errors import ConfigError, Error
+from fdn.errors import ConfigError, Error, may_have_run, raised_by_handler
 
 if TYPE_CHECKING:
     import asyncio
@@ -467,8 +467,8 @@ class Client(AgreeingDriver["ClientClaim"]):
             return
         try:
             answer = handler.call(job, None)
-        except Exception as error:
-            self._core.fail(job, error, time.monotonic())
+        except BaseException as error:
+            self._core.fail(job, self._failure(error), time.monotonic())
         else:
             self._core.reply(job, answer, time.monotonic())
 
@@ -490,8 +490,16 @@ class Client(AgreeingDriver["ClientClaim"]):
                 self._now(self._core.end_reply, job, time.monotonic())
             else:
                 self._now(self._core.reply, job, await answer, time.monotonic())
-        except Exception as error:
-            self._now(self._core.fail, job, error, time.monotonic())
+        except BaseException as error:
+            self._now(self._core.fail, job, self._failure(error), time.monotonic())
+
+    def _failure(self, error: BaseException) -> BaseException:
+        """Return what a handler raised, as its caller should see it. Raise what is meant for the task or process."""
+        from fdn.exits import ends_task
+
+        if ends_task(error):
+            raise error
+        return raised_by_handler(error)
 
     async def _serve_items(self, job: Job, generator: Any) -> None:
         try:
@@ -520,7 +528,7 @@ class Client(AgreeingDriver["ClientClaim"]):
                         return
         except Exception as error:  # of whatever produces the items: both sides hear of it
             self._now(self._core.end_items, pending, error)
-            self._now(pending.fail, error if isinstance(error, Error) else _failed_items(error))
+            self._now(pending.fail, may_have_run(error) if isinstance(error, Error) else _failed_items(error))
         else:
             self._now(self._core.end_items, pending)
 

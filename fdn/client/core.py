@@ -22,7 +22,18 @@ from fdn.client.inbox import ClientEvent, Inbox
 from fdn.client.outbox import Outgoing
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.serving import Job, Service
-from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, Overloaded, Unreachable, from_wire, to_wire
+from fdn.errors import (
+    BadRequest,
+    Conflict,
+    Denied,
+    Error,
+    NotFound,
+    Overloaded,
+    Unreachable,
+    from_wire,
+    may_have_run,
+    to_wire,
+)
 
 __all__ = ("Core", "Effect", "Run", "Stop")
 
@@ -340,7 +351,7 @@ class Core(Owner):
 
     def fail(self, job: Job, error: BaseException, now: float) -> None:
         """The handler has raised."""
-        body = encode(to_wire(error))
+        body = encode(to_wire(may_have_run(error) if job.streamed else error))
         # Behind items it must not be an ERROR, which needs no credit and would overtake them.
         self._answer(job, Kind.END if job.streamed else Kind.ERROR, body, now)
 

@@ -162,6 +162,8 @@ class ClientSubscription:
         import inspect
         import logging
 
+        from fdn.exits import ends_task
+
         log = logging.getLogger(__name__)
         try:
             async for event in self:
@@ -169,7 +171,9 @@ class ClientSubscription:
                     done = handler(event)
                     if inspect.isawaitable(done):
                         await done
-                except Exception:
+                except BaseException as error:
+                    if ends_task(error):
+                        raise
                     log.exception("the handler of %s failed", self.pattern)
         except Error as error:
             log.error("the subscription to %s has ended: %s", self.pattern, error)

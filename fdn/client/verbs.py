@@ -17,7 +17,7 @@ from fdn.client.pending import Pending, ReplyStream
 from fdn.client.serving import Job, Service
 from fdn.client.signals import Signal, Wait
 from fdn.durations import NO_LIMIT_S, Duration, to_seconds
-from fdn.errors import BadRequest, DeadlineExceeded, Error, Unreachable
+from fdn.errors import BadRequest, DeadlineExceeded, Error, Unreachable, may_have_run
 from fdn.messages.subjects import valid_pattern, valid_queue, valid_subject
 
 __all__ = ("END", "FOREVER", "Steps", "Verbs")
@@ -213,6 +213,7 @@ class Verbs:
             wishes = {**(wishes or {}), Meta.ORIGIN: self.core.node, Meta.SEQUENCE: sequence}
         deadline_at = self._deadline_at(None)
         yield from self._linked("events", deadline_at)
+        sent = False
         while True:
             pending = Pending(subject, "events", self.core.new_number(), deadline_at)
             try:
@@ -221,7 +222,12 @@ class Verbs:
                     self.core.publish_surely(pending, body, headers, wishes)
                     yield from self.answer(pending)
                 return
-            except Unreachable:  # the connection is lost: whether the node has it, nobody knows
+            except Error as error:
+                if sent:
+                    may_have_run(error)
+                if not isinstance(error, Unreachable):
+                    raise
+                sent = sent or pending.sent  # the connection is lost, and the node may have the event
                 if not self.core.reconnects or self._clock() + _RETRY_PAUSE_S >= deadline_at:
                     raise
             yield from self.sleep(_RETRY_PAUSE_S)
@@ -426,10 +432,14 @@ class _Tries:
         self._pause_s_max = getattr(retry, "pause_max_s", _RETRY_PAUSE_S_MAX)
         self._chance = chance
         self._made = 0
+        self._may_have_run = False
 
     def pause_after(self, error: Error) -> float | None:
-        """Seconds before the next try, or None to give up."""
-        if self._made >= self._left or not error.retryable:
+        """Seconds before the next try, or None to give up. Marks `error` if an earlier try may have run."""
+        if self._may_have_run:
+            may_have_run(error)
+        self._may_have_run = not error.retryable
+        if self._made >= self._left or not error.transient:
             return None
         self._made += 1
         if self._made == 1:

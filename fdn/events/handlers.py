@@ -17,6 +17,7 @@ from fdn.errors import ConfigError
 from fdn.events.key_order import KeyOrder
 from fdn.events.queue import Delivery, Gap, Policy
 from fdn.events.subscriptions import Subscription, wake
+from fdn.exits import from_signal
 from fdn.handlers.jobs import scope_of
 from fdn.handlers.workers import Workers
 from fdn.messages.interceptors import Dispatch, Incoming
@@ -189,7 +190,7 @@ class HandledSubscription(Subscription[Any]):
             _copy_context().run(self._function, argument)
         except BaseException as error:
             self._fail(envelope.to, error)
-            if isinstance(error, SystemExit | KeyboardInterrupt):
+            if from_signal(error):
                 raise
 
     def _run_in_scope(self, delivery: Delivery) -> Any:
@@ -231,7 +232,9 @@ class HandledSubscription(Subscription[Any]):
                     coroutine = self._coroutine(turn, delivery)
             except MISFITS as misfit:
                 self._fail(envelope.to, does_not_fit(misfit))
-            except Exception as error:
+            except BaseException as error:
+                if from_signal(error):
+                    raise
                 self._fail(envelope.to, error)
             if coroutine is None:
                 self._finish(turn)
@@ -265,7 +268,9 @@ class HandledSubscription(Subscription[Any]):
                 if order.begin(turn.key):
                     return
                 order.hold(turn.key, turn.handed_on())
-            except Exception as error:  # it does not fit, or has no key
+            except BaseException as error:  # it does not fit, or has no key
+                if from_signal(error):
+                    raise
                 self._fail(envelope.to, error)
                 self._unfinished -= 1
             turn.delivery = None

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Sequence
 from typing import Any, Final
 
 from fdn.context import inherited_meta, scope_var
-from fdn.errors import BadRequest, DeadlineExceeded, Unreachable
+from fdn.errors import BadRequest, DeadlineExceeded, Error, Unreachable, may_have_run
 from fdn.events.interests import Group, Interests, Route
 from fdn.events.local_subscriptions import LocalSubscriptions
 from fdn.events.queue import Delivery
@@ -249,13 +249,18 @@ class Publisher:
                 continue
             reached.add(errand.node)
         if len(later) == 1:
-            await self._see_to(later[0], {later[0].node}, reached, event, deadline_at)
+            try:
+                await self._see_to(later[0], {later[0].node}, reached, event, deadline_at)
+            except Error as error:
+                if reached:
+                    may_have_run(error)
+                raise
         elif later:
             tried = {errand.node for errand in later}
             work = (self._see_to(errand, tried, reached, event, deadline_at) for errand in later)
             failures = [each for each in await asyncio.gather(*work, return_exceptions=True) if each is not None]
             if failures:
-                raise failures[0]
+                raise may_have_run(failures[0]) if reached else failures[0]
         return len(reached)
 
     async def _see_to(

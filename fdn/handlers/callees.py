@@ -4,14 +4,13 @@ The running code knows its service by a context variable that the service's work
 pays for it. Tasks and threads that a handler starts have it, too.
 """
 
-import contextvars
 from typing import Final
+
+from fdn.context import callees_var
 
 __all__ = ("CALLEES_MAX", "callees_var", "note_callee")
 
 CALLEES_MAX: Final = 1000  # of one service
-
-callees_var: contextvars.ContextVar[set[str] | None] = contextvars.ContextVar("fdn_callees", default=None)
 
 
 def note_callee(target: str) -> None:

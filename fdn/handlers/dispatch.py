@@ -21,7 +21,9 @@ from fdn.errors import (
     NotFound,
     Overloaded,
     Unreachable,
+    may_have_run,
 )
+from fdn.exits import from_signal
 from fdn.handlers.inline_runs import run_inline
 from fdn.handlers.jobs import STREAMED, CallJob, Job, scope_of
 from fdn.handlers.request_items import announces_items, receive_items, take_item
@@ -226,15 +228,14 @@ class Dispatcher:
                 self._cast_inline(method, origin, envelope)
                 return
             try:  # the hot path, in no method of its own
-                argument = method.fast_decode(envelope.body)
-            except MISFITS as misfit:
-                self.results.report_failed_cast(envelope.to, does_not_fit(misfit))
-                return
-            try:
+                try:
+                    argument = method.fast_decode(envelope.body)
+                except MISFITS as misfit:
+                    raise does_not_fit(misfit) from misfit
                 method.fresh_context().run(method.function, argument)
             except BaseException as error:
                 self.results.report_failed_cast(envelope.to, error)
-                if isinstance(error, SystemExit | KeyboardInterrupt):
+                if from_signal(error):
                     raise
         elif method.has_streams:
             self.results.report_failed_cast(envelope.to, BadRequest("it has streams, and so needs a call"))
@@ -255,7 +256,9 @@ class Dispatcher:
         if method is not None and method.decode_run is not None and not self._intercepts and self._accepting:
             try:
                 arguments = method.decode_run(envelope.body)
-            except MISFITS:
+            except BaseException as error:  # a payload's `__post_init__` may raise anything
+                if from_signal(error):
+                    raise
                 arguments = []  # perhaps it is but one of them
             if arguments and not origin.is_client and self._take_run(method, arguments, origin, ticket):
                 self._n_casts += len(arguments)
@@ -355,7 +358,7 @@ class Dispatcher:
         for job in self._calls_of(caller):
             if not job.cancelled and (job.sender is not None or job.incoming is not None):
                 lost = Unreachable(f"the way back to node {caller} was lost: {reason}", hint="begin the stream again")
-                self._answer_error(job.origin, job.envelope.id, lost)
+                self._answer_error(job.origin, job.envelope.id, may_have_run(lost))
                 self._cancel(job)
 
     # -- the end
@@ -422,8 +425,8 @@ class Dispatcher:
                 result = method.fresh_context().run(_run_alone, method.function, decode_alone, body, scope)
             answer = Envelope(_REPLY, "", envelope.id, 0, None, self.results.body_of(result))
         except BaseException as error:
-            self._answer_error(origin, envelope.id, error)
-            if isinstance(error, SystemExit | KeyboardInterrupt):
+            self._answer_error(origin, envelope.id, method.failure(error))
+            if from_signal(error):
                 raise
             return
         origin.answer(answer)
@@ -435,7 +438,7 @@ class Dispatcher:
             method.fresh_context().run(self._run_inline, method, origin, envelope, scope)
         except BaseException as error:
             self.results.report_failed_cast(envelope.to, error)
-            if isinstance(error, SystemExit | KeyboardInterrupt):
+            if from_signal(error):
                 raise
 
     def _run_inline(self, method: Method, origin: Origin, envelope: Envelope, scope: Scope) -> Any:
@@ -509,9 +512,8 @@ class Dispatcher:
             try:
                 cast: Coroutine[Any, Any, Any] = method.function(fast_decode(envelope.body))
                 return cast
-            except Exception as error:
-                self._end(job, None, does_not_fit(error) if isinstance(error, MISFITS) else error, False)
-                return None
+            except BaseException as error:
+                return _raise(does_not_fit(error) if isinstance(error, MISFITS) else error)
         if job.cancelled:
             self._finish(job)
             return None
@@ -529,14 +531,12 @@ class Dispatcher:
             try:
                 call: Coroutine[Any, Any, Any] = method.function(fast_decode(envelope.body))
                 return call
-            except Exception as error:
-                self._end(job, None, does_not_fit(error) if isinstance(error, MISFITS) else error, False)
-                return None
+            except BaseException as error:
+                return _raise(does_not_fit(error) if isinstance(error, MISFITS) else error)
         try:
             return self._runner.run(job, scope)
-        except Exception as error:
-            self._end(job, None, error, False)
-            return None
+        except BaseException as error:
+            return _raise(error)
 
     def _end(self, job: Job, result: Any, error: BaseException | None, expired: bool) -> None:
         is_call = job.is_call
@@ -568,7 +568,7 @@ class Dispatcher:
                     job.origin, job.envelope.id, Cancelled(f"{job.envelope.to} was cancelled on {self._node_name}")
                 )
         elif is_call:
-            self._answer_error(job.origin, job.envelope.id, error)
+            self._answer_error(job.origin, job.envelope.id, job.method.failure(error))
         else:
             self.results.report_failed_cast(job.envelope.to, error)
 
@@ -621,6 +621,11 @@ class Dispatcher:
             hint="slow down, add nodes that serve it, or raise its concurrency or calls.mailbox_max",
             mailbox_max=service.mailbox_max,
         )
+
+
+async def _raise(error: BaseException) -> None:
+    """Stand in for a handler whose arguments could not be decoded."""
+    raise error
 
 
 def _run_alone(function: Callable[[Any], Any], decode_alone: Callable[[Any], Any], body: Any, scope: Scope) -> Any:

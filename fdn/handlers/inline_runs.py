@@ -9,6 +9,8 @@ import itertools
 from collections.abc import Callable, Container, Sequence
 from typing import Any
 
+from fdn.exits import from_signal
+
 __all__ = ("run_inline",)
 
 
@@ -23,7 +25,7 @@ def run_inline(
     """Call `function` with one argument after the other, as long as `target` is `served`: one may end the service.
 
     Args:
-        failed: Called with the target and what a handler raised; `SystemExit` and `KeyboardInterrupt` are raised, too.
+        failed: Called with the target and what a handler raised. An exception from a signal is also raised.
         fresh_context: Makes the one that they run in.
 
     Returns:
@@ -38,7 +40,7 @@ def run_inline(
                 function(argument)
             except BaseException as error:
                 failed(target, error)
-                if isinstance(error, SystemExit | KeyboardInterrupt):
+                if from_signal(error):
                     raise
             try:
                 if before != context or target not in served:  # a comparison of two pointers, if none was set

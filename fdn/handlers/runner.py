@@ -3,10 +3,12 @@
 import asyncio
 import contextlib
 import contextvars
-from collections.abc import Awaitable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
 from fdn.context import Context, Scope
+from fdn.errors import may_have_run
+from fdn.exits import ends_task
 from fdn.handlers.jobs import STREAMED, CallJob, Job
 from fdn.handlers.request_items import RequestItems
 from fdn.handlers.results import Results
@@ -82,7 +84,7 @@ class Runner:
                 return method.function(*values, **keywords)
             inner = contextvars.copy_context()
             return self._loop.run_in_executor(
-                method.service.executor, lambda: inner.run(method.function, *values, **keywords)
+                method.service.executor, inner.run, _on_thread, method.function, values, keywords
             )
 
         incoming = Incoming(job.envelope.to, arguments, job.is_call, context, handler)
@@ -120,13 +122,20 @@ class Runner:
         incoming = Incoming(job.envelope.to, arguments, True, context, handler)
         try:
             await (_invoke if self._intercept is None else self._intercept)(incoming)
-        except Exception as error:
-            if not sender.items or job.cancelled:
+        except BaseException as error:
+            if not sender.items or job.cancelled or ends_task(error):
                 raise
-            await sender.end(self._results.error_body(error))  # behind the items, which are good
+            await sender.end(self._results.error_body(may_have_run(error)))  # behind the items, which are good
         else:
             await sender.end()
         return STREAMED
+
+
+def _on_thread(function: Callable[..., Any], values: Sequence[Any], keywords: Mapping[str, Any]) -> Any:
+    try:
+        return function(*values, **keywords)
+    except (StopIteration, GeneratorExit) as error:  # a future cannot deliver either of them
+        raise RuntimeError(f"handler raised {type(error).__name__}") from error
 
 
 async def _awaited(work: Awaitable[Any]) -> Any:

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
 from fdn.context import scope_var
-from fdn.errors import ConfigError
+from fdn.errors import ConfigError, raised_by_handler
 from fdn.handlers.callees import callees_var
 from fdn.handlers.workers import Workers
 from fdn.messages.offers import Offer
@@ -134,6 +134,10 @@ class Method:
         self.relay = relay
         self.workers: Workers | None = None
 
+    def failure(self, error: BaseException) -> BaseException:
+        """Return `error` as the caller should see it. Relays and system services set `retryable` themselves."""
+        return error if self.relay is not None or self.service.system else raised_by_handler(error)
+
 
 class Service:
     """A named set of methods with one bounded mailbox and a bounded number of workers.
@@ -144,7 +148,7 @@ class Service:
         version: The service's own version, for people and later for matching.
         capabilities: Labels.
         concurrency: How many `async def` calls (or threads' calls) run at once; further ones wait in the mailbox.
-        mailbox_max: How many may wait; past that calls are refused with `Overloaded`, casts dropped and counted.
+        mailbox_max: How many may wait beyond `concurrency`; further calls get `Overloaded`, casts are dropped.
         threads: Run plain `def` methods on this many threads, because they block; 0 runs them inline.
         relay: Does the jobs of `target`, a function, which then only stands for them.
         system: It is the node's own (`fdn.*`): every node has it, so nobody is told.

@@ -23,6 +23,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
 from typing import Any, Protocol
 
 from fdn.context import scope_var
+from fdn.exits import from_signal
 from fdn.handlers.callees import callees_var
 from fdn.messages.deadlines import TICK_S, Deadlines
 
@@ -31,7 +32,6 @@ __all__ = ("Job", "Run", "Workers", "loop_pass")
 _JOBS_PER_PASS_MAX = 256  # jobs that one worker may finish without waiting before the loop gets its turn
 # The caller is told of its deadline by its own timer, a tick late at most. The handler's end comes after that.
 _GRACE_S = 2 * TICK_S
-_MEANT_FOR_ALL = (SystemExit, KeyboardInterrupt, GeneratorExit)  # these end more than one handler
 
 
 class Job(Protocol):
@@ -101,7 +101,7 @@ class Workers:
             raise.
         end: Called with the job, its result, its error or None, and whether its deadline cut it short. Must not raise.
         concurrency: Tasks at most; they start when first needed.
-        queue_max: Jobs that may wait.
+        queue_max: Jobs that may wait while every worker is busy.
         loop: Where they run.
         name: For the tasks' names.
         callees: Where is noted what the jobs call; None for nowhere.
@@ -152,7 +152,11 @@ class Workers:
     @property
     def full(self) -> bool:
         """Whether `put` would not take a job."""
-        return self.queued >= self._queue_max
+        return self._room() <= 0
+
+    def _room(self) -> int:
+        """Idle workers count as room: they take their jobs at the next turn of the loop."""
+        return 0 if self._closing else self._queue_max + self._concurrency - len(self._running) - self.queued
 
     @property
     def busy(self) -> bool:
@@ -178,7 +182,7 @@ class Workers:
         Returns:
             False when there is no room for all of it: nothing was taken.
         """
-        if self.queued + run.size > self._queue_max:
+        if run.size > self._room():
             return False
         self._jobs.append(run)
         self._more += run.size - 1
@@ -293,7 +297,7 @@ class Workers:
                     if series.waited:
                         raise
                     end(job, None, error, False)
-                    if isinstance(error, _MEANT_FOR_ALL):
+                    if from_signal(error):
                         raise
                 else:
                     if series.waited:
@@ -325,7 +329,7 @@ class Workers:
                 if series.waited:
                     raise
                 self._end(run.job(), None, error, False)
-                if isinstance(error, _MEANT_FOR_ALL):
+                if from_signal(error):
                     raise
             if series.waited:
                 return False
@@ -367,8 +371,9 @@ class Workers:
         held = self._deadlines.add(waiting, job.deadline_at + _GRACE_S) if job.deadline_at else None
         result: Any = None
         failure: BaseException | None = None
+        rest = _Rest(coroutine, context.run, waits_for)
         try:
-            result = await _Rest(coroutine, context.run, waits_for)
+            result = await rest
         except BaseException as error:  # a handler may raise anything, and none of it may end the worker
             failure = error
         finally:
@@ -379,7 +384,7 @@ class Workers:
         for _ in range(waiting.cancels):
             task.uncancel()
         self._end(job, result, failure, waiting.expired)
-        if isinstance(failure, _MEANT_FOR_ALL):
+        if failure is not None and (rest.closed or from_signal(failure)):
             raise failure
         if task.cancelling():
             raise asyncio.CancelledError  # not the job was meant, but its worker
@@ -426,12 +431,13 @@ class _Waiting:
 class _Rest:
     """What is left of a coroutine that has begun to wait, stepped in its own context."""
 
-    __slots__ = ("_coroutine", "_run", "_waits_for")
+    __slots__ = ("_coroutine", "_run", "_waits_for", "closed")
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any], run: Callable[..., Any], waits_for: Any) -> None:
         self._coroutine = coroutine
         self._run = run
         self._waits_for = waits_for
+        self.closed = False  # the worker's coroutine is being closed, which is no failure of the handler
 
     def __await__(self) -> Generator[Any, Any, Any]:
         coroutine, run, waits_for = self._coroutine, self._run, self._waits_for
@@ -442,6 +448,7 @@ class _Rest:
                 sent = yield waits_for
             except BaseException as error:  # thrown in by the task: cancellation, or the future's exception
                 thrown = error
+                self.closed = isinstance(error, GeneratorExit)
             try:
                 waits_for = run(coroutine.send, sent) if thrown is None else run(coroutine.throw, thrown)
             except StopIteration as stop:

@@ -2,7 +2,10 @@
 
 import asyncio
 import signal
+import time
 from typing import Final
+
+from fdn.stop_signals import StopSignals, ignore_sigterm_at_exit
 
 __all__ = ("Interrupt",)
 
@@ -14,23 +17,29 @@ class Interrupt:
 
     Attributes:
         first: Set by the first of them.
-        second: Set by the second.
+        second: Set by a further signal that is not a duplicate: see `fdn.stop_signals`.
     """
 
     def __init__(self) -> None:
         self.first = asyncio.Event()
         self.second = asyncio.Event()
+        self._signals = StopSignals()
 
     def __enter__(self) -> "Interrupt":
         self._loop = asyncio.get_running_loop()
         for number in _SIGNALS:
-            self._loop.add_signal_handler(number, self.on_signal)
+            self._loop.add_signal_handler(number, self.on_signal, number)
         return self
 
     def __exit__(self, *exception: object) -> None:
         for number in _SIGNALS:
             self._loop.remove_signal_handler(number)
 
-    def on_signal(self) -> None:
+    def on_signal(self, number: int = signal.SIGINT) -> None:
         """Count one signal."""
-        (self.second if self.first.is_set() else self.first).set()
+        match self._signals.take(number, time.monotonic()):
+            case "drain":
+                ignore_sigterm_at_exit()
+                self.first.set()
+            case "abort":
+                self.second.set()

@@ -179,8 +179,9 @@ class Workers:
         """End every worker: SIGTERM drains it; SIGKILL follows when `at_once` is set, or after `end_s`.
 
         Returns:
-            Whether all ended by themselves.
+            Whether every worker drained and ended by itself.
         """
+        serving = [worker for worker in self.workers if worker.runs and worker.ready]
         for worker in self.workers:
             worker.send(signal.SIGTERM)
             worker.send(signal.SIGCONT)  # one that is stopped would never hear of it
@@ -194,7 +195,13 @@ class Workers:
             for worker in stubborn:
                 worker.send(signal.SIGKILL)
             await ends
-        return not stubborn
+        drained = not stubborn
+        for worker in serving:
+            # A worker handles SIGTERM until it has drained, so death by that signal loses nothing.
+            if (status := await worker.ended()) not in (0, -signal.SIGTERM):
+                self._note(f"worker {worker.name} {describe_end(status)} before it had drained")
+                drained = False
+        return drained
 
     def rows(self) -> list[Mapping[str, Any]]:
         """What each worker that runs said when it was ready."""
@@ -282,7 +289,7 @@ async def supervise(order: Order, voice: Voice) -> int:
 
     Returns:
         The exit status: 0 after all have drained, 1 when none was left, `INTERRUPTED` when a signal gave up the start,
-        or a second one did not let them drain.
+        or a worker ended before it had drained.
 
     Raises:
         Error: A worker could not start, and nothing is watched that could change it.

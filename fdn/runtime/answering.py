@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from fdn.errors import BadRequest, Overloaded, Unreachable, to_wire
+from fdn.errors import BadRequest, Overloaded, Unreachable, may_have_run, to_wire
 from fdn.runtime.data_links import DataLinks
 from fdn.runtime.link import Link
 from fdn.runtime.outlets import ClientOutlet, LinkOutlet, Outlet, send_to_client
@@ -112,7 +112,7 @@ class Answering:
             self._close(session)  # nobody tells us that a client has died; this does
         elif not sent and envelope.kind == Kind.REPLY:
             full = Overloaded("too much waits to be read by this client", hint="read it, and ask for less at once")
-            refusal = msgspec.Raw(_encode(to_wire(full, node=self._node)))
+            refusal = msgspec.Raw(_encode(to_wire(may_have_run(full), node=self._node)))
             session.listener.send(session.source, Envelope(Kind.ERROR, "", envelope.id, body=refusal))
 
     def _endpoint_of(self, identity: Identity, channel: Channel) -> str:

@@ -130,7 +130,9 @@ class ControlRequests:
         """Give up what is being answered, and fail who waits for an answer: nobody is left to hear it."""
         for node, future in self._pending.values():
             if not future.done():
-                future.set_exception(Unreachable(f"this node stopped before node {node} had answered"))
+                future.set_exception(
+                    Unreachable(f"this node stopped before node {node} had answered", maybe_carried_out=True)
+                )
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

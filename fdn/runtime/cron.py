@@ -5,6 +5,7 @@ In a module of its own, so that apps without such a timer do not pay for its imp
 
 import datetime
 import zoneinfo
+from collections.abc import Iterator
 from typing import Final
 
 import cronsim
@@ -34,6 +35,7 @@ class Cron:
 
     def __init__(self, expression: str, timezone: str = "UTC") -> None:
         self._expression = expression
+        self.fixed_time = not any(field.startswith("*") for field in expression.split()[-5:-3])  # minute and hour
         try:
             self._zone = datetime.UTC if timezone == "UTC" else zoneinfo.ZoneInfo(timezone)
         except (zoneinfo.ZoneInfoNotFoundError, ValueError, OSError) as error:
@@ -51,12 +53,11 @@ class Cron:
             ) from error
 
     def first(self, now: float) -> float:
-        return next(self._ticks(now)).timestamp()
+        return next(self._ticks(now))
 
     def after(self, due: float, now: float) -> tuple[float, int]:
         missed = 0
-        for tick in self._ticks(due):
-            at = tick.timestamp()
+        for at in self._ticks(due):
             if at > now:
                 return at, missed
             missed += 1
@@ -64,5 +65,18 @@ class Cron:
                 break
         return self.first(max(due, now)), missed
 
-    def _ticks(self, now: float) -> cronsim.CronSim:
-        return cronsim.CronSim(self._expression, datetime.datetime.fromtimestamp(now, self._zone))
+    def _ticks(self, now: float) -> Iterator[float]:
+        """Yield the due times after `now`, in strictly increasing order."""
+        start = datetime.datetime.fromtimestamp(now, self._zone)
+        for tick in cronsim.CronSim(self._expression, start.replace(tzinfo=None) if self.fixed_time else start):
+            at = self._first_reached(tick) if self.fixed_time else tick.timestamp()
+            if at > now:  # in a repeated hour, the first pass lies in the past
+                now = at
+                yield at
+
+    def _first_reached(self, local: datetime.datetime) -> float:
+        """Return when the zone's clocks first show `local`, or jump over it."""
+        local = local.replace(tzinfo=self._zone, fold=0)
+        while local.timestamp() > local.replace(fold=1).timestamp():  # true only of a skipped time: PEP 495
+            local = local.replace(second=0) + datetime.timedelta(minutes=1)
+        return local.timestamp()

@@ -13,7 +13,7 @@ from typing import Protocol
 
 import msgspec
 
-from fdn.errors import Overloaded, to_wire
+from fdn.errors import Overloaded, may_have_run, to_wire
 from fdn.runtime.answering import Answering
 from fdn.runtime.bulk_intake import BULK, BulkIntake, read_bulk_credit
 from fdn.runtime.data_links import DataLinks
@@ -475,6 +475,7 @@ class DataPlane:
             f"node {origin.peer} took no more large messages: {reason}", hint="send fewer at once, or try again later"
         )
         if message.kind in (Kind.REPLY, Kind.ITEM) and message.to == "":
+            may_have_run(error)
             origin.answer(Envelope(Kind.ERROR, "", message.id, body=msgspec.Raw(_encode(to_wire(error)))))
             on_cancel = self.handlers.get(Kind.CANCEL)
             if message.kind == Kind.ITEM and on_cancel is not None:  # whoever yields further items need not

@@ -77,6 +77,7 @@ class LinkOutlet:
             raise Unreachable(
                 f"the link to node {self._link.peer} was lost in the middle of a stream",
                 hint="some of its items may be lost: begin it again",
+                maybe_carried_out=True,
             )
 
 
@@ -127,7 +128,11 @@ class ClientOutlet:
         now = self._loop.time()
         self._full_since = self._full_since or now
         if now - self._full_since >= _PATIENCE_S:
-            raise Unreachable(f"this client has read nothing for {_PATIENCE_S:g} s", hint="read faster, and ask again")
+            raise Unreachable(
+                f"this client has read nothing for {_PATIENCE_S:g} s",
+                hint="read faster, and ask again",
+                maybe_carried_out=True,
+            )
         await pause(self._loop, self._pause)
         self._pause = min(2 * self._pause, _PAUSE_S_MAX)
 

@@ -16,9 +16,11 @@ class Schedule(Protocol):
 
     Attributes:
         by_wall_clock: Whether times are seconds since 1970, which somebody may set, or a monotonic clock's.
+        fixed_time: Whether it names times of the day, which must not be repeated when the clock goes back.
     """
 
     by_wall_clock: bool
+    fixed_time: bool
 
     def first(self, now: float) -> float:
         """When it is due for the first time after `now`."""
@@ -33,6 +35,7 @@ class Interval:
     """Every `period_s` seconds, on the grid that begins with the first: a late run does not move the later ones."""
 
     by_wall_clock = False
+    fixed_time = False
 
     def __init__(self, period_s: float) -> None:
         if not _PERIOD_S_MIN <= period_s <= _PERIOD_S_MAX:

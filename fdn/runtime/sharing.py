@@ -144,6 +144,7 @@ class Sharing:
             f"the shared memory of a message from {session.peer} is not there: {lost}",
             hint="try again; its sender ended, or this process has too many files open",
             not_begun=envelope.kind == Kind.CALL,
+            maybe_carried_out=envelope.kind != Kind.CALL,
         )
         body = msgspec.Raw(_encode(to_wire(error, node=self._node)))
         if envelope.kind == Kind.CALL:

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from fdn.context import Context, Scope, new_span, new_trace, scope_var
 from fdn.errors import ConfigError
+from fdn.exits import ends_task
 from fdn.runtime.schedule import Schedule
 
 __all__ = ("Timers", "TimersStats", "wants")
@@ -23,7 +24,8 @@ __all__ = ("Timers", "TimersStats", "wants")
 _log = logging.getLogger(__name__)
 # While a timer that goes by the wall clock waits, somebody may set that clock: it is read again at least this often.
 _RECHECK_S: Final = 60.0
-_SET_BACK_S: Final = 3600.0  # less than this, and no run is repeated
+_STEP_S: Final = 1.0  # a smaller step back is waited out
+_SET_BACK_S: Final = 3600.0  # after a smaller step back, no job at a fixed time is repeated
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -155,7 +157,9 @@ class _Timer:
         self._rng = rng
         self._handle: asyncio.TimerHandle | None = None
         self._stopped = False
-        self._due = self._begins_at = self._looked_at = 0.0
+        self._due = self._begins_at = 0.0
+        self._last_due: float | None = None
+        self._looked_at = self._offset = 0.0  # the last reading of the clock, and its distance from the loop's
         self.task: asyncio.Task[None] | None = None
         self.n_runs = self.n_failed = self.n_skipped = 0
 
@@ -182,21 +186,37 @@ class _Timer:
 
     def _wait(self) -> None:
         self._looked_at = self._clock()
+        self._offset = self._looked_at - self._loop.time()
         pause_s = max(0.0, self._begins_at - self._looked_at)
         if self._schedule.by_wall_clock:
             pause_s = min(pause_s, _RECHECK_S)
         self._handle = self._loop.call_later(pause_s, self._look)
 
+    def _follow_clock(self, was_waiting: bool) -> bool:
+        """Plan by the new time if the wall clock was set back since the last reading. Returns whether it did."""
+        if not self._schedule.by_wall_clock:
+            return False
+        back_s = self._offset + self._loop.time() - self._clock()
+        if back_s < _STEP_S:
+            return False
+        keeps = self._schedule.fixed_time and back_s < _SET_BACK_S
+        effect = "repeats no run" if keeps else "goes by the new time"
+        _log.warning("the clock was set back by %.0f s; timer %s %s", back_s, self._name, effect)
+        if keeps:
+            return False
+        due = self._schedule.first(self._looked_at - back_s if was_waiting else self._clock())
+        self._plan(self._schedule.first(due) if due == self._last_due else due)
+        return True
+
     def _look(self) -> None:
+        if self._follow_clock(was_waiting=True):
+            return
         now = self._clock()
-        if self._schedule.by_wall_clock and now < self._looked_at - _SET_BACK_S:
-            _log.warning(
-                "the clock was set back by %.0f s; timer %s goes by the new time", self._looked_at - now, self._name
-            )
-            self._plan(self._schedule.first(now))
-        elif now < self._begins_at:
+        if now < self._begins_at:
             self._wait()
-        elif not self._may_run():
+            return
+        self._last_due = self._due
+        if not self._may_run():
             self._plan(self._schedule.after(self._due, now)[0])
         else:
             self._handle = None
@@ -211,8 +231,8 @@ class _Timer:
             result = self._call()
             if inspect.isawaitable(result):
                 await result
-        except (Exception, asyncio.CancelledError) as error:
-            if self._stopped and isinstance(error, asyncio.CancelledError):
+        except BaseException as error:
+            if self._stopped if isinstance(error, asyncio.CancelledError) else ends_task(error):
                 raise
             # A cancellation that nobody here asked for is the handler's own: it awaited something that was cancelled.
             self.n_failed += 1
@@ -220,7 +240,7 @@ class _Timer:
 
     def _ended(self, task: "asyncio.Task[None]") -> None:
         self.task = None
-        if self._stopped:
+        if self._stopped or self._follow_clock(was_waiting=False):
             return
         due, missed = self._schedule.after(self._due, self._clock())
         if missed:

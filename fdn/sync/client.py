@@ -23,7 +23,7 @@ from fdn.client.signals import Wait
 from fdn.client.verbs import END, FOREVER, Steps
 from fdn.client.wires import Wires
 from fdn.durations import Duration
-from fdn.errors import ConfigError, Error
+from fdn.errors import ConfigError, Error, may_have_run, raised_by_handler
 from fdn.sync.client_streams import ClientStream, ClientSubscription
 from fdn.sync.waiter import Waiter
 from fdn.sync.workers import Workers
@@ -477,7 +477,7 @@ class Client(AgreeingDriver["ClientClaim"]):
             else:
                 self._now(self._core.reply, job, answer, time.monotonic())
         except BaseException as error:  # SystemExit, too: it would end this thread, and be no answer
-            self._now(self._core.fail, job, error, time.monotonic())
+            self._now(self._core.fail, job, raised_by_handler(error), time.monotonic())
 
     def _serve_items(self, job: Job, generator: Any) -> None:
         try:
@@ -499,7 +499,7 @@ class Client(AgreeingDriver["ClientClaim"]):
                 if not self._do(self._verbs.put_item(pending, item)):
                     return
         except BaseException as error:
-            self._now(self._core.end_items, pending, error)
+            self._now(self._core.end_items, pending, may_have_run(error))
             raise
         self._now(self._core.end_items, pending)
 

@@ -144,7 +144,7 @@ class ClientSubscription:
             for event in self:
                 try:
                     handler(event)
-                except Exception:
+                except BaseException:  # `sys.exit()` would end this thread, and the subscription with it
                     log.exception("the handler of %s failed", self.pattern)
         except Error as error:
             log.error("the subscription to %s has ended: %s", self.pattern, error)

@@ -20,6 +20,7 @@ from fdn.errors import Error
 from fdn.events.delivery.classes import DeliveryClass
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription
+from fdn.exits import run_loop
 from fdn.handlers.draining import DrainReport
 from fdn.messages.blob import Blob, Progress
 from fdn.messages.offers import Offer
@@ -458,7 +459,7 @@ class Node(BlockingAgreement):
             await self._ended.wait()
 
         try:
-            asyncio.run(until_ended())
+            run_loop(until_ended())
         finally:
             _running.discard(self)
 

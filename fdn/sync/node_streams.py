@@ -139,7 +139,7 @@ class NodeSubscription(Generic[T]):
             for event in self:
                 try:
                     handler(event)
-                except Exception:
+                except BaseException:  # `sys.exit()` would end this thread, and the subscription with it
                     _log.exception("the handler of %s failed", self.pattern)
         except Error as error:
             _log.debug("the subscription to %s has ended: %s", self.pattern, error)

@@ -13,6 +13,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, ParamSpec, TypeVar, TypeVarTuple
 
+from fdn.context import clock_var
 from fdn.durations import Duration, to_seconds
 
 __all__ = ("STARTS_AT", "VirtualLoop", "until", "virtual")
@@ -117,6 +118,7 @@ def virtual(test: Callable[_P, Awaitable[None]]) -> Callable[_P, None]:
 
         async def watched() -> None:
             asyncio.get_running_loop().set_exception_handler(lambda _, fault: faults.append(fault))
+            clock_var.set(asyncio.get_running_loop().time)
             await test(*arguments, **keywords)
 
         with asyncio.Runner(loop_factory=VirtualLoop) as runner:

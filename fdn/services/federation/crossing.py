@@ -75,6 +75,10 @@ class Crossing(Client):
         self._core.connection.changed.fire()  # for those that have not even begun
         await self.close()
 
+    def _failure(self, error: BaseException) -> BaseException:
+        """The gate only relays calls, so their errors keep `retryable`."""
+        return error if isinstance(error, Error) else super()._failure(error)
+
     async def _wait(self, loop: asyncio.AbstractEventLoop, wait: Wait) -> None:
         await super()._wait(loop, wait)
         if self._given_up is not None and wait.signal is self._core.connection.changed:

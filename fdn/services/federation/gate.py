@@ -16,7 +16,7 @@ from fdn.calls.caller import Caller
 from fdn.calls.retry import Retry
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.context import scope_var
-from fdn.errors import Denied, Error, NotFound, Unreachable
+from fdn.errors import Denied, Error, NotFound, Unreachable, may_have_run
 from fdn.handlers.jobs import scope_of
 from fdn.messages.payloads import PLAIN, decode
 from fdn.runtime.send_options import SendOptions, clusters_of
@@ -182,9 +182,7 @@ class WayBack:
 
     def _nobody(self, *, maybe_carried_out: bool) -> Unreachable:
         lost = Unreachable(f"no gateway of cluster {self._cluster!r} has a connection to this one")
-        if maybe_carried_out:
-            lost.facts["maybe_carried_out"] = True
-        return lost
+        return may_have_run(lost) if maybe_carried_out else lost
 
 
 class _Answer:

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
 from fdn.errors import Error, NotFound
+from fdn.exits import ends_task
 from fdn.services.registry.check import Check
 from fdn.services.registry.instance import Health
 from fdn.services.registry.probes import Result, ask_http, brief, connect_tcp, run_script
@@ -216,7 +217,9 @@ class Checking:
             return Health.CRITICAL, f"no answer within {timeout_s:g} s"
         except Error as error:
             return Health.CRITICAL, brief(error.message)
-        except Exception as error:  # whatever a user's function raises says that it is not well
+        except BaseException as error:  # whatever a user's function raises says that it is not well
+            if ends_task(error):
+                raise
             return Health.CRITICAL, brief(f"{type(error).__name__}: {error}")
 
     async def _look_once(self, one: _Running) -> Result:

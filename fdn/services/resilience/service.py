@@ -15,7 +15,7 @@ import msgspec
 from fdn.calls.caller import Caller
 from fdn.calls.retry import Retry, was_not_begun
 from fdn.context import scope_var
-from fdn.errors import DeadlineExceeded, Error
+from fdn.errors import DeadlineExceeded, Error, may_have_run
 from fdn.messages.directory import Route
 from fdn.runtime.facts import BreakerChanged, Fact
 from fdn.runtime.send_options import SendOptions
@@ -75,9 +75,10 @@ class _Call:
     Attributes:
         asked: The nodes that were asked, in order.
         match: What an instance must be like.
+        may_have_run: Whether any try may have been carried out.
     """
 
-    __slots__ = ("aim", "asked", "deadline_at", "decoder", "match", "options", "payload", "target")
+    __slots__ = ("aim", "asked", "deadline_at", "decoder", "match", "may_have_run", "options", "payload", "target")
 
     def __init__(
         self,
@@ -91,6 +92,7 @@ class _Call:
         self.target = target
         self.payload = payload
         self.aim = aim
+        self.may_have_run = False
         self.deadline_at = deadline_at
         self.decoder = decoder
         self.options = None if options is None else options.without_match()
@@ -197,8 +199,10 @@ class Resilience:
                 return await self._insist(call, retry)
             finally:
                 safeguard.leave()
-        except Error:
+        except Error as error:
             safeguard.n_failed += 1
+            if call.may_have_run:
+                may_have_run(error)
             raise
 
     def _count_members(self) -> int:
@@ -255,6 +259,7 @@ class Resilience:
             failed = False
             return answer
         except Error as error:
+            call.may_have_run = call.may_have_run or not error.retryable
             # What was raised here, before anybody was asked, says nothing of the service.
             failed = is_failure(error) or (False if error.node else None)
             raise

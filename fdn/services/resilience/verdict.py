@@ -27,4 +27,4 @@ def may_repeat(error: Error, asked: str, idempotent: bool) -> bool:
     """
     if "breaker" in error.facts and not error.node:
         return False  # it is there to keep calls away
-    return was_not_begun(error, asked) or (idempotent and (error.retryable or isinstance(error, DeadlineExceeded)))
+    return was_not_begun(error, asked) or (idempotent and (error.transient or isinstance(error, DeadlineExceeded)))

@@ -154,7 +154,7 @@ def test_the_second_signal_ends_them_at_once(cluster: ProcessCluster, shop: Path
         eventually("its loop is stuck", (cluster.folder / "begun").exists)
     run.process.terminate()
     eventually("the first is heard", lambda: "the workers drain" in run.said)
-    run.process.terminate()
+    run.process.send_signal(signal.SIGINT)
     assert run.process.wait(60) == 130
     gone(*run.pids)
 

@@ -97,7 +97,8 @@ export class Link {
   lose(reason, code = "unreachable") {
     if (this.closed) return;
     this.close();
-    const error = new FdnError({ code, message: `${this.endpoint} ${reason}`, retryable: code === "unreachable" });
+    const retryable = code === "unreachable" && !this.welcome; // after WELCOME, calls may have reached the node
+    const error = new FdnError({ code, message: `${this.endpoint} ${reason}`, retryable });
     this.answer.reject(error);
     if (this.welcome) this.onLost(error);
   }

@@ -170,8 +170,10 @@ def test_a_peer_cannot_name_our_arguments() -> None:
     assert (back.message, back.hint) == ("m", "")
 
 
-def test_whether_an_own_error_is_retryable_is_ours_to_say() -> None:
-    assert from_wire({"code": "overloaded", "retryable": False}).retryable is True
+def test_a_peer_can_only_lower_retryable_of_a_known_error() -> None:
+    assert from_wire({"code": "overloaded"}).retryable is True
+    assert from_wire({"code": "overloaded", "retryable": False}).retryable is False
+    assert not from_wire({"code": "unreachable", "retryable": True, "details": {"maybe_carried_out": True}}).retryable
     assert from_wire({"code": "deadline_exceeded", "retryable": True}).retryable is False
     assert isinstance(from_wire({"code": "overloaded"}), Overloaded)
 

@@ -156,8 +156,8 @@ def test_a_second_signal_ends_at_once_even_a_loop_that_is_stuck() -> None:
     assert done.stderr.endswith("ended at once\n")
 
 
-def test_an_app_runs_until_it_is_told_to_end() -> None:
-    done = program("os.kill(os.getpid(), signal.SIGTERM)")
+def test_two_sigterms_at_once_drain_an_app() -> None:
+    done = program("signal.raise_signal(signal.SIGTERM); signal.raise_signal(signal.SIGTERM)")
     assert done.returncode == 0, done.stderr
     assert "Traceback" not in done.stderr
 

@@ -3,6 +3,7 @@
 import asyncio
 import contextvars
 import logging
+import math
 from typing import Any
 
 import msgspec
@@ -531,3 +532,38 @@ async def test_a_plain_handler_may_end_its_service_in_the_middle():
         await until(lambda: first._dispatcher.stats().not_found == 4)
         assert log == [0, 1, 2, 3, 4, 5]
         await endings[0]
+
+
+@pytest.mark.parametrize("verb", ["call", "cast"])
+@pytest.mark.parametrize("burst", [10, 11, 15])
+@virtual
+async def test_a_burst_fills_the_workers_before_the_mailbox(verb, burst):
+    done = []
+
+    async def job(number: int) -> None:
+        await asyncio.sleep(0.1)
+        done.append(number)
+
+    async with World() as world:
+        for node in await world.cluster(2, app(concurrency=10, mailbox_max=1, job=job)):
+            done.clear()
+            await asyncio.gather(*(getattr(node, verb)("job@n1", n) for n in range(burst)), return_exceptions=True)
+            await asyncio.sleep(1)
+            assert len(done) == min(burst, 11)
+
+
+@virtual
+async def test_the_remaining_time_is_right_on_a_thread_and_without_a_deadline():
+    left = []
+
+    def job(context: fdn.Context) -> None:
+        left.append(context.remaining_s())
+
+    async with World() as world:
+        (node,) = await world.cluster(1, app(job=job))
+        node.serve("thread", job, threads=1)
+        await node.subscribe("news", job)
+        await node.call("thread@n1", timeout=3)
+        await node.cast("job")
+        await node.publish("news")
+        assert left == [pytest.approx(3, abs=0.01), math.inf, math.inf]

@@ -1,7 +1,5 @@
 import contextvars
 
-import pytest
-
 from fdn.handlers.inline_runs import run_inline
 
 VARIABLE: contextvars.ContextVar[object] = contextvars.ContextVar("variable", default="clean")
@@ -32,7 +30,7 @@ def test_none_sees_what_another_has_set_and_what_fails_is_told():
     assert VARIABLE.get() == "clean"
 
 
-def test_it_ends_with_the_service_and_with_what_is_meant_for_the_whole_process():
+def test_it_ends_with_the_service_but_not_with_an_exit():
     served = {"t"}
     assert run_inline(lambda number: served.clear(), [1, 2], "t", served, lambda *_: None) == 1
     assert run_inline(print, [1, 2], "t", served, lambda *_: None) == 0
@@ -40,5 +38,4 @@ def test_it_ends_with_the_service_and_with_what_is_meant_for_the_whole_process()
     def leaves(number: int) -> None:
         raise SystemExit(number)
 
-    with pytest.raises(SystemExit):
-        run_inline(leaves, [1, 2], "t", {"t"}, lambda *_: None)
+    assert run_inline(leaves, [1, 2], "t", {"t"}, lambda *_: None) == 2

@@ -1,6 +1,5 @@
 import asyncio
 import contextvars
-import gc
 import importlib
 import importlib.util
 from collections.abc import Callable, Coroutine
@@ -112,10 +111,9 @@ async def test_no_more_than_the_concurrency_run_and_no_more_than_the_queue_waits
         running -= 1
 
     async with Bench(concurrency=3, queue_max=5) as bench:
-        runs = [bench.put(job) for _ in range(5)]
+        runs = [bench.put(job) for _ in range(8)]
         assert not bench.workers.put(Run(job))
         await asyncio.sleep(0.1)
-        runs += [bench.put(job) for _ in range(3)]
         assert bench.workers.queued == 5
         assert not bench.workers.put(Run(job))
         await bench.done(*runs)
@@ -583,22 +581,15 @@ async def test_a_worker_that_was_cancelled_by_others_is_replaced():
 
 
 @pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt])
-def test_leaving_the_program_from_a_handler(error: type[BaseException]):
-    runs: list[Run] = []
+@virtual
+async def test_an_exit_fails_only_its_job(error: type[BaseException]):
+    async def job() -> None:
+        raise error
 
-    async def main() -> None:
-        bench = Bench()
-
-        async def job() -> None:
-            raise error
-
-        runs.append(bench.put(job))
-        await asyncio.sleep(60)
-
-    with pytest.raises(error):
-        asyncio.run(main())
-    assert isinstance(runs.pop().error, error)
-    gc.collect()  # the worker's task goes unread, and says so in the log: here, and not in some later test
+    async with Bench() as bench:
+        run = bench.put(job)
+        await bench.is_well()
+    assert isinstance(run.error, error)
 
 
 @virtual
@@ -661,7 +652,7 @@ async def test_a_run_is_taken_one_by_one_and_one_that_waits_holds_up_none_behind
         if number == 4:
             raise ValueError("four")
 
-    async with Bench(concurrency=2, queue_max=10) as bench:
+    async with Bench(concurrency=2, queue_max=8) as bench:
         casts = Casts(note, list(range(1, 9)))
         assert bench.workers.put_run(casts.run)
         assert bench.workers.queued == 8

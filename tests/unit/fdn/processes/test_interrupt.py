@@ -16,7 +16,7 @@ def test_the_first_and_the_second_signal(number: signal.Signals):
             os.kill(os.getpid(), number)
             await interrupt.first.wait()
             assert not interrupt.second.is_set()
-            os.kill(os.getpid(), number)
+            os.kill(os.getpid(), signal.SIGINT)
             await interrupt.second.wait()
 
     try:

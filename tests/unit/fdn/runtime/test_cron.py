@@ -61,3 +61,18 @@ def test_what_is_no_expression(expression: str):
 def test_what_is_no_time_zone(zone: str):
     with pytest.raises(ConfigError, match="time zone"):
         Cron("* * * * *", zone)
+
+
+@pytest.mark.parametrize(
+    ("expression", "now_utc", "due_utc"),
+    [
+        ("30 2 * * *", "2026-10-25T00:10", "2026-10-25T00:30"),
+        ("30 2 * * *", "2026-10-25T01:10", "2026-10-26T01:30"),
+        ("0 30 2 * * *", "2026-10-25T00:30", "2026-10-26T01:30"),
+        ("15,45 2,3 * * *", "2026-10-25T01:10", "2026-10-25T02:15"),
+        ("*/30 * * * *", "2026-10-25T01:10", "2026-10-25T01:30"),
+        ("20 30 2 * * *", "2026-03-29T00:10", "2026-03-29T01:00"),
+    ],
+)
+def test_a_fixed_time_is_due_once_when_summer_time_ends_or_begins(expression, now_utc, due_utc):
+    assert Cron(expression, "Europe/Berlin").first(at(now_utc)) == at(due_utc)

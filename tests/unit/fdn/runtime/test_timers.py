@@ -210,7 +210,7 @@ async def test_a_clock_set_forward_is_noticed_within_a_minute():
 
 
 @virtual
-async def test_a_clock_set_back_repeats_nothing_but_by_an_hour_or_more(caplog: pytest.LogCaptureFixture):
+async def test_a_clock_set_back_does_not_repeat_the_last_run(caplog: pytest.LogCaptureFixture):
     caplog.set_level(logging.WARNING)
     wall = Wall(1_000_000.0)
     runs: list[float] = []
@@ -223,4 +223,31 @@ async def test_a_clock_set_back_repeats_nothing_but_by_an_hour_or_more(caplog: p
     await until(lambda: len(runs) == 2, timeout_s=1000.0)
     assert "was set back" in caplog.text
     assert runs[1] < runs[0]
+    await timers.close()
+
+
+@pytest.mark.parametrize("during_a_run", [False, True])
+@pytest.mark.parametrize(
+    ("expression", "back_s", "watch_s", "expected"),
+    [
+        ("* * * * * *", 1200, 10, 10),
+        ("* * * * * *", 30, 10, 10),
+        ("* * * * *", 1200, 300, 5),
+        ("30,47 13 * * *", 1200, 3000, 0),
+    ],
+)
+@virtual
+async def test_a_clock_set_back_stops_no_cron_timer(expression, back_s, watch_s, expected, during_a_run):
+    wall, runs = Wall(), []  # 13:46:40
+
+    async def job():
+        runs.append(wall())
+        await asyncio.sleep(0.2)
+
+    timers = make(job, Cron(expression), wall)
+    await until(lambda: runs)
+    await asyncio.sleep(0.1 if during_a_run else 0.5)
+    wall.ahead -= back_s
+    await asyncio.sleep(watch_s)
+    assert len(runs) - 1 == expected
     await timers.close()

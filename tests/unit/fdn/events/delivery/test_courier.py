@@ -298,7 +298,7 @@ async def test_a_full_mailbox_is_tried_again():
                 await first.cast("slow@n1", number, delivery="at_least_once", when_full="refuse")
             except fdn.Overloaded:
                 refused += 1
-        assert refused == 6
+        assert refused == 5
         go.set()
 
 

@@ -1,0 +1,86 @@
+"""Tell a handler's failure from an exception that must end its task or the process.
+
+`sys.exit()` and `raise KeyboardInterrupt` in a handler fail that one call. A signal raises the same exceptions inside
+whichever handler is running, and must end the process. The traceback shows which of the two happened.
+"""
+
+import asyncio
+import itertools
+import opcode
+import signal
+import types
+from collections.abc import Coroutine
+from typing import Any, Final, TypeVar
+
+from fdn.context import callees_var, scope_var
+
+__all__ = ("ends_task", "from_signal", "run_loop")
+
+T = TypeVar("T")
+_RAISE: Final = opcode.opmap["RAISE_VARARGS"]
+
+
+def from_signal(error: BaseException) -> bool:
+    """Return whether a signal raised `error` to end the process."""
+    if not isinstance(error, SystemExit | KeyboardInterrupt) or not (entries := _entries(error)):
+        return False
+    if any(_was_given(inner.tb_frame, outer.tb_frame) for outer, inner in itertools.pairwise(entries)):
+        return True
+    # Python's default handler has no frame: the exception appears at an instruction that is not a `raise`.
+    return (
+        isinstance(error, KeyboardInterrupt)
+        and signal.getsignal(signal.SIGINT) is signal.default_int_handler
+        and entries[-1].tb_frame.f_code.co_code[entries[-1].tb_lasti] != _RAISE
+    )
+
+
+def ends_task(error: BaseException) -> bool:
+    """Return whether a task that caught `error` from user code must raise it again.
+
+    That holds when the task is cancelled, its coroutine is closed, or a signal ends the process.
+    """
+    if isinstance(error, asyncio.CancelledError):
+        task = asyncio.current_task()
+        return task is not None and task.cancelling() > 0
+    return isinstance(error, GeneratorExit) or from_signal(error)
+
+
+def run_loop(main: Coroutine[Any, Any, T]) -> T:
+    """Run `main` like `asyncio.run`, but keep running when a task that a handler started calls `sys.exit()`.
+
+    asyncio stores the exception in that task and then leaves the loop. When the loop resumes, the handler that awaits
+    the task receives the exception.
+    """
+    with asyncio.Runner() as runner:
+        loop = runner.get_loop()
+        task = loop.create_task(main)
+        while True:
+            try:
+                return loop.run_until_complete(task)
+            except (SystemExit, KeyboardInterrupt) as error:
+                if task.done() or from_signal(error) or not _from_handler_task(error):
+                    raise
+
+
+def _entries(error: BaseException) -> list[types.TracebackType]:
+    entries, entry = [], error.__traceback__
+    while entry is not None:
+        entries.append(entry)
+        entry = entry.tb_next
+    return entries
+
+
+def _was_given(frame: types.FrameType, interrupted: types.FrameType) -> bool:
+    """A signal handler receives the frame that it interrupts, as a parameter or at the end of `*args`."""
+    values = frame.f_locals.values()
+    return any((value[-1] if type(value) is tuple and value else value) is interrupted for value in values)
+
+
+def _from_handler_task(error: BaseException) -> bool:
+    """The traceback leads through the loop's callback, whose context is a copy of the handler's."""
+    for entry in _entries(error):
+        callback = entry.tb_frame.f_locals.get("self")
+        if isinstance(callback, asyncio.Handle):
+            context = getattr(callback, "_context", {})  # public as `get_context` from Python 3.12
+            return callees_var in context or context.get(scope_var) is not None
+    return False
