@@ -8,6 +8,7 @@ import concurrent.futures
 import functools
 import os
 import threading
+import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, TypeVarTuple
 
@@ -19,6 +20,7 @@ __all__ = ("EXECUTOR", "OnDemandExecutor", "offload")
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 _Ts = TypeVarTuple("_Ts")
+_Task = tuple[concurrent.futures.Future[Any], Callable[[], Any]]
 
 
 class OnDemandExecutor(concurrent.futures.Executor):
@@ -40,30 +42,44 @@ class OnDemandExecutor(concurrent.futures.Executor):
     def submit(self, fn: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> concurrent.futures.Future[_T]:
         """Run `fn` on a thread."""
         future: concurrent.futures.Future[_T] = concurrent.futures.Future()
+        job = (future, functools.partial(fn, *args, **kwargs))
         with self._lock:
             if self._threads < self._threads_max:
-                threading.Thread(target=self._work, name=self._name, daemon=self._daemon).start()
+                threading.Thread(target=self._work, args=(job,), name=self._name, daemon=self._daemon).start()
                 self._threads += 1
-            self._jobs.append((future, functools.partial(fn, *args, **kwargs)))
+            else:
+                self._jobs.append(job)
         return future
+
+    def reap(self) -> None:
+        """Wait for the exit of the threads that have finished their last job."""
+        with self._lock:
+            finished = list(self._finished)
+        for thread in finished:
+            thread.join()
 
     def _reset(self) -> None:
         self._lock = threading.Lock()
-        self._jobs: collections.deque[tuple[concurrent.futures.Future[Any], Callable[[], Any]]] = collections.deque()
+        self._jobs: collections.deque[_Task] = collections.deque()
+        self._finished: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
         self._threads = 0
 
-    def _work(self) -> None:
-        while True:
-            with self._lock:
-                if not self._jobs:
-                    self._threads -= 1
-                    return
-                future, job = self._jobs.popleft()
+    def _work(self, job: _Task | None) -> None:
+        while job is not None:
+            future, function = job
+            deliver = None
             if future.set_running_or_notify_cancel():
                 try:
-                    future.set_result(job())
+                    deliver = functools.partial(future.set_result, function())
                 except BaseException as error:
-                    future.set_exception(error)
+                    deliver = functools.partial(future.set_exception, error)
+            with self._lock:
+                job = self._jobs.popleft() if self._jobs else None
+                if job is None:
+                    self._threads -= 1
+                    self._finished.add(threading.current_thread())
+            if deliver is not None:
+                deliver()
 
 
 EXECUTOR: Final = OnDemandExecutor("offload", 32, daemon=False)  # exit waits until files are written
@@ -73,4 +89,6 @@ def offload(function: Callable[[*_Ts], _T], *arguments: *_Ts) -> "asyncio.Future
     """Run a blocking function on a thread of the library. Use it in place of `asyncio.to_thread`."""
     import asyncio  # the blocking client imports this module and needs no loop
 
-    return asyncio.get_running_loop().run_in_executor(EXECUTOR, function, *arguments)
+    future = asyncio.get_running_loop().run_in_executor(EXECUTOR, function, *arguments)
+    future.add_done_callback(lambda _: EXECUTOR.reap())  # a stopped node leaves no thread behind
+    return future

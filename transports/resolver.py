@@ -62,7 +62,7 @@ class Resolver:
         fresh: tuple[str, ...] = ()
         failure: OSError = socket.gaierror(socket.EAI_NONAME, "not a valid host name")
         try:
-            found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+            found = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
             fresh = tuple(dict.fromkeys(str(address[0]) for *_, address in found))
         except OSError as error:
             failure = error

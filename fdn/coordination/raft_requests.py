@@ -13,6 +13,7 @@ from fdn.consensus.identity import NodeId
 from fdn.consensus.raft import Changed, Configuration, RaftStatus, Role
 from fdn.coordination.group import Group
 from fdn.errors import BadRequest, Conflict, NoQuorum, NotFound
+from fdn.transports.offload import offload
 
 if TYPE_CHECKING:
     from fdn.coordination.member import ConsensusMember
@@ -148,7 +149,7 @@ class RaftRequests:
             digest: str = hasher.hexdigest(length=16)
             return digest
 
-        return {"index": index, "digest": await self._loop.run_in_executor(None, hashed)}
+        return {"index": index, "digest": await offload(hashed)}
 
 
 def _role(configuration: Configuration, node: NodeId) -> str:

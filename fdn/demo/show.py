@@ -37,6 +37,7 @@ from fdn.processes.cluster import LocalCluster, LocalNode
 from fdn.processes.views import Rows, until_seen
 from fdn.runtime.facts import Fact, MemberDead, MemberSuspect
 from fdn.transports.channel import Channel
+from fdn.transports.offload import offload
 
 __all__ = ("APP", "QUERIES", "Demonstration")
 
@@ -93,7 +94,7 @@ class Demonstration:
         facts = asyncio.create_task(self._follow())
         try:
             # On a thread: looking through the folders takes half a second, and the driver is a node like any other.
-            self._files = await asyncio.to_thread(choose_files, self._root)
+            self._files = await offload(choose_files, self._root)
             self._tell_members()
             await self._tell_channels()
             await self._take_turns()

@@ -1,16 +1,19 @@
 """HTTP as the sources need it: bounded answers, streams of JSON lines, and failures that say what to do."""
 
 import contextlib
+import socket
 import ssl
 from collections.abc import AsyncIterator, Iterator, Mapping
 from typing import Final
 
 import aiohttp
+from aiohttp.abc import AbstractResolver, ResolveResult
 
 from fdn.discovery.strategy import LookFailed
 from fdn.errors import ConfigError
 from fdn.text import unquote
 from fdn.text_files import read_text
+from fdn.transports.resolver import addresses_of
 
 __all__ = ("HttpResponse", "Web", "read_secret")
 
@@ -122,7 +125,9 @@ class Web:
         limits: aiohttp.ClientTimeout,
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         if self._session is None:
-            self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=self._trust()))
+            self._session = aiohttp.ClientSession(
+                connector=aiohttp.TCPConnector(resolver=_HttpResolver(), ssl=self._trust())
+            )
         with _faults(self.base):
             async with self._session.request(
                 method,
@@ -182,3 +187,23 @@ def read_secret(path: str) -> str:
         return unquote(read_text(path))
     except ConfigError as error:
         raise LookFailed(f"the token {error.message}") from error
+
+
+class _HttpResolver(AbstractResolver):
+    """Resolves names for aiohttp, whose own resolver uses the loop's default executor."""
+
+    async def resolve(self, host: str, port: int = 0, family: int = socket.AF_UNSPEC) -> list[ResolveResult]:
+        return [
+            ResolveResult(
+                hostname=host,
+                host=address,
+                port=port,
+                family=socket.AF_INET6 if ":" in address else socket.AF_INET,
+                proto=0,
+                flags=socket.AI_NUMERICHOST | socket.AI_NUMERICSERV,
+            )
+            for address in await addresses_of(host)
+        ]
+
+    async def close(self) -> None:
+        """The resolver holds no resource."""

@@ -18,6 +18,7 @@ from fdn.keys.authorized import Authorized, Entry
 from fdn.keys.files import AUTHORIZED, read_authorized, read_key, write_authorized
 from fdn.keys.repetitions import Repetitions
 from fdn.transports.keys import OTHER_KEY
+from fdn.transports.offload import offload
 from fdn.transports.wire.handshake import Role
 
 __all__ = ("KeyWatch", "Keyring", "name_of")
@@ -222,7 +223,7 @@ class KeyWatch:
         if self._keyring.take_over():
             self._on_changed()
         if not self._keyring.is_kept:  # somebody has put an old set there
-            self._loop.run_in_executor(None, self._keyring.keep)
+            offload(self._keyring.keep)
 
 
 def name_of(node: str) -> str:

@@ -13,6 +13,7 @@ from typing import Any, Final
 from fdn.errors import BadRequest, Conflict, Error
 from fdn.keys.authorized import Authorized
 from fdn.keys.keyring import Keyring
+from fdn.transports.offload import offload
 
 __all__ = ("KEY", "Ask", "Spreading", "reserved")
 
@@ -143,4 +144,4 @@ class Spreading:
         if self._keyring.agree(made):
             self._on_changed()
         # On another thread: heartbeats must not wait for a slow disk.
-        await self._loop.run_in_executor(None, self._keyring.keep)
+        await offload(self._keyring.keep)

@@ -7,6 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+from fdn.transports.offload import offload
+
 __all__ = ("FILES_MAX", "POLL_S", "SourceWatch", "syntax_errors")
 
 POLL_S: Final = 0.3
@@ -49,7 +51,7 @@ class SourceWatch:
         """Return when something has changed, and nothing more does: an editor or a checkout writes many files."""
         changed: set[Path] = set()
         while True:
-            now = await asyncio.to_thread(self.look)
+            now = await offload(self.look)
             if changed and not now:
                 return sorted(changed)
             changed.update(now)

@@ -17,6 +17,7 @@ from fdn.transports.limits import Limits
 from fdn.transports.outbox import Outbox
 from fdn.transports.parcel import Buffer
 from fdn.transports.patience import Patience
+from fdn.transports.resolver import resolver
 from fdn.transports.transport import Batch, ConnectionEvent, ConnectionStats, EventKind, OnEvent, Receive
 from fdn.transports.zmq.monitor import Monitor
 from fdn.transports.zmq.probe import probe, resolve
@@ -99,7 +100,8 @@ class ZmqConnection(Outbox):
         self._pump = SocketPump(reactor, self._socket, channel, self._read, self._on_writable)
         detail = f"no answer within connect_timeout_s={limits.connect_timeout_s:g}"
         self._timer = Patience(self._loop, limits.connect_timeout_s, lambda: self._on_timeout(detail))
-        if endpoint.is_name:
+        self._resolving = endpoint.is_name
+        if self._resolving:
             self._task = self._loop.create_task(self._resolve())
         else:
             self._targets = [endpoint]
@@ -183,6 +185,7 @@ class ZmqConnection(Outbox):
     async def _resolve(self) -> None:
         try:
             self._targets = await resolve(self._endpoint)
+            self._resolving = False
             self._task = None
             self._attempt()
         except OSError as error:
@@ -247,6 +250,8 @@ class ZmqConnection(Outbox):
         self._timer = Patience(self._loop, limit, lambda: self._on_timeout(detail))
 
     def _on_timeout(self, detail: str) -> None:
+        if self._resolving:
+            detail = f"the name server did not resolve {self._endpoint.host!r}: {detail}"
         self._finish(EventKind.UNREACHABLE, detail)
 
     async def _explain(self) -> None:
@@ -277,6 +282,8 @@ class ZmqConnection(Outbox):
     def _shut(self) -> None:
         if self._state is _State.OVER:
             return
+        if self._state is not _State.CONNECTED and self._targets:
+            resolver.demote(self._endpoint.host, self._targets[0].host)  # the next dial begins with another address
         self._state = _State.OVER
         self._timer.cancel()
         if self._task is not None and self._task is not asyncio.current_task(self._loop):

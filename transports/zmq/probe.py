@@ -10,6 +10,7 @@ import os
 import socket as sockets
 
 from fdn.transports.endpoint import Endpoint
+from fdn.transports.resolver import addresses_of
 from fdn.transports.transport import EventKind
 
 __all__ = ("probe", "resolve")
@@ -36,13 +37,11 @@ async def probe(endpoint: Endpoint) -> tuple[EventKind, str]:
 
 
 async def resolve(endpoint: Endpoint) -> list[Endpoint]:
-    """The addresses of a host name, in the system's order, each as an endpoint.
+    """The addresses of a host name, in the order to try, each as an endpoint.
 
     libzmq would do this in its I/O thread and stop every socket of the transport while a name server is silent.
 
     Raises:
         OSError: The name does not resolve.
     """
-    found = await asyncio.get_running_loop().getaddrinfo(endpoint.host, endpoint.port, type=sockets.SOCK_STREAM)
-    addresses = [str(address[0]) for *_, address in found]
-    return [Endpoint(endpoint.scheme, host, endpoint.port) for host in dict.fromkeys(addresses)]
+    return [Endpoint(endpoint.scheme, host, endpoint.port) for host in await addresses_of(endpoint.host)]

@@ -11,6 +11,7 @@ from fdn.errors import Conflict
 from fdn.services.catalog import Catalog
 from fdn.services.dns.answers import DnsZone, Unintelligible
 from fdn.transports.endpoint import Endpoint
+from fdn.transports.resolver import addresses_of
 
 __all__ = ("DnsService",)
 
@@ -53,9 +54,12 @@ class DnsService(asyncio.DatagramProtocol):
         """
         for attempt in range(_ATTEMPTS):
             try:
-                self._server = await asyncio.start_server(self._on_connection, at.host, at.port)
-                port = self._server.sockets[0].getsockname()[1]
-                self._datagrams, _ = await self._loop.create_datagram_endpoint(lambda: self, (at.host, port))
+                hosts = await addresses_of(at.host)
+                self._server = await asyncio.start_server(self._on_connection, hosts, at.port)
+                bound = dict(each.getsockname()[:2] for each in self._server.sockets)
+                host = next((each for each in hosts if each in bound), next(iter(bound)))
+                port = bound[host]
+                self._datagrams, _ = await self._loop.create_datagram_endpoint(lambda: self, (host, port))
             except OSError as error:
                 await self.close()
                 if at.port or attempt == _ATTEMPTS - 1:

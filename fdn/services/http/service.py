@@ -29,6 +29,7 @@ from fdn.services.http.consul import Consul, Question, Refused
 from fdn.services.http.prometheus import target_groups
 from fdn.services.registry.service import Registry
 from fdn.transports.endpoint import Endpoint
+from fdn.transports.resolver import addresses_of
 
 if TYPE_CHECKING:
     from multidict import MultiMapping
@@ -98,11 +99,12 @@ class HttpService:
         """
         if self._runner.server is None:
             await self._runner.setup()
-        site = web.TCPSite(self._runner, at.host, at.port)
         try:
-            await site.start()
+            hosts: Any = await addresses_of(at.host)  # aiohttp passes them to asyncio, which binds each
+            await web.TCPSite(self._runner, hosts, at.port).start()
         except OSError as error:
-            await site.stop()
+            for site in self._runner.sites:
+                await site.stop()
             raise Conflict(
                 f"http = {str(at)[6:]}: {error.strerror or error}",
                 hint="give it another port; with a + behind it, the next free one is taken",

@@ -8,10 +8,12 @@ import contextlib
 import os
 import shlex
 import signal
+import ssl
 from typing import Final
 from urllib.parse import urlsplit
 
 from fdn.services.registry.instance import Health
+from fdn.transports.resolver import addresses_of
 
 __all__ = ("NOTE_CHARACTERS_MAX", "Result", "ask_http", "brief", "connect_tcp", "run_script")
 
@@ -28,10 +30,29 @@ def brief(text: str) -> str:
     return printable if len(printable) <= NOTE_CHARACTERS_MAX else printable[: NOTE_CHARACTERS_MAX - 3] + "..."
 
 
+async def _open(host: str, port: int, secure: bool = False) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Connect to the first address of `host` that accepts."""
+
+    async def connect(address: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        return await asyncio.open_connection(
+            address, port, ssl=secure or None, server_hostname=host if secure else None, limit=_STATUS_BYTES_MAX
+        )
+
+    *first, last = await addresses_of(host)
+    for address in first:
+        try:
+            return await connect(address)
+        except ssl.SSLError:
+            raise
+        except OSError:
+            continue
+    return await connect(last)
+
+
 async def connect_tcp(host: str, port: int) -> Result:
     """Whether somebody listens there."""
     try:
-        _, writer = await asyncio.open_connection(host, port)
+        _, writer = await _open(host, port)
     except OSError as error:
         return Health.CRITICAL, brief(f"{host}:{port}: {error.strerror or error}")
     writer.transport.abort()
@@ -45,7 +66,7 @@ async def ask_http(url: str) -> Result:
     port = address.port or (443 if secure else 80)
     path = (address.path or "/") + (f"?{address.query}" if address.query else "")
     try:
-        reader, writer = await asyncio.open_connection(host, port, ssl=secure or None, limit=_STATUS_BYTES_MAX)
+        reader, writer = await _open(host, port, secure)
     except OSError as error:  # what is wrong with a certificate, too
         return Health.CRITICAL, brief(f"{host}:{port}: {error.strerror or error}")
     try:

@@ -11,6 +11,7 @@ from fdn.keys.authorized import Authorized, Entry
 from fdn.keys.files import KeyFolder, read_authorized, write_authorized
 from fdn.keys.keyring import Keyring, KeyWatch
 from fdn.keys.spreading import KEY, Spreading, reserved
+from fdn.testing.clock import until
 
 N1, N2, N3 = (Entry("node", f"n{number}", bytes([number]) * 32) for number in (1, 2, 3))
 
@@ -131,7 +132,7 @@ def test_revisions_never_go_back(tmp_path: Path, caplog: pytest.LogCaptureFixtur
         watch = KeyWatch(rig.ring, loop, lambda: None)
         watch._look()
         watch.close()
-        await loop.shutdown_default_executor()  # which writes
+        await until(lambda: read_authorized(rig.path).revision, "a thread writes the file")
         assert read_authorized(rig.path).revision == 1  # by it the node would go when it starts again
         rig.spreading.close()
 
