@@ -115,7 +115,7 @@ class Access:
             self.keyring,
             ask,
             # The identity may know of a cluster before this node is in its place there.
-            lambda: control.guest is place and bool(place.identity.cluster_id),
+            lambda: place in control.guests and bool(place.identity.cluster_id),
             lambda: [member.name for member in place.members.values() if member.status == "alive"],
             loop,
             judge,

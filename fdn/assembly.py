@@ -1,6 +1,6 @@
-"""The parts of a node, made and connected: two planes, and messaging on top of them.
+"""Builds the kernel of a node: two planes, messaging, the registry, and the host of the parts in `fdn.parts`.
 
-`fdn.verbs` is what users do with them, and `fdn.node` how they start and end.
+`fdn.verbs` holds the methods that users call, and `fdn.node` the life cycle.
 """
 
 import asyncio
@@ -32,10 +32,12 @@ from fdn.events.gateway import EventGateway
 from fdn.events.service import Events
 from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.stream_flow import REQUEST_STREAM
+from fdn.kernel import Kernel
 from fdn.messages.interceptors import Interceptor
 from fdn.messages.offers import Offers, encode_offers
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.record_acks import KNOWS, OFFERS_BYTES_MAX, RecordAcks
+from fdn.parts import PARTS
 from fdn.runtime.control_plane import ControlPlane, features
 from fdn.runtime.data_plane import DATA_FEATURES, DataPlane, Handler, Origin, Ticket
 from fdn.runtime.data_side import LoopSide
@@ -43,16 +45,13 @@ from fdn.runtime.facts import FactStream
 from fdn.runtime.fork import ForkGuard
 from fdn.runtime.greeting import Greeter, fingerprint
 from fdn.runtime.identity import NodeIdentity
+from fdn.runtime.part_host import PartHost
 from fdn.runtime.plane_thread import InlinePlane, PlaneHost, PlaneThread
 from fdn.runtime.send_options import NO_OPTIONS
 from fdn.runtime.sessions import Session
 from fdn.runtime.sharing import SHM, Sharing
-from fdn.runtime.timers import Timers
 from fdn.runtime.view import EMPTY_VIEW, View
 from fdn.services.balancing.service import Balancing
-from fdn.services.dependencies.service import dependency_answers
-from fdn.services.federation.service import Federation
-from fdn.services.http_dns import HttpDns
 from fdn.services.registry.answers import registry_answers
 from fdn.services.registry.directory import RegistryDirectory
 from fdn.services.registry.own_services import OwnServices
@@ -63,7 +62,6 @@ from fdn.services.system.introspection import answers
 from fdn.services.system.topology import topology_answers
 from fdn.settings import Settings
 from fdn.transports.channel import Channel
-from fdn.transports.endpoint import Endpoint
 from fdn.transports.keys import Keys
 from fdn.transports.limits import FRAME_SLACK_BYTES, Limits
 from fdn.transports.transport import Transport
@@ -80,9 +78,7 @@ TransportFactory = Callable[[asyncio.AbstractEventLoop, Limits, Keys | None], Tr
 
 
 class Assembly:
-    """The parts of a node; `_assemble` makes them, and nothing runs before.
-
-    What else a node is to have stands on these: see `_put_services_on_top`.
+    """The kernel of a node. `_assemble` builds it, and nothing runs before.
 
     Args:
         settings: All settings.
@@ -131,6 +127,7 @@ class Assembly:
         self._draining = False
         self._offering = False
         self._own_offers = encode_offers(Offers())
+        self._parts = PartHost(PARTS)
         self._closers: list[Callable[[], Awaitable[object]]] = []  # in the order of opening
 
     @property
@@ -146,7 +143,7 @@ class Assembly:
     # -- the planes
 
     async def _assemble(self, kept: NodeIdentity, stop_soon: Callable[[], None]) -> None:
-        """Make every part, from the bottom up. On the control plane's loop, `stop_soon` is called for `fdn leave`."""
+        """Build the kernel from the bottom up. On the control plane's loop, `stop_soon` is called for `fdn leave`."""
         settings = self.settings
         identity = Identity(kept.node, kept.name, (kept.generation, 0))
         agreed = fingerprint(
@@ -235,7 +232,8 @@ class Assembly:
         self._put_requests_on_top(kept)
         self._put_blobs_on_top(kept)
         self._put_events_on_top(kept)
-        self._put_services_on_top(kept)
+        self._put_registry_on_top(kept)
+        self._host_parts(kept)
         if self._access is not None:
             changed = self._put_access_before(self._access, kept)
             follow = functools.partial(self._access.follow, self._control, self._place, self._host.loop, changed)
@@ -390,40 +388,7 @@ class Assembly:
         )
         self._data.on_client_session_closed = self._on_client_session_closed
 
-    def _put_services_on_top(self, kept: NodeIdentity) -> None:
-        """What stands on the planes and messaging. Each is made here and closed by a closer; one that users hold is a
-        thin property in `fdn.verbs`, and one that has work to finish is a stage in `Node._drain_stages`.
-        """
-        self._place = LazyConsensus(
-            self._control,
-            self.settings,
-            kept,
-            self._host.loop,
-            chance=lambda: random.Random(self._rng.getrandbits(64)),
-            boottime=self._loop.time if self._inline else _boottime,
-            wall=self._wall,
-        )
-        self._control.requests.answers |= self._place.answers()
-        self._closers.append(lambda: self._host.run(self._place.close()))
-        self._federation = Federation(
-            kept.node,
-            self.settings,
-            self._dispatcher,
-            self._events,
-            self._caller,
-            self._streams,
-            self._loop,
-            self._rng,
-            self._facts.publish,
-            self._control.view,
-            lambda: self._view,
-            self._publish_offers,
-            lambda: OFFERS_BYTES_MAX - len(self._encoded_offers()),
-        )
-        self._control.requests.answers |= self._federation.answers() | dependency_answers(
-            self._dispatcher.callees, lambda: tuple(self._directory.routes)
-        )
-        self._closers.append(self._federation.close)
+    def _put_registry_on_top(self, kept: NodeIdentity) -> None:
         self._own_services = OwnServices(
             self.settings.registry,
             self._loop,
@@ -436,15 +401,44 @@ class Assembly:
         self._closers.append(self._own_services.close)
         self._registry = registry = Registry(self._directory, self._own_services, self._check_running)
         self._control.requests.answers |= registry_answers(self._control, registry, self._own_services, self._loop)
-        self._outside = HttpDns(registry, self.settings, self._loop, int(self._wall() * 1000))
-        self._timers = Timers(kept.name, kept.node, self._loop, self._wall, self._rng, self._injected)
-        self._closers.append(self._timers.close)
 
-    async def _answer_outsiders(self, kept: NodeIdentity) -> None:
-        """Listen for HTTP and DNS, if the settings say where."""
-        address = Endpoint.parse(self._endpoints[Channel.COORDINATION.value]).host
-        self._closers.append(self._outside.close)
-        await self._outside.open(kept.name, kept.node, address, self._is_ready, self._rng.getrandbits(64))
+    def _host_parts(self, kept: NodeIdentity) -> None:
+        parts = self._parts
+        self._place = LazyConsensus(self._control, self.settings, kept, self._host.loop, parts.load)
+        parts.attach(
+            Kernel(
+                settings=self.settings,
+                identity=kept,
+                loop=self._loop,
+                host=self._host,
+                rng=self._rng,
+                wall=self._wall,
+                boottime=self._loop.time if self._inline else _boottime,
+                load=parts.load,
+                control=self._control,
+                consensus=self._place,
+                node=self,
+                injected=self._injected,
+                caller=self._caller,
+                streams=self._streams,
+                dispatcher=self._dispatcher,
+                events=self._events,
+                directory=self._directory,
+                view=lambda: self._view,
+                is_ready=self._is_ready,
+                publish_fact=self._facts.publish,
+                publish_offers=self._publish_offers,
+                offer_bytes_left=lambda: OFFERS_BYTES_MAX - len(self._encoded_offers()),
+            )
+        )
+        self._control.requests.answers |= self._place.answers() | parts.answers()
+        self._closers += [*parts.closers(), lambda: self._host.call(self._place.close)]
+
+    def _start_control(self, identity: Identity, offers: bytes) -> None:
+        """Start the control plane, on its loop. The first HELLO already carries the cluster id."""
+        self._control.start(identity, offers)
+        self._place.start()
+        self._control.guests.append(self._parts)
 
     def _is_ready(self) -> bool:
         return self._state == "running" and not self._draining
@@ -459,7 +453,7 @@ class Assembly:
         self._closers.append(lambda: self._host.run(finder.close()))
         await self._host.run(finder.start())
 
-    # -- what comes in for more than one part
+    # -- what comes in for more than one component
 
     def _on_item(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         if envelope.to == REQUEST_STREAM:
@@ -550,10 +544,10 @@ class Assembly:
         self._balancing.on_view(view)
         self._balancing.on_changes(self._directory.on_view(view))
         self._resilience.on_view(view)
-        self._outside.on_change()
         self._data.on_view(view)
         self._events.on_view(view)
         self._courier.on_view(view)
+        self._parts.on_data_view(view)
 
     def _on_beat(self) -> None:
         self._host.post(self._control.on_beat)
@@ -561,7 +555,8 @@ class Assembly:
         if in_use is not None:
             self._host.post(self._control.on_in_use, in_use)
 
-    def _work_stats(self) -> Mapping[str, Any]:
+    async def _work_stats(self) -> dict[str, Any]:
+        """Return the counters of everything above the planes, for `node.stats()` and `fdn.node.work`."""
         return {
             "calls": self._caller.stats(),
             "dispatch": self._dispatcher.stats(),
@@ -570,6 +565,7 @@ class Assembly:
             "blobs": self._blobs.stats(),
             "shared": self._sharing.stats(),
             "services": self._resilience.stats(),
+            "parts": await self._parts.stats(),
         }
 
     def _ping(self, node: str, channel: Channel, timeout_s: float) -> Awaitable[None]:

@@ -1,12 +1,13 @@
 """The node: its life cycle, no logic of its own.
 
-It picks an identity, binds four channels, starts the two planes, joins, and offers what its apps serve. The parts are
-put together in `fdn.assembly`; what users do with them is in `fdn.verbs`.
+It picks an identity, binds four channels, starts the two planes, joins, and offers what its apps serve. `fdn.assembly`
+builds the kernel, `fdn.parts` lists the features, and `fdn.verbs` holds the methods that users call.
 """
 
 import asyncio
 import atexit
 import dataclasses
+import functools
 import logging
 import random
 import time
@@ -143,7 +144,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
             await self._assemble(self._identity, self._stop_soon)
             self._closers.append(self._lifespans.leave)
             if not self._lifespans:  # else what they set up comes first
-                self._add_declared()
+                await self._add_declared()
             self._open_requests()
             self._open_events()
             self._endpoints = advertised(
@@ -276,13 +277,12 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         kept = self._identity
         identity = Identity(kept.node, kept.name, (kept.generation, 0), self._endpoints, self.settings.tag_map)
         self._data_greeter.now_known_as(identity)
-        if self.settings.http or self.settings.dns:
-            await self._answer_outsiders(kept)
+        await self._parts.start("data")
         self._data.start()
         self._sharing.start()
         offers = self._encoded_offers()
-        await self._host.call(lambda: self._control.start(identity, offers))
-        await self._host.run(self._place.start())  # first: whom we greet must hear which cluster's we are
+        await self._host.call(lambda: self._start_control(identity, offers))
+        await self._parts.start("control")
         if self.settings.join:
             await self._host.run(self._control.join(self.settings.join))
         if self.settings.discovery.looks:
@@ -300,7 +300,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         try:
             if self._lifespans:
                 await self._lifespans.enter()
-                self._add_declared()
+                await self._add_declared()
             await self._own_services.start(_SETTLE_S)
             self._offering = True
             if self._apps:
@@ -310,12 +310,9 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         except BaseException:
             await self._host.call(lambda: self._control.leave("did not start"))
             raise
-        self._federation.start()
-        self._timers.start()
-        for duty in self._duties:
-            duty.begin()
+        self._parts.on_ready()
 
-    def _add_declared(self) -> None:
+    async def _add_declared(self) -> None:
         for app in self._apps:
             for service in app.services:
                 self._add_service(**_fields(service))
@@ -323,13 +320,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
                 wanted = _fields(wish) | {"handler": given(wish.handler, self._injected)}
                 self._events.add(**wanted, decoder=PLAIN)
             for timer in app.timers:
-                self._add_timer(**_fields(timer))
-
-    def _add_timer(self, singleton: bool, **declared: Any) -> None:
-        if singleton:
-            duty = self._duty(declared["name"])
-            declared |= {"handler": duty.bound(declared["handler"]), "may_run": duty.is_ours}
-        self._timers.add(**declared)
+                (await self._parts.load("timers")).add(**_fields(timer))
 
     def _add_service(
         self,
@@ -374,15 +365,23 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
             while self._data.links.queued():
                 await self._caller.pause(_FLUSH_PAUSE_S)
 
-        return (
+        of_kernel = (
             Stage("members", tell_members, lambda: len(unaware)),
-            Stage("timers", self._timers.drain, lambda: self._timers.stats().running),
             Stage("calls", self._dispatcher.drain, lambda: self._dispatcher.unfinished),
             Stage("clients", drain_clients, lambda: self._gateway.count + self._event_gateway.publishing),
             Stage("events", self._events.drain, lambda: self._events.handling),
             Stage("deliveries", self._courier.drain, lambda: self._courier.unacked),
             Stage("sends", leave, self._data.links.queued),
         )
+        parts, stages = self._parts, []
+        for stage in of_kernel:
+            stages += [
+                Stage(name, functools.partial(parts.drain, name), functools.partial(parts.unfinished, name))
+                for name, declared in parts.declared.items()
+                if declared.drains_before == stage.name
+            ]
+            stages.append(stage)
+        return tuple(stages)
 
     def _on_stage_ended(self, stage: DrainStage) -> None:
         self._facts.publish(
@@ -407,7 +406,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
                     await self._lifespans.leave()
             except TimeoutError:
                 _log.error("a lifespan was not left within stop_timeout_s=%g", self.settings.stop_timeout_s)
-            await self._host.run(self._place.leave())
+            await self._parts.leave()
             await self._host.call(lambda: self._control.leave("stopped"))
         await self._tear_down()
 

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from fdn.errors import BadRequest, DeadlineExceeded, Error, Overloaded, Unreachable
+from fdn.parts import PARTS
 from fdn.runtime.control_plane import ControlPlane
 from fdn.runtime.view import View
 from fdn.topologies.records import RecordsSettings
@@ -20,7 +21,9 @@ from fdn.topologies.records import RecordsSettings
 __all__ = ("KNOWS", "OFFERS_BYTES_MAX", "RecordAcks")
 
 KNOWS: Final = "fdn.node.knows"
-OFFERS_BYTES_MAX: Final = RecordsSettings().record_bytes_max - 256  # beside them, the record holds the node's state
+# Beside the offers, the record holds the node's state, and each part's bytes with their name and framing.
+_PARTS_BYTES_MAX: Final = sum(each.record_bytes_max + len(each.name) + 16 for each in PARTS if each.record_bytes_max)
+OFFERS_BYTES_MAX: Final = RecordsSettings().record_bytes_max - 256 - _PARTS_BYTES_MAX
 _PATIENCE_S: Final = 0.5  # for one question
 _WAITING_MAX: Final = 128  # askers that wait here at once
 _PATIENCE_MS_MAX: Final = 10_000

@@ -47,6 +47,7 @@ def make_view(
     """
     members: dict[str, Member] = {}
     offers: dict[str, bytes] = {}
+    parts: dict[str, Mapping[str, bytes]] = {}
     # Where links are few, that there is none says nothing of a member; that we have none at all says it of all.
     in_touch = neighbours is not None and any(map(is_linked, neighbours))
     for claim in (me, *others):
@@ -76,8 +77,10 @@ def make_view(
         members[node] = before if before is not None and before == member else member
         if is_live:
             offers[node] = offered
+            if said.parts:
+                parts[node] = said.parts
     return View(
-        types.MappingProxyType(members), types.MappingProxyType(offers), neighbours is not None, broadcast_peers
+        types.MappingProxyType(members), types.MappingProxyType(offers), neighbours is not None, broadcast_peers, parts
     )
 
 

@@ -13,7 +13,7 @@ from fdn.runtime.view import View
 from fdn.topologies import plumtree, records, relay, swim, switching
 from fdn.transports.transport import ConnectionStats, ListenerStats
 
-__all__ = ("ControlPlaneStats", "DataPlaneSide", "Guest")
+__all__ = ("ControlPlaneStats", "DataPlaneSide", "Decider", "Guest")
 
 
 class DataPlaneSide(Protocol):
@@ -51,7 +51,7 @@ class ControlPlaneStats:
 
 
 class Guest(Protocol):
-    """What takes part in this plane from above, as consensus does; called on its loop."""
+    """A layer above the control plane, such as the host of the parts. It is called on that plane's loop."""
 
     def on_message(self, sender: str, protocol: str, body: msgspec.Raw | bytearray) -> bool:
         """A member has sent a core message that this plane does not know. False: nor does the guest."""
@@ -62,7 +62,11 @@ class Guest(Protocol):
     def on_view(self, view: View) -> None:
         """The cluster looks like this now."""
 
-    def decide(self, key: str, value: str, timeout_s: float, done: Callable[[int, str], None]) -> None:
+
+class Decider(Protocol):
+    """The control plane's way to consensus."""
+
+    def __call__(self, key: str, value: str, timeout_s: float, done: Callable[[int, str], None]) -> None:
         """Have a majority agree on a value, if this cluster has consensus.
 
         `done` is called once, with its revision and "", or 0 and why it was not agreed on; 0 and "" without consensus.

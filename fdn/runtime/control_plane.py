@@ -17,7 +17,7 @@ from fdn.runtime.advising import Advising
 from fdn.runtime.broadcasting import BROADCAST, Broadcasting
 from fdn.runtime.cluster_view import make_view
 from fdn.runtime.control_bulk import BULK, BULK_FEATURE, ControlBulk
-from fdn.runtime.control_interface import ControlPlaneStats, DataPlaneSide, Guest
+from fdn.runtime.control_interface import ControlPlaneStats, DataPlaneSide, Decider, Guest
 from fdn.runtime.control_links import ControlLinks
 from fdn.runtime.control_requests import ControlRequests
 from fdn.runtime.greeting import Greeter
@@ -72,7 +72,8 @@ class ControlPlane:
         greeter: Its objection to a HELLO is replaced with ours.
 
     Attributes:
-        guest: See `Guest`; None if there is none.
+        guests: The layers above this plane, in the order in which they get views and messages.
+        decider: Has a majority agree on a value; the default reports that the cluster has no consensus.
     """
 
     def __init__(
@@ -115,7 +116,8 @@ class ControlPlane:
         self._relay: relay.RelayRoutes | None = None
         self._driven: dict[str, Driven[Any]] = {}
         self._own = OwnRecord(settings.data, loop, data_side, self._publish_record)
-        self.guest: Guest | None = None
+        self.guests: list[Guest] = []
+        self.decider: Decider = lambda key, value, timeout_s, done: done(0, "")
         self._view = EMPTY_VIEW
         self._view_stale = False
         self._view_is_of_now = False  # made in this pass of the loop
@@ -225,6 +227,10 @@ class ControlPlane:
         """Tell the cluster, and whoever greets us, of our part in consensus."""
         self._greeter.cluster_id = standing.cluster_id
         self._own.stand(standing)
+
+    def publish_part(self, name: str, data: bytes) -> None:
+        """Gossip a part's bytes in this node's record."""
+        self._own.set_part(name, data)
 
     def send(self, node: str, protocol: str, body: bytes) -> bool:
         """Send a guest's message to a member on `coordination`, if there is a way to it. Never waits."""
@@ -390,11 +396,8 @@ class ControlPlane:
         self._pump.set_timer()
 
     def decide(self, key: str, value: str, timeout_s: float, done: Callable[[int, str], None]) -> None:
-        """See `Guest`."""
-        if self.guest is None:
-            done(0, "")
-        else:
-            self.guest.decide(key, value, timeout_s, done)
+        """Have a majority agree on a value; see `Decider`."""
+        self.decider(key, value, timeout_s, done)
 
     def pin(self, nodes: Collection[str]) -> None:
         """Keep direct links to exactly these members, whatever the overlay: voters, say. See `Overlays.pin`."""
@@ -428,8 +431,8 @@ class ControlPlane:
         self._feed(_SWIM, swim.Evidence(NodeId(node), _EVIDENCE[event.kind], event.detail))
 
     def on_link_lost(self, node: str, why: str) -> None:
-        if self.guest is not None:
-            self.guest.on_lost(node, why)
+        for guest in self.guests:
+            guest.on_lost(node, why)
 
     def on_seed(self, endpoint: str, outcome: Identity | Refused | ConnectionEvent) -> None:
         if isinstance(outcome, Identity):
@@ -517,8 +520,14 @@ class ControlPlane:
             self.overlays.on_message(sender, switching.decode(body))
         elif protocol == BROADCAST and self._broadcasting is not None:
             self._broadcasting.on_message(sender, body)
-        elif self.guest is None or not self.guest.on_message(sender, protocol, body):
+        elif not self._pass_to_guests(sender, protocol, body):
             self._unknown_kinds += 1
+
+    def _pass_to_guests(self, sender: NodeId, protocol: str, body: msgspec.Raw | bytearray) -> bool:
+        for guest in self.guests:  # noqa: SIM110  # a generator would cost every Raft message more
+            if guest.on_message(sender, protocol, body):
+                return True
+        return False
 
     def _on_told(self, by: NodeId) -> None:
         claim = self._claims.get(by)
@@ -553,8 +562,8 @@ class ControlPlane:
                 self._loop.call_later(pause_s, self._on_view_pause, self._loop.time() + pause_s)
             view = self._make_view()
             self._data_side.view_changed(view)
-            if self.guest is not None:
-                self.guest.on_view(view)
+            for guest in self.guests:
+                guest.on_view(view)
             for waiter in list(self._view_waiters):
                 if not waiter.done():
                     waiter.set_result(None)
@@ -637,8 +646,8 @@ class ControlPlane:
         if _is_ours_to_tell(change, NodeId(self._identity.node)):
             self._broadcast_claim(change.after)
         if not _is_live(change.after):
-            if self.guest is not None:
-                self.guest.on_lost(change.subject, "membership has given it up")
+            for guest in self.guests:
+                guest.on_lost(change.subject, "membership has given it up")
             self._told.discard(change.subject)
             self.bulk.on_gone(change.subject)
             self.requests.on_gone(change.subject)
@@ -716,7 +725,7 @@ class ControlPlane:
                 self._feed(_SWIM, swim.Told(swim.decode(body).claims))
             elif protocol == _RECORDS:
                 self._feed(_RECORDS, records.RecordReceived(root, records.decode(body)))
-            elif self.guest is None or not self.guest.on_message(root, protocol, body):
+            elif not self._pass_to_guests(root, protocol, body):
                 self._unknown_kinds += 1
         except RemoteProtocolError as error:
             self._on_malformed(root, error)

@@ -48,6 +48,11 @@ class NodeIdentity:
     aside: bool = False
     folder: Path | None = None
 
+    @property
+    def has_copies(self) -> bool:
+        """Whether the data directory holds leaderless data."""
+        return self.folder is not None and (self.folder / COPIES_FILE).exists()
+
     def belong(self, cluster_id: str, has_log: bool) -> None:
         """Keep to which cluster this node belongs, and whether it has a log of it.
 

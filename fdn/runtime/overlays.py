@@ -53,7 +53,7 @@ class OverlaysOwner(Protocol):
         """A member's name."""
 
     def decide(self, key: str, value: str, timeout_s: float, done: Decided) -> None:
-        """See `fdn.runtime.control_plane.Guest`; where there is no guest, `done` is called at once."""
+        """Have a majority agree on a value; see `fdn.runtime.control_interface.Decider`."""
 
 
 class Overlays:

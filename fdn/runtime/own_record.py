@@ -44,6 +44,7 @@ class OwnRecord:
         self._offers: msgspec.Raw = msgspec.Raw(b"\xc0")
         self._draining = False
         self._standing: Standing | None = None
+        self._parts: dict[str, bytes] = {}
 
     @property
     def is_well(self) -> bool:
@@ -66,11 +67,17 @@ class OwnRecord:
         self._standing = standing
         self.publish()
 
+    def set_part(self, name: str, data: bytes) -> None:
+        """Replace a part's bytes. Empty bytes remove the entry."""
+        if data != self._parts.get(name, b""):
+            self._parts = {part: held for part, held in {**self._parts, name: data}.items() if held}
+            self.publish()
+
     def publish(self) -> None:
         """Say it all again."""
         state = NodeState.DRAINING if self._draining else self.watch.state
         lag_ms = int(self.watch.lag_s(self._loop.time()) * 1000) if state is not NodeState.SERVING else 0
-        self._publish(NodeRecord(state, lag_ms, self._offers, self._standing))
+        self._publish(NodeRecord(state, lag_ms, self._offers, self._standing, parts=self._parts))
 
     def on_beat(self) -> None:
         """The user's loop has answered."""

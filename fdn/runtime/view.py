@@ -59,12 +59,14 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         lag_ms: How far its user loop is behind, when it is.
         offers: What it serves, encoded; messaging knows what is in there.
         standing: Its part in consensus; None from a version that knows none.
+        parts: The bytes that its parts gossip, by part name.
     """
 
     state: NodeState = NodeState.SERVING
     lag_ms: int = 0
     offers: msgspec.Raw = msgspec.Raw(b"\xc0")
     standing: Standing | None = None
+    parts: dict[str, bytes] = {}
 
 
 class Member(msgspec.Struct, frozen=True):
@@ -114,12 +116,14 @@ class View(msgspec.Struct, frozen=True):
         offers: Encoded offers of the members that are alive or suspect, by node id.
         few_links: Whether this node holds links to some of them only.
         broadcast_peers: Node ids of those that pass broadcasts on to us, and ours on to others.
+        parts: The bytes that parts gossip on living members, by node id and part name.
     """
 
     members: Mapping[str, Member]
     offers: Mapping[str, bytes]
     few_links: bool = False
     broadcast_peers: frozenset[str] = frozenset()
+    parts: Mapping[str, Mapping[str, bytes]] = {}
 
     def named(self, name: str) -> Member | None:
         """The member with this node id or, failing that, this name; the living before the dead."""

@@ -1,6 +1,5 @@
-"""HTTP and DNS for whoever does not speak fdn: opened where the settings say so, and else not even imported."""
+"""The part that serves HTTP and DNS. Each library is imported only if the settings name an address for it."""
 
-import asyncio
 import dataclasses
 import logging
 import random
@@ -9,12 +8,16 @@ from typing import TYPE_CHECKING, Final
 
 from fdn.addresses import parse_listen
 from fdn.errors import ConfigError, Conflict
+from fdn.parts import PartOf
+from fdn.runtime.part import Part
+from fdn.runtime.part_stats import OutsideStats
+from fdn.runtime.view import View
 from fdn.services.catalog import Catalog
 from fdn.services.registry.service import Registry
-from fdn.settings import Settings
 from fdn.transports.endpoint import Endpoint
 
 if TYPE_CHECKING:
+    from fdn.kernel import Kernel
     from fdn.services.dns.service import DnsService
     from fdn.services.http.service import HttpService
 
@@ -24,34 +27,15 @@ _log = logging.getLogger("fdn.services.outside")
 _PORTS_TRIED_MAX: Final = 64
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class OutsideStats:
-    """Questions of those who do not speak fdn, by HTTP and DNS."""
+class HttpDns(Part):
+    """The node's HTTP and DNS listeners."""
 
-    http_requests: int = 0
-    http_refused: int = 0  # not understood, or one too many
-    http_waiting: int = 0  # to be answered when there is something new
-    dns_answered: int = 0
-    dns_dropped: int = 0  # what was no question
-
-
-class HttpDns:
-    """See the module.
-
-    Args:
-        registry: Every instance.
-        settings: All settings of the node.
-        loop: That of the user's code.
-        first_index: See `Catalog`.
-    """
-
-    def __init__(
-        self, registry: Registry, settings: Settings, loop: asyncio.AbstractEventLoop, first_index: int
-    ) -> None:
-        self._registry = registry
-        self._settings = settings
-        self._loop = loop
-        self._catalog = Catalog(registry, first_index)
+    def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
+        super().__init__(kernel, declared)
+        self._registry: Registry = kernel.node.registry
+        self._settings = kernel.settings
+        self._loop = kernel.loop
+        self._catalog = Catalog(self._registry, int(kernel.wall() * 1000))
         self._http: HttpService | None = None
         self._dns: DnsService | None = None
 
@@ -65,27 +49,23 @@ class HttpDns:
         """Where DNS is answered."""
         return "" if self._dns is None else self._dns.address
 
-    async def open(self, node: str, node_id: str, address: str, is_ready: Callable[[], bool], seed: int) -> None:
-        """Listen where the settings say so.
-
-        Args:
-            node: This node's name.
-            node_id: Its id.
-            address: The host where others find it.
-            is_ready: Whether it takes new work.
-            seed: Of all chance.
+    async def start(self) -> None:
+        """Listen at the addresses in the settings.
 
         Raises:
             Conflict: A port is taken.
             ConfigError: A library that is needed is not installed.
         """
+        kernel = self.kernel
+        node, node_id, seed = kernel.identity.name, kernel.identity.node, kernel.rng.getrandbits(64)
+        address = Endpoint.parse(kernel.node.endpoint).host
         try:
             if self._settings.http:
                 from fdn.services.http.consul import Consul
                 from fdn.services.http.service import HttpService
 
                 consul = Consul(self._catalog, self._settings.cluster, node, node_id, address)
-                self._http = HttpService(self._registry, self._catalog, consul, is_ready, self._loop)
+                self._http = HttpService(self._registry, self._catalog, consul, kernel.is_ready, self._loop)
                 await _open(self._http.open, self._settings.http)
                 _log.info("node %s answers HTTP at %s", node, self.http, extra={"node": node_id})
             if self._settings.dns:
@@ -109,8 +89,8 @@ class HttpDns:
             if service is not None:
                 await service.close()
 
-    def on_change(self) -> None:
-        """The registry has changed."""
+    def on_view(self, view: View) -> None:
+        """Wake the blocking queries: the registry may have changed."""
         if self._http is not None:
             self._http.on_change()
 

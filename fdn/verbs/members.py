@@ -17,9 +17,8 @@ from fdn.messages.offers import Offer
 from fdn.runtime.control_interface import ControlPlaneStats
 from fdn.runtime.data_plane import DataPlaneStats
 from fdn.runtime.facts import Fact
-from fdn.runtime.timers import TimersStats
+from fdn.runtime.part_stats import OutsideStats, TimersStats
 from fdn.runtime.view import Member
-from fdn.services.http_dns import OutsideStats
 from fdn.services.registry.service import Registry
 from fdn.services.resilience.service import ServicesStats
 from fdn.services.system.topology import Topology
@@ -44,6 +43,7 @@ class NodeStats:
     shared: PoolStats
     services: ServicesStats
     outside: OutsideStats
+    parts: Mapping[str, Any] = dataclasses.field(default_factory=dict)  # counters of the loaded parts, by name
 
 
 class MemberVerbs(Assembly):
@@ -64,12 +64,14 @@ class MemberVerbs(Assembly):
     @property
     def http(self) -> str:
         """Where this node answers HTTP, as `http://HOST:PORT`; empty if it does not."""
-        return "" if self._state == "new" else self._outside.http
+        part = self._parts.get("http_dns")
+        return "" if part is None else str(part.http)
 
     @property
     def dns(self) -> str:
         """Where this node answers DNS, as `HOST:PORT`; empty if it does not."""
-        return "" if self._state == "new" else self._outside.dns
+        part = self._parts.get("http_dns")
+        return "" if part is None else str(part.dns)
 
     def members(self) -> tuple[Member, ...]:
         """Everybody that is remembered, the dead and those who left included, by name. See `reachable`."""
@@ -151,16 +153,6 @@ class MemberVerbs(Assembly):
         """Counters of every component."""
         self._check_running()
         control = await self._host.call(self._control.stats)
-        return NodeStats(
-            control,
-            self._data.stats(),
-            self._caller.stats(),
-            self._dispatcher.stats(),
-            self._events.stats(),
-            self._timers.stats(),
-            self._blobs.stats(),
-            self._courier.stats(),
-            self._sharing.stats(),
-            self._resilience.stats(),
-            self._outside.stats(),
-        )
+        work = await self._work_stats()
+        timers, outside = work["parts"].get("timers", TimersStats()), work["parts"].get("http_dns", OutsideStats())
+        return NodeStats(control, self._data.stats(), timers=timers, outside=outside, **work)

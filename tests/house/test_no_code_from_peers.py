@@ -25,7 +25,7 @@ BY_NAME = {
     "fdn/__init__.py": "a name of ours",
     "fdn/bench/worker.py": "a role of ours",
     "fdn/cli/root.py": "a command of ours",
-    "fdn/coordination/lazy_consensus.py": "a part of ours, when it is first needed",
+    "fdn/parts.py": "a part of ours, when it is first needed",
     "fdn/discovery/strategies.py": "a kind of source that we know, from the settings",
     "fdn/loading.py": "the user's, on the command line",
     "fdn/processes/leash.py": "the one that we were started with",

@@ -14,7 +14,6 @@ import msgspec
 
 from fdn.consensus.storage import Copy
 from fdn.consensus.storage import Forget as Erase
-from fdn.coordination.lazy_consensus import EVENTUAL
 from fdn.coordination.leaderless.clock import wall_ms_of
 from fdn.coordination.leaderless.objects import Change, Kind
 from fdn.coordination.leaderless.replica import Forget, Forgotten, Make, Replica, ReplicaEffect, Restore
@@ -40,6 +39,7 @@ from fdn.topologies.identity import NodeId
 __all__ = ("SPACE", "Eventual", "Keep")
 
 _log = logging.getLogger(__name__)
+EVENTUAL: Final = "fdn.eventual"
 SPACE: Final = "eventual"  # on the disk
 _FORGET_EVERY_S: Final = 60.0
 _MEETINGS: Final = 3  # comparisons that each newcomer causes, about, however many we are

@@ -1,13 +1,13 @@
-"""This node's part in what needs no leader: its disk, who else is there, and what it answers.
+"""Leaderless data as a part of a node: quorum registers, CRDTs and their storage.
 
-It is made when it is first used here, or another member begins to talk of it; see `fdn.coordination.lazy_consensus`.
+The first request, the first message of a member, or copies in the data directory load it.
 """
 
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Mapping
-from typing import Any, Final
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -17,11 +17,14 @@ from fdn.coordination.leaderless.eventual import SPACE, Eventual
 from fdn.coordination.leaderless.objects import Change, Kind
 from fdn.coordination.leaderless.registers import Asked, Cluster, Registers
 from fdn.errors import ConfigError, Error, Unreachable
-from fdn.runtime.control_plane import ControlPlane
-from fdn.runtime.identity import COPIES_FILE, NodeIdentity
+from fdn.parts import PartOf
+from fdn.runtime.identity import COPIES_FILE
+from fdn.runtime.part import Part
 from fdn.runtime.storage_thread import StorageThread
 from fdn.runtime.view import Member, View
-from fdn.settings import ReplicaSettings
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
 
 __all__ = ("LeaderlessPart",)
 
@@ -48,26 +51,15 @@ class _Wanted(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     timeout_s: float = TIMEOUT_S
 
 
-class LeaderlessPart:
-    """See the module. It belongs to the control plane's loop.
+class LeaderlessPart(Part):
+    """Runs quorum registers and CRDTs on the control plane."""
 
-    Args:
-        identity: Of this node.
-        wall: Seconds since 1970.
-    """
-
-    def __init__(
-        self,
-        control: ControlPlane,
-        settings: ReplicaSettings,
-        identity: NodeIdentity,
-        loop: asyncio.AbstractEventLoop,
-        rng: random.Random,
-        wall: Callable[[], float],
-    ) -> None:
-        self._control = control
-        self._identity = identity
-        self._loop = loop
+    def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
+        super().__init__(kernel, declared)
+        settings, wall, rng = kernel.settings.replicas, kernel.wall, random.Random(kernel.rng.getrandbits(64))
+        self._control = control = kernel.control
+        self._identity = kernel.identity
+        self._loop = loop = kernel.host.loop
         self._members: Mapping[str, Member] = {}
         self._thread: StorageThread[Copy | Forget, list[Copy]] | None = None
         self._keeping: set[asyncio.Future[None]] = set()
@@ -106,6 +98,9 @@ class LeaderlessPart:
         self._members = view.members
         living = frozenset(it.node for it in view.members.values() if it.status in _LIVING and not it.me)
         self.eventual.on_members(living)
+
+    def on_message(self, sender: str, protocol: str, body: msgspec.Raw | bytearray) -> None:
+        self.eventual.on_message(sender, body)
 
     async def answer(self, name: str, payload: Any) -> Any:
         """Answer a system request; `docs/spec/0001-wire.md` lists them.

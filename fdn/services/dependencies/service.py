@@ -1,32 +1,33 @@
 """What one node has seen its services call, for whoever puts the answers of all nodes together."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from fdn.runtime.control_requests import Answer
+from fdn.runtime.part import Part
 
-__all__ = ("CALLED", "dependency_answers")
+__all__ = ("CALLED", "DependenciesPart", "called")
 
 CALLED: Final = "fdn.node.called"
 
 
-def dependency_answers(
-    by_services: Callable[[], Mapping[str, Iterable[str]]], by_anybody: Callable[[], Iterable[str]]
-) -> dict[str, Answer]:
-    """The system request by name. Both arguments are called on the control plane.
+class DependenciesPart(Part):
+    """Answers `fdn.node.called` from the tables that the dispatcher and the directory keep."""
+
+    async def answer(self, name: str, payload: Any) -> dict[str, Any]:
+        return called(self.kernel.dispatcher.callees(), tuple(self.kernel.directory.routes))
+
+
+def called(by_services: Mapping[str, Iterable[str]], by_node: Iterable[str]) -> dict[str, Any]:
+    """Return the answer to `fdn.node.called`.
 
     Args:
-        by_services: For each service here the targets that it has called.
-        by_anybody: The targets that this node has called, in whatever part of it, as far as they are still offered.
+        by_services: For each service of this node, the targets that it has called.
+        by_node: All targets that this node has called and that are still offered.
     """
-
-    def called(payload: Any) -> dict[str, Any]:
-        found = {name: _users(targets) for name, targets in by_services().items()}
-        known = {target for targets in found.values() for target in targets}
-        others = [target for target in _users(by_anybody()) if target not in known]
-        return {"services": {name: targets for name, targets in found.items() if targets}, "others": others}
-
-    return {CALLED: called}
+    found = {name: _users(targets) for name, targets in by_services.items()}
+    known = {target for targets in found.values() for target in targets}
+    others = [target for target in _users(by_node) if target not in known]
+    return {"services": {name: targets for name, targets in found.items() if targets}, "others": others}
 
 
 def _users(targets: Iterable[str]) -> list[str]:

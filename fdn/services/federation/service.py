@@ -7,23 +7,18 @@ reads nothing here but values that are replaced whole.
 import asyncio
 import dataclasses
 import logging
-import random
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.calls.caller import Caller
-from fdn.calls.stream_calls import StreamCaller
 from fdn.errors import BadRequest, ConfigError, Denied, Error, NotFound
-from fdn.events.service import Events
 from fdn.events.subscriptions import Subscription
-from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.offers import Offer, decode_offers
 from fdn.messages.payloads import PLAIN
-from fdn.runtime.control_requests import Answer
-from fdn.runtime.facts import Fact
+from fdn.parts import PartOf
 from fdn.runtime.loop_call import run_on
+from fdn.runtime.part import Part
 from fdn.runtime.view import NodeState, View
 from fdn.services.federation.stand_in import StandIn
 from fdn.services.federation.summary import EXPORTS, Asked, Summary, by_cluster, exported, summary
@@ -31,6 +26,7 @@ from fdn.settings import Settings
 from fdn.settings.federation import FederationSettings
 
 if TYPE_CHECKING:
+    from fdn.kernel import Kernel
     from fdn.services.federation.link import Link
 
 __all__ = ("Federation",)
@@ -40,57 +36,26 @@ _PATIENCE_S: Final = 5.0  # for the user's loop, when a link is changed
 _FIELDS: Final = frozenset(field.name for field in dataclasses.fields(FederationSettings))
 
 
-class Federation:
-    """See the module.
+class Federation(Part):
+    """The part that holds this node's links to other clusters."""
 
-    Args:
-        node: Our node id.
-        settings: The node's.
-        caller: Makes calls.
-        streams: Makes calls with streams.
-        view: The members, as the control plane sees them; called there.
-        view_here: The same, as the data plane sees them.
-        announce: Tells the cluster what is offered here, when that has changed.
-        room: How many more bytes what is offered may take.
-    """
-
-    def __init__(
-        self,
-        node: str,
-        settings: Settings,
-        dispatcher: Dispatcher,
-        events: Events,
-        caller: Caller,
-        streams: StreamCaller,
-        loop: asyncio.AbstractEventLoop,
-        rng: random.Random,
-        publish: Callable[[Fact], object],
-        view: Callable[[], View],
-        view_here: Callable[[], View],
-        announce: Callable[[], object],
-        room: Callable[[], int],
-    ) -> None:
-        self.node = node
-        self.cluster = settings.cluster
-        self.loop = loop
-        self.rng = rng
-        self.publish = publish
-        self.caller = caller
-        self.streams = streams
-        self._settings = settings
-        self._dispatcher = dispatcher
-        self._events = events
-        self._view = view
-        self._view_here = view_here
-        self._announce = announce
-        self._room = room
+    def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
+        super().__init__(kernel, declared)
+        self.node = kernel.identity.node
+        self.cluster = kernel.settings.cluster
+        self.loop = kernel.loop
+        self.rng = kernel.rng
+        self.publish = kernel.publish_fact
+        self.caller = kernel.caller
+        self.streams = kernel.streams
+        self._dispatcher = kernel.dispatcher
         self._links: Mapping[str, Link] = {}
         self._offered: dict[str, Link] = {}
         self._ending: set[asyncio.Task[None]] = set()
 
-    def start(self) -> None:
+    def on_ready(self) -> None:
         """Open the links that the settings name."""
-        for name, link in self._settings.federation.items():
+        for name, link in self.kernel.settings.federation.items():
             self._open(name, link)
 
     async def close(self) -> None:
@@ -131,11 +96,11 @@ class Federation:
                     continue
                 self._withdraw(name)
             try:
-                room = self._room() if room is None else room
+                room = self.kernel.offer_bytes_left() if room is None else room
                 room -= len(msgspec.msgpack.encode(offer))
                 if room < 0:
                     raise ConfigError("the record of this node is full", hint="import less")
-                self._dispatcher.add(StandIn(offer, link.relay, self._settings.calls.client_service_calls_max))
+                self._dispatcher.add(StandIn(offer, link.relay, self.kernel.settings.calls.client_service_calls_max))
             except ConfigError as error:
                 refused.append(f"{name} ({error.message})")
                 continue
@@ -145,22 +110,22 @@ class Federation:
             _log.warning("link %s: %d service(s) are not offered here: %s", link.name, len(refused), refused[0])
         link.refused = len(refused)
         if changed:
-            self._announce()
+            self.kernel.publish_offers()
 
     def tell(self, payload: Any) -> Summary:
         """What another cluster is told that asks over a connection of ours."""
-        return self._told(payload, self._view_here())
+        return self._told(payload, self.kernel.view())
 
     def is_member(self, node: str) -> bool:
         """Whether a node belongs to this cluster."""
-        return node in self._view_here().members
+        return node in self.kernel.view().members
 
     async def subscribe(self, pattern: str, queue: str) -> Subscription[Any]:
         """Events for one of the gateways that ask with the same `queue`."""
-        subscription = self._events.add(
+        subscription = self.kernel.events.add(
             pattern, None, queue=queue, policy="drop_oldest", queue_max=None, concurrency=1, decoder=PLAIN
         )
-        await self._events.announced(subscription, None)
+        await self.kernel.events.announced(subscription, None)
         return subscription
 
     def _withdraw(self, name: str) -> None:
@@ -173,14 +138,15 @@ class Federation:
 
     # -- what is asked, on the control plane
 
-    def answers(self) -> dict[str, Answer]:
-        """The system requests, by name."""
-        return {
-            EXPORTS: lambda payload: self._told(payload, self._view()),
-            "fdn.federation.ls": lambda payload: list(self._rows()),
-            "fdn.federation.set": self._set,
-            "fdn.federation.unlink": self._unlink,
-        }
+    async def answer(self, name: str, payload: Any) -> Any:
+        match name:
+            case "fdn.federation.ls":
+                return list(self._rows())
+            case "fdn.federation.set":
+                return await self._set(payload)
+            case "fdn.federation.unlink":
+                return await self._unlink(payload)
+        return self._told(payload, self.kernel.control.view())
 
     def _told(self, payload: Any, view: View) -> Summary:
         try:
@@ -206,7 +172,9 @@ class Federation:
                 "events": link.events,
                 "events_lost": link.events_lost,
                 "settings": dataclasses.asdict(link.settings),
-                "exported": [each.name for each in exported(_offers(self._view()), link.settings, link.cluster)],
+                "exported": [
+                    each.name for each in exported(_offers(self.kernel.control.view()), link.settings, link.cluster)
+                ],
             }
 
     async def _set(self, payload: Any) -> None:

@@ -5,8 +5,7 @@ from the user's loop, it is left out when that does not turn.
 """
 
 import asyncio
-import dataclasses
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any, Final
 
 from fdn.runtime.control_plane import ControlPlane
@@ -28,7 +27,7 @@ def diagnostics(
     loop: asyncio.AbstractEventLoop,
     endpoints: Callable[[], Mapping[str, str]],
     data_stats: Callable[[], DataPlaneStats],
-    work_stats: Callable[[], Mapping[str, Any]],
+    work_stats: Callable[[], Coroutine[Any, Any, Mapping[str, Any]]],
     ping: Callable[[str, Channel, float], Awaitable[None]],
 ) -> dict[str, Answer]:
     """The requests by name.
@@ -38,16 +37,18 @@ def diagnostics(
         loop: The user's.
         endpoints: The advertised ones, by channel.
         data_stats: The data plane's counters; called on the user's loop.
-        work_stats: Counters of what is above it, by part: frozen dataclasses; called on the user's loop.
+        work_stats: Counters of the components and parts above the planes; called on the user's loop.
         ping: Pings a member on `data` or `events`; on the user's loop.
     """
 
     async def channels(payload: Any) -> list[dict[str, Any]]:
         return channel_report(control.stats(), await _asked(loop, data_stats), endpoints(), control.view().members)
 
-    async def work(payload: Any) -> dict[str, Any] | None:
-        parts = await _asked(loop, work_stats)
-        return None if parts is None else {name: dataclasses.asdict(part) for name, part in parts.items()}
+    async def work(payload: Any) -> Mapping[str, Any] | None:
+        try:
+            return await run_on(loop, work_stats, _PATIENCE_S)
+        except TimeoutError:
+            return None
 
     async def stacks(payload: Any) -> list[dict[str, Any]]:
         return await asyncio.to_thread(source_lines, thread_stacks())

@@ -32,7 +32,7 @@ def test_a_gateway_may_call_what_rules_allow_its_key(tmp_path: Path) -> None:
                 with pytest.raises(Denied, match="'shop' may not call 'secret'"):
                     await east.call("west.secret")
             async with fdn.Node(cluster="east", federation={"strange": unknown}) as stranger:
-                link = stranger._federation._links["strange"]
+                link = stranger._parts.get("federation")._links["strange"]
                 await until(lambda: link.state.state == "cut", "it is not let in")
                 with pytest.raises((Unreachable, fdn.NotFound)):
                     await stranger.call("strange.math", [2, 3])

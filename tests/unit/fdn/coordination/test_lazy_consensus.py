@@ -51,10 +51,8 @@ async def test_imports_one_thing_at_a_time(monkeypatch: pytest.MonkeyPatch) -> N
 
     async with Cluster(1) as cluster:
         place = cluster[0]._place
-        monkeypatch.setattr(
-            "fdn.coordination.lazy_consensus.importlib", types.SimpleNamespace(import_module=import_slowly)
-        )
-        await asyncio.gather(place.seat(), place.leaderless())
+        monkeypatch.setattr("fdn.parts.importlib", types.SimpleNamespace(import_module=import_slowly))
+        await asyncio.gather(place.seat(), cluster[0]._parts.load("leaderless"))
     assert most == 1
 
 

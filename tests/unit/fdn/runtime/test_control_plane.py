@@ -883,11 +883,8 @@ async def test_nobody_else_speaks_for_this_node_to_itself():
         def on_view(self, view: View) -> None:
             pass
 
-        def decide(self, key: str, value: str, timeout_s: float, done: Any) -> None:
-            pass
-
     plane = Plane(MemoryNetwork()).start()
-    plane.control.guest = Guest()
+    plane.control.guests.append(Guest())
     for name in ("me", "other"):
         dialled = await plane.heard_from(identity(name), channel=COORDINATION)
         dialled.connection.send_exempt(core("fdn.consensus", b"\xc0"))

@@ -26,10 +26,10 @@ async def _start(**settings: Any) -> None:
 def test_a_library_that_is_missing_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     real = builtins.__import__
 
-    def without(name: str, *more: Any) -> Any:
+    def without(name: str, *more: Any, **named: Any) -> Any:
         if name.startswith("fdn.services.dns."):
             raise ModuleNotFoundError("No module named 'dns'", name="dns")
-        return real(name, *more)
+        return real(name, *more, **named)
 
     monkeypatch.setattr(builtins, "__import__", without)
     with pytest.raises(fdn.ConfigError, match=r"dns needs dns, which is not installed.*clone\[http\]"):

@@ -15,9 +15,7 @@ def test_both_sides_of_a_partition_go_on_and_end_up_equal(topology):
     async def main():
         async with Cluster(4, topology=topology) as cluster:
             await cluster[0].eventual.counter("visits").add()
-            await until(
-                lambda: all(node._place._ready_leaderless() for node in cluster.nodes), "all have heard of it", 5
-            )
+            await until(lambda: all(node._parts.get("leaderless") for node in cluster.nodes), "all have heard of it", 5)
             cluster.partition([0])
             await cluster.advance(1)
             for node in cluster.nodes:
@@ -28,7 +26,7 @@ def test_both_sides_of_a_partition_go_on_and_end_up_equal(topology):
             await cluster.advance(1)
             assert [await node.eventual.counter("visits").value() for node in cluster.nodes] == [11, 31, 31, 31]
             cluster.heal()
-            parts = [await node._place.leaderless() for node in cluster.nodes]
+            parts = [await node._parts.load("leaderless") for node in cluster.nodes]
             await until(lambda: len({part.eventual.root() for part in parts}) == 1, "all hold the same", 60)
             for node in cluster.nodes:
                 assert await node.eventual.counter("visits").value() == 41
@@ -67,7 +65,7 @@ async def test_nobody_writes_in_the_name_of_the_future(caplog: pytest.LogCapture
     async with Cluster(2) as cluster:
         await cluster[0].eventual.map("m").put("a", b"true")
         await cluster.advance(1)
-        eventual = (await cluster[0]._place.leaderless()).eventual
+        eventual = (await cluster[0]._parts.load("leaderless")).eventual
         [entry] = eventual._replica._core._entries.values()
         for time in (2**63 - 1, 1 << 61):
             lie = Entry(entry.key, (time, 0), b"for ever")

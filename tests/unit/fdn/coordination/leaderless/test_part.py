@@ -10,13 +10,13 @@ from fdn.testing import Cluster, virtual
 async def test_nothing_begins_before_somebody_wants_it():
     async with Cluster(2) as cluster:
         await cluster.advance(5)
-        assert all(node._place._ready_leaderless() is None for node in cluster.nodes)
+        assert all(node._parts.get("leaderless") is None for node in cluster.nodes)
 
 
 @virtual
 async def test_answers_clients_in_plain_values():
     async with Cluster(1) as cluster:
-        part = await cluster[0]._place.leaderless()
+        part = await cluster[0]._parts.load("leaderless")
         quorum = {"name": "r", "key": "k", "replicas": ["n1"]}
         version = await part.answer("fdn.quorum.write", quorum | {"value": "text"})
         found = await part.answer("fdn.quorum.read", quorum)
@@ -31,7 +31,7 @@ async def test_answers_clients_in_plain_values():
 @virtual
 async def test_a_disk_that_fails_promises_nothing():
     async with Cluster(1) as cluster:
-        part = await cluster[0]._place.leaderless()
+        part = await cluster[0]._parts.load("leaderless")
         assert part._thread is not None
         storage = part._thread._storage
         assert isinstance(storage, CopyStorage)

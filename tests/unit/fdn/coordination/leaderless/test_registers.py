@@ -56,13 +56,13 @@ async def test_others_stand_in_and_hand_over():
         cluster.kill("n3")
         sloppy = cluster[0].quorum("carts", THREE, sloppy=True)
         await sloppy.write("a", b"1")
-        kept = [(await node._place.leaderless()).registers.hint_count for node in (cluster[3], cluster[4])]
+        kept = [(await node._parts.load("leaderless")).registers.hint_count for node in (cluster[3], cluster[4])]
         assert sum(kept) >= 1
         for name in ("n2", "n3"):
             await cluster.start(name)
         await cluster.settle()
         await cluster.advance(5)
-        assert [(await node._place.leaderless()).registers.hint_count for node in cluster.nodes] == [0] * 5
+        assert [(await node._parts.load("leaderless")).registers.hint_count for node in cluster.nodes] == [0] * 5
         row = await cluster[4].quorum("carts", THREE, r=3, w=1).read("a")
         assert row is not None
         assert len({*row.said.values()}) == 1, "each replica holds it by itself"
@@ -83,10 +83,10 @@ async def test_refuses_what_does_not_fit():
             await node.quorum("carts", THREE).write("b", b"", timeout=1)
         assert "1 keys already" in failed.value.hint
         with pytest.raises(Overloaded):
-            await (await node._place.leaderless()).answer(
+            await (await node._parts.load("leaderless")).answer(
                 "fdn.quorum.store", {"key": "c", "stamp": [1, 1], "value": b""}
             )
         with pytest.raises(BadRequest):
-            await (await node._place.leaderless()).answer(
+            await (await node._parts.load("leaderless")).answer(
                 "fdn.quorum.store", {"key": "a", "stamp": [2**63, 1], "value": b""}
             )

@@ -81,6 +81,6 @@ async def test_when_nobody_is_connected_any_more_the_link_is_cut(monkeypatch: py
             await west.withdraw(name)
         with pytest.raises((Unreachable, fdn.Cancelled)):
             await under_way
-        await until(lambda: west._federation._links["east"].state.state == "cut", "it is noticed")
+        await until(lambda: west._parts.get("federation")._links["east"].state.state == "cut", "it is noticed")
         with pytest.raises(Unreachable, match="no gateway of cluster 'east' has a connection to this one"):
             await west.call("east.math.add", [2, 3])

@@ -49,7 +49,7 @@ async def test_a_cut_is_noticed_named_and_healed(monkeypatch: pytest.MonkeyPatch
         assert (instance.health, instance.note) == ("critical", "the link to cluster west is cut")
         world.cut.clear()
         healed_at = loop.time()
-        await until(lambda: gate._federation._links["west"].state.state == "up", "it heals")
+        await until(lambda: gate._parts.get("federation")._links["west"].state.state == "up", "it heals")
         assert loop.time() - healed_at < 7  # the longest pause, and one answer
         await asyncio.sleep(0.1)
         assert await caller.call("west.where") == "w1"
@@ -79,7 +79,7 @@ async def test_members_come_before_other_clusters_and_nothing_goes_in_circles(mo
         open_to_all = {"exports": [">"], "same_names": True, "transit": True}
         west = await world.start("west", "w1", east={**open_to_all})
         east = await world.start("east", "e1", app(), west={**open_to_all, "gateways": ["w1"]})
-        await west._federation._set({"name": "east", "new": False, "gateways": ["memory://e1"]})
+        await west._parts.get("federation")._set({"name": "east", "new": False, "gateways": ["memory://e1"]})
         await until(lambda: offers(west, "where"), "the west has it from the east")
         assert await west.call("where") == "e1"
         late = await world.start("west", "w2", app())
@@ -109,8 +109,10 @@ async def test_what_comes_from_one_cluster_goes_on_to_another_only_where_it_may(
             told = await anext(news)
             assert (told.subject, told.payload, told.clusters) == ("news.two", 2, ("a", "b"))
             assert [(await anext(all_of_it)).subject for _ in range(2)] == ["own.one", "news.two"]
-            await middle._federation._set({"name": "c", "new": False, "transit": False})
-            await until(lambda: middle._federation._links["c"].state.state == "up", "the link is there again")
+            await middle._parts.get("federation")._set({"name": "c", "new": False, "transit": False})
+            await until(
+                lambda: middle._parts.get("federation")._links["c"].state.state == "up", "the link is there again"
+            )
             with pytest.raises((Denied, NotFound)):
                 await near.call("b.c.where")
             await near.publish("news.three", 3)
@@ -125,7 +127,7 @@ async def test_what_is_new_goes_elsewhere_when_the_gateway_over_there_will_stop(
         nodes = {name: await world.start("west", name, app(), east={"exports": ["where"]}) for name in ("w1", "w2")}
         gate = await world.start("east", "e1", west={"gateways": ["w1", "w2"]})
         await until(lambda: offers(gate, "west.where"), "it is offered")
-        link = gate._federation._links["west"]
+        link = gate._parts.get("federation")._links["west"]
         before = link.state.gateway
         await nodes["w1" if "w1" in before else "w2"].drain()
         await gate.call("west.where")

@@ -63,7 +63,7 @@ async def test_what_a_gateway_serves_itself_it_does_not_import(monkeypatch: pyte
     async with World(monkeypatch) as world:
         await world.start("west", "w1", app, east={"exports": [">"]})
         east = await world.start("east", "e1", app, west={"gateways": ["w1"], "same_names": True})
-        await until(lambda: east._federation._links["west"].state.state == "up", "the link is up")
+        await until(lambda: east._parts.get("federation")._links["west"].state.state == "up", "the link is up")
         (own,) = east.registry.instances("math")
         assert own.beyond is None
         assert await east.call("math.add", [2, 3]) == 5

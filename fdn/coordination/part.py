@@ -1,0 +1,47 @@
+"""Consensus as a part of a node: the key-value store, sessions, claims, and the Raft group under them."""
+
+import random
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from fdn.coordination.member import ConsensusMember
+from fdn.parts import PartOf
+from fdn.runtime.part import Part
+from fdn.runtime.view import View
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("ConsensusPart",)
+
+
+class ConsensusPart(Part):
+    """Runs this node's `ConsensusMember` on the control plane."""
+
+    def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
+        super().__init__(kernel, declared)
+        rng = random.Random(kernel.rng.getrandbits(64))
+        self._member = ConsensusMember(kernel.consensus, kernel.host.loop, rng, kernel.boottime)
+
+    async def start(self) -> None:
+        await self._member.start()
+        self.kernel.consensus.awake = self._member
+
+    async def leave(self) -> None:
+        await self._member.leave()
+
+    async def close(self) -> None:
+        await self._member.close()
+
+    def on_view(self, view: View) -> None:
+        self._member.on_view()
+
+    async def answer(self, name: str, payload: Any) -> Any:
+        return await self._member.answer(name, payload)
+
+    def on_message(self, sender: str, protocol: str, body: msgspec.Raw | bytearray) -> None:
+        self._member.on_message(sender, protocol, body)
+
+    def on_lost(self, node: str, detail: str) -> None:
+        self._member.on_lost(node, detail)

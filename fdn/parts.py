@@ -1,0 +1,123 @@
+"""The list of a node's parts. Each entry is data, so that a part's code is imported only at its first use.
+
+`docs/explanation/parts.md` describes how to add a part. This module is not public API.
+"""
+
+import importlib
+from collections.abc import Callable, Mapping
+from typing import Any, Final, Literal, NamedTuple
+
+__all__ = ("ADMIN", "FREE", "PARTS", "PartOf", "Permission", "resolve")
+
+
+class Permission(NamedTuple):
+    """The access rule that a system request needs in a cluster with keys.
+
+    Attributes:
+        act: One of `fdn.keys.rules.ACTS`. Empty admits every authorised key.
+        subject: What the act is done to. `{field}` inserts a field of the payload, and `<name>` selects a reader in
+            `fdn.keys.acts`. Empty means the request's name without `fdn.`.
+    """
+
+    act: str
+    subject: str = ""
+
+
+class PartOf(NamedTuple):
+    """The declaration of one part.
+
+    Attributes:
+        name: The part's key in stats, drain reports and the gossiped record.
+        module: The part's subclass of `fdn.runtime.part.Part`, as `module:Class`.
+        plane: The loop that the part runs on: `data` is the user's loop, `control` is the control plane's.
+        needed: Gets the `fdn.kernel.Kernel`, and returns whether the part starts with the node.
+        settings: Keys of `Settings` that configure the part. A `module:Class` entry adds the section `name`.
+        commands: Subcommands of `fdn`: name to module and one line of help.
+        requests: System requests, each with its permission.
+        routes: HTTP paths, each with its role. A path that ends with `/` is a prefix.
+        protocols: Names of the part's messages between control planes.
+        record_bytes_max: Bytes reserved for the part in the node's gossiped record.
+        drains_before: The kernel's drain stage that waits for this part. Empty means that the part does not drain.
+        owns: Packages and modules of the part. Empty means the package of `module`.
+        exports: Modules of the part that other parts may import.
+    """
+
+    name: str
+    module: str
+    plane: Literal["data", "control"] = "data"
+    needed: Callable[[Any], object] = lambda kernel: False
+    settings: tuple[str, ...] = ()
+    commands: Mapping[str, tuple[str, str]] = {}
+    requests: Mapping[str, Permission] = {}
+    routes: Mapping[str, Literal["public", "reader", "operator"]] = {}
+    protocols: tuple[str, ...] = ()
+    record_bytes_max: int = 0
+    drains_before: Literal["", "calls", "clients", "events", "deliveries", "sends"] = ""
+    owns: tuple[str, ...] = ()
+    exports: tuple[str, ...] = ()
+
+
+def resolve(reference: str) -> Any:
+    """Import the object that a `module:name` reference in the list names."""
+    module, _, name = reference.partition(":")
+    return getattr(importlib.import_module(module), name)
+
+
+def _each(prefix: str, names: str, permission: Permission) -> dict[str, Permission]:
+    return {f"{prefix}.{name}": permission for name in names.split()}
+
+
+FREE: Final = Permission("")
+ADMIN: Final = Permission("admin")
+
+# Parts close in reverse order. List a part after the parts that it uses.
+PARTS: Final = [
+    PartOf(
+        "consensus",
+        "fdn.coordination.part:ConsensusPart",
+        plane="control",
+        needed=lambda kernel: kernel.identity.has_log or kernel.settings.expect,
+        settings=("expect", "consensus"),
+        requests={
+            "fdn.kv.get": Permission("read", "<key>"),
+            "fdn.kv.watch": Permission("read", "<prefix>"),
+            "fdn.kv.txn": Permission("write", "<transaction>"),
+            **_each("fdn.session", "open renew close", Permission("hold", "<session>")),
+            **_each("fdn.line", "enter wait leave tell push resize look", Permission("hold", "<claim>")),
+            **_each("fdn.raft", "change digest peers snapshot status transfer", ADMIN),
+        },
+        protocols=("fdn.raft", "fdn.consensus", "fdn.detour", "fdn.acknowledged"),
+        exports=("fdn.coordination.singleton_timer",),
+    ),
+    PartOf(
+        "leaderless",
+        "fdn.coordination.leaderless.part:LeaderlessPart",
+        plane="control",
+        needed=lambda kernel: kernel.identity.has_copies,
+        settings=("replicas",),
+        requests={
+            **_each("fdn", "quorum.read eventual.read", Permission("read", "<object>")),
+            **_each("fdn", "quorum.write eventual.change", Permission("write", "<object>")),
+            **_each("fdn", "quorum.load quorum.store eventual.root", ADMIN),
+        },
+        protocols=("fdn.eventual",),
+        owns=("fdn.coordination.leaderless", "fdn.coordination.eventual", "fdn.coordination.quorum"),
+    ),
+    PartOf(
+        "federation",
+        "fdn.services.federation.service:Federation",
+        needed=lambda kernel: kernel.settings.federation,
+        settings=("federation",),
+        requests={"fdn.federation.exports": FREE, **_each("fdn.federation", "ls set unlink", ADMIN)},
+    ),
+    PartOf("dependencies", "fdn.services.dependencies.service:DependenciesPart", requests={"fdn.node.called": ADMIN}),
+    PartOf("timers", "fdn.services.timers.part:TimersPart", drains_before="calls"),
+    PartOf(
+        "http_dns",
+        "fdn.services.http_dns:HttpDns",
+        needed=lambda kernel: kernel.settings.http or kernel.settings.dns,
+        settings=("http", "dns", "open_catalog"),
+        routes={"/livez": "public", "/readyz": "public", "/sd": "public", "/v1/": "public"},
+        owns=("fdn.services.http_dns", "fdn.services.http", "fdn.services.dns", "fdn.services.catalog"),
+    ),
+]

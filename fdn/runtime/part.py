@@ -1,0 +1,91 @@
+"""The base class of a node's parts. `fdn.parts` declares them, and `fdn.runtime.part_host` runs them."""
+
+from typing import TYPE_CHECKING, Any
+
+from fdn.errors import NotFound, Overloaded
+
+if TYPE_CHECKING:
+    import msgspec
+
+    from fdn.kernel import Kernel
+    from fdn.parts import PartOf
+    from fdn.runtime.view import View
+
+__all__ = ("Part",)
+
+
+class Part:
+    """One feature of a node. Every method has a default.
+
+    The constructor runs on the control plane's loop and only stores values. Acquire resources in `start`.
+    """
+
+    def __init__(self, kernel: "Kernel", declared: "PartOf") -> None:
+        self.kernel = kernel
+        self.declared = declared
+
+    # -- called on the loop of the part's plane
+
+    async def start(self) -> None:
+        """Acquire resources. A part that is `needed` starts before the node joins a cluster."""
+
+    def on_ready(self) -> None:
+        """Begin the part's own work. The node has joined, entered its lifespans and offered its services."""
+
+    def on_view(self, view: "View") -> None:
+        """Take the current members and their records: once after `start`, then after each change."""
+
+    async def drain(self) -> None:
+        """Begin no new work, and return when the work under way has ended."""
+
+    async def leave(self) -> None:
+        """Hand responsibilities over. The node has drained, and its links are still open."""
+
+    async def close(self) -> None:
+        """Release all resources. The host also calls this after a `start` that failed."""
+
+    def stats(self) -> Any:
+        """Return the part's counters as a frozen dataclass, or None."""
+
+    # -- called on the control plane's loop, so also while user code blocks the user's loop
+
+    async def answer(self, name: str, payload: Any) -> Any:
+        """Answer one of the declared system requests. The caller's permission has been checked."""
+        raise NotFound(f"part {self.declared.name} does not implement the request {name}")
+
+    def on_message(self, sender: str, protocol: str, body: "msgspec.Raw | bytearray") -> None:
+        """Take a member's message in one of the declared protocols."""
+
+    def on_lost(self, node: str, detail: str) -> None:
+        """Note that a connection to a member has ended, or that the member is dead."""
+
+    # -- called on the user's loop
+
+    async def answer_http(self, route: str, request: Any) -> Any:
+        """Answer an aiohttp request to a declared route, with an aiohttp response or a value to send as JSON."""
+        raise NotFound(f"part {self.declared.name} does not implement the route {route}")
+
+    def unfinished(self) -> int:
+        """Return the number of jobs that `drain` waits for."""
+        return 0
+
+    # -- for subclasses, on either loop
+
+    def publish_record(self, data: bytes) -> None:
+        """Gossip `data` as this part's bytes in the node's record. Empty bytes withdraw them.
+
+        Raises:
+            Overloaded: `data` is longer than the declared `record_bytes_max`.
+        """
+        name, limit = self.declared.name, self.declared.record_bytes_max
+        if len(data) > limit:
+            raise Overloaded(
+                f"part {name} gossips {len(data)} bytes; its record_bytes_max is {limit}",
+                hint="gossip a digest, and fetch the data with a request",
+            )
+        self.kernel.host.post(self.kernel.control.publish_part, name, bytes(data))
+
+    def records(self, view: "View") -> dict[str, bytes]:
+        """Return the bytes that this part gossips on each living member, by node id."""
+        name = self.declared.name
+        return {node: parts[name] for node, parts in view.parts.items() if name in parts}

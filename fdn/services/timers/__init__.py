@@ -1,0 +1,3 @@
+"""Timers: functions that a node runs on a schedule."""
+
+__all__ = ()
