@@ -13,7 +13,7 @@ from fdn.consensus.identity import NodeId
 from fdn.coordination.group import Group
 from fdn.coordination.lazy_consensus import LazyConsensus
 from fdn.errors import Error
-from fdn.runtime.view import Member
+from fdn.runtime.view import Member, NodeState
 from fdn.settings import ConsensusSettings
 
 __all__ = ("CHANGE_S", "AutopilotDriver", "candidates")
@@ -63,6 +63,9 @@ class AutopilotDriver:
             return
         status = self._group.status()
         known = candidates(self._place.members, self._place.foreign, status.configuration.members)
+        for node, member in self._place.members.items():
+            if member.state is NodeState.DRAINING and node not in status.configuration.voters:
+                known.pop(NodeId(node), None)  # a stopping node must not gain a vote
         plan = self._autopilot.decide(status, known, self._loop.time())
         if plan is not None:
             _log.info("consensus: %s", plan.reason)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from fdn.coordination.founding.service import Founding
 from fdn.errors import Error
 from fdn.runtime.control_plane import ControlPlane
 from fdn.runtime.control_requests import Answer
@@ -35,6 +36,7 @@ class LazyConsensus:
 
     Attributes:
         awake: This node's consensus member, once the part has started.
+        founding: Decides whether this node founds the group.
         members: The cluster, by node id.
         foreign: Members that belong to a cluster with another id.
         restrict: Why a member may not do an act to something; None for who may do everything. Without it all may.
@@ -54,6 +56,9 @@ class LazyConsensus:
         self.members: dict[str, Member] = {}
         self.foreign: set[str] = set()
         self.restrict: Callable[[str], Callable[[str, str], Error | None] | None] | None = None
+        self.founding = Founding(
+            settings, identity, loop, lambda: self.stand(*self._stood), lambda text: self.report("two_groups", text)
+        )
         self._loop = loop
         self._load = load
         self._problems: dict[str, str] = {}
@@ -63,6 +68,8 @@ class LazyConsensus:
 
     def start(self) -> None:
         """Gossip this node's standing, and follow the views of the control plane."""
+        self.control.links.watch_rivals(self.founding.on_rival)
+        self.founding.start(self.control.view().members)
         self.stand()
         self.control.guests.append(self)
         self.control.decider = self.decide
@@ -96,6 +103,7 @@ class LazyConsensus:
 
     def close(self) -> None:
         """Cancel the tasks that wait for consensus. Idempotent."""
+        self.founding.close()
         for task in self._tasks:
             task.cancel()
 
@@ -121,7 +129,7 @@ class LazyConsensus:
                 role=role,
                 term=term,
                 voters=voters,
-                founds=not settings.joins and not settings.expect and not settings.consensus.witness,
+                founds=self.founding.may_found,
                 expect=settings.expect,
                 aside=self.identity.aside,
                 storage="memory" if self.identity.folder is None else "disk",
@@ -143,6 +151,7 @@ class LazyConsensus:
     def on_view(self, view: View) -> None:
         """Adopt the cluster id that members gossip, and note the members that gossip another one."""
         self.members = dict(view.members)
+        self.founding.on_view(self.members)
         for member in view.members.values():
             said = "" if member.standing is None else member.standing.cluster_id
             if said and said != self.identity.cluster_id and member.status in ("alive", "suspect"):
@@ -169,11 +178,6 @@ class LazyConsensus:
         if not mine:
             self.identity.belong(cluster_id, self.identity.has_log)
             self.stand()
-        elif member.node not in self.foreign:
+        else:
             self.foreign.add(member.node)
-            _log.error(
-                "node %s belongs to the cluster with id %s, this one to %s: two that have begun do not merge",
-                member.name,
-                cluster_id,
-                mine,
-            )
+            self.founding.on_rival(member.name, cluster_id)

@@ -1,23 +1,15 @@
 """This node's seat in consensus: when it begins, who holds the log, who leads, and the way there.
 
-Nothing of it runs, and little is imported, before somebody wants it. It begins in one of three ways:
-
-- A node that was started without anybody to join founds a group of one when consensus is first used anywhere in its
-  cluster. Of several such nodes the one whose id comes first does.
-- Nodes with `expect=N` wait until N of them have met; the one whose id comes first founds, and makes the others voters.
-- A node that holds a log goes on with it.
-
-A node that was given somebody to join never founds: it would split the cluster when it is merely cut off. Founding
-mints the cluster's id, which all members take over and keep; those with different ones refuse each other. From then on
-the leader's autopilot decides who else holds the log. A member begins to hold it when the leader first writes to it.
+`fdn.coordination.founding.rule` decides which node founds the group; a node that holds a log continues with it. The
+leader's autopilot chooses the other holders. A member opens its log when the leader first writes to it.
 """
 
 import asyncio
 import contextlib
 import logging
 import random
-import secrets
-from collections.abc import Callable, Iterable, Sequence
+import time
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -30,7 +22,9 @@ from fdn.consensus.storage import MemoryStorage, Opened, SqliteStorage, Storage,
 from fdn.coordination.autopilot_driver import CHANGE_S, AutopilotDriver
 from fdn.coordination.claim_requests import ClaimRequests
 from fdn.coordination.copying import NewsTeller
+from fdn.coordination.departure import change_before_stop, give_up_vote
 from fdn.coordination.detours import DETOUR, Detours
+from fdn.coordination.founding.rivals import new_cluster_id
 from fdn.coordination.group import Group, state_of
 from fdn.coordination.keys_copy import KeysCopy
 from fdn.coordination.kv_requests import KvRequests
@@ -52,12 +46,14 @@ from fdn.coordination.raft_requests import RaftRequests
 from fdn.coordination.requester import Requester
 from fdn.coordination.responder import Responder
 from fdn.coordination.splitting import send_fitting
+from fdn.coordination.voter_probes import VoterProbes
 from fdn.errors import BadRequest, ConfigError, Error, NotLeader, to_wire
 from fdn.keys.rules import beginning
 from fdn.messages.reporting import FailureLog
 from fdn.runtime.facts import LeaderChanged
 from fdn.runtime.identity import LOG_FOLDER
 from fdn.runtime.storage_thread import StorageThread
+from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope
 
 __all__ = ("ConsensusMember",)
@@ -65,6 +61,7 @@ __all__ = ("ConsensusMember",)
 _log = logging.getLogger("fdn.coordination.seat")
 _LEASE_BEATS: Final = 2  # so that it holds until the next heartbeat is answered, however late that is
 _GOODBYE_S: Final = 0.5
+_VOLATILE: Final = "; if they have ended without a data_dir, stop all nodes and start them again"
 
 
 class ConsensusMember:
@@ -116,6 +113,12 @@ class ConsensusMember:
             is_well=self._control.is_well,
         )
         self._detours = Detours(place, loop, rng, self.on_message, self.asker.on_lost)
+        self._probes = VoterProbes(
+            lambda node, timeout_s: self._control.ping(node, Channel.COORDINATION, timeout_s),
+            loop,
+            2 * own.election_timeout_s,
+        )
+        self.asker.on_overdue = lambda: self._probes.probe(self._known_voters())
         self._copy = KeysCopy(self.asker.ask, loop, rng, own.copy_bytes_max, self._stand_soon)
         self._copiers: tuple[str, ...] = ()  # who wants to hear what is committed
         self._teller: NewsTeller | None = None
@@ -136,19 +139,28 @@ class ConsensusMember:
             await self._open(Configuration())
 
     async def leave(self) -> None:
-        """Hand leadership over and end the session, while there is still a way to the others."""
+        """End the sessions, then give up vote and leadership, while the other members can still be reached."""
+        await self.leases.close()
+        await self.asker.close()
+        timeout_s = self._settings.stop_timeout_s / 2
+        await give_up_vote(self._change_before_stop, lambda it: self.answer("fdn.raft.change", it), timeout_s)
         group = self.group
         if group is not None and group.status().role is Role.LEADER and len(group.status().configuration.voters) > 1:
             with contextlib.suppress(Error):  # they will find out
                 await group.transfer(None, _GOODBYE_S)
-        await self.leases.close()
-        await self.asker.close()
+
+    def _change_before_stop(self) -> dict[str, str]:
+        if self.group is None:
+            return {}
+        known = Configuration(tuple(map(NodeId, self._voters))) if self._is_witness() else self.group.configuration
+        return change_before_stop(self._me, known, self._place.members)
 
     async def close(self) -> None:
         """Let go of everything. Idempotent."""
         self._closed = True
         await self._copy.close()
         await self.asker.close()
+        await self._probes.close()
         self._detours.close()
         if self._teller is not None:
             self._teller.close()
@@ -295,21 +307,20 @@ class ConsensusMember:
 
     def why_not(self) -> str:
         """See `fdn.coordination.requester.LeaderRoutes`."""
-        voters: Iterable[str] = self._voters
-        if self.group is not None and self.group.configuration.voters and not self._is_witness():
-            voters = self.group.configuration.voters
+        voters = self._known_voters()
         if voters:
-            missing = [self.name_of(node) for node in voters if not self._is_up(node)]
+            missing = [self.name_of(node) for node in voters if not self._is_up(node) or self._probes.is_silent(node)]
             everybody = ", ".join(map(self.name_of, voters))
             if missing:
-                return f"{', '.join(missing)} of the voters {everybody} cannot be reached"
+                advice = _VOLATILE if self._identity.folder is None and 2 * len(missing) >= len(voters) else ""
+                return f"{', '.join(missing)} of the voters {everybody} cannot be reached{advice}"
             return "" if self.leader() else f"none of the voters {everybody} leads"
-        if self._settings.expect:
-            met = ", ".join(sorted(self.name_of(node) for node in self._expecting()))
-            return f"it begins when {self._settings.expect} nodes with expect={self._settings.expect} have met: {met}"
-        if self._identity.cluster_id:
-            return f"nobody who holds the log of cluster {self._identity.cluster_id} can be reached"
-        return "it has not begun: that takes a node which was started without anybody to join, or expect=N on N nodes"
+        return self._place.founding.decide().reason
+
+    def _known_voters(self) -> Sequence[str]:
+        if self.group is not None and self.group.configuration.voters and not self._is_witness():
+            return sorted({*self.group.configuration.voters, *self.group.configuration.outgoing})
+        return self._voters
 
     def begin(self) -> None:
         """See `fdn.coordination.requester.LeaderRoutes`."""
@@ -322,33 +333,12 @@ class ConsensusMember:
     def _found_if_due(self) -> None:
         if self._opening is not None or self._identity.cluster_id or self._closed:
             return
-        if self._settings.expect:
-            expecting = self._expecting()
-            with_data = [node for node in expecting if not self.is_to_witness(node)]
-            if len(expecting) >= self._settings.expect and min(with_data, default="") == self._me:
-                self._spawn_found(with_data)  # a witness follows, if it is of use
-            return
-        able = [
-            member.node
-            for member in self._place.members.values()
-            if member.standing is not None and member.standing.founds and self._is_up(member.node)
-        ]
-        if able and min(able) == self._me:
-            self._spawn_found([self._me])
-        elif able:
-            self._control.send(min(able), PROTOCOL, encode(Questions(())))  # which says that it is wanted
-
-    def _expecting(self) -> list[str]:
-        wanted = self._settings.expect
-        return [
-            member.node
-            for member in self._place.members.values()
-            if member.standing is not None and member.standing.expect == wanted and self._is_up(member.node)
-        ]
-
-    def _spawn_found(self, members: Sequence[str]) -> None:
-        self._opening = self._loop.create_task(self._found(members))
-        self._opening.add_done_callback(self._on_opened)
+        decision = self._place.founding.decide()
+        if decision.voters:
+            self._opening = self._loop.create_task(self._found(decision.voters))
+            self._opening.add_done_callback(self._on_opened)
+        elif decision.founder:
+            self._control.send(decision.founder, PROTOCOL, encode(Questions(())))  # an empty batch asks it to found
 
     async def _found(self, members: Sequence[str]) -> None:
         self._is_announced = len(members) == 1
@@ -397,7 +387,7 @@ class ConsensusMember:
                 )
             state = await _state_of(thread, opened, self._loop)
             # The id before the first vote: nobody who has forgotten his log may take part under the same name.
-            cluster_id = self._identity.cluster_id or (secrets.token_hex(8) if founding.voters else "")
+            cluster_id = self._identity.cluster_id or (new_cluster_id(time.time()) if founding.voters else "")
             self._identity.belong(cluster_id, folder is not None)
         except BaseException as error:
             await thread.close()

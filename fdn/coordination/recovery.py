@@ -4,7 +4,7 @@ See `fdn.consensus.recovery` for what is lost, and what may turn out to have bee
 """
 
 import dataclasses
-import secrets
+import time
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
@@ -14,6 +14,7 @@ from fdn.consensus.identity import LogIndex, NodeId, Term
 from fdn.consensus.raft import Configuration, Snapshot
 from fdn.consensus.recovery import Survivor, choose, survey
 from fdn.consensus.storage import SqliteStorage, StorageError
+from fdn.coordination.founding.rivals import new_cluster_id
 from fdn.errors import ConfigError
 from fdn.runtime.identity import LOG_FOLDER, NodeIdentity, visit
 
@@ -92,7 +93,7 @@ def recover_from(remnant: Remnant) -> str:
     Raises:
         ConfigError: It cannot be written.
     """
-    cluster_id = secrets.token_hex(8)
+    cluster_id = new_cluster_id(time.time(), recovered=True)
     try:
         remnant.identity.belong(cluster_id, has_log=True)
         remnant.storage.refound()

@@ -33,6 +33,7 @@ __all__ = ("Done", "LeaderRoutes", "Requester", "error_of", "new_handle", "settl
 _log = logging.getLogger("fdn.coordination.asker")
 _LOOK_S: Final = 0.05  # between two looks at what is unanswered
 _ASK_AGAIN_S: Final = 1.0  # without an answer from one that seems to lead: the question, or the answer, was lost
+_OVERDUE_S: Final = 0.2
 _HINTS_MAX: Final = 3  # that one question follows without a pause
 _ASKED_ANYBODY: Final = frozenset({Ask.LOCAL_READ, Ask.WATCH, Ask.COPY})  # whoever holds the log can answer
 _RENEWALS: Final = 3  # of a session within its time
@@ -75,6 +76,11 @@ class _Asked:
         self.sent_at = 0.0
         self.times = 0
 
+    def is_overdue(self, now: float) -> bool:
+        if self.sent_to and self.patience_s == math.inf:
+            return self.ends_at - now < _ASK_AGAIN_S
+        return self.times > 1 or now - self.sent_at > _OVERDUE_S
+
 
 class Requester:
     """See the module. It belongs to the control plane's loop.
@@ -87,6 +93,7 @@ class Requester:
 
     Attributes:
         on_told: Called behind the `done`s of answers that came together.
+        on_overdue: Called every 50 ms while an answer is overdue.
     """
 
     def __init__(
@@ -116,6 +123,8 @@ class Requester:
         self._renewal: asyncio.TimerHandle | None = None
         self._closed = False
         self.on_told: Callable[[], None] = lambda: None
+        self.on_overdue: Callable[[], None] = lambda: None
+        self._logged = ""  # the reason of the latest `NoQuorum`
 
     # -- what is asked
 
@@ -207,6 +216,7 @@ class Requester:
         leader = self._ways.leader()
         self._hint = ""
         if leader:
+            self._logged = ""
             moved = [it for it in self._asked.values() if it.sent_to != leader]
             self._send([it for it in moved if not it.sent_to or it.question.about not in _ASKED_ANYBODY])
 
@@ -281,6 +291,8 @@ class Requester:
             self._held.remove(held)
             held[2](self.late(False))
         self._send([it for it in self._asked.values() if not it.sent_to or now - it.sent_at > it.patience_s])
+        if any(it.is_overdue(now) for it in self._asked.values()):
+            self.on_overdue()
         if self._asked or self._held:
             self._look_later()
 
@@ -293,6 +305,9 @@ class Requester:
         why_not = self._ways.why_not()
         hint = "it may yet be carried out" if maybe else "nothing was done"
         if why_not:
+            if why_not != self._logged:
+                self._logged = why_not
+                _log.warning("requests to consensus fail: %s", why_not)
             error: Error = NoQuorum(f"no majority answers: {why_not}", hint=hint, maybe_carried_out=maybe)
         else:
             error = DeadlineExceeded("consensus did not answer in time", hint=hint, maybe_carried_out=maybe)

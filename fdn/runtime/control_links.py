@@ -116,6 +116,10 @@ class ControlLinks:
             listener.close()
         self._listeners.clear()
 
+    def watch_rivals(self, on_rival: Callable[[str, str], None]) -> None:
+        """Report name and cluster id of each node whose handshake fails because it has another cluster id."""
+        self._greeter.on_rival = on_rival
+
     # -- what the overlay and the healer want
 
     def connect(self, node: str, endpoints: Mapping[str, str]) -> None:
@@ -385,6 +389,8 @@ class ControlLinks:
 
     def on_link_refused(self, link: Link, refused: Refused) -> None:
         self._publish(HandshakeRefused(self._loop.time(), link.endpoint, refused.code, refused.reason, inbound=False))
+        if refused.cluster_id:
+            self._greeter.on_rival(refused.name, refused.cluster_id)
         if not link.peer:
             self._dials.pop(link.endpoint, None)
             link.close()

@@ -52,6 +52,7 @@ class Greeter:
 
     Attributes:
         cluster_id: See `Hello`; nobody with another one is admitted.
+        on_rival: Called with the name and cluster id of a node that belongs to another consensus group.
     """
 
     def __init__(
@@ -69,6 +70,7 @@ class Greeter:
     ) -> None:
         self.cluster = cluster
         self.cluster_id = ""
+        self.on_rival: Callable[[str, str], None] = lambda name, cluster_id: None
         self.identity = identity
         self.fingerprint = fingerprint_
         self._credit = credit
@@ -116,10 +118,15 @@ class Greeter:
                 f"{hello.identity.name!r} to cluster {hello.cluster!r}",
             )
         if hello.cluster_id and self.cluster_id and hello.cluster_id != self.cluster_id:
+            them = hello.identity
+            if hello.role is Role.NODE and not (self.vouch and self.vouch(key, them.node, hello.role, them.name)):
+                self.on_rival(them.name, hello.cluster_id)
             return Refused(
                 RefusedCode.WRONG_CLUSTER,
                 f"node {self.identity.name!r} belongs to the cluster with id {self.cluster_id}, "
                 f"{hello.identity.name!r} to the one with id {hello.cluster_id}; two that have begun do not merge",
+                name=self.identity.name,
+                cluster_id=self.cluster_id,
             )
         if hello.channel != channel.value:
             return Refused(

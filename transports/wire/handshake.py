@@ -134,11 +134,16 @@ class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Refused(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The answer to a HELLO that was not believed: why, naming both sides."""
+    """The answer to a HELLO that was not believed: why, naming both sides.
+
+    `name` and `cluster_id` are the listener's, and are set only if the cluster ids differ.
+    """
 
     code: str
     reason: str
     retry: bool = False
+    name: str = ""
+    cluster_id: str = ""
 
 
 class Bye(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -1,0 +1,133 @@
+"""The driver of the founding rule: it supplies addresses, joiners and time, and remembers nodes of other groups."""
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from fdn.coordination.founding.joiners import joiners_of, mark_joiner
+from fdn.coordination.founding.own_address import is_own_address
+from fdn.coordination.founding.rivals import describe_groups
+from fdn.coordination.founding.rule import FoundingDecision, FoundingRule, obstacle_to_founding
+from fdn.runtime.identity import NodeIdentity
+from fdn.runtime.joining import coordination_endpoint
+from fdn.runtime.view import Member
+from fdn.settings import Settings
+from fdn.transports.channel import Channel
+from fdn.transports.endpoint import Endpoint
+
+__all__ = ("Founding",)
+
+_RIVALS_MAX: Final = 8
+_RIVAL_S: Final = 30.0  # since the last refusal; a running rival redials every few seconds
+_TEXT_MAX: Final = 64  # characters of a rival's name or id
+
+
+class Founding:
+    """One node's part in founding. It belongs to the control plane's loop.
+
+    Args:
+        on_changed: Called when `may_found` has changed.
+        report: Takes the description of two groups that have met, and an empty text when that is over.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        identity: NodeIdentity,
+        loop: asyncio.AbstractEventLoop,
+        on_changed: Callable[[], None],
+        report: Callable[[str], None],
+    ) -> None:
+        self._settings = settings
+        self._identity = identity
+        self._members: Mapping[str, Member] = {}
+        self._loop = loop
+        self._on_changed = on_changed
+        self._report = report
+        self._endpoint = ""
+        self._join = [coordination_endpoint(seed) for seed in settings.join]
+        self._rule = FoundingRule(identity.node, settings, loop.time())
+        self._held = contextlib.ExitStack()
+        self._rivals: dict[tuple[str, str], asyncio.TimerHandle] = {}
+
+    def start(self, members: Mapping[str, Member]) -> None:
+        """Mark this node as a joiner, and find out whether it is a seed. Call it once the node listens."""
+        me = self._identity.node
+        self._endpoint = members[me].endpoints[Channel.COORDINATION.value]
+        self._rule = FoundingRule(me, self._settings, self._loop.time())  # survivors can answer only from here on
+        if self._join:
+            self._held.enter_context(mark_joiner(self._settings.cluster, me, self._join))
+            self._held.callback(self._loop.create_task(self._resolve_join()).cancel)
+
+    def close(self) -> None:
+        """Release marks and timers. Idempotent."""
+        self._held.close()
+        for timer in self._rivals.values():
+            timer.cancel()
+
+    @property
+    def may_found(self) -> bool:
+        """Whether this node's settings allow it to found a group alone."""
+        return not self._rule.obstacle
+
+    def decide(self) -> FoundingDecision:
+        """Apply the founding rule to the current view."""
+        cluster_id, members = self._identity.cluster_id, self._members
+        is_due = self._endpoint and self.may_found and not cluster_id
+        joiners = joiners_of(self._settings.cluster, self._endpoint, members) if is_due else {}
+        return self._rule.decide(cluster_id, members, joiners, self._loop.time())
+
+    def on_view(self, members: Mapping[str, Member]) -> None:
+        """Take a new view, and forget the rivals that have joined this group."""
+        namesakes = self._names_in_group() if self._rivals else set()
+        self._members = members
+        if self.may_found and not self._identity.cluster_id:
+            self._rule.observe(members)
+        for rival in list(self._rivals):
+            if rival[0] in self._names_in_group() - namesakes:
+                self._forget(rival)
+
+    def on_rival(self, name: str, cluster_id: str) -> None:
+        """Record a node that belongs to another group, and report it once."""
+        rival, ours = (name[:_TEXT_MAX], cluster_id[:_TEXT_MAX]), self._identity.cluster_id
+        known = self._rivals.get(rival)
+        if ours in ("", cluster_id) or (known is None and len(self._rivals) >= _RIVALS_MAX):
+            return
+        self._rivals[rival] = self._loop.call_later(_RIVAL_S, self._forget, rival)
+        if known is None:
+            self._report_rivals()
+        else:
+            known.cancel()
+
+    def _forget(self, rival: tuple[str, str]) -> None:
+        self._rivals.pop(rival).cancel()
+        self._report_rivals()
+
+    def _report_rivals(self) -> None:
+        groups = {self._identity.cluster_id: self._names_in_group() | {self._identity.name}}
+        for name, cluster_id in self._rivals:
+            groups.setdefault(cluster_id, set()).add(name)
+        self._report(describe_groups(groups) if self._rivals else "")
+
+    def _names_in_group(self) -> set[str]:
+        return {
+            it.name
+            for it in self._members.values()
+            if it.status == "alive" and it.standing is not None and it.standing.cluster_id == self._identity.cluster_id
+        }
+
+    async def _resolve_join(self) -> None:
+        own, bind = Endpoint.parse(self._endpoint), self._settings.bind_address.base
+        while not self._identity.cluster_id and not self._settings.expect:
+            try:
+                for address in self._join:
+                    if not await is_own_address(Endpoint.parse(address), own, bind):
+                        return
+            except OSError:  # a container's name may appear after its start
+                await asyncio.sleep(self._settings.links.redial_max_s)
+            else:
+                self._rule.obstacle = obstacle_to_founding(self._settings, joins_only_itself=True)
+                self.on_view(self._members)
+                self._on_changed()
+                return

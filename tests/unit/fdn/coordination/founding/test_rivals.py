@@ -1,0 +1,10 @@
+import itertools
+
+from fdn.coordination.founding.rivals import describe_groups, new_cluster_id
+
+
+def test_the_recovered_or_else_the_older_group_is_kept():
+    recovered = [new_cluster_id(at, recovered=True) for at in (1.8e9 + 9, 1.8e9 + 8)]
+    ids = [*recovered, "7c1d00aa55ee0042", new_cluster_id(1.8e9), new_cluster_id(1.8e9 + 1)]
+    for kept, other in itertools.combinations(ids, 2):
+        assert f"to keep {kept}, restart b, c, d, e and 2 more:" in describe_groups({other: "bcdefg", kept: "a"})

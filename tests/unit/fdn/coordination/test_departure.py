@@ -1,0 +1,51 @@
+import asyncio
+
+import pytest
+
+from fdn.testing import Cluster, until, virtual
+
+
+def voters(node):
+    return max(len(it.standing.voters) for it in node.members() if it.status == "alive" and it.standing)
+
+
+@pytest.mark.parametrize(
+    ("count", "settings", "stopped", "left"),
+    [(2, {}, [0], 1), (2, {}, [1], 1), (3, {}, [0], 3), (4, {}, [0, 1], 3), (3, {"data_dir": ""}, [0, 1], 1)],
+)
+@virtual
+async def test_the_others_go_on_after_graceful_stops(count, settings, stopped, left):
+    async with Cluster(count, **settings) as cluster:
+        await cluster[0].counter("c").add()
+        await until(lambda: voters(cluster[0]) == count)
+        for index in stopped:
+            await cluster[index].stop()
+        survivor = cluster[max(set(range(count)) - set(stopped))]
+        assert await survivor.counter("c").add() == 2
+        await until(lambda: voters(survivor) == left, timeout_s=0.5)
+        assert await (await cluster.start(stopped[0], join=[survivor.endpoint])).counter("c").add() == 3
+
+
+@pytest.mark.parametrize("after_s", [0.0, 1.5, 3.995])
+@virtual
+async def test_the_only_voter_hands_the_log_over(after_s):
+    async with Cluster(2) as cluster:
+        cluster.network.delay_s = 0.002
+        await cluster[0].counter("c").add()
+        await cluster.advance(after_s)
+        await cluster[0].stop()
+        assert await cluster[1].counter("c").add() == 2
+
+
+@pytest.mark.parametrize("apart_s", [0.0, 0.006, 0.012])
+@virtual
+async def test_two_nodes_that_stop_together_restart_with_their_data(apart_s):
+    async with Cluster(2) as cluster:
+        await cluster[0].counter("c").add()
+        await until(lambda: voters(cluster[0]) == 2)
+        cluster.network.delay_s = 0.002
+        first = asyncio.create_task(cluster[0].stop())
+        await cluster.advance(apart_s)
+        await asyncio.gather(first, cluster[1].stop())
+        await cluster.start("n1")
+        assert await (await cluster.start("n2")).counter("c").add() == 2
