@@ -93,6 +93,7 @@ MODULES: Final = {
     "fdn.messaging.topology": "fdn.services.system.topology",
     "fdn.messaging.ways": "fdn.calls.connector",
     "fdn.messaging.workers": "fdn.handlers.workers",
+    "fdn.runtime.timers": "fdn.services.timers.service",
     "fdn.services.balancing.seat": "fdn.services.balancing.backend",
     "fdn.services.outside": "fdn.services.http_dns",
     "fdn.services.registry.upkeep": "fdn.services.registry.own_services",

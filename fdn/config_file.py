@@ -20,8 +20,10 @@ from typing import Any, Final
 
 from fdn.environments import ENVIRONMENTS
 from fdn.errors import ConfigError
+from fdn.parts import resolve
 from fdn.settings import TABLES, Settings, check_value, setting_fields
 from fdn.settings.fields import is_path, read_field
+from fdn.settings.node import part_sections
 from fdn.text import unprintable, unquote
 from fdn.toml_file import read_toml
 
@@ -296,7 +298,8 @@ def _assemble(values: Mapping[str, object], origins: Mapping[str, str]) -> Setti
                 arguments[field.name] = field.type(**nested[field.name])  # type: ignore[operator]  # a section's class
         for section, given in tables.items():
             arguments[section] = {named: TABLES[section](**options) for named, options in given.items()}
-        return Settings(**arguments)
+        added = {name: resolve(kind)(**nested[name]) for name, kind in part_sections().items() if name in nested}
+        return Settings(**arguments, parts=added)
     except ConfigError as error:
         # What is left to find here is a contradiction between values that are each in order.
         origin = origins.get(error.facts.get("key", ""), "default")

@@ -78,6 +78,15 @@ PARTS: Final = [
         plane="control",
         needed=lambda kernel: kernel.identity.has_log or kernel.settings.expect,
         settings=("expect", "consensus"),
+        commands={
+            "kv": ("fdn.cli.kv", "Read and write the cluster's key-value store."),
+            "raft": ("fdn.cli.raft", "Look after the cluster's consensus: who votes, who leads, and why."),
+            "lock": ("fdn.cli.lock", "Run commands under a lock of the whole cluster."),
+            "semaphore": ("fdn.cli.semaphore", "Run so many commands at a time in the whole cluster."),
+            "election": ("fdn.cli.election", "Run a command on the machine that leads, and see which one that is."),
+            "barrier": ("fdn.cli.barrier", "Have scripts on several machines wait for each other."),
+            "queue": ("fdn.cli.queue", "Put jobs into queues, and run a command for each."),
+        },
         requests={
             "fdn.kv.get": Permission("read", "<key>"),
             "fdn.kv.watch": Permission("read", "<prefix>"),
@@ -108,6 +117,9 @@ PARTS: Final = [
         "fdn.services.federation.service:Federation",
         needed=lambda kernel: kernel.settings.federation,
         settings=("federation",),
+        commands={
+            "federation": ("fdn.cli.federation", "Link this cluster to others, and show how the links are."),
+        },
         requests={"fdn.federation.exports": FREE, **_each("fdn.federation", "ls set unlink", ADMIN)},
     ),
     PartOf("dependencies", "fdn.services.dependencies.service:DependenciesPart", requests={"fdn.node.called": ADMIN}),

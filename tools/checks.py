@@ -17,6 +17,7 @@ CHECKS: Final = {
     "lint (ruff)": (sys.executable, "-m", "ruff", "check", "--output-format", "concise", "."),
     "types (mypy, strict)": (sys.executable, "-m", "mypy"),
     "import contracts (import-linter)": (str(_BIN / "lint-imports"), "--no-logo"),
+    "parts (none imports another part's inside)": (sys.executable, "-m", "tools.part_imports"),
     "layout (every module: __all__, docstring, test)": (
         *(sys.executable, "-m", "pytest", "-q", "--no-header", "tests/house/test_layout.py"),
     ),

@@ -26,7 +26,9 @@ from fdn.cli import exit_codes
 from fdn.cli.examples import examples_of
 from fdn.cli.root import root as command_root
 from fdn.node import NodeStats
+from fdn.parts import resolve
 from fdn.runtime import facts
+from fdn.settings.node import part_sections
 from tools import api_reference
 from tools.error_index import messages_in
 
@@ -99,6 +101,9 @@ def _settings() -> Iterator[str]:
         if isinstance(field.type, type) and dataclasses.is_dataclass(field.type):
             yield from ("", f"## `[{field.name}]`", "", _first_paragraph(field.type).partition(": ")[2])
             yield from _settings_of(field.type)
+    for name, reference in part_sections().items():
+        yield from ("", f"## `[{name}]`", "", _first_paragraph(resolve(reference)).partition(": ")[2])
+        yield from _settings_of(resolve(reference))
     for section, table in settings.TABLES.items():
         yield from ("", f"## `[{section}.NAME]`", "", _first_paragraph(table).partition(": ")[2])
         yield from _settings_of(table)

@@ -20,6 +20,7 @@ from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode, report
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.errors import Error
+from fdn.parts import PARTS
 
 __all__ = ("COMMANDS", "main", "root", "run")
 
@@ -41,18 +42,11 @@ COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
     "pub": ("fdn.cli.pub", "Publish events."),
     "sub": ("fdn.cli.sub", "Print the events of a subject or pattern, as they come."),
     "reply": ("fdn.cli.reply", "Serve NAME (a service.method, or a plain name) until Ctrl-C."),
-    "kv": ("fdn.cli.kv", "Read and write the cluster's key-value store."),
-    "raft": ("fdn.cli.raft", "Look after the cluster's consensus: who votes, who leads, and why."),
-    "lock": ("fdn.cli.lock", "Run commands under a lock of the whole cluster."),
-    "semaphore": ("fdn.cli.semaphore", "Run so many commands at a time in the whole cluster."),
-    "election": ("fdn.cli.election", "Run a command on the machine that leads, and see which one that is."),
-    "barrier": ("fdn.cli.barrier", "Have scripts on several machines wait for each other."),
-    "queue": ("fdn.cli.queue", "Put jobs into queues, and run a command for each."),
+    **{name: command for part in PARTS for name, command in part.commands.items()},
     "channel": ("fdn.cli.channel", "Show the channels of a node, and what goes over them."),
     "rtt": ("fdn.cli.rtt", "Measure round trips to the other nodes, by channel."),
     "reachability": ("fdn.cli.reachability", "Ask every living member whom it reaches."),
     "topology": ("fdn.cli.topology", "Show which members hold links to one another, and change it."),
-    "federation": ("fdn.cli.federation", "Link this cluster to others, and show how the links are."),
     "keys": ("fdn.cli.keys", "Say who may connect to a cluster that has keys."),
     "acl": ("fdn.cli.acl", "Say who may do what in a cluster that has keys."),
     "audit": ("fdn.cli.audit", "Read a node's audit log: who was refused, and who changed who is authorised."),

@@ -32,14 +32,12 @@ from fdn.consensus.machine import (
 )
 from fdn.coordination.messages import Answer, Ask, Changes, WatchFor
 from fdn.coordination.requester import Requester, error_of, new_handle, settle
-from fdn.durations import NO_LIMIT_S
 from fdn.errors import BadRequest, Overloaded
 from fdn.runtime.control_requests import asking
+from fdn.runtime.request_fields import TIMEOUT_MAX_S, TIMEOUT_S, bounded, bytes_of, read
 
 __all__ = ("TIMEOUT_S", "KvRequests", "Seconds", "bounded", "bytes_of", "read")
 
-TIMEOUT_S: Final = 5.0
-_TIMEOUT_MAX_S: Final = 3600.0
 _READS: Final = {"linearizable": Ask.READ, "lease": Ask.LEASE_READ, "local": Ask.LOCAL_READ}
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -151,7 +149,7 @@ class KvRequests:
         body = _encode(Get(wanted.key, wanted.prefix, wanted.start, wanted.limit))
         answer = await self._ask(about, body, wanted.timeout_s, wanted.max_age_s)
         assert isinstance(answer.result, TxnResult)
-        age_s = answer.age_s if answer.age_s < _TIMEOUT_MAX_S else None
+        age_s = answer.age_s if answer.age_s < TIMEOUT_MAX_S else None
         return {"rows": _rows(answer.result.rows[0]), "revision": answer.result.revision, "age_s": age_s}
 
     async def _txn(self, wanted: _Txn) -> dict[str, Any]:
@@ -228,30 +226,6 @@ class KvRequests:
         return await answered
 
 
-def bounded(timeout_s: float) -> float:
-    """The time that a client gives, if it is possible.
-
-    Raises:
-        BadRequest: It is not.
-    """
-    if not 0 < timeout_s <= NO_LIMIT_S:
-        raise BadRequest(f"timeout_s={timeout_s}", hint=f"expected a number of seconds above 0, at most {NO_LIMIT_S}")
-    return min(timeout_s, _TIMEOUT_MAX_S)
-
-
-def read(payload: Any, kind: Any) -> Any:
-    """A payload as what it should be.
-
-    Raises:
-        BadRequest: It is not.
-    """
-    try:
-        return msgspec.convert(payload or {}, kind)
-    except msgspec.ValidationError as error:
-        fields = ", ".join(kind.__struct_fields__)
-        raise BadRequest(f"the request cannot be read: {error}", hint=f"expected a map of {fields}") from error
-
-
 def _condition(said: _Condition) -> Compare:
     if said.value is not None:
         return Compare(said.key, Property.VALUE, Operator.EQUAL, value=bytes_of(said.value))
@@ -273,19 +247,6 @@ def _operation(said: _Operation) -> Put | Delete | Get | Add:
         case "add":
             return Add(said.key, said.amount)
     raise BadRequest(f"op={said.op!r}", hint="expected put, add, delete or get")
-
-
-def bytes_of(value: Any) -> bytes:
-    """A value, which a client may send as a string.
-
-    Raises:
-        BadRequest: It is neither.
-    """
-    if isinstance(value, str):
-        return value.encode()
-    if isinstance(value, bytes):
-        return value
-    raise BadRequest(f"a value of type {type(value).__name__}", hint="expected bytes, or a string")
 
 
 def _row(row: KeyValue) -> dict[str, Any]:

@@ -4,45 +4,55 @@ Payloads are what a peer has sent. One that is not as it has to be is refused by
 read here what that one would believe.
 """
 
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from fdn.keys.rules import beginning
+from fdn.parts import ADMIN, PARTS
 
-__all__ = ("FREE", "READS", "acts_of")
+__all__ = ("FREE", "READS", "SESSIONS", "acts_of")
 
-# Without them nobody could find his way in a cluster. They tell who the members are, and change nothing.
-FREE: Final = frozenset(
-    {"fdn.node.ping", "fdn.node.info", "fdn.node.members", "fdn.node.knows", "fdn.federation.exports"}
-)
-READS: Final = ("fdn.kv.get", "fdn.kv.watch")
+# The kernel's requests that every key may send. They name the members, and change nothing.
+FREE: Final = frozenset({"fdn.node.ping", "fdn.node.info", "fdn.node.members", "fdn.node.knows"})
+_DECLARED: Final = {request: permission for part in PARTS for request, permission in part.requests.items()}
+READS: Final = frozenset(request for request, permission in _DECLARED.items() if permission.act == "read")
+SESSIONS: Final = frozenset(request for request, permission in _DECLARED.items() if permission.subject == "<session>")
 _OF_ONE_KIND: Final = {"fdn.line.push": "queue", "fdn.line.resize": "semaphore"}  # whatever kind they name
-# What needs no leader is named beside the keys: fdn.quorum/NAME/KEY, fdn.eventual/set/NAME/KEY. How replicas then ask
-# each other is for nodes alone.
-_LEADERLESS: Final = {
-    "fdn.quorum.read": "read",
-    "fdn.quorum.write": "write",
-    "fdn.eventual.read": "read",
-    "fdn.eventual.change": "write",
-}
 
 
 def acts_of(request: str, payload: Any) -> Iterator[tuple[str, str]]:
-    """Each act that it takes, and what it is done to; none for what everybody may ask.
-
-    Sessions are not told apart here: whoever may `hold` or `write` anything may have one.
-    """
+    """Yield each act that a request needs, with its subject. A request that no part declares needs `admin`."""
+    act, subject = _DECLARED.get(request, ADMIN)
+    if not act or request in FREE:
+        return
     fields = payload if isinstance(payload, Mapping) else {}
-    if request in READS:
-        yield "read", _keys(fields, prefix=request == "fdn.kv.watch")
-    elif request == "fdn.kv.txn":
-        yield from list(_of_transaction(fields)) or [("write", ">")]  # each is written into every member's log
-    elif request.startswith("fdn.line."):
-        yield "hold", _line(fields, _OF_ONE_KIND.get(request))
-    elif request in _LEADERLESS:
-        yield _LEADERLESS[request], _leaderless(request, fields)
-    elif request not in FREE:
-        yield "admin", request.removeprefix("fdn.")
+    match subject:
+        case "":
+            yield act, request.removeprefix("fdn.")
+        case "<key>" | "<prefix>":
+            yield act, _keys(fields, prefix=subject == "<prefix>")
+        case "<transaction>":
+            yield from list(_of_transaction(fields)) or [(act, ">")]  # an empty transaction still enters the log
+        case "<claim>":
+            yield act, _line(fields, _OF_ONE_KIND.get(request))
+        case "<object>":
+            yield act, _leaderless(request, fields)
+        case "<session>":
+            yield act, ">"  # `Permissions` also admits a key that may hold or write anything at all
+        case _:
+            yield act, _filled(subject, fields)
+
+
+def _filled(template: str, fields: Mapping[Any, Any]) -> str:
+    """Insert payload fields into a subject. A field that is not text stands for everything from there on."""
+    pieces = re.split(r"\{(\w+)\}", template)
+    for index in range(1, len(pieces), 2):
+        value = fields.get(pieces[index])
+        if not isinstance(value, str) or not value:
+            return "".join(pieces[:index]) + ">"
+        pieces[index] = value
+    return "".join(pieces)
 
 
 def _of_transaction(fields: Mapping[Any, Any]) -> Iterator[tuple[str, str]]:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from fdn.errors import Denied
-from fdn.keys.acts import acts_of
+from fdn.keys.acts import SESSIONS, acts_of
 from fdn.keys.keyring import Keyring, name_of
 from fdn.keys.repetitions import Repetitions
 from fdn.keys.rules import DEFAULTS
@@ -62,10 +62,8 @@ class Permissions:
 
     def objection_to(self, peer: str, request: str, payload: Any) -> Denied | None:
         """The same of a system request."""
-        if request.startswith("fdn.session."):
-            if self._keyring.authorized.may_some(name_of(peer), ("hold", "write")):
-                return None
-            return self.objection(peer, "hold", ">")
+        if request in SESSIONS and self._keyring.authorized.may_some(name_of(peer), ("hold", "write")):
+            return None
         for act, what in acts_of(request, payload):
             if denied := self.objection(peer, act, what):
                 return denied

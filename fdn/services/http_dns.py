@@ -4,7 +4,7 @@ import dataclasses
 import logging
 import random
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from fdn.addresses import parse_listen
 from fdn.errors import ConfigError, Conflict
@@ -65,7 +65,9 @@ class HttpDns(Part):
                 from fdn.services.http.service import HttpService
 
                 consul = Consul(self._catalog, self._settings.cluster, node, node_id, address)
-                self._http = HttpService(self._registry, self._catalog, consul, kernel.is_ready, self._loop)
+                self._http = HttpService(
+                    self._registry, self._catalog, consul, kernel.is_ready, self._loop, kernel.load
+                )
                 await _open(self._http.open, self._settings.http)
                 _log.info("node %s answers HTTP at %s", node, self.http, extra={"node": node_id})
             if self._settings.dns:
@@ -88,6 +90,10 @@ class HttpDns(Part):
         for service in (self._http, self._dns):
             if service is not None:
                 await service.close()
+
+    async def answer_http(self, route: str, request: Any) -> Any:
+        assert self._http is not None
+        return await self._http.answer_http(route, request)
 
     def on_view(self, view: View) -> None:
         """Wake the blocking queries: the registry may have changed."""

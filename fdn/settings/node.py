@@ -7,6 +7,7 @@ from typing import Any, ClassVar, Final
 
 from fdn.addresses import Bind, parse_advertise, parse_bind, parse_join, parse_listen
 from fdn.errors import ConfigError
+from fdn.parts import PARTS, resolve
 from fdn.settings.checking import check_section
 from fdn.settings.cluster import (
     ConsensusSettings,
@@ -31,7 +32,7 @@ from fdn.settings.policy import Policy
 from fdn.sources import parse_source
 from fdn.transports.channel import Channel
 
-__all__ = ("TABLES", "FactSettings", "LogSettings", "Settings", "setting_fields", "value_of")
+__all__ = ("TABLES", "FactSettings", "LogSettings", "Settings", "part_sections", "setting_fields", "value_of")
 
 _SERVICE: Final = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
 # Sections with a table for each name: [services.NAME].
@@ -171,6 +172,9 @@ class Settings:
     # Links to other clusters, by what these are called here.
     federation: Mapping[str, FederationSettings] = dataclasses.field(default_factory=dict)
 
+    # The sections that entries of `fdn.parts` add, by part name. `section` reads one, with its defaults.
+    parts: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+
     def __post_init__(self) -> None:
         if isinstance(self.join, str):
             raise ConfigError(
@@ -180,7 +184,8 @@ class Settings:
         object.__setattr__(self, "tags", tuple(self.tags))
         object.__setattr__(self, "services", _policies(self.services))
         object.__setattr__(self, "federation", checked_links(self.federation, self.cluster))
-        check_section(self, self.KEY, TABLES)
+        object.__setattr__(self, "parts", _checked_sections(self.parts))
+        check_section(self, self.KEY, (*TABLES, "parts"))
         object.__setattr__(self, "join", tuple(parse_join(address) for address in self.join))
         bind = self.bind_address
         if not (bind.base.is_loopback or self.key_file or self.insecure):
@@ -217,6 +222,10 @@ class Settings:
                 key="bind",
             )
 
+    def section(self, part: str) -> Any:
+        """Return the section that a part adds, or its defaults if none was given."""
+        return self.parts[part] if part in self.parts else resolve(part_sections()[part])()
+
     @property
     def tag_map(self) -> dict[str, str]:
         """`tags`, taken apart: a bare one has an empty value."""
@@ -243,16 +252,24 @@ class Settings:
         return self.preset or ("local" if self.bind_address.base.is_loopback else "lan")
 
 
+def part_sections() -> dict[str, str]:
+    """Return the sections that parts add: the part's name to a `module:Class` reference. Imports nothing."""
+    return {part.name: entry for part in PARTS for entry in part.settings if ":" in entry}
+
+
 def setting_fields() -> Iterator[tuple[str, dataclasses.Field[Any]]]:
     """Every setting by its full key (`data.credit_bytes`), in the order of `Settings`, but for `TABLES`."""
     for field in dataclasses.fields(Settings):
-        if field.name in TABLES:
+        if field.name in (*TABLES, "parts"):
             continue
         if dataclasses.is_dataclass(field.type):
             for inner in dataclasses.fields(field.type):
                 yield f"{field.name}.{inner.name}", inner
         else:
             yield field.name, field
+    for name, reference in part_sections().items():
+        for inner in dataclasses.fields(resolve(reference)):
+            yield f"{name}.{inner.name}", inner
 
 
 def value_of(settings: "Settings", key: str) -> Any:
@@ -261,6 +278,8 @@ def value_of(settings: "Settings", key: str) -> Any:
     if section in TABLES:
         name, _, option = rest.rpartition(".")
         return getattr(getattr(settings, section).get(name, TABLES[section]()), option)
+    if section in part_sections():
+        return getattr(settings.section(section), rest)
     value: Any = settings
     for part in key.split("."):
         value = getattr(value, part)
@@ -276,3 +295,16 @@ def _policies(services: object) -> dict[str, Policy]:
         if not isinstance(policy, Policy):
             raise ConfigError(f"services.{name} = {policy!r}: expected an fdn.Policy", key="services")
     return dict(services)
+
+
+def _checked_sections(sections: object) -> dict[str, Any]:
+    if not isinstance(sections, Mapping):
+        raise ConfigError(f"parts = {sections!r}: expected a map of part names to sections", key="parts")
+    for name, section in sections.items():
+        reference = part_sections().get(name)
+        if reference is None:
+            raise ConfigError(f"parts: no part adds a section {name!r}", key="parts")
+        if not isinstance(section, resolve(reference)):
+            raise ConfigError(f"{name} = {section!r}: expected a {reference.partition(':')[2]}", key=name)
+        check_section(section, name)
+    return dict(sections)

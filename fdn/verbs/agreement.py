@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from fdn.coordination.queue import Queue
     from fdn.coordination.quorum import QuorumRegisters
     from fdn.coordination.semaphore import Semaphore
-    from fdn.coordination.singleton_timer import SingletonTimer
 
 __all__ = ("AgreementVerbs",)
 
@@ -155,19 +154,6 @@ class AgreementVerbs(Assembly):
             raise denied
         payload["timeout_s"] = self.settings.calls.timeout_s if timeout is None else timeout
         return await self._host.run(self._control.requests.answer_here(request, payload))
-
-    @functools.cached_property
-    def _duties(self) -> "list[SingletonTimer]":
-        return []
-
-    def _duty(self, name: str) -> "SingletonTimer":
-        """Something that one node does for all; it begins with the timers."""
-        from fdn.coordination.singleton_timer import SingletonTimer
-
-        duty = SingletonTimer(name, lambda: self.election(f"fdn.every/{name}"))
-        self._duties.append(duty)
-        self._closers.append(duty.close)
-        return duty
 
     @functools.cached_property
     def _bridge(self) -> "Bridge":

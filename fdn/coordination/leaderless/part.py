@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn.consensus.storage import Copy, CopyStorage, Forget, StorageError
-from fdn.coordination.kv_requests import TIMEOUT_S, bytes_of, read
 from fdn.coordination.leaderless.eventual import SPACE, Eventual
 from fdn.coordination.leaderless.objects import Change, Kind
 from fdn.coordination.leaderless.registers import Asked, Cluster, Registers
@@ -20,6 +19,7 @@ from fdn.errors import ConfigError, Error, Unreachable
 from fdn.parts import PartOf
 from fdn.runtime.identity import COPIES_FILE
 from fdn.runtime.part import Part
+from fdn.runtime.request_fields import TIMEOUT_S, bytes_of, read
 from fdn.runtime.storage_thread import StorageThread
 from fdn.runtime.view import Member, View
 

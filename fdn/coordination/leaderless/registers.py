@@ -11,9 +11,9 @@ import msgspec
 
 from fdn.consensus.registers import Ask, Copies, CopiesFull, Load, Operation, Quorum, Register, Store
 from fdn.consensus.storage import Copy, Forget
-from fdn.coordination.kv_requests import TIMEOUT_S, bounded, read
 from fdn.coordination.leaderless.eventual import Keep
 from fdn.errors import BadRequest, Conflict, Error, NoQuorum, Overloaded
+from fdn.runtime.request_fields import TIMEOUT_S, bounded, read
 from fdn.settings import ReplicaSettings
 from fdn.topologies.anti_entropy.tree import digest_of
 

@@ -6,7 +6,8 @@
 | `/sd` | see `fdn.services.http.prometheus`; `?service=NAME` and `?match=EXPRESSION` choose |
 | `/livez`, `/readyz` | 200 if this node's loop turns; if it also takes new work |
 
-It runs on the loop of the user's code: a node whose loop stands still must not look well. Nothing can be changed here.
+It runs on the loop of the user's code: a node whose loop stands still must not look well.
+Other parts add routes in `fdn.parts`.
 """
 
 import asyncio
@@ -23,10 +24,12 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from aiohttp import web
 
-from fdn.errors import BadRequest, Conflict
+from fdn.errors import BadRequest, Conflict, Error
+from fdn.parts import PARTS
 from fdn.services.catalog import Catalog, entry_of
 from fdn.services.http.consul import Consul, Question, Refused
 from fdn.services.http.prometheus import target_groups
+from fdn.services.http.routes import HttpRoutes
 from fdn.services.registry.service import Registry
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.resolver import addresses_of
@@ -46,6 +49,7 @@ _CONNECTIONS_MAX: Final = 2 * _WAITING_MAX
 _SILENT_S: Final = 10.0  # that a connection may take for its first question
 _GATHER_S: Final = 0.05  # changes that come together are told together,
 _SHARE: Final = 20  # and so seldom that telling them takes a twentieth of the loop's time at most
+_STATUS: Final = {"bad_request": 400, "denied": 403, "not_found": 404, "conflict": 409, "overloaded": 429}
 _ANSWERS_KEPT: Final = 32  # for several who ask the same
 _DURATION: Final = re.compile(r"([0-9]+(?:\.[0-9]+)?)(ms|s|m|h)?")
 _SECONDS: Final[Mapping[str | None, float]] = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, None: 1.0}
@@ -60,6 +64,7 @@ class HttpService:
         consul: Answers as Consul does.
         is_ready: Whether this node takes new work.
         loop: Where it runs.
+        load: Returns the part that answers a route, by its name.
 
     Attributes:
         address: Where it listens, as http://HOST:PORT.
@@ -75,7 +80,10 @@ class HttpService:
         consul: Consul,
         is_ready: Callable[[], bool],
         loop: asyncio.AbstractEventLoop,
+        load: Callable[[str], Awaitable[Any]],
     ) -> None:
+        self._load = load
+        self._routes = HttpRoutes(PARTS)
         self._registry = registry
         self._catalog = catalog
         self._consul = consul
@@ -133,28 +141,33 @@ class HttpService:
             if self._stays_here and not _is_this_machine(request.host):
                 # A web page can have its own name lead to this machine, and a browser here then reads for it.
                 raise Refused(421, "only this machine may ask, by its address or as localhost")
-            if request.method not in ("GET", "HEAD"):
-                raise Refused(405, "nothing can be changed here")
-            match request.path:
-                case "/livez":
-                    return web.Response(text="ok\n")
-                case "/readyz":
-                    return (
-                        web.Response(text="ok\n") if self._is_ready() else web.Response(status=503, text="not ready\n")
-                    )
-                case "/sd":
-                    return _json(msgspec.json.encode(target_groups(self._for_prometheus(request.query))))
-            query = {name: request.query.getall(name) for name in request.query}
-            question = self._consul.understand(request.path, query)
-            if question is None:
-                raise Refused(404, "there are /v1/catalog/services, /v1/health/service/NAME, /sd, /livez and /readyz")
-            return await self._answer_consul(question, request.path, request.query)
+            route = self._routes.admit(request.method, request.path, request.headers, on_loopback=self._stays_here)
+            answer = await (await self._load(route.part)).answer_http(route.path, request)
+            return answer if isinstance(answer, web.StreamResponse) else _json(msgspec.json.encode(answer))
         except Refused as error:
             self.refused += 1
             return web.Response(status=error.status, text=f"{error}\n")
+        except Error as error:
+            self.refused += 1
+            return web.Response(status=_STATUS.get(error.wire_code, 503), text=f"{error}\n")
         except Exception:  # a fault of ours, which aiohttp would tell to nobody
             _log.exception("%s cannot be answered", request.path[:100])
             return web.Response(status=500, text="see the log of this node\n")
+
+    async def answer_http(self, route: str, request: web.BaseRequest) -> Any:
+        """Answer the probes and the catalog."""
+        match route:
+            case "/livez":
+                return web.Response(text="ok\n")
+            case "/readyz":
+                return web.Response(text="ok\n") if self._is_ready() else web.Response(status=503, text="not ready\n")
+            case "/sd":
+                return target_groups(self._for_prometheus(request.query))
+        query = {name: request.query.getall(name) for name in request.query}
+        question = self._consul.understand(request.path, query)
+        if question is None:
+            raise Refused(404, "there are /v1/catalog/services, /v1/health/service/NAME, /sd, /livez and /readyz")
+        return await self._answer_consul(question, request.path, request.query)
 
     def _for_prometheus(self, query: Mapping[str, str]) -> Any:
         service, match = query.get("service"), query.get("match")

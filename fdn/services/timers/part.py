@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 from fdn.parts import PartOf
 from fdn.runtime.part import Part
 from fdn.runtime.part_stats import TimersStats
-from fdn.runtime.timers import Timers
+from fdn.services.timers.service import Timers
 
 if TYPE_CHECKING:
     from fdn.coordination.singleton_timer import SingletonTimer

@@ -2,13 +2,16 @@ from typing import Any
 
 import pytest
 
-from fdn.keys.acts import acts_of
+from fdn.keys.acts import _DECLARED, acts_of
+from fdn.parts import Permission
 
 
 @pytest.mark.parametrize(
     ("request_", "payload", "acts"),
     [
         ("fdn.node.members", None, []),
+        ("fdn.federation.exports", None, []),
+        ("fdn.session.open", None, [("hold", ">")]),
         ("fdn.node.leave", None, [("admin", "node.leave")]),
         ("fdn.topology.set", "hyparview", [("admin", "topology.set")]),
         ("fdn.kv.get", {"key": "a/b"}, [("read", "a/b")]),
@@ -48,3 +51,18 @@ def test_what_a_request_does(request_: str, payload: Any, acts: list[tuple[str, 
 def test_a_payload_that_is_none_harms_nobody(payload: Any):
     for request in ("fdn.kv.get", "fdn.kv.txn", "fdn.line.enter"):
         assert all(isinstance(what, str) for _, what in acts_of(request, payload))
+
+
+@pytest.mark.parametrize(
+    ("payload", "subject"),
+    [
+        ({"book": "a", "page": "b"}, "notes/a/b"),
+        ({"book": "{page}", "page": "b"}, "notes/{page}/b"),
+        ({"book": "a", "page": 7}, "notes/a/>"),
+        ({"book": "", "page": "b"}, "notes/>"),
+        (["a", "b"], "notes/>"),
+    ],
+)
+def test_a_declared_subject_takes_fields_of_the_payload(payload, subject, monkeypatch):
+    monkeypatch.setitem(_DECLARED, "fdn.notes.get", Permission("read", "notes/{book}/{page}"))
+    assert list(acts_of("fdn.notes.get", payload)) == [("read", subject)]

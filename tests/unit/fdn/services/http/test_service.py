@@ -54,7 +54,11 @@ async def world(*instances: Instance) -> AsyncIterator[World]:
     catalog = Catalog(registry, 100)
     consul = Consul(catalog, "fdn", "n1", "n1-id", "127.0.0.1")
     loop = asyncio.get_running_loop()
-    service = HttpService(registry, catalog, consul, lambda: made.is_ready, loop)  # type: ignore[arg-type]
+
+    async def load(part):
+        return service
+
+    service = HttpService(registry, catalog, consul, lambda: made.is_ready, loop, load)  # type: ignore[arg-type]
     await service.open(ANYWHERE)
     async with aiohttp.ClientSession() as session:
         made = World(registry, service, session)
@@ -157,7 +161,7 @@ def test_a_port_that_is_taken_is_named() -> None:
     async def main() -> None:
         async with world() as here:
             taken = Endpoint.parse(here.service.address.replace("http", "tcp"))
-            other = HttpService(here.registry, None, None, bool, asyncio.get_running_loop())  # type: ignore[arg-type]
+            other = HttpService(here.registry, None, None, bool, asyncio.get_running_loop(), None)  # type: ignore[arg-type]
             with pytest.raises(Conflict, match=f"http = 127.0.0.1:{taken.port}: "):
                 await other.open(taken)
             await other.close()

@@ -6,7 +6,6 @@ and counted, and the next one comes as planned.
 
 import asyncio
 import contextvars
-import dataclasses
 import inspect
 import logging
 import random
@@ -17,26 +16,16 @@ from typing import Any, Final
 from fdn.context import Context, Scope, new_span, new_trace, scope_var
 from fdn.errors import ConfigError
 from fdn.exits import ends_task
+from fdn.runtime.part_stats import TimersStats
 from fdn.runtime.schedule import Schedule
 
 __all__ = ("Timers", "TimersStats", "wants")
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("fdn.runtime.timers")
 # While a timer that goes by the wall clock waits, somebody may set that clock: it is read again at least this often.
 _RECHECK_S: Final = 60.0
 _STEP_S: Final = 1.0  # a smaller step back is waited out
 _SET_BACK_S: Final = 3600.0  # after a smaller step back, no job at a fixed time is repeated
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class TimersStats:
-    """Counters since the start."""
-
-    timers: int
-    running: int  # runs under way now
-    runs: int  # begun
-    failed: int  # raised something
-    skipped: int  # fell due while the one before was running, or the machine was asleep
 
 
 class Timers:

@@ -10,7 +10,7 @@ from fdn.context import Context, current_scope
 from fdn.errors import ConfigError
 from fdn.runtime.cron import Cron
 from fdn.runtime.schedule import Interval, Schedule
-from fdn.runtime.timers import Timers, TimersStats
+from fdn.services.timers.service import Timers, TimersStats
 from tests.unit.fdn.harness import until, virtual
 
 

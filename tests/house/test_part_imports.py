@@ -1,0 +1,29 @@
+from pathlib import Path
+
+import pytest
+
+from fdn.parts import PARTS
+from tools.part_imports import violations
+
+
+def test_no_part_imports_the_inside_of_another():
+    assert list(violations(Path(__file__).parents[2], PARTS)) == []
+
+
+@pytest.mark.parametrize(
+    ("folder", "source", "count"),
+    [
+        ("services/timers", "import fdn.services.federation.link", 1),
+        ("services/timers", "from fdn.services import federation", 1),
+        ("services/timers", "def later():\n    from ..http.service import HttpService", 1),
+        ("coordination/leaderless", "from fdn.coordination.kv import Kv", 1),
+        ("coordination", "from fdn.coordination.leaderless import clock", 1),
+        ("services/timers", "from fdn.coordination.singleton_timer import SingletonTimer", 0),
+        ("services/timers", "from fdn.runtime.view import View", 0),
+        ("services/dns", "from fdn.services.catalog import Catalog", 0),
+    ],
+)
+def test_a_planted_import_is_judged(folder, source, count, tmp_path):
+    (tmp_path / "fdn" / folder).mkdir(parents=True)
+    (tmp_path / "fdn" / folder / "planted.py").write_text(source)
+    assert len(list(violations(tmp_path, PARTS))) == count
