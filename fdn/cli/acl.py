@@ -7,10 +7,12 @@ import click
 
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.keys import folder_option, key_folder
+from fdn.cli.keys import folder_option, key_folder, refuse_bad_lines
 from fdn.cli.options import Invocation, output_options
 from fdn.cli.output import Column, note
 from fdn.errors import BadRequest, NotFound
+from fdn.keys.files import AUTHORIZED
+from fdn.keys.patterns import fault
 from fdn.keys.rules import ACTS, DEFAULTS, EVERYTHING, Rule
 
 __all__ = ("command",)
@@ -37,8 +39,9 @@ def command() -> None:
 @click.argument("name", required=False)
 @click.pass_obj
 def ls(invocation: Invocation, /, name: str | None, folder: Path | None) -> None:
-    """List the rules, or those about NAME; those of the house come last, and hold where no other does."""
-    held = key_folder(invocation, folder).authorized()
+    """List the rules, or those about NAME; the built-in defaults come last."""
+    keys = key_folder(invocation, folder)
+    held = keys.authorized()
     rules, defaults = held.rules.all, tuple(DEFAULTS.values())
     if name is not None:
         theirs = held.of(name)
@@ -46,6 +49,7 @@ def ls(invocation: Invocation, /, name: str | None, folder: Path | None) -> None
             raise _nobody(name)
         rules, defaults = tuple(held.rules.about(theirs[0].role, name)), (DEFAULTS[theirs[0].role],)
     invocation.emit([_row(rule) for rule in (*rules, *defaults)], *_COLUMNS)
+    refuse_bad_lines(keys)
 
 
 @examples(
@@ -70,8 +74,10 @@ def set_(invocation: Invocation, /, effect: str, who: str, act: str, what: str, 
     """
     keys = key_folder(invocation, folder)
     rule = _rule("allow" if effect == "default" else effect, who, act, what)
+    if effect != "default" and (cause := fault(rule)):
+        raise BadRequest(cause, hint="`fdn acl set --help` has examples")
     keys.rule(rule, forget=effect == "default")
-    if not who.startswith("@") and not keys.authorized().of(who):
+    if not who.startswith("@") and not keys.authorized().of(rule.who):
         note(f"nobody of the name {who} has a key yet")
     invocation.emit(_row(rule) | {"effect": effect}, *_COLUMNS)
 
@@ -95,9 +101,16 @@ def check(invocation: Invocation, /, who: str, act_and_what: tuple[str, ...], fo
     *acts, what = act_and_what
     if len(acts) > 1 or not set(acts) <= set(ACTS):
         raise BadRequest(f"{' '.join(acts)} is no act", hint=f"give one of {', '.join(ACTS)}, or none")
-    authorized = key_folder(invocation, folder).authorized()
+    keys = key_folder(invocation, folder)
+    authorized = keys.authorized()
     rules = {act: authorized.judge(who, act, what) for act in acts or ACTS}
     rows = [{"act": act, "allowed": rule.effect == "allow", "rule": str(rule)} for act, rule in rules.items() if rule]
+    if not rows or any(
+        rule.effect == "deny" and fault(rule) for rule in authorized.rules.about(authorized.of(who)[0].role, who)
+    ):
+        refuse_bad_lines(keys)  # the answer depends on a refused line
+    for message in authorized.refused:
+        note(f"{keys.path / AUTHORIZED}: {message}")
     if not rows:
         raise _nobody(who)
     if acts:

@@ -8,7 +8,7 @@ import click
 
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.options import Invocation, output_options
+from fdn.cli.options import Invocation, UserPath, output_options
 from fdn.cli.output import Column
 from fdn.errors import BadRequest
 
@@ -16,7 +16,7 @@ __all__ = ("command",)
 
 _COLUMNS: Final = (Column("at"), Column("node"), Column("what"), Column("who"), Column("why"))
 
-_file = click.argument("file", required=False, type=click.Path(path_type=Path, dir_okay=False))
+_file = click.argument("file", required=False, type=UserPath(path_type=Path, dir_okay=False))
 
 
 @examples("fdn audit tail", "fdn audit verify /var/lib/fdn/audit.log")

@@ -9,7 +9,7 @@ import click
 from fdn.cli import bench_consensus, bench_loads, bench_lock, bench_lookup, bench_services, bench_switch
 from fdn.cli.benching import Keep, number, own_processes_only, progress, save_option, size
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, duration, output_options, target_options
+from fdn.cli.options import Invocation, UserPath, duration, output_options, target_options
 from fdn.cli.output import Column, note
 
 __all__ = ("command",)
@@ -39,7 +39,7 @@ def _options(command: _Command) -> _Command:
         ),
         click.option(
             "--baseline",
-            type=click.Path(path_type=Path),
+            type=UserPath(path_type=Path),
             metavar="FILE",
             help="Compare the rates with those that --save wrote; exit 10 if one is too low.",
         ),

@@ -8,7 +8,7 @@ import click
 
 from fdn.cli.benching import Keep, number, own_processes_only, progress, save_option, size
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, duration, output_options, target_options
+from fdn.cli.options import Invocation, UserPath, duration, output_options, target_options
 from fdn.cli.output import Column, note
 
 __all__ = ("COMMANDS",)
@@ -27,7 +27,7 @@ _FAULTS = ("sigkill", "sigstop", "drop")
 @click.option("--duration", type=duration, default="5s", show_default=True, help="For each figure, over all rounds.")
 @click.option(
     "--folder",
-    type=click.Path(path_type=Path, exists=True, file_okay=False),
+    type=UserPath(path_type=Path, exists=True, file_okay=False),
     help="Where the data lies meanwhile, and so which disk is measured.",
 )
 @click.pass_obj

@@ -9,14 +9,14 @@ from typing import Any
 import click
 
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.options import Invocation
+from fdn.cli.options import Invocation, UserPath
 from fdn.cli.output import note
 from fdn.units import parse_size
 
 __all__ = ("Keep", "number", "own_processes_only", "progress", "save_option", "size")
 
 save_option = click.option(
-    "--save", type=click.Path(path_type=Path), metavar="FILE", help="Write the result there as JSON."
+    "--save", type=UserPath(path_type=Path), metavar="FILE", help="Write the result there as JSON."
 )
 
 

@@ -1,5 +1,6 @@
 """`fdn keys`: who may connect to a cluster that has keys."""
 
+import math
 import time
 from pathlib import Path
 from typing import Any, Final
@@ -9,13 +10,14 @@ import click
 from fdn.cli.confirmation import confirm
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, UserPath, output_options, target_options
 from fdn.cli.output import Column, note
 from fdn.errors import ConfigError
 from fdn.keys.authorized import Authorized, Entry, utc
-from fdn.keys.files import KeyFolder, write_authorized
+from fdn.keys.files import AUTHORIZED, KeyFolder, write_authorized
+from fdn.units import parse_duration
 
-__all__ = ("command", "folder_option", "key_folder")
+__all__ = ("command", "folder_option", "key_folder", "refuse_bad_lines")
 
 _COLUMNS: Final = (Column("name"), Column("role"), Column("key"), Column("until"))
 _DAY_S: Final = 86_400.0
@@ -23,10 +25,24 @@ _DAY_S: Final = 86_400.0
 folder_option = click.option(
     "--dir",
     "folder",
-    type=click.Path(path_type=Path, file_okay=False),
+    type=UserPath(path_type=Path, file_okay=False),
     help="The folder of the keys (default: that of key_file in the settings, else ./keys).",
 )
-_days = click.option("--days", type=click.FloatRange(0, 36_500), help="For so long only (default: until revoked).")
+
+
+def _read_days(text: str) -> float | None:
+    days = parse_duration(text) / (_DAY_S if text.strip()[-1:].isalpha() else 1)
+    if 36_500 < days < math.inf:
+        raise ValueError("expected at most 36500 days")
+    return None if days == math.inf else days
+
+
+_days = click.option(
+    "--days",
+    type=_read_days,
+    metavar="DAYS",
+    help="Expire after this many days, or a duration such as 12h (default: never).",
+)
 _client = click.option("--client", is_flag=True, help="It is a client's: it may ask, and not be a member.")
 
 
@@ -122,7 +138,7 @@ def revoke(invocation: Invocation, /, who: str, yes: bool, folder: Path | None) 
     keys = key_folder(invocation, folder)
     keys.authorized()  # a mistake in the folder's name comes before the question
     confirm(f"{who} will not get in any more.", yes)
-    invocation.emit([_row(entry) for entry in keys.revoke(who)], *_COLUMNS)
+    invocation.emit([_row(entry) for entry in keys.revoke(who.lower())], *_COLUMNS)
 
 
 @examples("fdn keys ls", "fdn keys ls n1 --json")
@@ -133,8 +149,10 @@ def revoke(invocation: Invocation, /, who: str, yes: bool, folder: Path | None) 
 @click.pass_obj
 def ls(invocation: Invocation, /, name: str | None, folder: Path | None) -> None:
     """List who is authorised."""
-    entries = key_folder(invocation, folder).authorized().entries
+    keys = key_folder(invocation, folder)
+    entries = keys.authorized().entries
     invocation.emit([_row(entry) for entry in entries if name in (None, entry.name)], *_COLUMNS)
+    refuse_bad_lines(keys)
 
 
 @examples("fdn keys push", "fdn keys push --dir /etc/fdn/keys --join 10.0.0.1:7400")
@@ -149,6 +167,7 @@ def push(invocation: Invocation, /, folder: Path | None) -> None:
     It takes the key of a node. The cluster agrees on it by consensus, and every node writes it beside its own key.
     """
     keys = key_folder(invocation, folder)
+    refuse_bad_lines(keys)
     entries = keys.authorized()
     with connected(invocation) as client:
         revision = ask(client, "fdn.keys.put", str(entries))
@@ -181,6 +200,7 @@ def _issue(
     keys = key_folder(invocation, folder)
     public, secret = new_keypair()
     entry = _entry("client" if client else "node", name, public.hex(), days)
+    name = entry.name
     former = keys.authorized().of(name)
     path = keys.issue(entry, secret, anew=anew)
     (made,) = [each for each in keys.authorized().of(name) if each.key == public]
@@ -202,6 +222,13 @@ def key_folder(invocation: Invocation, folder: Path | None) -> KeyFolder:
         key_file = invocation.load().settings.key_file
         folder = Path(key_file).parent if key_file else Path("keys")
     return KeyFolder(folder)
+
+
+def refuse_bad_lines(keys: KeyFolder) -> None:
+    """Raise a `ConfigError` that names each refused line of the authorised set, if there is any."""
+    if refused := keys.authorized().refused:
+        message = "; ".join(refused)
+        raise ConfigError(f"{keys.path / AUTHORIZED}: {message}", hint="correct or remove each line", key="key")
 
 
 def _row(entry: Entry) -> dict[str, Any]:

@@ -20,14 +20,26 @@ from fdn.config_file import Loaded, load
 from fdn.durations import NO_LIMIT_S
 from fdn.errors import ConfigError, Unreachable
 from fdn.text import unquote
+from fdn.text_files import user_path
 from fdn.units import parse_duration
 
-__all__ = ("DEFAULT_TARGET", "Invocation", "default_target", "duration", "output_options", "target_options")
+__all__ = ("DEFAULT_TARGET", "Invocation", "UserPath", "default_target", "duration", "output_options", "target_options")
 
 DEFAULT_TARGET: Final = "tcp://127.0.0.1:7400"
 _PORTS: Final = range(7400, 7432, 4)  # where nodes with `bind = "tcp://127.0.0.1:7400+"` listen, one after another
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
+
+
+class UserPath(click.Path):
+    """The type of an option that takes a path. A shell leaves the `~` of `--dir=~/keys` alone."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """The path that was meant, checked as `click.Path` checks it."""
+        try:
+            return super().convert(user_path(value), param, ctx)
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
 
 
 def duration(text: str) -> float:

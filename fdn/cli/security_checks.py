@@ -56,6 +56,8 @@ def _of_files(settings: Settings, now: float) -> Iterator[Check]:
     except Error as error:
         yield Check("authorised set", Verdict.FAIL, error.message, error.hint)
         return
+    for message in held.refused:
+        yield Check("authorised set", Verdict.FAIL, message, f"correct the line in {own.folder / 'authorized'}")
     yield _own_key(held, own.entry, now)
     yield _ends(held, now)
     yield _rotation(held)

@@ -12,7 +12,9 @@ import time
 from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
-from fdn.keys.rules import EVERYTHING, Rule, Rules
+from fdn.keys.patterns import corrections, fault
+from fdn.keys.rules import EVERYTHING, Rule, Rules, split_comment
+from fdn.text import check_encoding, unquote
 
 __all__ = ("ROLES", "Authorized", "Entry", "utc")
 
@@ -20,8 +22,7 @@ ROLES: Final = ("node", "client")
 _NAME: Final = re.compile(r"[a-z0-9._-]{1,64}")
 _KEY: Final = re.compile(r"[0-9a-f]{64}")
 _ENTRIES_MAX: Final = 100_000
-_UNTIL: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ")
-_REVISION: Final = re.compile(r"^# revision (\d{1,18})$", re.MULTILINE)
+_REVISION: Final = re.compile(r"^[ \t]*#[ \t]+revision[ \t]+(\d{1,18})[ \t\r]*$", re.MULTILINE)
 _RULES_MAX: Final = 10_000
 _HEAD: Final = (
     "# Who may connect: ROLE NAME KEY, and what they may do: allow or deny WHO ACT WHAT.\n"
@@ -58,10 +59,10 @@ class Entry(NamedTuple):
         Raises:
             ValueError: It is none; says what is expected.
         """
-        words = line.split()
+        words = [unquote(word) for word in split_comment(line)[0].lower().split()]
         until = ""
-        if len(words) == 5 and words[3] == "until" and _UNTIL.fullmatch(words[4]):
-            *words, _, until = words
+        if len(words) > 4 and words[3] == "until":
+            words, until = words[:3], _read_time(unquote(" ".join(words[4:])).upper())
         if len(words) != 3 or words[0] not in ROLES or not _NAME.fullmatch(words[1]) or not _KEY.fullmatch(words[2]):
             raise ValueError(
                 "expected ROLE NAME KEY: node or client, 1 to 64 of a-z 0-9 . _ -, and 64 hexadecimal digits"
@@ -76,6 +77,7 @@ class Authorized:
         revision: Of the last set that the cluster agreed on, which this one was made from; 0 if there was none.
         rules: What they may do.
         limited: The entries that end some time.
+        refused: One message for each refused line of the text that was parsed.
 
     Raises:
         ValueError: A key is there twice, or one name is a node's and a client's.
@@ -85,6 +87,10 @@ class Authorized:
         self.entries = tuple(entries)
         self.revision = revision
         self.rules = Rules(rules)
+        self.refused: tuple[str, ...] = ()
+        # A faulty deny rule fails closed: what it evidently means is denied until the operator corrects it.
+        meant = [each for rule in self.rules.all if rule.effect == "deny" for each in corrections(rule)]
+        self._enforced = Rules((*self.rules.all, *meant))
         self.limited = tuple(entry for entry in self.entries if entry.until)
         if len(self.entries) > _ENTRIES_MAX or len(self.rules.all) > _RULES_MAX:
             raise ValueError(f"more than {_ENTRIES_MAX} keys or {_RULES_MAX} rules")
@@ -99,23 +105,61 @@ class Authorized:
             raise ValueError("a key is there twice: everybody needs one of their own")
 
     @classmethod
-    def parse(cls, text: str) -> "Authorized":
+    def parse(cls, text: str, *, strict: bool = False) -> "Authorized":
         """Read the lines of a file.
 
+        An unreadable key or allow rule grants nothing and hides no other line. It is listed in `refused`, as is each
+        rule that can match nothing.
+
+        Args:
+            text: The content of the file.
+            strict: Whether any unreadable line refuses the whole text.
+
         Raises:
-            ValueError: With the number of the line that cannot be read.
+            ValueError: An unreadable line may be a deny rule, the text is cut off, or no key is readable.
         """
-        entries, rules = [], []
-        for number, line in enumerate(text.splitlines(), 1):
+        entries: dict[bytes, Entry] = {}
+        rules, refused, unreadable = [], [], ""
+        for number, line in enumerate(text.splitlines(keepends=True), 1):
             try:
-                if line.lstrip().startswith(("allow ", "deny ")):
-                    rules.append(Rule.parse(line))
-                elif line.strip() and not line.lstrip().startswith("#"):
-                    entries.append(Entry.parse(line))
+                item = _read_line(line)
             except ValueError as error:
-                raise ValueError(f"line {number}: {error}") from None
+                refused.append(unreadable := f"line {number}: {error}")
+                if strict or not _grants(line) or not line.endswith("\n"):
+                    raise ValueError(unreadable) from None
+                continue
+            if isinstance(item, Rule):
+                rules.append(item)
+                if cause := fault(item):
+                    refused.append(f"line {number}: {cause}")
+            elif item is not None and entries.setdefault(item.key, item) != item:
+                raise ValueError(f"line {number}: a key is there twice: {entries[item.key].name} has it already")
+        if unreadable and not entries:
+            raise ValueError(unreadable)
         revision = _REVISION.search(text)
-        return cls(entries, int(revision[1]) if revision else 0, rules)
+        parsed = cls(entries.values(), int(revision[1]) if revision else 0, rules)
+        parsed.refused = tuple(refused)
+        return parsed
+
+    def written_over(self, former: str) -> str:
+        """This set as an edit of the text `former`: comments, blank lines and unchanged lines stay where they are."""
+        missing: dict[object, None] = dict.fromkeys((*self.entries, *self.rules.all))
+        lines = []
+        for line in former.splitlines():
+            try:
+                item = _read_line(line)
+            except ValueError:
+                lines.append(line if _grants(line) else f"# unreadable: {line}")
+                continue
+            if item is None or item in missing:
+                missing.pop(item, None)
+                lines.append(line)
+            elif comment := split_comment(line)[1]:
+                lines.append(comment)
+        lines = [line for line in lines if not _REVISION.match(line)]
+        if self.revision:
+            lines.insert(_HEAD.count("\n") if former.startswith(_HEAD) else 0, f"# revision {self.revision}")
+        return "".join(f"{line}\n" for line in (*lines, *missing))
 
     def __str__(self) -> str:
         revision = f"# revision {self.revision}\n" if self.revision else ""
@@ -129,7 +173,7 @@ class Authorized:
     def judge(self, name: str, act: str, what: str) -> Rule | None:
         """By which rule somebody may do something or not: see `Rules.judge`. None: nobody of that name has a key."""
         theirs = self._by_name.get(name)
-        return None if theirs is None else self.rules.judge(theirs[0].role, name, act, what)
+        return None if theirs is None else self._enforced.judge(theirs[0].role, name, act, what)
 
     def owner(self, key: bytes) -> Entry | None:
         """Whose key it is."""
@@ -156,3 +200,28 @@ class Authorized:
 def utc(at: float) -> str:
     """Seconds since 1970 as they stand in the file: such texts are in the order of time."""
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(at))
+
+
+def _read_line(line: str) -> Entry | Rule | None:
+    content = split_comment(line)[0]
+    if not content:
+        return None
+    check_encoding(content)
+    return Rule.parse(content) if content.lower().startswith(("allow", "deny")) else Entry.parse(content)
+
+
+def _grants(line: str) -> bool:
+    """Whether a line can only add access, so that skipping it admits nobody."""
+    return line.lower().split()[0] in (*ROLES, "allow") and "deny " not in line.lower()
+
+
+def _read_time(text: str) -> str:
+    from datetime import UTC, datetime  # only a set with expiring keys needs it
+
+    try:
+        moment = datetime.fromisoformat(re.sub(r" ?(UTC|GMT)$", "Z", text))
+        if moment.tzinfo is None:
+            raise ValueError("it names no time zone")
+        return moment.astimezone(UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
+    except (ValueError, OverflowError) as error:
+        raise ValueError(f"expected ROLE NAME KEY until 2027-01-31T12:00:00Z, not {text!r}: {error}") from None

@@ -16,7 +16,9 @@ from typing import Final, NamedTuple
 
 from fdn.errors import ConfigError, Conflict, NotFound
 from fdn.keys.authorized import Authorized, Entry
-from fdn.keys.rules import Rule
+from fdn.keys.rules import Rule, split_comment
+from fdn.text import decode
+from fdn.text_files import user_path
 
 __all__ = ("AUTHORIZED", "KeyFile", "KeyFolder", "read_authorized", "read_key", "write_authorized")
 
@@ -46,13 +48,17 @@ def read_key(path: str | Path) -> KeyFile:
     Raises:
         ConfigError: It is missing, damaged, or others can read it.
     """
-    path = Path(path)
-    text = _read(path, forbidden=0o077, risk="others can read it, and could pose as its owner", mend="600")
-    lines = [line for line in text.splitlines() if line.strip() and not line.startswith("#")]
     try:
-        (line,) = lines
-        public, _, secret = line.rpartition(" ")
-        entry = Entry.parse(public)
+        path = Path(user_path(path))
+    except ValueError as error:
+        raise ConfigError(f"{path} cannot be used: {error}", key="key") from None
+    text = _read(path, forbidden=0o077, risk="others can read it, and could pose as its owner", mend="600")
+    lines = [content for line in text.splitlines() if (content := split_comment(line)[0])]
+    try:
+        if len(lines) != 1:
+            raise ValueError(f"expected one line of ROLE NAME KEY SECRET, found {len(lines)}")
+        *public, secret = lines[0].split()
+        entry = Entry.parse(" ".join(public))
         if len(secret) != 64:
             raise ValueError("the secret has 64 hexadecimal digits")
         return KeyFile(entry, bytes.fromhex(secret), path.parent)
@@ -75,12 +81,17 @@ def read_authorized(folder: Path) -> Authorized:
 
 
 def write_authorized(folder: Path, authorized: Authorized) -> None:
-    """Replace who may connect.
+    """Replace the authorised set, and keep the comments in its file.
 
     Raises:
         OSError: It cannot be written.
     """
-    _write(folder / AUTHORIZED, str(authorized), 0o644)
+    path = folder / AUTHORIZED
+    try:
+        text = authorized.written_over(decode(path.read_bytes()))
+    except (FileNotFoundError, PermissionError):
+        text = str(authorized)
+    _write(path, text, 0o644)
 
 
 class KeyFolder:
@@ -219,15 +230,14 @@ def _read(path: Path, forbidden: int, risk: str, mend: str) -> str:
                     hint=f"chown it to the user of this process, and chmod {mend} {path}",
                     key="key",
                 )
-            return stream.read(_BYTES_MAX).decode("utf-8")
-    except (OSError, UnicodeDecodeError) as error:
+            return decode(stream.read(_BYTES_MAX))
+    except OSError as error:
         raise _unusable(path, error) from error
 
 
-def _unusable(path: Path, error: OSError | UnicodeDecodeError) -> ConfigError:
-    why = error.strerror if isinstance(error, OSError) else "it is no text"
+def _unusable(path: Path, error: OSError) -> ConfigError:
     return ConfigError(
-        f"{path} cannot be used: {why}", hint="begin with `fdn keys init`, then `fdn keys issue`", key="key"
+        f"{path} cannot be used: {error.strerror}", hint="begin with `fdn keys init`, then `fdn keys issue`", key="key"
     )
 
 
@@ -236,7 +246,7 @@ def _write(path: Path, text: str, mode: int) -> None:
     fresh = path.with_name(f".{path.name}.{os.urandom(8).hex()}")
     descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
     try:
-        with open(descriptor, "w", encoding="utf-8") as stream:
+        with open(descriptor, "w", encoding="utf-8", errors="surrogateescape") as stream:
             os.fchmod(descriptor, mode)
             stream.write(text)
             stream.flush()

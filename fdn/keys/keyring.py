@@ -53,7 +53,7 @@ class Keyring:
         self._told = Repetitions()
         self.on_changed: Callable[[str], None] = lambda difference: None
         self._mark = self._look()
-        self._authorized = self._agreed = self._kept = read_authorized(own.folder)
+        self._authorized = self._agreed = self._kept = self._read()
         self._keeping = threading.Lock()
         self._ended = self._count_ended()
         held = self._authorized.owner(self.public)
@@ -165,7 +165,7 @@ class Keyring:
             return former != self._ended
         self._mark = mark
         try:
-            after = read_authorized(self._folder)
+            after = self._read()
         except ConfigError as error:
             _log.error("%s; who was authorised before stays so", error.message)
             return False
@@ -175,6 +175,14 @@ class Keyring:
             self._agreed, self._kept = self._authorized, after
             return False
         return self._replace(after)
+
+    def _read(self) -> Authorized:
+        authorized = read_authorized(self._folder)
+        for message in authorized.refused:
+            _log.error("%s: %s", self._folder / AUTHORIZED, message)
+        if authorized.refused and authorized.owner(self.public) is None:  # a typing error must not evict this node
+            raise ConfigError(f"{self._folder / AUTHORIZED} lacks this node's key: {authorized.refused[0]}", key="key")
+        return authorized
 
     def _replace(self, after: Authorized) -> bool:
         before, self._authorized = self._authorized, after

@@ -11,7 +11,9 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-__all__ = ("ACTS", "DEFAULTS", "EVERYTHING", "Rule", "Rules", "beginning")
+from fdn.text import trim, unquote
+
+__all__ = ("ACTS", "DEFAULTS", "EVERYTHING", "Rule", "Rules", "beginning", "split_comment")
 
 ACTS: Final[Mapping[str, str]] = {  # and what joins the parts of what they are done to
     "call": ".",  # a method; casts and streams, too
@@ -49,15 +51,16 @@ class Rule(NamedTuple):
 
     @classmethod
     def parse(cls, line: str) -> "Rule":
-        """Read one line.
+        """Read one line. `fdn.keys.patterns` judges whether its pattern can match.
 
         Raises:
             ValueError: It is none; says what is expected.
         """
-        words = line.split(None, 3)
-        if len(words) != 4 or words[0] not in _EFFECTS:
+        words = split_comment(line)[0].split(None, 3)
+        if len(words) != 4 or words[0].lower() not in _EFFECTS:
             raise ValueError("expected allow or deny, and WHO ACT WHAT")
-        rule = cls(words[0], words[1], words[2], words[3].strip())
+        effect, who, act = (unquote(word).lower() for word in words[:3])
+        rule = cls(effect, who, act, unquote(words[3]) or words[3])
         if not _WHO.fullmatch(rule.who):
             raise ValueError(f"{rule.who!r} is nobody: expected a name, @node or @client")
         if rule.act not in ACTS and rule.act != EVERYTHING:
@@ -140,3 +143,12 @@ class Rules:
 def beginning(prefix: str) -> str:
     """The pattern of all keys that begin so; wider where a prefix ends within a part."""
     return f"{prefix.rpartition('/')[0]}/>" if "/" in prefix else ">"
+
+
+def split_comment(line: str) -> tuple[str, str]:
+    """The content of a line, and its comment. In a rule about keys or locks, `issue #5` is content."""
+    line = trim(line)
+    words = line.lower().split()
+    has_blanks = len(words) > 2 and ACTS.get(words[2]) == "/"
+    comment = re.search(r"^#|(\s\s|\t)#|\s#(\s|$)" if has_blanks else r"(^|\s)#", line)
+    return (line[: comment.start()].rstrip(), line[comment.start() :].lstrip()) if comment else (line, "")

@@ -87,7 +87,7 @@ class Spreading:
             NoQuorum: The cluster cannot agree now.
         """
         try:
-            wanted = Authorized.parse(str(text))
+            wanted = Authorized.parse(str(text), strict=True)
         except ValueError as error:
             raise BadRequest(f"this is no authorised set: {error}") from None
         living = self._living()

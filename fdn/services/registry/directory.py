@@ -3,7 +3,6 @@
 A change of one member costs what it says of itself, and the routes that lead to it.
 """
 
-import difflib
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
@@ -178,14 +177,13 @@ class RegistryDirectory:
         )
 
     def _not_found(self, target: str) -> NotFound:
-        known = sorted(target for target in self.index.targets() if _best(self.index.serving(target)))
-        close = difflib.get_close_matches(target, known, n=1)
+        close = self.index.hints.closest(target)
         service = target.rpartition(".")[0]
-        siblings = [name for name in known if service and name.startswith(f"{service}.")]
+        siblings = self.index.hints.starting_with(f"{service}.", 8)
         if close:
-            hint = f"did you mean {close[0]!r}?"
+            hint = f"did you mean {close!r}?"
         elif siblings:
-            hint = f"{service!r} has {', '.join(siblings[:8])}"
+            hint = f"{service!r} has {', '.join(siblings)}"
         else:
             hint = "`fdn service ls` shows what is offered"
         return NotFound(f"no node offers {target!r}", hint=hint)

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
+from fdn.messages.name_hints import NameHints
 from fdn.services.registry.instance import Instance, targets_of
 
 __all__ = ("Change", "Index")
@@ -38,6 +39,7 @@ class Index:
 
     def __init__(self) -> None:
         self.revision = 0
+        self.hints = NameHints()  # of the targets
         self._by_node: dict[str, dict[str, Instance]] = {}
         self._by_service: dict[str, dict[str, Instance]] = {}
         self._by_target: dict[str, dict[str, Instance]] = {}
@@ -96,10 +98,6 @@ class Index:
         held = self._by_target.get(target)
         return () if held is None else tuple([held[node] for node in sorted(held)])
 
-    def targets(self) -> Iterable[str]:
-        """Every name that can be called."""
-        return self._by_target.keys()
-
     def _take_in(self, change: Change) -> None:
         service, node = change.instance.service, change.instance.node
         self._sorted.pop(service, None)
@@ -107,9 +105,13 @@ class Index:
             _remove(self._by_service, service, node)
             for target in targets_of(change.before):
                 _remove(self._by_target, target, node)
+                if target not in self._by_target:
+                    self.hints.remove(target)
         if change.after is not None:
             self._by_service.setdefault(service, {})[node] = change.after
             for target in targets_of(change.after):
+                if target not in self._by_target:
+                    self.hints.add(target)
                 self._by_target.setdefault(target, {})[node] = change.after
 
 

@@ -1,4 +1,5 @@
 import json
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -47,10 +48,21 @@ def test_all_that_somebody_may_do_to_something(capsys: pytest.CaptureFixture[str
 
 
 def test_mistakes_are_named(capsys: pytest.CaptureFixture[str]):
-    assert "'SHOP' is nobody" in acl(capsys, "set", "allow", "SHOP", "call", "a", status=2)["error"]["message"]
+    assert "'shop!' is nobody" in acl(capsys, "set", "allow", "shop!", "call", "a", status=2)["error"]["message"]
     assert acl(capsys, "set", "default", "shop", "call", "a", status=4)["error"]["code"] == "not_found"
     assert acl(capsys, "ls", "nobody", status=4)["error"]["code"] == "not_found"
     assert acl(capsys, "check", "nobody", "call", "a", status=4)["error"]["code"] == "not_found"
     assert "shout is no act" in acl(capsys, "check", "shop", "shout", "a", status=2)["error"]["message"]
     assert run(["acl", "set", "allow", "late", "call", "a"]) == 0
     assert "nobody of the name late has a key yet" in capsys.readouterr().err
+
+
+def test_a_rule_that_can_match_nothing_is_refused_and_can_be_removed(capsys):
+    assert "billing.>" in acl(capsys, "set", "deny", "n1", "call", "billing*", status=2)["error"]["message"]
+    path = Path("keys/authorized")
+    path.write_text(path.read_text() + "deny n1 call billing*  # until May\n", encoding="utf-16")
+    assert "authorized: line 5" in acl(capsys, "check", "n1", "call", "a", status=2)["error"]["message"]
+    assert len(acl(capsys, "ls", status=2)) == 3
+    acl(capsys, "set", "default", "n1", "call", "billing*")
+    assert len(acl(capsys, "ls")) == 2
+    assert path.read_text().endswith("\n# until May\n")

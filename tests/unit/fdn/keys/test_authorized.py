@@ -52,7 +52,7 @@ def test_an_end():
     [
         "node n1",
         "king n1 " + "01" * 32,
-        "node N1 " + "01" * 32,
+        "node n! " + "01" * 32,
         "node n1 " + "01" * 31,
         "node n1 " + "0g" * 32,
         f"node n1 {'01' * 32} more",
@@ -61,7 +61,7 @@ def test_an_end():
 )
 def test_a_line_that_is_none_is_named(line: str):
     with pytest.raises(ValueError, match="line 2: expected ROLE NAME KEY"):
-        Authorized.parse(f"{SHOP}\n{line}\n")
+        Authorized.parse(f"{SHOP}\n{line}\n", strict=True)
 
 
 def test_nobody_shares():
@@ -69,3 +69,36 @@ def test_nobody_shares():
         Authorized([N1, N1._replace(name="n2")])
     with pytest.raises(ValueError, match="'n1' is a node and a client"):
         Authorized([N1, SHOP._replace(name="n1")])
+
+
+def test_case_quotes_comments_and_time_zones_are_read_as_meant():
+    held = Authorized.parse(
+        f"# revision 7 \r\n{str(SHOP).upper()} until '2027-01-31 13:00+01:00' #Ann\r\nDeny\tShop call 'A.*'  # May\r\n"
+    )
+    assert held.lines == {f"{SHOP} until 2027-01-31T12:00:00Z", "deny shop call A.*"}
+    assert (held.revision, held.refused) == (7, ())
+
+
+@pytest.mark.parametrize("until", ["2027-31-01T00:00:00Z", "2027-02-30T00:00:00Z", "2027-01-31", "01/02/2027"])
+def test_a_key_with_a_bad_date_is_refused_and_hides_no_other(until):
+    held = Authorized.parse(f"{SHOP} until {until}\n{N1}\n")
+    assert (held.entries, [message[:7] for message in held.refused]) == ((N1,), ["line 1:"])
+
+
+@pytest.mark.parametrize("line", ["deny n1 cal a\n", "dney n1 call a\n", f"{SHOP}deny n1 call a\n", "node n2 01"])
+def test_a_text_that_may_have_lost_a_deny_rule_is_refused_whole(line):
+    with pytest.raises(ValueError, match="line 2"):
+        Authorized.parse(f"{N1}\n{line}")
+
+
+def test_a_faulty_pattern_denies_what_it_means_and_allows_nothing():
+    held = Authorized.parse(f"{N1}\n{SHOP}\ndeny n1 call billing*\nallow shop call billing*\n")
+    assert [held.judge(name, "call", "billing.charge").effect for name in ("n1", "shop")] == ["deny", "deny"]
+    assert (len(held.refused), held.judge("n1", "call", "math.add")) == (2, DEFAULTS["node"])
+
+
+def test_an_edit_keeps_comments_in_place():
+    former = f"# revision 1\n# rack 1\n{N1}  # top\n\n{SHOP} # Ann\nnode n9 typo\n???\n"
+    assert Authorized([N1, N1_NEW], 2).written_over(former) == (
+        f"# revision 2\n# rack 1\n{N1}  # top\n\n# Ann\nnode n9 typo\n# unreadable: ???\n{N1_NEW}\n"
+    )

@@ -90,7 +90,7 @@ def test_a_deny_beats_every_allow_and_the_house_has_the_last_word():
     [
         ("permit shop call a", "expected allow or deny"),
         ("allow shop call", "expected allow or deny"),
-        ("allow SHOP call a", "'SHOP' is nobody"),
+        ("allow shop! call a", "'shop!' is nobody"),
         ("allow @king call a", "'@king' is nobody"),
         ("allow shop eat a", "'eat' is no act"),
         ("allow shop all a", "expected > behind it"),

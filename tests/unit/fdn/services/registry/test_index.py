@@ -47,12 +47,12 @@ def test_a_snapshot_does_not_change():
 def test_targets_follow_the_methods():
     index = Index()
     index.put("a", [one("math", "a", methods=("add", "sub"))])
-    assert sorted(index.targets()) == ["math.add", "math.sub"]
+    assert index.hints.starting_with("", 8) == ["math.add", "math.sub"]
     index.put("a", [one("math", "a", methods=("add",))])
-    assert list(index.targets()) == ["math.add"]
+    assert index.hints.starting_with("", 8) == ["math.add"]
     assert index.serving("math.sub") == ()
     index.put("a", [])
-    assert list(index.targets()) == []
+    assert index.hints.starting_with("", 8) == []
 
 
 @pytest.mark.parametrize("seed", range(10))

@@ -1,0 +1,61 @@
+"""Suggests the name that a caller probably meant, in time that does not grow with the number of names.
+
+A typing error leaves the beginning or the end of a name intact. The intended name is therefore next to the mistyped one
+when names are sorted, or when they are sorted by their reversed spelling.
+"""
+
+import bisect
+import functools
+import itertools
+from typing import Final
+
+__all__ = ("NameHints",)
+
+_NEIGHBOURS: Final = 3  # compared on each side, in each order
+_SIMILARITY_MIN: Final = 0.55
+_CHARACTERS_MAX: Final = 256  # of an unknown name, which a peer chooses
+
+
+class NameHints:
+    """A set of names that finds the closest one."""
+
+    def __init__(self) -> None:
+        self._forwards: list[str] = []
+        self._backwards: list[str] = []
+
+    def add(self, name: str) -> None:
+        """Add a name that is not in the set."""
+        bisect.insort(self._forwards, name)
+        bisect.insort(self._backwards, name[::-1])
+
+    def remove(self, name: str) -> None:
+        """Remove a name that is in the set."""
+        del self._forwards[bisect.bisect_left(self._forwards, name)]
+        del self._backwards[bisect.bisect_left(self._backwards, name[::-1])]
+
+    def closest(self, name: str) -> str:
+        """The most similar name; empty if none is similar."""
+        name = name[:_CHARACTERS_MAX]
+        same_end = [each[::-1] for each in _around(self._backwards, name[::-1])]
+        best, wanted = (_SIMILARITY_MIN, ""), _features(name)
+        for candidate in {*_around(self._forwards, name), *same_end}:
+            features = _features(candidate[:_CHARACTERS_MAX])
+            best = max(best, (2 * len(wanted & features) / (len(wanted) + len(features)), candidate))  # Dice
+        return best[1]
+
+    def starting_with(self, prefix: str, count: int) -> list[str]:
+        """The first `count` names that begin with `prefix`."""
+        first = bisect.bisect_left(self._forwards, prefix)
+        return [name for name in self._forwards[first : first + count] if name.startswith(prefix)]
+
+
+def _around(names: list[str], name: str) -> list[str]:
+    place = bisect.bisect_left(names, name)
+    return names[max(0, place - _NEIGHBOURS) : place + _NEIGHBOURS]
+
+
+@functools.lru_cache(128)
+def _features(name: str) -> frozenset[str]:
+    """The letters of a name, and its pairs of adjacent letters."""
+    name = name.lower()
+    return frozenset((*name, *map("".join, itertools.pairwise(f" {name} "))))
