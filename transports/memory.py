@@ -252,6 +252,11 @@ class MemoryConnection(Outbox):
         """See `Connection.endpoint`."""
         return self._endpoint
 
+    @property
+    def backoff_s(self) -> float:
+        """See `Connection.backoff_s`. Over a cut cable, the twin retries once a second."""
+        return 1.0 if self._is_cut else 0.0
+
     def stats(self) -> ConnectionStats:
         """See `Connection.stats`."""
         return self._stats(self._intake)

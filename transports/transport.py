@@ -216,6 +216,10 @@ class Connection(Protocol):
         """Close batches at so many bytes, if that is less than the transport's limit."""
 
     @property
+    def backoff_s(self) -> float:
+        """The current pause between retransmissions of unacknowledged packets; 0 if none are known to be lost."""
+
+    @property
     def backlog(self) -> int:
         """Bytes that wait in the queue, as estimated for its bounds."""
 

@@ -48,7 +48,7 @@ class DataLinks:
         on_refused: Called with a node id, the CALL, CAST, EVENT or ITEM (of a request stream) that it did not take
             because it had no room for large messages, and an error.
         lender: Called with the node id of a peer on this host; makes what lends it shared memory by one connection.
-        on_rerouted: Called with a node id when links to it that were handed out are not those to use any more.
+        on_rerouted: Called with a node id when a stalled connection to it was replaced: calls on it may be lost.
         on_reached: Called with (node, relays) when a member has reached us over relays; see `Relaying`.
         on_undeliverable: Called with (node, relays) when relays do not pass on to a member.
     """
@@ -84,7 +84,6 @@ class DataLinks:
         self._sweep: asyncio.TimerHandle | None = None
         self._routes = DataRoutes(loop)
         self._asides: dict[Session, Link] = {}  # to where a member says that it is, while membership knows it elsewhere
-        self._retired: set[Link] = set()  # open links of a way that was left, until nothing goes over them any more
         self._trials: dict[str, Link] = {}  # direct attempts, while a member is talked to over others for want of one
         self.view = EMPTY_VIEW
         self.closed = False
@@ -125,7 +124,6 @@ class DataLinks:
             link.close(goodbye="stopping")
         self.relaying.close()
         self.first.clear()
-        self._retired.clear()
         self._trials.clear()
         self._asides.clear()
         self._lanes.clear()
@@ -136,17 +134,13 @@ class DataLinks:
             link.judge_key()
 
     def _all(self) -> list[Link]:
-        return [*self.every(), *self._retired, *self._trials.values(), *self._asides.values()]
+        return [*self.every(), *self._trials.values(), *self._asides.values()]
 
     def forget(self, node: str) -> None:
         """Nothing is sent to this node any more, or it is found elsewhere."""
         self._routes.forget(node)
         self.relaying.on_gone(node)
-        trial = self._trials.pop(node, None)
-        for link in [link for link in (*self._retired, trial) if link is not None and link.peer == node]:
-            self._retired.discard(link)
-            self._sent_before.pop(link, None)
-            link.close()
+        self._end_trial(node)
         for channel in DATA_CHANNELS:
             first = self.first.pop((node, channel), None)
             self._lanes.pop((node, channel), None)
@@ -229,7 +223,7 @@ class DataLinks:
         """Messages that wait to leave on any link, whether it is open yet or not."""
         return sum(
             link.held + (0 if link.connection is None else link.connection.stats().queued_messages)
-            for link in (*self.every(), *self._retired)
+            for link in self.every()
         )
 
     def to(self, node: str) -> Iterator[Link]:
@@ -251,13 +245,14 @@ class DataLinks:
 
     def make(self, node: str, channel: Channel, endpoint: str, lane: int = 0) -> Link:
         """A link to wherever somebody listens, on the way that is in use to it."""
-        relays = self._routes.of(node)
-        link = self._new_link(
-            node, channel, endpoint, lane, self.relaying.transport(node, relays) if relays else self._transport
-        )
+        link = self._new_link(node, channel, endpoint, lane, self._transport_to(node))
         if not lane:
             self.first[node, channel] = link
         return link
+
+    def _transport_to(self, node: str) -> Transport:
+        relays = self._routes.of(node)
+        return self.relaying.transport(node, relays) if relays else self._transport
 
     def _new_link(self, node: str, channel: Channel, endpoint: str, lane: int, transport: Transport) -> Link:
         return Link(
@@ -308,22 +303,26 @@ class DataLinks:
         if self._routes.set(node, relays):
             self._take_way(node)
 
+    def on_reachable(self, node: str) -> None:
+        """A member answers again. Replace each connection to it that would wait long for TCP's next retransmission."""
+        for link in list(self.to(node)):
+            if link.connection is not None and link.connection.backoff_s > self._settings.links.handshake_timeout_s:
+                link.reconnect("the member answers again, but this connection does not")
+
     def _take_way(self, node: str) -> None:
-        """Make no more use of the links that there are. What is under way on open ones goes on."""
-        for channel in DATA_CHANNELS:
-            first = self.first.pop((node, channel), None)
-            self._lanes.pop((node, channel), None)
-            for link in () if first is None else (first, *first.siblings):
-                if link.connection is None:
-                    self._sent_before.pop(link, None)
-                    link.close()
-                else:
-                    self._retired.add(link)
+        """Move all links to a member to its current route."""
         if node not in self._routes:
-            trial = self._trials.pop(node, None)
-            if trial is not None:
-                self.first[node, Channel.DATA] = trial
-        self.on_rerouted(node)
+            self._end_trial(node)
+        for channel in DATA_CHANNELS:
+            self.relaying.on_hop_lost(node, channel)  # only direct links carry relayed connections
+            first = self.first.get((node, channel))
+            for link in () if first is None else (first, *first.siblings):
+                link.reroute(self._transport_to(node))
+
+    def _end_trial(self, node: str) -> None:
+        trial = self._trials.pop(node, None)
+        if trial is not None:
+            trial.close("not needed")
 
     def _try_direct(self, node: str) -> None:
         """See whether a direct connection can be had again."""
@@ -338,11 +337,6 @@ class DataLinks:
 
     def _close_idle(self) -> None:
         self._on_sweep()
-        for link in list(self._retired):
-            if link.connection is None or not (link.users or link.connection.stats().queued_messages):
-                self._retired.discard(link)
-                self._sent_before.pop(link, None)
-                link.close("not needed")
         for link in list(self.every()):
             if link.connection is None:
                 # Made to answer somebody who never became a member: those have no end.
@@ -391,15 +385,15 @@ class DataLinks:
         if self._trials.get(link.peer) is link or link in self._asides.values():
             return  # it was a trial, or says nothing of the member whose name it goes by
         self._publish(LinkDown(self._loop.time(), link.peer, link.channel.value, link.endpoint, reason, dropped))
-        if link in self._retired:
-            self._retired.discard(link)
-            return  # what was under way on it ends with its streams, or at its deadline
         if link.peer not in self._routes:
             if link.channel is Channel.DATA and not was_open:
                 self._routes.attempted(link.peer, False)
             self.relaying.on_hop_lost(link.peer, link.channel)
-        # Calls and their answers travel on `data`.
-        if link.channel is Channel.DATA and (was_open or event.kind is EventKind.REFUSED):
+        if link.channel is not Channel.DATA:  # calls and their answers travel on `data`
+            return
+        if link.state is LinkState.DIALING:  # `reconnect`: a call that did arrive is still answered
+            self.on_rerouted(link.peer)
+        elif was_open or event.kind is EventKind.REFUSED:
             self.on_peer_lost(link.peer, f"the {link.channel} link to it was lost ({reason})")
 
     def on_link_batch(self, link: Link, batch: Batch) -> None:

@@ -284,6 +284,8 @@ class DataPlane:
                 self._forget(node, f"{member.name} is not where somebody said")
             if member.via != (() if was is None else was.via):
                 self.links.choose_way(node, member.via)
+            if member.reachable and was is not None and not was.reachable:
+                self.links.on_reachable(node)
         for node in former.members.keys() - view.members.keys():
             self._forget(node, "it is forgotten")
 

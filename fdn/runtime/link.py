@@ -3,6 +3,9 @@
 One connection is one DEALER for one attempt. The link dials, says HELLO, waits for WELCOME, and only then lets
 messages pass; when the connection ends it tells its owner why and, if it is a kept one, dials again after a jittered,
 capped pause. What was queued on an ended connection is dropped with it, so that no stale queue outlives a peer.
+
+A link has one connection at a time, because the peer stops reading an older connection once a newer one is used. To
+change its route without loss, the link sends a second HELLO behind its last message, and dials after the WELCOME.
 """
 
 import asyncio
@@ -34,6 +37,8 @@ _refused_decoder = msgspec.msgpack.Decoder(Refused)
 _encode = msgspec.msgpack.Encoder().encode
 _PENDING_BYTES_MAX = 256 * 1024 * 1024  # of answers that wait for a link: as many as for a client that does not read
 _BYE_LINGER_S = 0.25  # how long a goodbye and what precedes it may take to leave
+_REROUTE_POLL_S = 0.02  # between looks at the queue of a connection that is to be replaced
+_STALLED_S = 1.0  # retransmission back-off from which a connection is not drained
 
 
 class LinkState(enum.Enum):
@@ -42,6 +47,7 @@ class LinkState(enum.Enum):
     IDLE = "idle"  # no connection; the next use dials
     DIALING = "dialing"  # connecting, or waiting for WELCOME
     OPEN = "open"
+    DRAINING = "draining"  # waiting for the peer to confirm the last message on the former route
     WAITING = "waiting"  # pausing before the next attempt
     CLOSED = "closed"  # for good
 
@@ -175,6 +181,8 @@ class Link:
         finally:
             if waiter in self._waiters:
                 self._waiters.remove(waiter)
+        if self.state is LinkState.DRAINING:
+            return await self.wait_open()
         if self.connection is None:  # opened and lost again before we ran
             raise self._unreachable(self.last_failure)
         return self.connection
@@ -230,11 +238,46 @@ class Link:
         if self.state is not LinkState.CLOSED:
             self.state = LinkState.IDLE
 
+    def reroute(self, transport: Transport) -> None:
+        """Continue over another transport. Nothing is lost or reordered if the current connection still delivers."""
+        self._transport = transport
+        self._attempts, self._not_before = 0, 0.0
+        if self.state is LinkState.OPEN:
+            self._cancel_timer()
+            self._drain()
+        elif self.state in (LinkState.DIALING, LinkState.WAITING):
+            self._hang_up("")
+            self._dial()
+
+    def reconnect(self, why: str) -> None:
+        """Give up a connection that does not deliver, and dial at once. Senders that wait for the link keep waiting."""
+        assert self._dialled is not None
+        dropped = self._dialled.stats().queued_messages
+        self.losses += 1
+        self.last_failure = why
+        self._hang_up("")
+        self._dial()
+        self._owner.on_link_lost(self, ConnectionEvent(EventKind.CLOSED, self.endpoint, why), True, dropped)
+
     def judge_key(self) -> None:
         """Other keys are authorised now: end the connection if its peer's is not any more."""
         vouch = self._greeter.vouch
         if vouch is not None and self.connection is not None and (why := vouch(self._key, self.peer, Role.NODE, "")):
             self._lost(EventKind.CLOSED, why)
+
+    def _drain(self, was_empty: bool = False) -> None:
+        """Keep using the connection until its queue is empty; then ask the peer to confirm that it has read all."""
+        connection = self.connection
+        assert connection is not None
+        if connection.backoff_s >= _STALLED_S:
+            self.reconnect("the former route delivers nothing")
+        elif connection.backlog or connection.stats().queued_messages:
+            self._timer = self._loop.call_later(_REROUTE_POLL_S, self._drain)
+        elif not was_empty:  # senders that waited for room run first
+            self._timer = self._loop.call_later(0, self._drain, True)
+        else:
+            self.state, self.connection = LinkState.DRAINING, None
+            self._greet(connection)
 
     # -- one attempt
 
@@ -256,8 +299,12 @@ class Link:
             # A peer may claim any endpoint. Not at once: whoever made us dial must first be able to wait for it.
             self._timer = self._loop.call_later(0, self._lost, EventKind.FAILED, str(error))
             return
+        self._greet(self._dialled)
+
+    def _greet(self, connection: Connection) -> None:
+        epoch = self._epoch
         hello = self._greeter.hello(self.channel, epoch, self.lane)
-        self._dialled.send_exempt(Envelope(Kind.HELLO, body=msgspec.Raw(_encode(hello))))
+        connection.send_exempt(Envelope(Kind.HELLO, body=msgspec.Raw(_encode(hello))))
         self._timer = Patience(
             self._loop, self._settings.handshake_timeout_s, lambda: self._on_handshake_timeout(epoch)
         )
@@ -268,6 +315,9 @@ class Link:
         first = batch.envelopes[0]
         if first.kind == Kind.WELCOME and self.state is LinkState.DIALING:
             self._on_welcome(first, batch.key)
+        elif first.kind == Kind.WELCOME and self.state is LinkState.DRAINING:
+            self._hang_up("rerouted")
+            self._dial()
         elif first.kind == Kind.REFUSED and self.state is LinkState.DIALING:
             self._on_refused(first)
         elif first.kind == Kind.BYE:
@@ -341,11 +391,14 @@ class Link:
             self._lost(event.kind, event.detail)
 
     def _on_handshake_timeout(self, epoch: int) -> None:
-        if epoch == self._epoch and self.state is LinkState.DIALING:
+        if epoch == self._epoch and self.state in (LinkState.DIALING, LinkState.DRAINING):
             self._timer = None
             self._lost(EventKind.UNREACHABLE, f"no WELCOME within {self._settings.handshake_timeout_s:g} s")
 
     def _lost(self, kind: EventKind, detail: str) -> None:
+        if self.state is LinkState.DRAINING:
+            self.reconnect(f"the former route did not confirm its last messages: {detail}")
+            return
         was_open = self.state is LinkState.OPEN
         dropped = self._end_attempt(f"{kind.value}{': ' if detail else ''}{detail}")
         self._owner.on_link_lost(self, ConnectionEvent(kind, self.endpoint, detail), was_open, dropped)

@@ -86,6 +86,7 @@ class Hop:
         try:
             while self._queue:
                 connection = await self._link().wait_open()
+                self._link()  # raises if the link was rerouted meanwhile
                 if connection.full:
                     await connection.wait_room()
                     continue  # it may have ended meanwhile

@@ -98,6 +98,8 @@ def whole_body(envelope: Envelope) -> Any:
 class RelayConnection(Outbox):
     """See `fdn.transports.transport.Connection`. Bodies go inline: relays need not know of attachments."""
 
+    backoff_s = 0.0  # a lost frame ends the connection
+
     def __init__(
         self,
         ways: RelayCarrier,

@@ -4,6 +4,9 @@ A ROUTER tells connections apart by a routing id, which a peer may choose: not t
 one that has ended. So a session is known by its key as well. What libzmq does not tell is that a connection ended; a
 session therefore goes when its peer says BYE or is declared dead, and when there are too many, of one peer or in all,
 those that are unused for longest go, of whoever has most.
+
+A member's newer connection replaces its older ones on the same channel and lane with its first message. Otherwise, what
+TCP retransmits on an abandoned connection after a cut would arrive behind newer messages.
 """
 
 import collections
@@ -46,6 +49,7 @@ class Session:
         lane: Which of the peer's parallel connections on this channel it is.
         is_client: Whether it is no member.
         key: Its public key, or None without CURVE.
+        replaces: The older sessions that end with the first message on this one.
         transit: How long its messages are on their way.
         grant: What it may send us, and what we have consumed of it.
         overdraft: Bytes that are kept of what it has sent beyond that.
@@ -67,6 +71,7 @@ class Session:
         "outlet",
         "overdraft",
         "peer",
+        "replaces",
         "source",
         "transit",
         "withdraw",
@@ -79,6 +84,7 @@ class Session:
         self.hello = hello
         self.peer = hello.identity.node
         self.lane = hello.lane
+        self.replaces: tuple[Session, ...] = ()
         self.transit = Transit()
         self.is_client = hello.role is Role.CLIENT
         self.key = batch.key
@@ -159,12 +165,15 @@ class Sessions:
                 del self._owed[key]
             return None
         self._by_source.move_to_end(key)
+        if session.replaces:
+            self._replace_older(session, batch)
         return session
 
     def close(self, session: Session) -> None:
         """End one session. Idempotent."""
         if self._by_source.pop((session.channel, session.source), None) is None:
             return
+        session.replaces = ()
         session.listener.expel(session.source)
         self._of_owner[session.owner] -= 1
         if not self._of_owner[session.owner]:
@@ -216,6 +225,13 @@ class Sessions:
                 self._owed.popitem(last=False)
         self.close(session)
 
+    def _replace_older(self, session: Session, batch: Batch) -> None:
+        if batch.envelopes and batch.envelopes[0].kind != Kind.BYE:
+            older, session.replaces = session.replaces, ()
+            for each in older:
+                if self._by_source.get((each.channel, each.source)) is each:
+                    self.give_up(each, "a newer connection has replaced this one")
+
     def _most_dispensable(self) -> Session:
         """Of those whose owner has most, the one that is unused for longest: nobody pushes the others out."""
         most = max(self._of_owner.values())
@@ -249,9 +265,9 @@ class Sessions:
 
     def _admit(self, channel: Channel, listener: Listener, batch: Batch, hello: Hello, welcome: Welcome) -> Session:
         session = Session(batch, listener, channel, hello, GrantWindow(*self._credit))
-        # A newer connection does not end the older one: nodes that dial each other while they join have two for a
-        # moment, and whoever borrows an identity must not silence its owner. What nobody uses any more is forgotten.
+        # A HELLO alone replaces nothing: a joining node may dial twice, and keep the first connection.
         siblings = [each for each in self._by_peer.get((channel, session.peer), ()) if each.lane == session.lane]
+        session.replaces = tuple(each for each in siblings if _is_same_member(each, session))
         if len(siblings) >= _PER_PEER_MAX:
             self.give_up(siblings[0], "too many sessions of one peer")
         if len(self._by_source) >= self._max:
@@ -273,7 +289,18 @@ class Sessions:
         listener.admit(batch.source)
         listener.send(batch.source, _reply(Kind.WELCOME, welcome))
         self._on_open(session)
+        self._replace_older(session, batch)
         return session
+
+
+def _is_same_member(one: Session, other: Session) -> bool:
+    """Whether two sessions of one node id come from one process. A relayed session shows no key."""
+    return (
+        not (one.is_client or other.is_client)
+        and (one.key == other.key or None in (one.key, other.key))
+        and one.hello.identity.incarnation[0] == other.hello.identity.incarnation[0]  # refutations raise the counter
+        and one.hello.identity.endpoints == other.hello.identity.endpoints
+    )
 
 
 def _reply(kind: Kind, body: Welcome | Refused | Bye) -> Envelope:

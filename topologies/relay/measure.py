@@ -26,6 +26,11 @@ class Direct:
         """Median round trip in seconds, None until there was one."""
         return statistics.median(self._samples) if self._samples else None
 
+    @property
+    def worst_s(self) -> float | None:
+        """The longest recent round trip in seconds; None before the first. Packet loss shows here first."""
+        return max(self._samples, default=None)
+
     def on_sent(self, seq: int, now: float) -> None:
         """A probe has left."""
         self._sent[seq] = now

@@ -43,6 +43,7 @@ Route = tuple[NodeId, ...]
 """The relays to a member, in order; empty is the direct way."""
 
 _DIRECT: Final[Route] = ()
+_PATIENCE_ROUND_TRIPS: Final = 10  # of a path, for which the direct route must be down before the path replaces it
 
 # -- inputs
 
@@ -137,7 +138,7 @@ class RelayStats:
 @dataclasses.dataclass(slots=True)
 class _Offer:
     relays: Route
-    rtt_s: float | None  # None: not measured yet
+    rtt_s: float | None  # the worst recent round trips of its links, added up; None: not measured yet
 
 
 class _Target:
@@ -152,6 +153,7 @@ class _Target:
         self.questions: dict[int, tuple[NodeId, float]] = {}
         self.route = _DIRECT
         self.since: float | None = None  # for so long another way has been better
+        self.down_since: float | None = None
         self.why = "nothing speaks against it"
 
 
@@ -314,7 +316,7 @@ class RelayRoutes:
             # As many as ask already cannot be on the path; nobody reads a question that names more.
             target.ttl, target.avoid = min(ask.ttl - 1, RELAYS_MAX - len(ask.avoid)), (*ask.avoid, sender)
         if not self._is_down(node, target):
-            self._send(sender, Path(ask.seq, node, True, (), _us(target.direct.rtt_s)))
+            self._send(sender, Path(ask.seq, node, True, (), _us(target.direct.worst_s)))
         elif target.route and len(target.route) < ask.ttl and avoid.isdisjoint(target.route):
             offer = target.offers.get(target.route[0])
             rtt_us = _us(None if offer is None else offer.rtt_s)
@@ -336,7 +338,9 @@ class RelayRoutes:
             self._n_ignored += 1
             target.offers.pop(sender, None)
         else:
-            rtt_s = now - asked[1] + path.rtt_us / 1e6 if path.rtt_us else None
+            first = self._targets.get(sender)
+            first_s = max(now - asked[1], 0.0 if first is None else first.direct.worst_s or 0.0)
+            rtt_s = first_s + path.rtt_us / 1e6 if path.rtt_us else None
             target.offers[sender] = _Offer(relays, rtt_s)
         self._decide(path.target, target, now)
 
@@ -417,6 +421,10 @@ class RelayRoutes:
     def _decide(self, node: NodeId, target: _Target, now: float) -> None:
         best = min(target.offers.values(), key=_rank, default=None)
         down = self._is_down(node, target)
+        if not down:
+            target.down_since = None
+        elif target.down_since is None:
+            target.down_since = now
         current = target.offers.get(target.route[0]) if target.route else None
         if target.route and current is None:
             # Whoever passed our messages on does so no more.
@@ -424,10 +432,19 @@ class RelayRoutes:
             self._take(node, target, _DIRECT if best is None or not down else best.relays, why, now)
         elif target.route and current is not None and current.relays != target.route:
             self._take(node, target, current.relays, "its relay takes another way", now)
-        elif not target.route and down and best is not None:
+        elif not target.route and best is not None and self._has_waited_for(target, best, now):
             self._take(node, target, best.relays, self._complaint(node, target), now)
         else:
             self._weigh(node, target, current, best, down, now)
+
+    def _has_waited_for(self, target: _Target, offer: _Offer, now: float) -> bool:
+        """Whether the direct route has been down for long enough to take this path.
+
+        Where every link loses packets, every link falls silent at times, and a path over two links does so more often.
+        """
+        if target.down_since is None:
+            return False
+        return now - target.down_since + self._settings.timeout_s >= _PATIENCE_ROUND_TRIPS * (offer.rtt_s or 0.0)
 
     def _weigh(
         self, node: NodeId, target: _Target, current: _Offer | None, best: _Offer | None, down: bool, now: float

@@ -22,7 +22,8 @@ from fdn.transports.transport import Batch, ConnectionEvent, ConnectionStats, Ev
 from fdn.transports.zmq.monitor import Monitor
 from fdn.transports.zmq.probe import probe, resolve
 from fdn.transports.zmq.reactor import Reactor, SocketPump
-from fdn.transports.zmq.sockets import make_socket, read_message, send_message
+from fdn.transports.zmq.retransmission import backoff_s, bound_backoff
+from fdn.transports.zmq.sockets import make_socket, milliseconds, read_message, send_message
 from fdn.transports.zmq.unread import Tally, Traffic, brought, shut
 
 __all__ = ("ZmqConnection",)
@@ -115,6 +116,11 @@ class ZmqConnection(Outbox):
     def endpoint(self) -> str:
         """See `Connection.endpoint`."""
         return str(self._endpoint)
+
+    @property
+    def backoff_s(self) -> float:
+        """See `Connection.backoff_s`."""
+        return backoff_s(self._descriptor)
 
     @property
     def lingers_until(self) -> float | None:
@@ -218,6 +224,7 @@ class ZmqConnection(Outbox):
             case _State.DIALLING if event == zmq.EVENT_CONNECTED:
                 self._state = _State.GREETING
                 self._descriptor = value
+                bound_backoff(value, self._endpoint.port, milliseconds(self._limits.heartbeat_stalled_s))
                 if self._linger_until is None:
                     self._restart_timer()
             case _State.DIALLING if event == zmq.EVENT_CLOSED and self._task is None:

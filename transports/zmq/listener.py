@@ -25,6 +25,7 @@ from fdn.transports.wire.envelope import Envelope
 from fdn.transports.zmq.door import Door
 from fdn.transports.zmq.monitor import Monitor
 from fdn.transports.zmq.reactor import Reactor, SocketPump
+from fdn.transports.zmq.retransmission import bound_backoff
 from fdn.transports.zmq.sockets import make_socket, milliseconds, read_message, send_message
 from fdn.transports.zmq.unread import Tallies, Tally, Traffic, shut
 from fdn.transports.zmq.untaken import Untaken
@@ -247,6 +248,8 @@ class ZmqListener:
     def _on_monitor(self, event: int, value: int) -> None:
         if event == zmq.EVENT_DISCONNECTED:
             self._tallies.on_ended(value)
+        elif event == zmq.EVENT_ACCEPTED:
+            bound_backoff(value, self._port, milliseconds(self._limits.heartbeat_stalled_s))
         if self._door is not None:
             self._door.on_event(event, value)
         if self._keys is None:

@@ -23,7 +23,7 @@ from typing import Final
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.parcel import Buffer
 
-__all__ = ("Tallies", "Tally", "Traffic", "Unread", "brought", "resident", "shut", "tcp_info", "traffic")
+__all__ = ("Tallies", "Tally", "Traffic", "Unread", "borrowed", "brought", "resident", "shut", "tcp_info", "traffic")
 
 Traffic = Mapping[int, Mapping[int, tuple[str, int]]]
 """Of this process's TCP connections: port at this end -> descriptor -> (address there, octets received so far)."""
@@ -186,7 +186,7 @@ def traffic() -> Traffic:
     with contextlib.suppress(OSError):  # no /proc
         for name in os.listdir(_DESCRIPTORS):
             # Others are no sockets, or not connected, or closed since.
-            with contextlib.suppress(OSError), _borrowed(int(name)) as connection:
+            with contextlib.suppress(OSError), borrowed(int(name)) as connection:
                 received = _ask(connection, _RECEIVED)
                 if received:  # those that listen receive nothing
                     host, port, *_ = connection.getsockname()
@@ -201,7 +201,7 @@ def shut(descriptor: int, here: object) -> str:
         The address of the other end, for people; nothing if it is no connection of that listener, or has gone.
     """
     try:
-        with _borrowed(descriptor) as connection:
+        with borrowed(descriptor) as connection:
             name, other = connection.getsockname(), connection.getpeername()
             if here != (name if isinstance(name, str) else name[1]):
                 return ""
@@ -216,7 +216,7 @@ def brought(descriptor: int, there: int) -> tuple[int, int] | None:
     if descriptor < 0:
         return None
     try:
-        with _borrowed(descriptor) as connection:
+        with borrowed(descriptor) as connection:
             received = _ask(connection, _RECEIVED)
             if received is None or connection.getpeername()[1] != there:
                 return None
@@ -228,7 +228,7 @@ def brought(descriptor: int, there: int) -> tuple[int, int] | None:
 def tcp_info(descriptor: int, field: struct.Struct) -> int | None:
     """One number of what the system knows of a TCP connection; None if it is none, or not known here."""
     try:
-        with _borrowed(descriptor) as connection:
+        with borrowed(descriptor) as connection:
             return _ask(connection, field)
     except OSError:
         return None
@@ -245,7 +245,7 @@ def _ask(connection: socket.socket, field: struct.Struct) -> int | None:
 
 
 @contextlib.contextmanager
-def _borrowed(descriptor: int) -> Iterator[socket.socket]:
+def borrowed(descriptor: int) -> Iterator[socket.socket]:
     """Somebody else's socket, which stays open.
 
     Raises:

@@ -118,6 +118,26 @@ async def test_when_the_direct_way_is_back_it_is_taken_again():
 
 
 @virtual
+async def test_the_return_to_the_direct_route_loses_and_reorders_nothing():
+    async with World() as world:
+        n1, n2, n3 = await world.cluster(3, app)
+        await cut_between(world, n1, n3)
+        world.network.delay_s = 0.02
+        items = aiter(n1.stream("who.count@n3", 20_000))
+        read, calls = [await anext(items)], []
+        world.heal(n1, n3)
+        for number in range(600):
+            await n1.cast("who.note@n3", number)
+            calls.append(asyncio.ensure_future(talk(n3, n1)))
+            await asyncio.sleep(0.01)
+        relayed = (await n2.stats()).data.relaying.relayed
+        await asyncio.gather(*calls)
+        assert read + [item async for item in items] == list(range(20_000))
+        assert await n1.call("who.noted@n3") == list(range(600))
+        assert (await n2.stats()).data.relaying.relayed == relayed
+
+
+@virtual
 async def test_when_the_relay_dies_another_takes_its_place():
     async with World() as world:
         n1, n2, n3, n4 = await world.cluster(4, app)

@@ -1,5 +1,6 @@
 import asyncio
 
+import msgspec
 import pytest
 
 from fdn.errors import Unreachable
@@ -174,3 +175,16 @@ async def test_what_comes_back_on_our_own_link_is_dropped():
     peer.say(Envelope(Kind.REPLY, id=1))
     await until(lambda: rig.plane.stats().unknown_kinds == 1)
     assert rig.handled == []
+
+
+@pytest.mark.parametrize(("backoff_s", "connections"), [(0.0, 1), (0.8, 1), (6.4, 2)])
+@virtual
+async def test_a_connection_in_long_backoff_is_replaced_when_its_member_returns(backoff_s, connections, monkeypatch):
+    network = MemoryNetwork()
+    rig, peer = Rig(network), Peer(network)
+    rig.show(msgspec.structs.replace(member(peer.who), reachable=False))
+    link = rig.plane.links.link(peer.node, DATA)
+    monkeypatch.setattr(type(await link.wait_open()), "backoff_s", backoff_s)
+    rig.show(msgspec.structs.replace(member(peer.who), reachable=True))
+    await link.wait_open()
+    assert (link.opened_count, len(rig.of(LinkDown))) == (connections, connections - 1)

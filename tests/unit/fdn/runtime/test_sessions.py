@@ -322,3 +322,36 @@ def test_room_for_one_session():
     second = door.enter("n1", b"s2")
     assert door.closed == [first]
     assert door.sessions.open_sessions() == (second,)
+
+
+@pytest.mark.parametrize(
+    ("differs", "replaced"),
+    [
+        ({}, True),
+        ({"key": None}, True),  # relayed
+        ({"incarnation": (1, 7)}, True),  # it has refuted a suspicion
+        ({"incarnation": (2, 0)}, False),
+        ({"key": b"other"}, False),
+        ({"lane": 1}, False),
+        ({"channel": Channel.EVENTS}, False),
+        ({"role": Role.CLIENT}, False),
+        ({"first": Envelope(Kind.BYE)}, False),
+    ],
+)
+def test_a_members_newer_connection_replaces_the_older_with_its_first_message(differs, replaced):
+    door = Door()
+
+    def send(source, envelope, key=b"key", channel=Channel.DATA):
+        received = batch(envelope, source=source)
+        received.key = key
+        return door.of(received, channel)
+
+    def connect(source, first=CAST, key=b"key", channel=Channel.DATA, incarnation=(1, 0), **said):
+        send(source, hello(channel, identity=Identity("n1-id", "n1", incarnation), **said), key, channel)
+        assert send(b"old", CAST) is not None
+        assert send(source, first, key, channel) is not None
+
+    connect(b"old", role=differs.get("role", Role.NODE))
+    connect(b"new", **differs)
+    assert (send(b"old", CAST) is None) is replaced
+    assert (Kind.BYE in door.listener.kinds) is replaced

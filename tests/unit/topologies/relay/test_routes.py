@@ -183,6 +183,25 @@ def test_a_direct_way_that_is_a_little_slower_is_kept(direct_s, further_s):
     assert node.changes == []
 
 
+def test_a_path_that_loses_packets_too_replaces_only_a_direct_route_that_stays_down():
+    node = meshed()
+    node.feed(InUse({B: True, C: True, D: True}))
+    for second in range(45):
+        node.rtt = dict.fromkeys((B, D), 0.001 if second % 4 else 0.8)
+        if second < 30 and second % 10 < 6:
+            node.rtt[C] = 0.4
+        node.run(1.0)
+        assert second > 30 or not node.changes
+    assert list(node.routes) == [C]
+
+
+def test_a_relay_reports_its_worst_recent_round_trip():
+    node = meshed()
+    for node.rtt[C] in (0.001, 0.25, 0.001, 0.001):
+        node.run(1.1)
+    assert node.feed(Received(B, Ask(1, C, 1, ()))) == [RelaySend(B, Path(1, C, True, (), 250_000))]
+
+
 def test_one_slow_moment_changes_nothing():
     node = meshed()
     for _ in range(10):
