@@ -20,6 +20,7 @@ __all__ = (
     "CloseSession",
     "Command",
     "Compare",
+    "CutRows",
     "Delete",
     "Do",
     "ExpireSessions",
@@ -229,6 +230,25 @@ class KeyValue(msgspec.Struct, frozen=True, array_like=True):
     session: int = 0
 
 
+class CutRows(tuple[KeyValue, ...]):
+    """The first rows of a longer result. It is encoded as a plain tuple, so snapshots do not hold `total`.
+
+    Attributes:
+        total: Number of rows in the whole result.
+    """
+
+    total: int
+
+    @classmethod
+    def of(cls, rows: tuple[KeyValue, ...], total: int) -> tuple[KeyValue, ...]:
+        """Mark `rows` as cut if they are fewer than `total`."""
+        if total <= len(rows):
+            return rows
+        cut = cls(rows)
+        cut.total = total
+        return cut
+
+
 class TxnResult(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     """What a transaction did.
 
@@ -242,6 +262,11 @@ class TxnResult(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     succeeded: bool
     rows: tuple[tuple[KeyValue, ...], ...]
     revision: int
+
+    @property
+    def totals(self) -> tuple[int, ...]:
+        """Number of rows that each operation matched. `rows` holds at most 1000 of each."""
+        return tuple(rows.total if isinstance(rows, CutRows) else len(rows) for rows in self.rows)
 
 
 Result = TxnResult | Claim | Failure | int | None

@@ -12,6 +12,7 @@ from fdn.consensus.machine.commands import (
     ABSENT,
     Add,
     Compare,
+    CutRows,
     Delete,
     Get,
     KeyValue,
@@ -124,12 +125,9 @@ class Store:
             return () if row is None else (row,)
         limit = min(wanted.limit or self._limits.rows_max, self._limits.rows_max)
         first = bisect.bisect_left(self._keys, max(wanted.key, wanted.start))
-        found: list[KeyValue] = []
-        for at in range(first, min(first + limit, len(self._keys))):
-            if not self._keys[at].startswith(wanted.key):
-                break
-            found.append(self._rows[self._keys[at]])
-        return tuple(found)
+        end = bisect.bisect_right(self._keys, wanted.key, first, key=lambda key: key[: len(wanted.key)])
+        found = tuple(self._rows[self._keys[at]] for at in range(first, min(first + limit, end)))
+        return CutRows.of(found, end - first)
 
     def end_session(self, session: int, revision: int) -> list[KeyChange]:
         """Remove what is ephemeral of it."""
@@ -214,7 +212,7 @@ class Store:
         found = tuple(self._rows[key] for key in keys)
         for key in keys:
             self._remove(key, revision, changes)
-        return found[: self._limits.rows_max]
+        return CutRows.of(found[: self._limits.rows_max], len(found))
 
     def _remove(self, key: str, revision: int, changes: list[KeyChange]) -> None:
         row = self._rows.pop(key)

@@ -8,9 +8,10 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 from fdn.client.verbs import Steps, Verbs
+from fdn.coordination.paging import Pager, is_oversized
 from fdn.coordination.session import SessionRequests
 from fdn.durations import Duration, to_seconds
-from fdn.errors import BadRequest, Conflict
+from fdn.errors import BadRequest, Conflict, Error
 
 __all__ = ("ClientKv",)
 
@@ -40,9 +41,9 @@ class ClientKv:
         """A key's row, or None. See `fdn.coordination.kv.Kv.get`."""
         return self._do(self._get(key, consistency, timeout))
 
-    def list(self, prefix: str = "", *, start: str = "", timeout: Duration | None = None) -> Any:
-        """The rows of keys that begin with `prefix`, in order, 1000 at most; the next page starts behind the last."""
-        return self._do(self._read({"key": prefix, "prefix": True, "start": start}, timeout))
+    def list(self, prefix: str = "", *, start: str = "", limit: int = 0, timeout: Duration | None = None) -> Any:
+        """The rows of all keys that begin with `prefix`, or the first `limit`. `timeout` applies to each page."""
+        return self._do(self._list(prefix, Pager(start, limit), timeout))
 
     def put(self, key: str, value: bytes | str, *, timeout: Duration | None = None) -> Any:
         """Set a key; the revision of the change."""
@@ -64,19 +65,37 @@ class ClientKv:
         *,
         timeout: Duration | None = None,
     ) -> Any:
-        """Several changes at once, as `fdn.kv.txn` takes them; a map of `succeeded`, `rows` and `revision`."""
+        """Several changes at once, as `fdn.kv.txn` takes them; a map of `succeeded`, `rows`, `count` and `revision`."""
         return self._do(self._txn([*when], [*then], [*otherwise], timeout))
 
     def _get(self, key: str, consistency: str, timeout: Duration | None) -> Steps[Any]:
         rows = yield from self._read({"key": key, "consistency": consistency}, timeout)
         return rows[0] if rows else None
 
+    def _list(self, prefix: str, pager: Pager, timeout: Duration | None) -> Steps[Any]:
+        rows = []
+        while pager.size:
+            wanted = {"key": prefix, "prefix": True, "start": pager.start, "limit": pager.size}
+            try:
+                page = yield from self._read(wanted, timeout)
+            except Error as error:
+                pager.on_error(error)
+            else:
+                rows += page
+                pager.on_page(len(page), page[-1]["key"] if page else "")
+        return rows
+
     def _read(self, wanted: dict[str, Any], timeout: Duration | None) -> Steps[Any]:
         answer = yield from self._ask("fdn.kv.get", wanted, timeout)
         return answer["rows"]
 
     def _change(self, operation: dict[str, Any], timeout: Duration | None) -> Steps[Any]:
-        done = yield from self._txn([], [operation], [], timeout)
+        try:
+            done = yield from self._txn([], [operation], [], timeout)
+        except BadRequest as error:
+            if not is_oversized(error) or "revision" not in error.facts:
+                raise
+            done = error.facts
         return done["revision"]
 
     def _cas(self, key: str, value: bytes | str, revision: int, timeout: Duration | None) -> Steps[Any]:

@@ -28,6 +28,7 @@ from fdn.consensus.machine import (
 )
 from fdn.coordination.bridge import Bridge
 from fdn.coordination.messages import Ask, Changes, WatchFor
+from fdn.coordination.paging import Pager, is_oversized
 from fdn.coordination.time_limit import before_deadline
 from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, NoQuorum
@@ -119,19 +120,30 @@ class Kv:
     ) -> tuple[KeyValue, ...]:
         """The rows of all keys that begin with `prefix`, by the order of their code points.
 
+        It reads pages of up to 1000 rows. Each page is one consistent read; writes may happen between pages.
+
         Args:
             prefix: Empty for all.
             start: The first key of interest: the last one of the former page, and a zero character.
-            limit: Rows at most; 0 for 1000, which is the most there are in one answer.
+            limit: Rows at most; 0 for all.
             consistency: As for `get`.
             max_age: As for `get`.
-            timeout: As for `get`.
+            timeout: Time limit for each page.
 
         Raises:
-            BadRequest: Together they are too large for one answer: give a `limit`.
             Error: As `get`.
         """
-        return await self._read(Get(prefix, prefix=True, start=start, limit=limit), consistency, max_age, timeout)
+        pager = Pager(start, limit)
+        rows: list[KeyValue] = []
+        while pager.size:
+            try:
+                page = await self._read(Get(prefix, True, pager.start, pager.size), consistency, max_age, timeout)
+            except Error as error:
+                pager.on_error(error)
+            else:
+                rows += page
+                pager.on_page(len(page), page[-1].key if page else "")
+        return tuple(rows)
 
     async def put(
         self,
@@ -164,13 +176,18 @@ class Kv:
     async def delete(
         self, key: str, *, prefix: bool = False, guard: "Guarding | None" = None, timeout: Duration | None = None
     ) -> int:
-        """Remove a key, or all that begin with it; returns how many there were (1000 at most are counted).
+        """Remove a key, or all that begin with it; returns how many there were.
 
         Raises:
             As `put`.
         """
-        result = await self._do(Txn(then=(Delete(key, prefix),), guards=_guards(guard)), timeout)
-        return len(result.rows[0])
+        try:
+            result = await self._do(Txn(then=(Delete(key, prefix),), guards=_guards(guard)), timeout)
+        except BadRequest as error:
+            if is_oversized(error) and isinstance(count := error.facts.get("count"), int):
+                return count
+            raise
+        return result.totals[0]
 
     async def cas(
         self,
@@ -312,8 +329,7 @@ class Kv:
     async def _do(self, operation: Txn, timeout: Duration | None) -> TxnResult:
         self._check()
         answer = await self._bridge.do(operation, self._timeout(timeout))
-        assert isinstance(answer.result, TxnResult)
-        return answer.result
+        return answer.txn_result()
 
     def _timeout(self, timeout: Duration | None) -> float:
         return before_deadline(self._timeout_s if timeout is None else to_seconds("timeout", timeout))

@@ -27,7 +27,6 @@ from fdn.consensus.machine import (
     Property,
     Put,
     Txn,
-    TxnResult,
     encode_command,
 )
 from fdn.coordination.messages import Answer, Ask, Changes, WatchFor
@@ -148,9 +147,9 @@ class KvRequests:
             raise BadRequest(f"consistency={wanted.consistency!r}", hint=f"expected one of {', '.join(_READS)}")
         body = _encode(Get(wanted.key, wanted.prefix, wanted.start, wanted.limit))
         answer = await self._ask(about, body, wanted.timeout_s, wanted.max_age_s)
-        assert isinstance(answer.result, TxnResult)
+        result = answer.txn_result()
         age_s = answer.age_s if answer.age_s < TIMEOUT_MAX_S else None
-        return {"rows": _rows(answer.result.rows[0]), "revision": answer.result.revision, "age_s": age_s}
+        return {"rows": _rows(result.rows[0]), "count": result.totals[0], "revision": result.revision, "age_s": age_s}
 
     async def _txn(self, wanted: _Txn) -> dict[str, Any]:
         operation = Txn(
@@ -169,8 +168,13 @@ class KvRequests:
         result = answer.result
         if isinstance(result, Failure):
             raise error_of(result)
-        assert isinstance(result, TxnResult)
-        return {"succeeded": result.succeeded, "rows": list(map(_rows, result.rows)), "revision": result.revision}
+        result = answer.txn_result()
+        return {
+            "succeeded": result.succeeded,
+            "rows": list(map(_rows, result.rows)),
+            "count": sum(result.totals),
+            "revision": result.revision,
+        }
 
     async def _watch(self, wanted: _Watch) -> dict[str, Any]:
         question = WatchFor(wanted.key, wanted.prefix, wanted.since, min(wanted.wait_s, wanted.timeout_s))

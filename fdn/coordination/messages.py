@@ -12,6 +12,7 @@ import msgspec
 from fdn.consensus.claims import Claim, Kind
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import Failure, KeyChange, KeyValue, TxnResult
+from fdn.consensus.machine.commands import CutRows
 
 __all__ = (
     "PROTOCOL",
@@ -190,6 +191,14 @@ class Answer(msgspec.Struct, frozen=True, array_like=True):
     result: TxnResult | Claim | Failure | Changes | LineIs | Copied | LogIndex | None = None
     error: dict[str, Any] | None = None
     age_s: float = 0.0  # of a LOCAL_READ or COPY
+    totals: tuple[int, ...] = ()  # `TxnResult.totals`, if rows were cut
+
+    def txn_result(self) -> TxnResult:
+        """Return the result of a transaction or read, with its totals."""
+        assert isinstance(self.result, TxnResult)
+        if not self.totals:
+            return self.result
+        return msgspec.structs.replace(self.result, rows=tuple(map(CutRows.of, self.result.rows, self.totals)))
 
 
 class Questions(msgspec.Struct, frozen=True, array_like=True, tag=True):

@@ -165,7 +165,13 @@ class Requester:
             self._look_later()
             return
         sequence = session.begin()
-        body = encode_command(Do(session.handle, sequence, session.acknowledged, operation))
+        try:
+            body = encode_command(Do(session.handle, sequence, session.acknowledged, operation))
+        except (TypeError, ValueError, OverflowError) as error:
+            session.end(sequence)
+            hint = "use UTF-8 text for keys and names, and numbers within 64 bits"
+            self._loop.call_soon(done, BadRequest(f"the operation cannot be encoded: {error}", hint=hint))
+            return
 
         def answered(answer: Answer | Error) -> None:
             session.end(sequence)

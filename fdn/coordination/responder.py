@@ -10,6 +10,7 @@ import msgspec
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import Compacted, ExpireSessions, Get, KeyChange, Result, TxnResult, decode_command
+from fdn.consensus.machine.commands import CutRows
 from fdn.consensus.raft import Role
 from fdn.coordination.claim_waits import ClaimWaits
 from fdn.coordination.copying import copied
@@ -161,6 +162,8 @@ class Responder:
     ) -> None:
         if isinstance(outcome, Error):
             answer = Answer(question.id, error=to_wire(outcome, node=self._node))
+        elif type(outcome) is TxnResult and CutRows in map(type, outcome.rows):
+            answer = Answer(question.id, outcome, age_s=age_s, totals=outcome.totals)
         else:
             answer = Answer(question.id, outcome, age_s=age_s)  # type: ignore[arg-type]
         if not self._out:

@@ -26,6 +26,7 @@ from fdn.errors import (
 )
 from fdn.runtime.sessions import Session
 from fdn.transports.channel import Channel
+from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("Answer", "ControlRequests", "asking")
@@ -198,11 +199,21 @@ class ControlRequests:
 
     async def _answer_later(self, session: Session, call: Envelope, payload: Any, result: Awaitable[Any]) -> None:
         asking.set(session.owner)  # in this task's context alone
+        value = None
         try:
-            answer = msgspec.Raw(_encode(await result))
+            value = await result
+            answer = msgspec.Raw(_encode(value))
             if denied := self.object_to_answer(session, call.to, payload):
                 raise denied
             session.answer(Envelope(Kind.REPLY, "", call.id, 0, None, answer))
+        except OversizedEnvelope as misfit:
+            large = BadRequest(
+                f"too much for one answer: {misfit.size} bytes of {misfit.limit}",
+                hint="read less at once; any change that was asked for is made",
+            )
+            if isinstance(value, dict):  # its numbers still tell the caller what was done
+                large.facts = {name: field for name, field in value.items() if isinstance(field, int)}
+            self._fail(session, call.id, large)
         except Exception as error:
             self._fail(session, call.id, error)
 

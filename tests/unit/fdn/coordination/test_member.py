@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from fdn.consensus.machine import Put
+from fdn.consensus.machine import Get, Put
 from fdn.errors import BadRequest, NoQuorum
 from fdn.node import Node
 from fdn.settings import ConsensusSettings
@@ -118,7 +118,8 @@ async def test_much_at_once_travels_in_several_messages() -> None:
             assert [row.value for row in rows if row is not None] == [value] * 20
         follower = next(node for node in cluster.nodes if roles(node)[node.name] != "leader")
         with pytest.raises(BadRequest, match="too much for one answer"):
-            await follower.kv.list()
+            await follower.kv.txn(then=[Get("", prefix=True)])
+        assert len(await follower.kv.list()) == 20
         assert len(await follower.kv.list(limit=10)) == 10
         with pytest.raises(BadRequest, match="too much for one request"):
             await follower.kv.txn(then=[Put(str(number), value) for number in range(20)])
