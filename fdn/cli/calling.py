@@ -6,23 +6,35 @@ at a terminal gets it spread over lines.
 
 import contextlib
 import json
+import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import click
 
+from fdn.cli.arguments import fields_of, is_field
 from fdn.cli.completing import complete_targets
 from fdn.cli.connection import connected
 from fdn.cli.options import Invocation
-from fdn.cli.output import Output, Printer
+from fdn.cli.output import Output, Printer, jsonable
 from fdn.errors import Error
 
-__all__ = ("call", "call_options", "header_option", "items_of", "items_option", "read_body", "write_value")
+__all__ = (
+    "call",
+    "call_options",
+    "header_option",
+    "items_of",
+    "items_option",
+    "read_body",
+    "read_payload",
+    "write_value",
+)
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 _STDIN: Final = "-"
+_LITERALS: Final = ("true", "false", "null", "none", "nan", "infinity")  # never meant as text
 
 
 def _headers(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) -> dict[str, str] | None:
@@ -52,6 +64,7 @@ items_option = click.option(
 def call_options(command: _Command) -> _Command:
     """Add TARGET, BODY and what says how they are sent, and the result printed."""
     for option in (
+        click.argument("fields", nargs=-1, metavar="[NAME=VALUE]..."),
         click.argument("body", required=False),
         click.argument("target", shell_complete=complete_targets),
         header_option,
@@ -74,13 +87,14 @@ def call(
     count: int,
     as_bytes: bool,
     raw: bool,
+    fields: Sequence[str] = (),
 ) -> None:
     """Make the call, or several, and print each item that comes back."""
     if items == body == _STDIN:
         raise click.UsageError("standard input is either BODY or the items, not both")
     if items is not None and count > 1:
         raise click.UsageError("--items is for one call: leave --count out")
-    payload = read_body(body, as_bytes)
+    payload = read_payload(body, fields, as_bytes)
     with connected(invocation) as client:
         for _ in range(count):
             sent = None if items is None else _Kept(items_of(items))
@@ -131,6 +145,7 @@ def write_value(invocation: Invocation, value: Any, raw: bool = False) -> None:
         sys.stdout.flush()
     else:
         # In a list of its own: a list that is the result is one line like any other.
+        value = jsonable(value)
         spread = not invocation.is_json and sys.stdout.isatty()
         Printer(Output.JSON if spread else Output.NDJSON).emit(value if spread else [value])
 
@@ -155,6 +170,21 @@ def items_of(source: str) -> Iterator[Any]:
                 yield _json(line, f"line {number} of the items", "--items")
 
 
+def read_payload(body: str | None, fields: Sequence[str], raw: bool) -> Any:
+    """Read NAME=VALUE fields, a plain word as text, or else whatever `read_body` reads."""
+    if raw and fields:
+        raise click.UsageError("--bytes takes one BODY: put it in quotes")
+    if body is None or raw:
+        return read_body(body, raw)
+    if fields or is_field(body):
+        return fields_of([body, *fields])
+    if body[:1].isalpha() and body.isprintable() and " " not in body and body.lower() not in _LITERALS:
+        if os.path.isfile(body):
+            raise click.UsageError(f"{body} is a file: write @{body} for its content, or '\"{body}\"' for its name")
+        return body
+    return read_body(body)
+
+
 def read_body(body: str | None, raw: bool = False) -> Any:
     """The argument of the call.
 
@@ -174,8 +204,12 @@ def read_body(body: str | None, raw: bool = False) -> Any:
 def _json(content: bytes, where: str, hint: str) -> Any:
     try:
         return json.loads(content)
+    except UnicodeDecodeError:
+        raise click.BadParameter(f"{where} is not UTF-8; --bytes sends a BODY as it is", param_hint=hint) from None
     except (ValueError, RecursionError) as error:
         quotes = " (a string needs quotes of its own: '\"text\"')" if where == "BODY" else ""
+        if b"\0" in content:
+            quotes = "; --bytes sends a BODY as it is"
         raise click.BadParameter(f"{where} is not JSON: {error}{quotes}", param_hint=hint) from None
 
 

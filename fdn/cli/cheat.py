@@ -35,6 +35,7 @@ TOPICS: Final[Mapping[str, tuple[Recipe, ...]]] = {
     "services": (
         Recipe("what is offered, and by whom", "fdn service ls"),
         Recipe("call it; the argument is JSON", "fdn request math.add '[2, 3]'"),
+        Recipe("give the argument as fields", "fdn request orders.place region=eu cents=5"),
         Recipe("call it on one node, with half a second to answer", "fdn request math.add@n2 '[2, 3]' --timeout 500ms"),
         Recipe("send a header along, over all hops", "fdn request math.add '[2, 3]' -H tenant:blue"),
         Recipe(
@@ -51,6 +52,27 @@ TOPICS: Final[Mapping[str, tuple[Recipe, ...]]] = {
         Recipe("publish each line of a file", "fdn pub orders.eu.created --items orders.ndjson"),
         Recipe("share the work: one member of the group gets each", "fdn sub 'orders.>' --queue billing"),
         Recipe("the next two as JSON, one a line, and end", "fdn sub 'orders.*.created' --count 2 --json"),
+    ),
+    "kv": (
+        Recipe("set a key and read it", "fdn kv put color red"),
+        Recipe("", "fdn kv get color"),
+        Recipe("store a file and get the same bytes back", "fdn kv put logo - < logo.png"),
+        Recipe("", "fdn kv get logo --raw > copy.png"),
+        Recipe("set a key only if it does not exist", "fdn kv put owner ada --revision 0"),
+        Recipe("list, follow and remove the keys with a prefix", "fdn kv ls jobs/"),
+        Recipe("", "fdn kv watch jobs/"),
+        Recipe("", "fdn kv del jobs/ --prefix"),
+    ),
+    "lock": (
+        Recipe("run a command on one machine at a time", "fdn lock run backup -- ./backup.sh"),
+        Recipe("exit with status 8 if the lock is taken", "fdn lock run backup --wait 0 -- ./backup.sh"),
+        Recipe("list holders and waiters", "fdn lock ls"),
+        Recipe("take a lock from its holder", "fdn lock break backup --yes"),
+    ),
+    "queue": (
+        Recipe("add an item", "fdn queue put invoices 4711"),
+        Recipe("run a command for the next item, which it finds in FDN_ITEM", "fdn queue run invoices -- ./send.sh"),
+        Recipe("count waiting and running items", "fdn queue ls"),
     ),
     "trouble": (
         Recipe("is this machine fit for a node?", "fdn doctor"),
@@ -87,6 +109,8 @@ def command(invocation: Invocation, /, topic: str | None) -> None:
 
     Without TOPIC all of them. `fdn COMMAND --help` has more of one command.
     """
+    if topic is not None:
+        topic = next((name for name in TOPICS if name.rstrip("s") == topic.lower().rstrip("s")), topic)
     if topic is not None and topic not in TOPICS:
         raise NotFound(f'there is no topic "{topic}"', hint=f"there are {', '.join(TOPICS)}")
     chosen = TOPICS if topic is None else {topic: TOPICS[topic]}

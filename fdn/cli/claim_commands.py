@@ -129,6 +129,9 @@ def _list_lines(invocation: Invocation, kind: str, name: str | None) -> None:
         for claim in (*line["holders"], *line["waiting"])
     ]
     invocation.emit(rows, *_HOLDERS)
+    total = sum(line["held"] + line["waits"] for line in lines)
+    if total > len(rows):
+        note(f"note: {len(rows)} of {total} holders and waiters are shown")
 
 
 def break_line(invocation: Invocation, kind: str, name: str, yes: bool) -> None:

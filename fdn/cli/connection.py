@@ -81,14 +81,27 @@ def find_member(members: Sequence[dict[str, Any]], name: str) -> dict[str, Any]:
     return min(matches, key=lambda member: member["status"] not in ("alive", "suspect"))
 
 
-def member_client(client: "Client", member: dict[str, Any]) -> "Client":
-    """A client of another member, to be used as a context manager; `client` is of one that knows it."""
-    from fdn.sync import Client
-
+def member_client(client: "Client", member: dict[str, Any]) -> contextlib.AbstractContextManager["Client"]:
+    """Connect to a member that the node of `client` has listed."""
     endpoint = member["endpoints"].get("coordination", "")
     if not endpoint:
         raise Unreachable(f"node {member['name']} has told no address", hint="try again in a second")
-    return Client(endpoint, cluster=client.cluster, timeout=client.timeout, reconnect=False, key_file=client.key_file)
+    # Behind forwarded ports, the address in use reaches the node and its advertised address does not.
+    return _dialled(client, client.endpoint if member.get("me") else endpoint, member["name"])
+
+
+@contextlib.contextmanager
+def _dialled(via: "Client", endpoint: str, name: str) -> Iterator["Client"]:
+    from fdn.client.connection import advertised
+    from fdn.sync import Client
+
+    client = Client(endpoint, cluster=via.cluster, timeout=via.timeout, reconnect=False, key_file=via.key_file)
+    try:
+        client.connect()
+    except Unreachable as error:
+        raise advertised(error, via.endpoint, f"member {name}") from None
+    with client:
+        yield client
 
 
 @contextlib.contextmanager
@@ -110,7 +123,7 @@ def node_client(invocation: Invocation, name: str | None) -> Iterator["Client"]:
 def _none_answers(targets: Sequence[str], failures: Sequence[Error]) -> Error:
     if len(failures) == 1:
         error = failures[0]
-        if isinstance(error, Unreachable) and "key" not in error.hint:
+        if isinstance(error, Unreachable) and "key" not in error.hint and "name server" not in error.hint:
             error.hint = "start a cluster (fdn up), or name a node that runs: --join HOST:PORT"
         return error
     kinds = {type(error) for error in failures}

@@ -19,7 +19,7 @@ from typing import Final
 from fdn.config_file import read_toml
 from fdn.errors import ConfigError, Conflict, NotFound
 
-__all__ = ("ClusterContext", "ContextStore")
+__all__ = ("ClusterContext", "ContextStore", "user_folder")
 
 _NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,63}")
 
@@ -64,10 +64,7 @@ class ContextStore:
     @classmethod
     def of_user(cls, env: Mapping[str, str]) -> "ContextStore":
         """The store of the user whose environment this is."""
-        base = env.get("XDG_CONFIG_HOME", "")
-        # The XDG specification: a relative path is to be ignored.
-        root = Path(base) if os.path.isabs(base) else Path(env.get("HOME") or Path.home()) / ".config"
-        return cls(root / "fdn")
+        return cls(user_folder(env, "XDG_CONFIG_HOME", ".config"))
 
     def path(self, name: str) -> Path:
         """The file of a context, whether it exists or not."""
@@ -79,7 +76,10 @@ class ContextStore:
 
     def names(self) -> list[str]:
         """The contexts there are, sorted."""
-        return sorted(path.stem for path in (self._root / "contexts").glob("*.toml") if _NAME.fullmatch(path.stem))
+        try:
+            return sorted(path.stem for path in (self._root / "contexts").glob("*.toml") if _NAME.fullmatch(path.stem))
+        except PermissionError:  # HOME belongs to another user
+            return []
 
     def read(self, name: str) -> ClusterContext:
         """One context.
@@ -89,7 +89,7 @@ class ContextStore:
             ConfigError: Its file is damaged.
         """
         path = self.path(name)
-        if not path.exists():
+        if not os.path.exists(path):
             known = ", ".join(self.names())
             raise NotFound(
                 f'there is no context "{name}"',
@@ -181,6 +181,15 @@ class ContextStore:
                 self.use(former if former != name and former in self.names() else "")
             if name in self.names() and self.read(name) == context:
                 self.path(name).unlink(missing_ok=True)
+
+
+def user_folder(env: Mapping[str, str], variable: str, below_home: str) -> Path:
+    """Return fdn's folder in an XDG base directory. A user without a home folder gets `/`, as in containers."""
+    base = env.get(variable, "")
+    if os.path.isabs(base):  # the XDG specification ignores relative paths
+        return Path(base, "fdn")
+    home = env.get("HOME") or os.path.expanduser("~")
+    return Path("/" if home == "~" else home, below_home, "fdn")
 
 
 def _replace(path: Path, content: str) -> None:

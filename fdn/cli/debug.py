@@ -14,7 +14,7 @@ from fdn.cli.connection import ask, node_client
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, output_options, target_options
-from fdn.cli.output import printable
+from fdn.cli.output import note, printable
 from fdn.errors import NotFound
 
 __all__ = ("command",)
@@ -79,6 +79,8 @@ def loop(invocation: Invocation, /, node: str | None) -> None:
     for task in told["shown"]:
         waits = f", waits for {task['waits_for']}" if task["waits_for"] else ""
         _print(f"task {task['name']}: {task['coroutine']}{waits}", *(f"  {_place(frame)}" for frame in task["frames"]))
+    if told["tasks"] > len(told["shown"]):
+        note(f"note: {len(told['shown'])} of {told['tasks']} tasks are shown")
 
 
 @examples(

@@ -56,6 +56,8 @@ _client = click.option("--client", is_flag=True, help="It is a client's: it may 
 def command() -> None:
     """Say who may connect to a cluster that has keys.
 
+    `fdn kv ls` lists the keys of the key-value store.
+
     A folder holds the secret keys, NAME.key, and the file `authorized`: who may connect. Copy that file beside the key
     of every node and client; nodes that run take changes over within a second.
     """

@@ -1,17 +1,20 @@
 """`fdn kv`: the cluster's key-value store from a shell."""
 
 import json
+import re
 import sys
 from collections.abc import Mapping
 from typing import Any, Final
 
 import click
 
+from fdn.cli.arguments import value_bytes
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, Output, Printer, note, printable
-from fdn.errors import BadRequest, Conflict, NotFound, Unreachable
+from fdn.coordination.paging import Pager, is_oversized
+from fdn.errors import BadRequest, Conflict, Error, NotFound, Unreachable
 
 __all__ = ("command",)
 
@@ -19,6 +22,7 @@ _ROWS: Final = (Column("key"), Column("value"), Column("modified", "REVISION"), 
 
 _SHARE: Final = 0.9  # of --timeout for the cluster, so that its answer says more than that there was none
 _WAIT_S: Final = 2.0
+_CONTROL: Final = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 
 _consistency = click.option(
     "--consistency",
@@ -40,10 +44,14 @@ def command() -> None:
 @output_options
 @target_options
 @_consistency
+@click.option("--raw", is_flag=True, help="Print exactly the stored bytes, with no line end added.")
 @click.argument("key")
 @click.pass_obj
-def get(invocation: Invocation, /, key: str, consistency: str) -> None:
-    """Print the value of KEY; as JSON, with its revisions."""
+def get(invocation: Invocation, /, key: str, consistency: str, raw: bool) -> None:
+    """Print the value of KEY; as JSON, with its revisions.
+
+    A binary value is printed byte for byte. Text gets a final line end if it has none.
+    """
     with connected(invocation) as client:
         wanted = {"key": key, "consistency": consistency, "timeout_s": invocation.timeout_s * _SHARE}
         rows = ask(client, "fdn.kv.get", wanted)["rows"]
@@ -52,7 +60,9 @@ def get(invocation: Invocation, /, key: str, consistency: str) -> None:
     if invocation.is_json:
         invocation.emit(_shown(rows[0]))
     else:
-        click.echo(rows[0]["value"])
+        value = rows[0]["value"]
+        is_binary = "encoding" in _value(value) or _CONTROL.search(value)
+        click.echo(value, nl=not (raw or is_binary or value.endswith(b"\n")))
 
 
 @examples("fdn kv put color red", "fdn kv put color blue --revision 17", "fdn kv put config - < config.toml")
@@ -64,8 +74,11 @@ def get(invocation: Invocation, /, key: str, consistency: str) -> None:
 @click.argument("value")
 @click.pass_obj
 def put(invocation: Invocation, /, key: str, value: str, revision: int | None) -> None:
-    """Set KEY to VALUE; - reads it from standard input."""
-    content = sys.stdin.buffer.read() if value == "-" else value.encode()
+    """Set KEY to VALUE; - reads it from standard input.
+
+    Write -- before a KEY or VALUE that looks like an option. Pass zero bytes through standard input.
+    """
+    content = value_bytes(value)
     when = [] if revision is None else [{"key": key, "modified": revision}]
     done = _txn(invocation, {"when": when, "then": [{"op": "put", "key": key, "value": content}]})
     if not done["succeeded"]:
@@ -84,10 +97,16 @@ def put(invocation: Invocation, /, key: str, value: str, revision: int | None) -
 @click.pass_obj
 def delete(invocation: Invocation, /, key: str, prefix: bool) -> None:
     """Remove KEY."""
-    done = _txn(invocation, {"then": [{"op": "delete", "key": key, "prefix": prefix}]})
-    if not done["rows"][0] and not prefix:
+    try:
+        done = _txn(invocation, {"then": [{"op": "delete", "key": key, "prefix": prefix}]})
+    except BadRequest as error:
+        if not is_oversized(error) or "count" not in error.facts:
+            raise
+        done = dict(error.facts)
+    deleted = done["count"] if "count" in done else len(done["rows"][0])  # older nodes do not count
+    if not deleted and not prefix:
         raise NotFound(f'there is no key "{key}"', hint="`fdn kv ls` lists those that there are", key=key)
-    invocation.emit({"key": key, "deleted": len(done["rows"][0]), "revision": done["revision"]})
+    invocation.emit({"key": key, "deleted": deleted, "revision": done["revision"]})
 
 
 @examples("fdn kv ls", "fdn kv ls jobs/ --json")
@@ -102,9 +121,15 @@ def ls(invocation: Invocation, /, prefix: str, consistency: str) -> None:
     rows: list[dict[str, Any]] = []
     with connected(invocation) as client:
         wanted = {"key": prefix, "prefix": True, "consistency": consistency, "timeout_s": invocation.timeout_s * _SHARE}
-        while page := ask(client, "fdn.kv.get", wanted)["rows"]:
-            rows += page
-            wanted["start"] = f"{page[-1]['key']}\0"
+        pager = Pager()
+        while pager.size:
+            try:
+                page = ask(client, "fdn.kv.get", wanted | {"start": pager.start, "limit": pager.size})["rows"]
+            except Error as error:
+                pager.on_error(error)
+            else:
+                rows += page
+                pager.on_page(len(page), page[-1]["key"] if page else "")
     invocation.emit([_shown(row) for row in rows], *_ROWS)
 
 
@@ -171,6 +196,8 @@ def txn(invocation: Invocation, /, transaction: str) -> None:
         raise BadRequest("the transaction is no JSON object", hint='expected {"when": [], "then": [], "otherwise": []}')
     done = _txn(invocation, given)
     invocation.emit(done | {"rows": [[_shown(row) for row in rows] for rows in done["rows"]]})
+    if (shown := sum(map(len, done["rows"]))) < done.get("count", 0):
+        note(f"note: {shown} of {done['count']} rows are shown; `fdn kv ls` lists all keys")
 
 
 def _txn(invocation: Invocation, wanted: Mapping[str, Any]) -> dict[str, Any]:

@@ -8,13 +8,16 @@ import click
 from fdn.cli.completing import complete_members
 from fdn.cli.connection import connected, find_member, members_of
 from fdn.cli.examples import examples
+from fdn.cli.guesses import advice_for
 from fdn.cli.member_checks import problems_of
 from fdn.cli.options import Invocation, output_options, target_options
-from fdn.cli.output import Column
+from fdn.cli.output import Column, note
 from fdn.cli.watching import watch_option, watch_rows
+from fdn.errors import NotFound
 
 __all__ = ("command",)
 
+_SHOWN_FOR_S: Final = {"dead": 300.0, "left": 60.0}
 _COLUMNS: Final = (
     Column("name"),
     Column("status"),
@@ -24,6 +27,7 @@ _COLUMNS: Final = (
     Column("incarnation", show=lambda pair: ".".join(map(str, pair))),
     Column("endpoints", "ENDPOINT", show=lambda endpoints: endpoints.get("coordination", "-")),
     Column("reason", show=lambda reason: reason or "-"),
+    Column("pid", wide=True),
     Column("node", "NODE ID", wide=True),
     Column("lag_ms", "LAG", wide=True, show=lambda ms: f"{ms} ms"),
 )
@@ -38,21 +42,35 @@ _COLUMNS: Final = (
 @output_options
 @target_options
 @click.option("--status", type=click.Choice(["alive", "suspect", "dead", "left"]), help="Only members of this status.")
+@click.option("-a", "--all", "show_all", is_flag=True, help="Also show members that are long gone.")
 @watch_option
 @click.argument("name", required=False, shell_complete=complete_members)
 @click.pass_obj
-def command(invocation: Invocation, /, status: str | None, watch: bool, name: str | None) -> None:
+def command(invocation: Invocation, /, status: str | None, show_all: bool, watch: bool, name: str | None) -> None:
     """List the members of the cluster, as one node sees them.
 
-    The dead and those who left are listed for as long as they are remembered. NAME shows one member, by name or id.
+    The table hides a member 5 minutes after its death, or 1 minute after it left. --all, --status and --json list
+    every remembered member. NAME shows one member, by name or id.
     REASON shows the problems that a living member reports, such as failed storage.
     """
+    hidden = 0
 
     def fetch(client: Any) -> Sequence[dict[str, Any]]:
-        rows = members_of(client)
-        chosen = rows if name is None else [find_member(rows, name)]
+        nonlocal hidden
+        chosen = rows = members_of(client)
+        if name is not None and (name not in ("ls", "list") or any(row["name"] == name for row in rows)):
+            try:
+                chosen = [find_member(rows, name)]
+            except NotFound as error:
+                error.hint = advice_for(["members"], [name]) or error.hint
+                raise
+        elif not (show_all or status or invocation.is_json):
+            chosen = [row for row in rows if row.get("gone_s", 0) <= _SHOWN_FOR_S.get(row["status"], 0)]
+            hidden = len(rows) - len(chosen)
         return [
-            row | {"reason": "; ".join(problems_of(row)) or row["reason"]}
+            row
+            | {"reason": "; ".join(problems_of(row)) or row["reason"]}
+            | ({"state": None, "pid": None} if row["status"] in _SHOWN_FOR_S and not invocation.is_json else {})
             for row in chosen
             if status in (None, row["status"])
         ]
@@ -60,8 +78,15 @@ def command(invocation: Invocation, /, status: str | None, watch: bool, name: st
     if watch:
         # A round trip changes with every probe.
         watch_rows(
-            invocation, _COLUMNS, lambda: connected(invocation), fetch, key=("node",), passing=("rtt_us", "lag_ms")
+            invocation,
+            _COLUMNS,
+            lambda: connected(invocation),
+            fetch,
+            key=("node",),
+            passing=("rtt_us", "lag_ms", "gone_s"),
         )
     with connected(invocation) as client:
         rows = fetch(client)
     invocation.emit(rows, *_COLUMNS)
+    if hidden:
+        note(f"note: {hidden} long-gone member(s) hidden; --all shows them")

@@ -3,15 +3,19 @@
 Everything else (progress, notes, errors) goes to standard error, so that a pipe only ever carries data.
 """
 
+import codecs
 import dataclasses
 import enum
+import io
+import json
+import math
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, TextIO
 
 import click
 
-__all__ = ("Column", "Output", "Printer", "note", "printable")
+__all__ = ("Column", "Output", "Printer", "escape_unencodable", "jsonable", "note", "printable")
 
 
 class Output(enum.StrEnum):
@@ -39,6 +43,9 @@ class Column:
     wide: bool = False
     show: Callable[[Any], str] | None = None
 
+
+_WIDTH_MAX: Final = 100  # a longer cell is printed whole, and widens only its own row
+_ESCAPE: Final = "fdn.escape"
 
 # Words for a state have the same colour in every table.
 _COLOURS: Final = {
@@ -75,7 +82,9 @@ class Printer:
         """
         stream = self._stream or sys.stdout
         if self.is_json:
-            stream.write(_json(data, self._output))
+            text = _json(data, self._output)
+            is_utf8 = codecs.lookup(getattr(stream, "encoding", None) or "utf-8").name == "utf-8"
+            stream.write(text if is_utf8 else text.encode("ascii", _ESCAPE).decode())
         else:
             plain = _plain(data)
             if isinstance(plain, Mapping):
@@ -98,6 +107,39 @@ def printable(text: str) -> str:
     return "".join(c if c.isprintable() else "\ufffd" for c in text)
 
 
+def escape_unencodable(stream: TextIO) -> None:
+    """Make `stream` print a JSON escape for each character that its encoding lacks."""
+    if isinstance(stream, io.TextIOWrapper):
+        stream.reconfigure(errors=_ESCAPE)
+
+
+def _escape(error: UnicodeError) -> tuple[str | bytes, int]:
+    assert isinstance(error, UnicodeEncodeError)
+    text = error.object[error.start : error.end]
+    if all("\udc80" <= character <= "\udcff" for character in text):  # raw bytes, as in a file name
+        return text.encode(errors="surrogateescape"), error.end
+    return json.dumps(text)[1:-1], error.end
+
+
+codecs.register_error(_ESCAPE, _escape)
+
+
+def jsonable(value: Any) -> Any:
+    """Convert what JSON cannot hold in a payload: map keys, NaN and infinities to text, arrays to lists."""
+    if isinstance(value, dict):
+        return dict(zip(map(_key, value), map(jsonable, value.values()), strict=True))
+    if isinstance(value, list | tuple):
+        return list(map(jsonable, value))
+    if isinstance(value, float) and not math.isfinite(value):
+        return json.dumps(value)
+    return jsonable(value.tolist()) if hasattr(value, "tolist") else value
+
+
+def _key(key: Any) -> str:
+    plain = _plain(key)
+    return plain if isinstance(plain, str) else json.dumps(plain, ensure_ascii=False)
+
+
 def _plain(data: object) -> Any:
     """Mappings, lists, strings and numbers only, as in JSON."""
     # Imported when something is printed, not when `fdn --help` is.
@@ -110,10 +152,17 @@ def _json(data: object, output: Output) -> str:
     import msgspec
 
     plain = _plain(data)
+
+    def encode(value: object) -> bytes:
+        try:
+            return msgspec.json.encode(value)
+        except UnicodeEncodeError:  # a path or argument that is not UTF-8
+            return msgspec.json.encode(json.loads(json.dumps(value, ensure_ascii=False).encode(errors="replace")))
+
     if output is Output.NDJSON:
         rows = plain if isinstance(plain, list | tuple) else [plain]
-        return "".join(msgspec.json.encode(row).decode() + "\n" for row in rows)
-    return msgspec.json.format(msgspec.json.encode(plain), indent=2).decode() + "\n"
+        return "".join(encode(row).decode() + "\n" for row in rows)
+    return msgspec.json.format(encode(plain), indent=2).decode() + "\n"
 
 
 def _record_lines(record: Mapping[str, Any], columns: Sequence[Column]) -> Iterable[str]:
@@ -129,7 +178,10 @@ def _table_lines(rows: Sequence[Any], columns: Sequence[Column], wide: bool, col
     shown = [column for column in columns if wide or not column.wide]
     titles = [column.title or column.key.upper().replace("_", " ") for column in shown]
     cells = [[_cell(column, row.get(column.key)) for column in shown] for row in rows]
-    widths = [max(len(text) for text in texts) for texts in zip(titles, *cells, strict=True)]
+    widths = [
+        max((len(text) for text in texts if len(text) <= _WIDTH_MAX), default=0)
+        for texts in zip(titles, *cells, strict=True)
+    ]
     numeric = [
         bool(rows) and all(isinstance(row.get(column.key), int | float | None) for row in rows) for column in shown
     ]

@@ -2,7 +2,7 @@
 
 import click
 
-from fdn.cli.calling import header_option, items_of, items_option, read_body
+from fdn.cli.calling import header_option, items_of, items_option, read_payload
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
@@ -22,6 +22,7 @@ __all__ = ("command",)
 @target_options
 @click.argument("subject")
 @click.argument("body", required=False)
+@click.argument("fields", nargs=-1, metavar="[NAME=VALUE]...")
 @header_option
 @items_option
 @click.option("--count", default=1, type=click.IntRange(min=1), help="Publish it so many times.")
@@ -37,6 +38,7 @@ def command(
     /,
     subject: str,
     body: str | None,
+    fields: tuple[str, ...],
     headers: dict[str, str] | None,
     items: str | None,
     count: int,
@@ -48,10 +50,12 @@ def command(
     SUBJECT is tokens joined by dots. BODY is the payload as JSON; @FILE reads it from a file, - from standard input.
     With --items each line is the payload of one event. Everybody in the cluster who wants the subject gets it, at most
     once unless --delivery says more; that nobody does is no error.
+
+    NAME=VALUE fields in place of BODY make a map. A VALUE that is not JSON is text, and so is a plain word as BODY.
     """
     if items is not None and (body is not None or count > 1 or as_bytes):
         raise click.UsageError("--items gives the payloads: leave BODY, --count and --bytes out")
-    payload = read_body(body, as_bytes)
+    payload = read_payload(body, fields, as_bytes)
     published = 0
     with connected(invocation) as client:
         for each in [payload] * count if items is None else items_of(items):

@@ -1,9 +1,8 @@
 """`fdn queue`: jobs that are not lost, from a shell."""
 
-import sys
-
 import click
 
+from fdn.cli.arguments import value_bytes
 from fdn.cli.claim_commands import run_held, runs
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
@@ -28,7 +27,7 @@ def command() -> None:
 @click.pass_obj
 def put(invocation: Invocation, /, name: str, value: str) -> None:
     """Put VALUE at the end of queue NAME; - reads it from standard input."""
-    content = sys.stdin.buffer.read() if value == "-" else value.encode()
+    content = value_bytes(value)
     with connected(invocation) as client:
         number = ask(client, "fdn.line.push", {"kind": "queue", "name": name, "value": content})
     invocation.emit({"name": name, "item": number})

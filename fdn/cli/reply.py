@@ -12,11 +12,11 @@ from typing import Any, Final
 
 import click
 
-from fdn.cli.calling import read_body
+from fdn.cli.calling import read_payload
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
-from fdn.cli.output import Output, Printer, note, printable
+from fdn.cli.output import Output, Printer, jsonable, note, printable
 from fdn.client.handlers import ClientContext
 from fdn.errors import DeadlineExceeded, Error
 
@@ -64,7 +64,13 @@ def command(
     """
     if [body is not None, echo, line is not None].count(True) != 1:
         raise click.UsageError("say what to reply: BODY, --echo or --command")
-    answer = Command(line).answer if line is not None else _constant(read_body(body)) if body is not None else _echo
+    answer = (
+        Command(line).answer
+        if line is not None
+        else _constant(read_payload(body, (), raw=False))
+        if body is not None
+        else _echo
+    )
     desk = _Desk(invocation, answer, count)
     with (
         connected(invocation, reconnect=True) as client,
@@ -111,7 +117,7 @@ class Command:
         try:
             done = subprocess.run(
                 self._words,
-                input=json.dumps(payload, default=repr).encode(),
+                input=json.dumps(jsonable(payload), default=repr).encode(),
                 capture_output=True,
                 env=_environment(context),
                 timeout=left_s,
@@ -194,6 +200,7 @@ class _Desk:
         self._ended.set()
 
     def _tell(self, payload: Any, context: ClientContext) -> None:
+        payload = jsonable(payload)
         if self._invocation.is_json:
             told = {**context._asdict(), "payload": payload}
             del told["deadline_at"]

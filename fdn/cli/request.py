@@ -13,6 +13,7 @@ __all__ = ("command",)
 
 @examples(
     "fdn request math.add '[2, 3]'",
+    "fdn request orders.place region=eu cents=5",
     "fdn request math.add@n2 @sum.json -H tenant:blue --timeout 500ms",
     "fdn request logs.tail '{\"lines\": 10}'   # a streamed reply: a line for each item, as it comes",
     "fdn request stats.mean --items numbers.ndjson",
@@ -28,5 +29,7 @@ def command(invocation: Invocation, /, **options: Any) -> None:
     TARGET is service.method, or service.method@node. BODY is the argument as JSON; @FILE reads it from a file, - from
     standard input. The result is a line of JSON, a streamed reply one for each item; --timeout is then how long it may
     be silent.
+
+    NAME=VALUE fields in place of BODY make a map. A VALUE that is not JSON is text, and so is a plain word as BODY.
     """
     call(invocation, **options)

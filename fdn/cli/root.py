@@ -4,22 +4,24 @@ A command is a module with a click command named `command`; it is imported when 
 costs the same however many there are.
 """
 
-import difflib
 import errno
 import importlib
 import os
 import sys
 from collections.abc import Mapping, Sequence
-from typing import Final
+from typing import Any, Final
 
 import click
 
 import fdn
+from fdn.cli.arguments import protect_values
 from fdn.cli.completing import COMPLETE_VARIABLE
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode, report
+from fdn.cli.guesses import advice_for, find_command
 from fdn.cli.options import Invocation, output_options, target_options
-from fdn.errors import Error
+from fdn.cli.output import escape_unencodable
+from fdn.errors import BadRequest, Error
 from fdn.parts import PARTS
 
 __all__ = ("COMMANDS", "main", "root", "run")
@@ -69,6 +71,7 @@ COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
 }
 
 
+_TYPED: Final = "fdn.typed"  # key in `Context.meta`: the command's path and arguments
 _NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
@@ -86,12 +89,28 @@ class _LazyGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if args[0] not in COMMANDS and not args[0].startswith("-") and not ctx.resilient_parsing:
-            near = difflib.get_close_matches(args[0], COMMANDS, n=1, cutoff=0.6)
-            raise click.UsageError(
-                f'there is no command "{args[0]}"' + (f'; did you mean "{near[0]}"?' if near else ""), ctx
-            )
-        return super().resolve_command(ctx, args)
+        if args[0].startswith("-") or ctx.resilient_parsing:
+            return super().resolve_command(ctx, args)
+        path, command, arguments = find_command(ctx, args)
+        if not path:  # `fdn help`
+            click.echo(ctx.get_help())
+            ctx.exit()
+        ctx.meta[_TYPED] = path, arguments
+        return super().resolve_command(ctx, [*path, *protect_values(command, arguments)])
+
+    def invoke(self, ctx: click.Context) -> Any:
+        try:
+            return super().invoke(ctx)
+        except click.UsageError as error:
+            if _TYPED not in ctx.meta or error.ctx is None or error.format_message() == error.ctx.get_help():
+                raise
+            advice = advice_for(*ctx.meta[_TYPED])
+            takes_values = any(isinstance(each, click.Argument) for each in error.ctx.command.params)
+            if not advice and takes_values and isinstance(error, click.NoSuchOption | click.BadOptionUsage):
+                advice = "write -- before a value that starts with a dash"
+            if not advice:
+                raise
+            raise click.UsageError(f"{error.format_message().rstrip('.')}; {advice}", error.ctx) from None
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
@@ -135,6 +154,11 @@ def run(args: Sequence[str]) -> int:
     except (Error, click.ClickException) as error:
         # A mistake in the options may have kept --json from being read.
         return report(error, invocation.is_json or "--json" in args)
+    except UnicodeEncodeError as error:
+        unencodable = BadRequest(
+            f"{error.object!r:.200} is not valid {error.encoding}", hint="convert it, as with `iconv -f latin1 -t utf8`"
+        )
+        return report(unencodable, invocation.is_json or "--json" in args)
     except KeyboardInterrupt:
         return ExitCode.INTERRUPTED
     except BrokenPipeError:
@@ -160,6 +184,7 @@ def main() -> None:
     sys.stdin = sys.stdin or open(os.devnull)  # noqa: SIM115  # until the process ends, as the others
     sys.stdout = sys.stdout or open(os.devnull, "w")  # noqa: SIM115
     sys.stderr = sys.stderr or open(os.devnull, "w")  # noqa: SIM115
+    escape_unencodable(sys.stdout)
     if COMPLETE_VARIABLE in os.environ:
         from fdn.cli.completion import complete
 

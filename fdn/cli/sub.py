@@ -11,7 +11,7 @@ from fdn.cli.calling import write_value
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
-from fdn.cli.output import Output, Printer, note, printable
+from fdn.cli.output import Output, Printer, jsonable, note, printable
 
 __all__ = ("command",)
 
@@ -49,7 +49,7 @@ def command(
             note(f"these do not know of it yet: {', '.join(subscription.unaware)}")
         # Not closed at the end: leaving the client ends it too, and a lost node must not be asked once more.
         for event in itertools.islice(subscription, count):
-            told = {**event._asdict(), "headers": dict(event.headers)}
+            told = {**event._asdict(), "headers": dict(event.headers), "payload": jsonable(event.payload)}
             if headers_only:
                 del told["payload"]
             _show(invocation, told, raw)

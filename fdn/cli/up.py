@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from fdn.cli.contexts import ClusterContext, ContextStore
+from fdn.cli.contexts import ClusterContext, ContextStore, user_folder
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options
 from fdn.cli.output import Column, Output, Printer, note
@@ -95,10 +95,7 @@ def state_folder(env: Mapping[str, str], name: str) -> Path:
     Raises:
         ConfigError: It cannot be made.
     """
-    base = env.get("XDG_STATE_HOME", "")
-    # The XDG specification: a relative path is to be ignored.
-    root = Path(base) if os.path.isabs(base) else Path(env.get("HOME") or Path.home()) / ".local" / "state"
-    folder = root / "fdn" / name
+    folder = user_folder(env, "XDG_STATE_HOME", ".local/state") / name
     try:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     except OSError as error:

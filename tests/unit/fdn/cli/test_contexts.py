@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from fdn.cli.contexts import ClusterContext, ContextStore
+from fdn.cli.contexts import ClusterContext, ContextStore, user_folder
 from fdn.config_file import load
 from fdn.errors import ConfigError, Conflict, NotFound
 
@@ -137,3 +137,9 @@ def test_a_folder_that_cannot_be_written_is_told(tmp_path: Path) -> None:
     (tmp_path / "fdn").write_text("a file in the way")
     with pytest.raises(ConfigError, match=r"cannot be written.*XDG_CONFIG_HOME"):
         ContextStore(tmp_path / "fdn").write("up", MINE)
+
+
+def test_a_user_without_a_name_or_home_has_a_folder(monkeypatch):
+    monkeypatch.delenv("HOME", raising=False)
+    monkeypatch.setattr("os.getuid", lambda: 1000620000)
+    assert str(user_folder({}, "XDG_CONFIG_HOME", ".config")) == "/.config/fdn"

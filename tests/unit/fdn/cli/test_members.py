@@ -21,7 +21,7 @@ def test_a_table(capsys: pytest.CaptureFixture[str]) -> None:
     assert lines[0] == ["NAME", "STATUS", "STATE", "REACHABLE", "RTT", "INCARNATION", "ENDPOINT", "REASON"]
     assert lines[1] == ["n1", "alive", "serving", "yes", "-", "1.0", "tcp://127.0.0.1:7400", "-"]
     assert lines[2][4:6] == ["1.25", "ms"]
-    assert lines[3][:4] == ["n3", "dead", "serving", "no"]
+    assert lines[3][:4] == ["n3", "dead", "-", "no"]
     assert lines[3][6:] == ["2.1", "tcp://127.0.0.1:7420", "no", "answer"]
 
 
@@ -42,3 +42,17 @@ def test_a_choice(capsys: pytest.CaptureFixture[str]) -> None:
     assert [row["name"] for row in json.loads(capsys.readouterr().out)] == ["n2"]
     assert run(["members", "n4"]) == 4
     assert run(["members", "--status", "lost"]) == 2
+
+
+@pytest.mark.parametrize(
+    ("options", "shown"),
+    [("", "n1 n2"), ("-o wide", "n1 n2"), ("--all", "n1 n2 n3"), ("--status dead", "n2 n3"), ("n3", "n3")],
+)
+def test_long_gone_members_are_hidden_and_counted(world, options, shown, capsys):
+    world.add("n1", 7400)
+    world.add("n2", 7410, status="dead", gone_s=10)
+    world.add("n3", 7420, status="dead", gone_s=1000)
+    assert run(["members", *options.split()]) == 0
+    out, err = capsys.readouterr()
+    assert [line.split()[0] for line in out.splitlines()[1:]] == shown.split()
+    assert ("1 long-gone" in err) == ("n3" not in shown)

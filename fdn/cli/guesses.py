@@ -1,0 +1,155 @@
+"""The words that people bring from other tools: each runs the matching command, or names it.
+
+A real command always wins. A word with several meanings, or one that would stop a node, only gets advice.
+"""
+
+import difflib
+from collections.abc import Collection, Mapping, Sequence
+from typing import Final
+
+import click
+
+__all__ = ("ADVICE", "ALIASES", "advice_for", "find_command")
+
+
+def _each(table: Mapping[str, str]) -> dict[str, str]:
+    return {typed: meant for spellings, meant in table.items() for typed in spellings.split(", ")}
+
+
+ALIASES: Final = _each(
+    {
+        "list, ls, status, nodes, ps, peers, member": "members",
+        "node ls, node list, node status, ls nodes, list nodes, catalog nodes, cluster nodes": "members",
+        "server ls, server list": "members",
+        "services, svc, ls services, list services, catalog services": "service ls",
+        "micro": "service",
+        "call, req, invoke": "request",
+        "publish": "pub",
+        "subscribe, psubscribe": "sub",
+        "get": "kv get",
+        "set, put": "kv put",
+        "del": "kv del",
+        "ping, latency, node ping, server ping": "rtt",
+        "leader, raft leader, raft list-peers, operator raft list-peers": "raft peers",
+        "describe, describe node, inspect, node info, server info, cluster info, cluster-info": "info",
+        "describe service": "service info",
+        "stats": "service stats",
+        "health": "service health",
+        "locks": "lock ls",
+        "queues": "queue ls",
+        "contexts, config get-contexts": "context ls",
+        "ctx": "context",
+        "config use-context": "context use",
+        "config current-context": "context show",
+        "config get, explain": "config explain",
+        "validate": "config validate",
+    }
+)
+
+_EVENTS: Final = "`fdn sub '>'` prints all events"
+_WATCH_KEYS: Final = "`fdn kv watch PREFIX` prints each change of keys"
+_STOP: Final = "`fdn leave NODE` drains a node and stops it"
+ADVICE: Final = _each(
+    {
+        "stop, kill, shutdown, down, restart, force-leave, node stop, node rm, node leave, node drain": _STOP,
+        "members rm, members remove, members del, members delete, members leave": _STOP,
+        "members add, members join, node add, node join": "`fdn join HOST:PORT` joins the cluster of another node",
+        "members set": "a member reads its own settings, see `fdn config show`; `fdn kv put KEY VALUE` sets a key",
+        "drain, cordon, uncordon, maint": f"{_STOP}; `fdn service drain NAME` takes one service out of use",
+        "rm, delete, remove": f"`fdn kv del KEY` removes a key; {_STOP}",
+        "start, serve, server, cluster": "`fdn run MODULE:APP` serves an app; `fdn up 3` starts a local cluster",
+        "events, event, tail, monitor": f"{_EVENTS}; `fdn pub SUBJECT BODY` publishes one",
+        "watch": f"`fdn members --watch` follows the members; {_WATCH_KEYS}; {_EVENTS}",
+        "logs, log": "a node logs to its standard error; `fdn why NODE` explains a failed node, and "
+        "`fdn audit tail` shows refused access",
+        "top, metrics, dashboard, ui": "`fdn service stats` counts calls; `fdn channel ls --watch` shows live traffic",
+        "trace": "`fdn service deps` shows the call graph; `fdn debug stacks NODE` shows what a node is running",
+        "exec": "`fdn request TARGET BODY` calls a service; `fdn lock run NAME -- COMMAND` runs a command under a lock",
+        "get nodes, get node, get pods, get members": "`fdn members` lists the nodes; `fdn kv get KEY` reads a key",
+        "get services, get svc": "`fdn service ls` lists the services; `fdn kv get KEY` reads a key",
+        "keys, scan, exists, mget, dbsize, kv export": "`fdn kv ls PREFIX` lists the key-value store",
+        "incr, decr, multi": "`fdn kv txn TRANSACTION` changes keys atomically",
+        "lpush, rpush": "`fdn queue put NAME VALUE` adds an item",
+        "lpop, rpop, blpop, queue pop, queue get": "`fdn queue run NAME -- COMMAND` takes an item",
+        "lock": "`fdn lock run NAME -- COMMAND` runs a command under a lock",
+        "keygen": "`fdn keys issue NAME` makes a key",
+        "snapshot, save": "`fdn raft snapshot` writes a snapshot",
+        "init, create": "`fdn new app NAME` creates an app",
+    }
+)
+
+# Within a group, a word stands for the first of its synonyms that the group has.
+_SYNONYMS: Final = (
+    ("ls", "peers", "show", "list", "keys"),
+    ("put", "set", "add", "push", "create"),
+    ("del", "rm", "remove", "delete"),
+    ("get", "read", "cat"),
+    ("info", "show", "status", "describe", "inspect", "view"),
+    ("watch", "tail", "follow"),
+    ("stats", "stat"),
+    ("call", "request", "req"),
+    ("use", "select", "switch"),
+    ("run", "start"),
+)
+
+
+def find_command(ctx: click.Context, words: Sequence[str]) -> tuple[list[str], click.Command, list[str]]:
+    """Return the path of the command that `words` mean, that command, and its arguments.
+
+    Raises:
+        click.UsageError: The words name no command. The message says what to type.
+    """
+    command, rest = ctx.command, list(words)
+    path: list[str] = []
+    while isinstance(command, click.Group) and rest and not rest[0].startswith("-"):
+        names, word = command.list_commands(ctx), rest[0].lower()
+        if word == "help":
+            rest = [*rest[1:], "--help"]
+            continue
+        if word not in names:
+            typed = [*path, word, *rest[1:]]
+            known = _longest(typed, {*ALIASES, *ADVICE})
+            if known in ALIASES:
+                return find_command(ctx, _expanded(ctx, known, typed))
+            synonyms = [name for group in _SYNONYMS if path and word in group for name in group if name in names]
+            if not synonyms:
+                advice = ADVICE.get(known) or _nearest(word, names, path)
+                if path and known in ADVICE:
+                    advice = f"{advice}; {_nearest(word, names, path)}"
+                raise click.UsageError(f'there is no command "{" ".join([*path, rest[0]])}"; {advice}', ctx)
+            word = synonyms[0]
+        command = command.get_command(ctx, word) or command
+        path, rest = [*path, word], rest[1:]
+    return path, command, rest
+
+
+def advice_for(path: Sequence[str], arguments: Sequence[str]) -> str:
+    """Return what to type when an existing command has refused its arguments, or an empty string."""
+    options = {word.lstrip("-") for word in arguments if word.startswith("-")}
+    if "kv" in path and options & {"w", "watch", "f", "follow"}:
+        return _WATCH_KEYS
+    if "kv" in path and options & {"r", "recurse", "recursive", "prefix"}:
+        return "`fdn kv ls PREFIX` lists keys by prefix; `fdn kv del PREFIX --prefix` removes them"
+    if list(path) == ["sub"] and not arguments:
+        return _EVENTS
+    return ADVICE.get(" ".join([*path, *arguments[:1]]), "")
+
+
+def _longest(words: Sequence[str], known: Collection[str]) -> str:
+    return next((key for count in (3, 2, 1) if (key := " ".join(words[:count])) in known), "")
+
+
+def _expanded(ctx: click.Context, alias: str, typed: Sequence[str]) -> list[str]:
+    meant, rest = ALIASES[alias].split(), typed[len(alias.split()) :]
+    if rest and meant[1:] == ["ls"]:  # `services` alone lists them, but `services info` is `service info`
+        group = find_command(ctx, meant[:1])[1]
+        if isinstance(group, click.Group) and rest[0] in (*group.list_commands(ctx), "list"):
+            return [meant[0], *rest]
+    return [*meant, *rest]
+
+
+def _nearest(word: str, names: Sequence[str], path: Sequence[str]) -> str:
+    near = difflib.get_close_matches(word, names if path else [*names, *ALIASES], n=1, cutoff=0.7)
+    if near:
+        return f'did you mean "{near[0] if near[0] in names else ALIASES[near[0]]}"?'
+    return f"`fdn {' '.join(path)}` has {', '.join(names)}" if path else "`fdn cheat` shows examples by topic"
