@@ -22,6 +22,7 @@ from fdn.runtime.control_plane import ControlPlane
 from fdn.runtime.facts import Fact, HandshakeRefused
 from fdn.runtime.sessions import Session
 from fdn.settings import Settings
+from fdn.transports.offload import offload
 from fdn.transports.wire.handshake import RefusedCode, Role
 
 __all__ = ("Access",)
@@ -133,9 +134,9 @@ class Access:
 
     async def close(self) -> None:
         """Return when the authorised set and the audit log are written."""
-        await asyncio.to_thread(self.keyring.keep)
+        await offload(self.keyring.keep)
         if self._audit is not None:
-            await asyncio.to_thread(self._audit.close)
+            await offload(self._audit.close)
 
     def _object_to(self, session: Session, request: str, payload: Any) -> Denied | None:
         changes = reserved(request, payload)

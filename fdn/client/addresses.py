@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-__all__ = ("Addresses",)
+__all__ = ("Addresses", "host_name")
 
 _REMEMBERED_MAX: Final = 16
 _PAUSE_S: Final = 0.05
@@ -63,6 +63,13 @@ class Addresses:
 
     def _shuffled(self) -> list[str]:
         return sorted(self._remembered, key=lambda _: self._chance())
+
+
+def host_name(endpoint: str) -> str:
+    """Return the host of `tcp://HOST:PORT` if it is a name to resolve, and else an empty string."""
+    host, _, port = endpoint.removeprefix("tcp://").partition(":")
+    is_name = not host.replace(".", "").isdigit() and not set(host) & set("[*;")
+    return host if endpoint.startswith("tcp://") and port.isdigit() and is_name else ""
 
 
 def _endpoint(row: Any) -> str:

@@ -131,7 +131,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         await asyncio.gather(*tasks, return_exceptions=True)
         context = self._wires.release()
         if context is not None:
-            await asyncio.to_thread(context.term)
+            await _terminate(self._loop or asyncio.get_running_loop(), context)
         _open.discard(self)
         self._loop = None
 
@@ -433,8 +433,8 @@ class Client(AgreeingDriver["ClientClaim"]):
         if self._wires.is_idle and not self._closing:
             context = self._wires.release()
             if context is not None:  # nobody was reached, or the node is gone for good: keep nothing
-                self._loop.run_in_executor(None, context.term)
-        deadline = self._core.next_deadline()
+                _terminate(self._loop, context)
+        deadline = self._wires.next_deadline()
         if deadline != self._timer_at:
             if self._timer is not None:
                 self._timer.cancel()
@@ -570,6 +570,13 @@ class ClientService:
             Error: The node has ended it, or is lost and the client does not reconnect.
         """
         await self._client._do(self._client._verbs.ended(self._service))
+
+
+def _terminate(loop: "asyncio.AbstractEventLoop", context: Any) -> "asyncio.Future[None]":
+    """End a ZeroMQ context on a thread, because that waits for unsent messages."""
+    from fdn.transports.offload import EXECUTOR
+
+    return loop.run_in_executor(EXECUTOR, context.term)
 
 
 async def _each(items: Iterable[Any] | AsyncIterable[Any]) -> AsyncGenerator[Any, None]:

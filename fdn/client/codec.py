@@ -5,21 +5,41 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from fdn.arrays import is_array
 from fdn.client.parts import array_of, on_ext, put_back
+from fdn.client.unpacking import UNDECODABLE, elements, unpack
 from fdn.errors import BadRequest
 
-__all__ = ("Kind", "Meta", "Received", "batch", "decode", "encode", "envelope", "headers_of", "pair_of", "wishes_of")
+__all__ = (
+    "Kind",
+    "Meta",
+    "Received",
+    "batch",
+    "decode",
+    "encode",
+    "envelope",
+    "headers_of",
+    "meta_of",
+    "pair_of",
+    "valid_target",
+    "wishes_of",
+)
 
 _VERSION_OCTET: Final = b"\x01"
 _KEY_BYTES_MAX: Final = 256
 _BODY_BYTES_MAX: Final = 16 * 1024 * 1024  # section 7: a larger frame would cost us the connection
 _PRIORITY_MAX: Final = 4
+_TARGET_LENGTH_MAX: Final = 1024
+# A node drops a whole frame that is nested past Python's recursion limit. msgpack stops at 1024 levels.
+_DEPTH_MAX: Final = 768
+_DEPTH_PADDING: Final = b"\x91" * (1024 - _DEPTH_MAX)
 _ENVELOPE_OF_SIX: Final = b"\x96"
 
 
 class Kind:
     """Numbers of section 4.1. Plain integers: they are compared for every message."""
 
+    UNDECODABLE: Final = -1  # local: stands for an envelope whose body failed to decode; the body is (kind, reason)
     HELLO: Final = 1
     WELCOME: Final = 2
     REFUSED: Final = 3
@@ -79,6 +99,13 @@ def encode(value: Any) -> bytes:
     """
     try:
         packed: bytes = msgpack.packb(value, default=_plain, datetime=True)
+        if len(packed) > _DEPTH_MAX and not isinstance(value, (bytes, str)) and not is_array(value):
+            _check_depth(packed)
+    except UnicodeEncodeError as error:
+        raise BadRequest(
+            f"{error.object!r:.200} cannot be sent: it is not UTF-8",
+            hint="convert names and keys to UTF-8; send other data as bytes",
+        ) from error
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise BadRequest(
             f"a {type(value).__name__} cannot be sent: {error}",
@@ -106,19 +133,33 @@ def batch(envelopes: Sequence[bytes]) -> bytes:
 
 
 def decode(frame: bytes, attachments: Sequence[bytes] = ()) -> list[Received]:
-    """The envelopes of a frame that can be read, with their attachments. Never raises."""
+    """Decode a frame with its attachments. An undecodable value affects only its own envelope. Never raises."""
     if frame[:1] != _VERSION_OCTET:
         return []
     try:
-        found = msgpack.unpackb(memoryview(frame)[1:], strict_map_key=False, timestamp=3, ext_hook=on_ext)
+        found = unpack(memoryview(frame)[1:], on_ext)
         if not isinstance(found, list):
             return []
         has_items = any(isinstance(each, list) and each and each[0] == Kind.ITEM for each in found)
         sizes = _body_sizes(frame) if has_items else (0,) * len(found)
-    except (ValueError, TypeError, OverflowError, RecursionError, msgpack.UnpackException):
-        return []
-    received = [one for each, size in zip(found, sizes, strict=True) if (one := _received(each, size))]
-    return received if not attachments else [one for each in received if (one := _whole(each, attachments))]
+    except UNDECODABLE:
+        received = _decode_singly(memoryview(frame)[1:])
+    else:
+        received = [one for each, size in zip(found, sizes, strict=True) if (one := _received(each, size))]
+    return received if not attachments else [_whole(each, attachments) for each in received]
+
+
+def valid_target(target: object) -> None:
+    """Raise `BadRequest` unless an envelope can carry `target`."""
+    if not isinstance(target, str) or len(target) > _TARGET_LENGTH_MAX or not (target.isascii() or _is_utf8(target)):
+        raise BadRequest(
+            f"{target!r:.200} is not a target", hint=f"expected UTF-8 text of at most {_TARGET_LENGTH_MAX} characters"
+        )
+
+
+def meta_of(headers: Mapping[str, str] | None, wishes: Mapping[int, Any] | None) -> dict[int, Any] | None:
+    """Join headers and send options into the meta of an envelope."""
+    return {**(wishes or {}), **({Meta.HEADERS: dict(headers)} if headers else {})} or None
 
 
 def pair_of(value: Any) -> tuple[int, int] | None:
@@ -135,9 +176,9 @@ def wishes_of(key: str | bytes | None, priority: int) -> dict[int, Any]:
     Raises:
         BadRequest: One of them is not possible.
     """
-    size = len(key.encode(errors="replace")) if isinstance(key, str) else len(key) if isinstance(key, bytes) else 0
+    size = len(key.encode()) if isinstance(key, str) and _is_utf8(key) else len(key) if isinstance(key, bytes) else 0
     if key is not None and not 0 < size <= _KEY_BYTES_MAX:
-        raise BadRequest(f"key={key!r}", hint=f"expected a str or bytes of 1 to {_KEY_BYTES_MAX} bytes")
+        raise BadRequest(f"key={key!r}", hint=f"expected UTF-8 text or bytes of 1 to {_KEY_BYTES_MAX} bytes")
     if type(priority) is not int or abs(priority) > _PRIORITY_MAX:
         raise BadRequest(
             f"priority={priority!r}", hint=f"expected a whole number from {-_PRIORITY_MAX} to {_PRIORITY_MAX}"
@@ -156,14 +197,58 @@ def headers_of(headers: Mapping[str, str] | None) -> Mapping[str, str]:
     for key, value in untyped.items():
         if not isinstance(key, str) or not isinstance(value, str):
             raise BadRequest(f"header {key!r}: {value!r}", hint="headers are a map from str to str")
+        if not _is_utf8(key + value):
+            raise BadRequest(f"header {key!r}: {value!r} is not UTF-8", hint="send such bytes in the payload")
     return headers or {}
+
+
+def _is_utf8(text: str) -> bool:
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        return False
+    return True
+
+
+def _check_depth(packed: bytes) -> None:
+    unpacker = msgpack.Unpacker(None, max_buffer_size=len(_DEPTH_PADDING) + len(packed))
+    unpacker.feed(_DEPTH_PADDING)
+    unpacker.feed(packed)
+    try:
+        unpacker.skip()
+    except msgpack.StackError:
+        raise ValueError(f"it is nested more than {_DEPTH_MAX} levels deep") from None
+
+
+def _decode_singly(packed: memoryview) -> list[Received]:
+    try:
+        return [one for each in elements(packed) if (one := _decode_envelope(each))]
+    except UNDECODABLE:
+        return []  # the frame is not a MessagePack array
+
+
+def _decode_envelope(packed: memoryview) -> Received | None:
+    fields: list[Any] = []
+    try:
+        encoded = elements(packed)[:6]
+        for field in encoded:
+            fields.append(unpack(field, on_ext))  # noqa: PERF401  # the fields before a failure are needed
+    except UNDECODABLE as error:
+        head = _received(fields, 0) if len(fields) >= 3 else None
+        return head and _undecodable(head, error)
+    return _received(fields, len(encoded[5]) if len(encoded) == 6 and fields[0] == Kind.ITEM else 0)
+
+
+def _undecodable(received: Received, error: BaseException) -> Received:
+    reason = "it is nested too deeply" if isinstance(error, msgpack.StackError) else str(error) or repr(error)
+    return received._replace(kind=Kind.UNDECODABLE, body=(received.kind, reason))
 
 
 def _received(fields: Any, size: int) -> Received | None:
     if not isinstance(fields, list):
         return None
     kind, to, number, deadline_ms, meta, body = (fields + [None] * 6)[:6]
-    if type(kind) is not int or type(number or 0) is not int or type(deadline_ms or 0) is not int:
+    if type(kind) is not int or kind < 0 or type(number or 0) is not int or type(deadline_ms or 0) is not int:
         return None
     return Received(
         kind,
@@ -176,14 +261,14 @@ def _received(fields: Any, size: int) -> Received | None:
     )
 
 
-def _whole(received: Received, attachments: Sequence[bytes]) -> Received | None:
-    """An envelope with what came beside it; None if it names what did not come."""
-    if Meta.ATTACHMENTS not in received.meta:
+def _whole(received: Received, attachments: Sequence[bytes]) -> Received:
+    """Put an envelope's attachments into its body."""
+    if Meta.ATTACHMENTS not in received.meta or received.kind == Kind.UNDECODABLE:
         return received
     try:
         body, size = put_back(received.body, received.meta[Meta.ATTACHMENTS], attachments)
-    except (ValueError, TypeError, OverflowError, RecursionError, ImportError, msgpack.UnpackException):
-        return None
+    except (*UNDECODABLE, ImportError) as error:
+        return _undecodable(received, error)
     return received._replace(body=body, size=received.size + size if received.size else 0)
 
 
@@ -207,6 +292,8 @@ def _body_sizes(frame: bytes) -> list[int]:
 
 def _plain(value: Any) -> Any:
     """What msgpack does not know and others send as a map: dataclasses, and msgspec's Structs without importing it."""
+    if isinstance(value, int):
+        raise OverflowError("an integer is outside -2**63 to 2**64 - 1; send it as text")
     from_numpy = array_of(value)
     if from_numpy is not None:
         return from_numpy

@@ -19,18 +19,19 @@ import enum
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from fdn.client.addresses import Addresses
+from fdn.client.addresses import Addresses, host_name
 from fdn.client.codec import Kind, Received, batch, decode, encode, envelope, pair_of
 from fdn.client.outbox import Credit, Outbox
 from fdn.client.parts import FEATURE
 from fdn.client.signals import Signal
 from fdn.errors import ConfigError, Denied, Error, Unreachable, VersionMismatch
 
-__all__ = ("CHANNELS", "Connection", "Dial", "Hang", "Link", "Owner", "Phase", "Sweep", "Tell")
+__all__ = ("CHANNELS", "Connection", "Dial", "Hang", "Link", "Owner", "Phase", "Sweep", "Tell", "advertised")
 
 CHANNELS: Final = ("coordination", "data", "events")
 _VERSIONS: Final = (1, 1)
 _ATTEMPT_S_LEAST: Final = 0.5
+_ADDRESS_S_LEAST: Final = 0.25
 _FAREWELL: Final = batch([envelope(Kind.BYE, "", 0, 0, None, encode({"reason": "closed"}))])
 _GOODBYE_S: Final = 0.25  # between a BYE and the end of what is under way
 _LASTING_S: Final = 1.0  # a connection lost sooner than that is followed by a pause
@@ -47,7 +48,10 @@ class Phase(enum.Enum):
 
 
 class Dial(NamedTuple):
-    """Connect a fresh socket; what cannot be an address is `Connection.on_undialled`."""
+    """Connect a fresh socket, or look up the host name and call `Connection.on_resolved` or `.on_unresolved`.
+
+    An invalid address is reported with `Connection.on_undialled`.
+    """
 
     channel: str
     endpoint: str
@@ -78,6 +82,10 @@ class Link:
         epoch: Of this connection.
         dialled: Whether it has a socket.
         ready: Whether the node has said WELCOME.
+        resolving: Whether the driver is looking up the endpoint's host name.
+        host: The address of that name that was dialled last.
+        untried: The remaining addresses of that name.
+        refusal: The error from a node at an earlier address of that name.
     """
 
     def __init__(self, name: str) -> None:
@@ -89,6 +97,12 @@ class Link:
         self.ready = False
         self.endpoint = ""
         self.gives_up_at = 0.0
+        self.resolving = False
+        self.host = ""
+        self.untried: list[str] = []
+        self.refusal: Error | None = None
+        self._hello = b""
+        self._dial_ends_at = 0.0
         self._held: bytes | None = None
 
     def next_frame(self, now: float) -> bytes | None:
@@ -111,6 +125,14 @@ class Link:
         """A fresh socket is dialled."""
         self.endpoint, self.epoch, self._held, self.gives_up_at = endpoint, epoch, hello, gives_up_at
         self.dialled, self.ready = True, False
+        self._hello, self._dial_ends_at = hello, gives_up_at
+        self.resolving, self.untried, self.refusal = False, [], None
+
+    def next_address(self, now: float) -> str:
+        """Return the endpoint at the next untried address, which gets its share of the remaining time."""
+        self.gives_up_at = now + max((self._dial_ends_at - now) / len(self.untried), _ADDRESS_S_LEAST)
+        self.host, self._held = self.untried.pop(0), self._hello
+        return f"tcp://{self.host}:{self.endpoint.rpartition(':')[2]}"
 
     def on_welcome(self, granted: tuple[int, int]) -> None:
         """The node lets us in."""
@@ -191,6 +213,7 @@ class Connection:
         self._untried: list[str] = []
         self._attempt_s = timeout_s
         self._failures: list[Error] = []
+        self._channel_failure: Error | None = None  # outlives a reconnect to the same node
         self._resumes_at = 0.0
         self._ready_at = 0.0
         self._leaves_at = 0.0
@@ -215,10 +238,8 @@ class Connection:
 
     def failure(self) -> Error:
         """Why the last round failed; a new instance each time, for it is raised in many places."""
-        if not self._failures:
-            return _silence(self.endpoint)
-        if len(self._failures) == 1:
-            only = self._failures[0]
+        if len(self._failures) <= 1:
+            only = self._failures[0] if self._failures else self._channel_failure or self._unanswered()
             return type(only)(only.message, hint=only.hint)
         kinds = {type(each) for each in self._failures}
         reasons = "; ".join(each.message for each in self._failures)  # each names its address
@@ -273,6 +294,18 @@ class Connection:
             self._sweeps = False
             self._lose(self._why, now)
 
+    def on_resolved(self, channel: str, hosts: Sequence[str], now: float) -> None:
+        """Dial the addresses of a host name in turn. A further channel begins where coordination is connected."""
+        link, last = self.links[channel], self.links["coordination"].host
+        link.resolving = False
+        link.untried = sorted(hosts, key=lambda host: (host == last) == (channel == "coordination"))
+        self._emit(Dial(channel, link.next_address(now)))
+
+    def on_unresolved(self, channel: str, reason: str, now: float) -> None:
+        """The host name has no address."""
+        link = self.links[channel]
+        self._attempt_failed(link, _unresolved(link.endpoint, reason), now)
+
     def on_undialled(self, channel: str, reason: str, now: float) -> None:
         """The address is none."""
         link = self.links[channel]
@@ -290,7 +323,7 @@ class Connection:
             self._emit(Sweep())
         for link in self.links.values():
             if link.dialled and not link.ready and now >= link.gives_up_at:
-                self._attempt_failed(link, _silence(link.endpoint), now)
+                self._attempt_failed(link, _timed_out(link), now)
 
     def next_deadline(self) -> float | None:
         """When `tick` has something to do."""
@@ -348,9 +381,16 @@ class Connection:
     def _refused(self, link: Link, error: Error, now: float) -> None:
         """Somebody is there, and does not want us. Whoever waits for the connection hears it from an exception."""
         self._emit(Tell(error.message, is_warning=False))
+        link.refusal = error
         self._attempt_failed(link, error, now)
 
     def _attempt_failed(self, link: Link, error: Error, now: float) -> None:
+        if link.untried:
+            self._emit(Hang(link.name, None))
+            self._emit(Dial(link.name, link.next_address(now)))
+            return
+        error = self._explained(link, link.refusal or error)
+        self._channel_failure = None if link.name == "coordination" else error
         self._failures.append(error)
         if link.name == "coordination":
             link.end()
@@ -359,6 +399,16 @@ class Connection:
         else:
             self._give_up(error, now)
             self._round_failed(now)
+
+    def _unanswered(self) -> Error:
+        """Describe the dial that is still under way."""
+        link = next((link for link in self.links.values() if link.dialled and not link.ready), None)
+        return _silence(self.endpoint) if link is None else self._explained(link, _timed_out(link))
+
+    def _explained(self, link: Link, error: Error) -> Error:
+        if link.name == "coordination" or not isinstance(error, Unreachable):
+            return error
+        return advertised(error, self.endpoint, f"its {link.name} channel")
 
     # -- the handshake
 
@@ -375,6 +425,7 @@ class Connection:
                 now,
             )
         elif link.name != "coordination":
+            self._channel_failure = None
             link.on_welcome(pair_of(body.get("credit")) or (0, 0))
             self._announce(link, now)
         elif (identity := _identity(body)) is None:
@@ -435,6 +486,26 @@ class Connection:
                 link.end()
 
 
+def advertised(error: Error, by: str, what: str) -> Unreachable:
+    """Add to a failed dial that the node at `by` gave the address, for `what`."""
+    return Unreachable(
+        f"{error.message}; the node at {by} gave that address for {what}",
+        hint="if that node runs behind forwarded ports or a firewall, open its four ports and "
+        "set its `advertise` to a host that this machine reaches",
+    )
+
+
+def _timed_out(link: Link) -> Unreachable:
+    return _unresolved(link.endpoint, "the name server does not answer") if link.resolving else _silence(link.endpoint)
+
+
+def _unresolved(endpoint: str, reason: str) -> Unreachable:
+    return Unreachable(
+        f"no node answers at {endpoint}: {host_name(endpoint)!r} does not resolve: {reason}",
+        hint="check the host name and the name server, or give an IP address",
+    )
+
+
 def _silence(endpoint: str, why: str = "") -> Unreachable:
     return Unreachable(f"no node answers at {endpoint}{why}", hint="is the node running, and the address right?")
 
@@ -454,7 +525,7 @@ def _refusal(endpoint: str, body: Mapping[str, Any]) -> Error:
         case "no_common_version":
             return VersionMismatch(reason, hint="use the fdn version of the cluster")
         case "wrong_cluster":
-            return ConfigError(reason, hint="name the cluster with --cluster, FDN_CLUSTER or in fdn.toml")
+            return ConfigError(reason, hint="name the cluster: FDN_CLUSTER, `fdn context add --cluster`, or cluster=")
         case "denied":
             return Denied(reason, hint="`fdn keys ls` shows who is authorised")
     return Unreachable(reason, hint="try another node")

@@ -13,15 +13,15 @@ Signals fire while it does so; whoever they wake looks at the core afterwards. O
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from fdn.client.addresses import Addresses
-from fdn.client.codec import Kind, Meta, Received, encode
+from fdn.client.codec import Kind, Meta, Received, encode, meta_of
 from fdn.client.connection import Connection, Dial, Hang, Owner, Sweep, Tell
 from fdn.client.inbox import ClientEvent, Inbox
 from fdn.client.outbox import Outgoing
 from fdn.client.pending import Pending, ReplyStream
-from fdn.client.serving import Job, Service
+from fdn.client.serving import Job, Run, Service, Stop
 from fdn.errors import (
     BadRequest,
     Conflict,
@@ -44,19 +44,7 @@ _DRAINING: Final = "fdn.draining"
 _REST_S: Final = 1.0  # how long new work is kept back from a node that drains, while what is under way comes to its end
 _TO_CALLEE: Final = "request"  # `to` of what belongs to a request stream
 _TO_CALLER: Final = "reply"
-_DENIALS_MAX: Final = 64  # told in all; a program that tries everything must not fill its log
-
-
-class Run(NamedTuple):
-    """Begin this job's handler; its end is `Core.reply`, `.fail` or `.end_reply`."""
-
-    job: Job
-
-
-class Stop(NamedTuple):
-    """Nobody waits for this job any more: cancel its handler, if it can be."""
-
-    job: Job
+_WARNINGS_MAX: Final = 64  # told in all; a program that tries everything must not fill its log
 
 
 Effect = Dial | Hang | Sweep | Tell | Run | Stop
@@ -122,7 +110,7 @@ class Core(Owner):
         self.lost_events = False
         self.node_drains = False
         self.denied: Error | None = None
-        self._denials: set[str] = set()  # that are in the log
+        self._warnings: set[str] = set()  # that are in the log
 
     @property
     def reconnects(self) -> bool:
@@ -260,7 +248,7 @@ class Core(Owner):
         wishes: Mapping[int, Any] | None = None,
     ) -> None:
         """Send a CAST."""
-        self._put("data", Outgoing(Kind.CAST, target, 0, body, meta=_meta(headers, wishes)))
+        self._put("data", Outgoing(Kind.CAST, target, 0, body, meta=meta_of(headers, wishes)))
 
     def publish(
         self,
@@ -270,7 +258,7 @@ class Core(Owner):
         wishes: Mapping[int, Any] | None = None,
     ) -> None:
         """Send an EVENT."""
-        meta = _meta(headers, wishes)
+        meta = meta_of(headers, wishes)
         self._put("events", Outgoing(Kind.EVENT, subject, 0, body, meta=meta, on_sent=self._on_event_sent))
 
     def publish_surely(
@@ -281,7 +269,7 @@ class Core(Owner):
         wishes: Mapping[int, Any] | None = None,
     ) -> None:
         """Send an EVENT, and let the node's word that it has taken it over come to `pending`."""
-        meta = _meta(headers, {**(wishes or {}), Meta.DELIVERY: [0]})
+        meta = meta_of(headers, {**(wishes or {}), Meta.DELIVERY: [0]})
         pending.outgoing = Outgoing(
             Kind.EVENT, pending.target, pending.number, body, meta=meta, on_sent=pending.on_sent
         )
@@ -452,6 +440,27 @@ class Core(Owner):
                 self.node_drains = True
                 if self._reconnect:
                     self._rest(now)
+            case Kind.UNDECODABLE:
+                self._on_undecodable(channel, received, now)
+
+    def _on_undecodable(self, channel: str, received: Received, now: float) -> None:
+        """Fail the one call or stream that the value belongs to; count and log an event or cast."""
+        kind, reason = received.body
+        error = BadRequest(f"the client cannot decode a value: {reason}", hint="send it as plain values or as bytes")
+        if kind == Kind.CALL:
+            self._refuse(received.id, error)
+        elif kind in (Kind.REPLY, Kind.ERROR, Kind.ITEM, Kind.END):
+            is_request = received.to == _TO_CALLEE
+            if kind == Kind.ITEM and not is_request and received.id in self._calls:
+                self._put(channel, Outgoing(Kind.CANCEL, "", received.id))
+            failed = received._replace(kind=Kind.END if is_request else Kind.ERROR, body=to_wire(error))
+            self.on_envelope(channel, failed, now)
+        else:
+            self._warn_once(f"dropped a message for {received.to!r}: {error.message}")
+            if kind == Kind.EVENT and received.id in self._inboxes:
+                self._inboxes[received.id].skip(received.meta.get(Meta.MISSED))
+            elif kind == Kind.CAST and received.to in self._services:
+                self._services[received.to].dropped += 1
 
     def _on_denied(self, error: Error) -> None:
         """The node has not taken a cast or an event of ours, for which nobody waits: log the first, until a flush."""
@@ -459,17 +468,16 @@ class Core(Owner):
             self._effects.append(Tell(f"the node did not take a message: {error}", True))
         self.denied = error
 
-    def _tell_denied(self, why: str) -> None:
-        """Once each: a program that asks again and again has heard it."""
-        if why not in self._denials and len(self._denials) < _DENIALS_MAX:
-            self._denials.add(why)
-            self._effects.append(Tell(f"denied by the node: {why}", True))
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warnings and len(self._warnings) < _WARNINGS_MAX:
+            self._warnings.add(text)
+            self._effects.append(Tell(text, True))
 
     # -- answers
 
     def _on_answer(self, channel: str, received: Received) -> None:
         if received.kind == Kind.ERROR and isinstance(error := from_wire(received.body), Denied):
-            self._tell_denied(error.message)
+            self._warn_once(f"denied by the node: {error.message}")
         pending = self._calls.get(received.id)
         if pending is not None and pending.channel == channel:
             cancels = pending.on_answer(received)
@@ -613,8 +621,3 @@ class Core(Owner):
 
     def _put(self, channel: str, outgoing: Outgoing) -> None:
         self.connection.links[channel].outbox.put(outgoing)
-
-
-def _meta(headers: Mapping[str, str] | None, wishes: Mapping[int, Any] | None) -> dict[int, Any] | None:
-    meta = {**(wishes or {}), **({Meta.HEADERS: dict(headers)} if headers else {})}
-    return meta or None

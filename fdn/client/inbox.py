@@ -23,7 +23,7 @@ class ClientEvent(NamedTuple):
         payload: Plain values.
         origin: Node id of the publisher's node.
         missed: Events of this subscription that were dropped just before this one, because they came faster than they
-            were read; -1 when their number is not known, because the connection was lost and made again meanwhile.
+            were read or could not be decoded. It is -1 after a reconnect, when their number is not known.
         headers: What the publisher gave along.
         redelivered: It was sent before, and somebody may have handled it.
     """
@@ -95,6 +95,10 @@ class Inbox:
         if self.confirmed:
             self._missed = _UNKNOWN
         self.confirmed = False
+
+    def skip(self, missed: Any) -> None:
+        """Count an undecodable event, and the `missed` events before it."""
+        self._missed = _sum(self._missed, 1, missed if isinstance(missed, int) else 0)
 
     def put(self, event: ClientEvent) -> None:
         """One came in."""

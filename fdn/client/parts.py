@@ -10,6 +10,7 @@ from typing import Any, Final
 import msgpack
 
 from fdn.arrays import describe, is_array, plain_scalar, rebuild
+from fdn.client.unpacking import unpack
 
 __all__ = ("FEATURE", "array_of", "on_ext", "put_back")
 
@@ -67,7 +68,7 @@ def put_back(body: Any, indexes: Any, frames: Sequence[bytes]) -> tuple[Any, int
         packed = left.pop(_index(body.data), None)
         if packed is None:
             raise ValueError("a body that did not come")
-        body = msgpack.unpackb(packed, strict_map_key=False, timestamp=3, ext_hook=on_ext)
+        body = unpack(packed, on_ext)
     return _fill(body, left), size
 
 

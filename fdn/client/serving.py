@@ -2,7 +2,7 @@
 
 import collections
 from collections.abc import Collection, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from fdn.client.codec import Meta, Received, pair_of
 from fdn.client.flow import Inflow, Outflow
@@ -10,7 +10,7 @@ from fdn.client.pending import WINDOW_BYTES, WINDOW_ITEMS
 from fdn.client.signals import Signal
 from fdn.errors import BadRequest, ConfigError, Error
 
-__all__ = ("WAITING_MAX", "Job", "Service")
+__all__ = ("WAITING_MAX", "Job", "Run", "Service", "Stop")
 
 WAITING_MAX: Final = 1024  # casts, and calls beyond `concurrency` from a node that does not keep to it
 _NAME_CHARACTERS_MAX: Final = 256
@@ -159,3 +159,15 @@ class Service:
     def on_done(self) -> None:
         """A job has ended."""
         self.running -= 1
+
+
+class Run(NamedTuple):
+    """Effect: start the job's handler. It ends with `Core.reply`, `.fail` or `.end_reply`."""
+
+    job: Job
+
+
+class Stop(NamedTuple):
+    """Effect: cancel the job's handler if possible, because its caller has stopped waiting."""
+
+    job: Job

@@ -9,7 +9,7 @@ import contextlib
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping
 from typing import Any, Final, TypeAlias, TypeVar
 
-from fdn.client.codec import Meta, encode, headers_of
+from fdn.client.codec import Meta, encode, headers_of, valid_target
 from fdn.client.connection import CHANNELS, Link, Phase
 from fdn.client.core import Core
 from fdn.client.inbox import ClientEvent, Inbox
@@ -70,6 +70,7 @@ class Verbs:
         wishes: Mapping[int, Any] | None = None,
     ) -> Steps[Any]:
         """One question, one answer."""
+        valid_target(target)
         if channel not in CHANNELS:
             raise BadRequest(f"channel={channel!r}", hint=f"expected one of {', '.join(CHANNELS)}")
         body, headers = encode(payload), headers_of(headers)
@@ -115,6 +116,7 @@ class Verbs:
         wishes: Mapping[int, Any] | None = None,
     ) -> Steps[None]:
         """Send, and do not wait for an answer."""
+        valid_target(target)
         body, headers = encode(payload), headers_of(headers)
         yield from self._linked("data", self._deadline_at(None))
         self.core.cast(target, body, headers, wishes)
@@ -134,6 +136,7 @@ class Verbs:
         whole: float | None = None,
     ) -> Steps[Pending]:
         """Send a CALL with a stream on either side; `forget` it in the end. `whole` bounds a streamed reply."""
+        valid_target(target)
         body, headers = encode(payload), headers_of(headers)
         deadline_at = self._deadline_at(timeout)
         yield from self._linked("data", deadline_at)
@@ -302,6 +305,8 @@ class Verbs:
             takes_items=takes_items,
             handler=handler,
         )
+        valid_target(name)
+        encode(service.wish)  # it is encoded again on every reconnect, where no caller could get the error
         deadline_at = self._deadline_at(None)
         yield from self._linked("data", deadline_at)
         self.core.serve(service)

@@ -3,6 +3,7 @@
 A ZeroMQ socket's descriptor is edge-triggered, so the socket's state is read again after every drain and every send.
 """
 
+import contextlib
 import os
 import struct
 from collections.abc import Callable
@@ -10,12 +11,14 @@ from typing import TYPE_CHECKING, Final
 
 import zmq
 
+from fdn.client.addresses import host_name
 from fdn.client.connection import Dial, Hang, Link, Sweep, Tell
 from fdn.client.core import Core, Run, Stop
 from fdn.errors import Denied, Error, Unreachable
 
 if TYPE_CHECKING:
     from fdn.client.keys import ClientKeys
+    from fdn.client.lookup import NameLookup
 
 __all__ = ("Wires",)
 
@@ -29,6 +32,9 @@ _LOST: Final = zmq.EVENT_CLOSED | zmq.EVENT_DISCONNECTED
 _HEAD: Final = struct.Struct("=Hi")  # of a monitor's word: the event, and a number
 _HEARTBEAT_MS: Final = 1000
 _SILENCE_MS: Final = 5000
+# For `data` and `events`: as patient as a member's 30 s, in steps of one check.
+_PAYLOAD_SILENCE_S: Final = 20.0
+_CHECK_INTERVAL_S: Final = 5.0
 
 
 class _Wire:
@@ -42,11 +48,18 @@ class _Wire:
         self.socket.reconnect_ivl = _NEVER_MS  # a lost connection is news, not a silent wait
         # libzmq (4.3.5) aborts the process when a connection breaks whose queue here is full, and a ping is due on it
         # or lies in it. So where there are pings no queue is full, and where a slow reader may fill one there are no
-        # pings: coordination tells of a silent node.
+        # pings: TCP keep-alive and `is_silent` watch those connections.
         if channel == "coordination":
             self.socket.rcvhwm = 0
             self.socket.heartbeat_ivl = _HEARTBEAT_MS
             self.socket.heartbeat_timeout = _SILENCE_MS
+        else:
+            self.socket.tcp_keepalive = 1
+            self.socket.tcp_keepalive_idle = self.socket.tcp_keepalive_intvl = 5
+            self.socket.tcp_keepalive_cnt = 5
+            self.socket.tcp_maxrt = 30_000
+        self.tcp_descriptor: int | None = None  # known from the first message on
+        self.was_read = False  # since the last `is_silent`
         self.socket.ipv6 = "[" in endpoint
         self.monitor = self.socket.get_monitor_socket(_LOST | zmq.EVENT_HANDSHAKE_FAILED_AUTH)
         self.endpoint = endpoint
@@ -68,6 +81,27 @@ class _Wire:
             self.key = self.other_keys.pop(0)
             self.socket.curve_serverkey = self.key
         self.socket.connect(self.endpoint)
+
+    def receive(self) -> list[bytes]:
+        """Read one message, or raise `zmq.Again`."""
+        if self.tcp_descriptor is None:
+            first = self.socket.recv_multipart(zmq.NOBLOCK, copy=False)
+            self.tcp_descriptor = -1
+            with contextlib.suppress(zmq.ZMQError):
+                self.tcp_descriptor = int(first[0].get(zmq.SRCFD))
+            return [frame.bytes for frame in first]
+        frames = self.socket.recv_multipart(zmq.NOBLOCK)
+        self.was_read = True
+        return frames
+
+    def is_silent(self) -> bool:
+        """Whether the node's pings have stopped. A full receive queue stops them too, and does not count."""
+        from fdn.client.silence import silence_s
+
+        was_read, self.was_read = self.was_read, False
+        if was_read or self.tcp_descriptor is None or _events(self.socket) & zmq.POLLIN:
+            return False
+        return silence_s(self.tcp_descriptor) >= _PAYLOAD_SILENCE_S
 
     def lost_how(self) -> int:
         """The event with which the connection ended."""
@@ -113,6 +147,8 @@ class Wires:
         self._keys = keys
         self._context: zmq.Context[zmq.Socket[bytes]] | None = None
         self._open: dict[str, _Wire] = {}
+        self._lookups: dict[str, NameLookup] = {}
+        self._check_at = 0.0
         self._pid = os.getpid()
 
     def __del__(self) -> None:
@@ -123,6 +159,10 @@ class Wires:
     def pump(self) -> bool:
         """Do all that can be done without waiting; True if there is more to take in: it is to be called again soon."""
         more = False
+        if self._lookups:
+            self._finish_lookups()
+        if self._clock() >= self._check_at:
+            self._check_silence()
         for name, wire in tuple(self._open.items()):
             more = self._pump_one(wire, self._core.connection.links[name]) or more
         return self.push() or more
@@ -144,6 +184,13 @@ class Wires:
             self._obey()
         return more
 
+    def next_deadline(self) -> float | None:
+        """When to call `pump` at the latest."""
+        deadline = self._core.next_deadline()
+        if len(self._open) > 1 and (deadline is None or self._check_at < deadline):
+            return self._check_at
+        return deadline
+
     @property
     def is_idle(self) -> bool:
         """Whether there is nothing to wait for, and something to `release`: nobody was reached, or the node is gone."""
@@ -151,7 +198,7 @@ class Wires:
 
     def release(self) -> "zmq.Context[zmq.Socket[bytes]] | None":
         """Close what is open, and give what is left to end: `term` waits a moment for what is still to go out."""
-        for name in tuple(self._open):
+        for name in (*self._open, *self._lookups):
             self._hang(name, None, _LINGER_MS)
         context, self._context = self._context, None
         return context
@@ -171,7 +218,7 @@ class Wires:
             self._send_all(wire, link, now)
             try:
                 while budget > 0:
-                    frames = socket.recv_multipart(zmq.NOBLOCK)
+                    frames = wire.receive()
                     budget -= 1
                     core.on_frame(link.name, frames[0], now, frames[1:])
                     if core.has_effects:
@@ -226,6 +273,24 @@ class Wires:
         except zmq.Again:
             pass  # that was all
 
+    def _check_silence(self) -> None:
+        now = self._clock()
+        self._check_at = now + _CHECK_INTERVAL_S
+        for name, wire in self._open.items():
+            if name != "coordination" and wire.is_silent():
+                self._core.connection.on_lost(name, now)
+
+    def _finish_lookups(self) -> None:
+        self._obey()  # a lookup may have been abandoned meanwhile
+        while name := next((name for name, lookup in self._lookups.items() if lookup.done), ""):
+            lookup = self._lookups[name]
+            self._hang(name, None, 0)
+            try:
+                self._core.connection.on_resolved(name, lookup.hosts(), self._clock())
+            except OSError as error:
+                self._core.connection.on_unresolved(name, error.strerror or str(error), self._clock())
+            self._obey()
+
     def _sweep(self) -> None:
         now = self._clock()
         for name, wire in tuple(self._open.items()):
@@ -252,6 +317,13 @@ class Wires:
     def _dial(self, channel: str, endpoint: str) -> None:
         if self._context is None:
             self._context = zmq.Context(io_threads=1)
+        if host := host_name(endpoint):
+            from fdn.client.lookup import NameLookup  # a client that dials addresses needs no resolver
+
+            self._core.connection.links[channel].resolving = True
+            self._lookups[channel] = NameLookup(host)
+            self._watch(self._lookups[channel].descriptor)
+            return
         wire = _Wire(self._context, channel, endpoint, self._keys)
         if self._keys is not None:
             wire.other_keys = self._keys.nodes([each.key for each in self._open.values() if each.key is not None])
@@ -266,6 +338,9 @@ class Wires:
             self._watch(descriptor)
 
     def _hang(self, channel: str, farewell: bytes | None, linger_ms: int) -> None:
+        if lookup := self._lookups.pop(channel, None):
+            self._unwatch(lookup.descriptor)
+            lookup.close()
         wire = self._open.pop(channel, None)
         if wire is None:
             return

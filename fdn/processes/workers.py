@@ -20,6 +20,7 @@ from fdn.processes import leash
 from fdn.processes.cluster import describe_end
 from fdn.processes.interrupt import Interrupt
 from fdn.processes.watching import SourceWatch, syntax_errors
+from fdn.transports.offload import offload
 
 __all__ = ("INTERRUPTED", "Order", "Voice", "WorkerPlan", "Workers", "supervise")
 
@@ -155,7 +156,7 @@ class Workers:
             while True:
                 changed = await watch.changed()
                 names = ", ".join(path.name for path in changed[:3]) + (", ..." if len(changed) > 3 else "")
-                errors = await asyncio.to_thread(syntax_errors, changed)
+                errors = await offload(syntax_errors, changed)
                 if errors:
                     self._note("\n".join(errors))
                     self._note(

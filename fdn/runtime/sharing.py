@@ -16,6 +16,7 @@ from fdn.errors import Unreachable, to_wire
 from fdn.runtime.sessions import Session
 from fdn.settings import SharedSettings
 from fdn.transports.errors import SegmentUnavailable
+from fdn.transports.offload import offload
 from fdn.transports.parcel import Parcel
 from fdn.transports.shm.handles import Lender
 from fdn.transports.shm.pool import Loan, Pool, PoolStats
@@ -157,7 +158,7 @@ class Sharing:
     def _begin_sweep(self) -> None:
         self._sweep = self._loop.call_later(self._settings.sweep_interval_s, self._begin_sweep)
         self._pool.tidy()
-        self._sweeping = self._loop.run_in_executor(None, self._pool.sweep)
+        self._sweeping = offload(self._pool.sweep)
 
     def _tell(self, what: SegmentUnavailable) -> None:
         now = self._loop.time()

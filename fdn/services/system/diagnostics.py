@@ -16,6 +16,7 @@ from fdn.runtime.loop_call import run_on
 from fdn.services.system.channel_report import CHANNELS, channel_report
 from fdn.services.system.round_trips import RTT, RoundTrips
 from fdn.transports.channel import Channel
+from fdn.transports.offload import offload
 
 __all__ = ("diagnostics",)
 
@@ -51,7 +52,7 @@ def diagnostics(
             return None
 
     async def stacks(payload: Any) -> list[dict[str, Any]]:
-        return await asyncio.to_thread(source_lines, thread_stacks())
+        return await offload(source_lines, thread_stacks())
 
     def state(payload: Any) -> dict[str, Any]:
         me = next(member for member in control.view().members.values() if member.me)

@@ -8,7 +8,7 @@ import numpy
 import pytest
 
 from fdn.arrays import describe
-from fdn.client.codec import decode, encode
+from fdn.client.codec import Kind, decode, encode
 from fdn.client.parts import array_of, on_ext, put_back
 
 VECTORS = json.loads((Path(__file__).parents[3] / "interop" / "vectors.json").read_text(encoding="utf-8"))
@@ -48,7 +48,7 @@ def test_what_the_specification_shows_is_read(vector: dict[str, Any]):
 @pytest.mark.parametrize("vector", BAD)
 def test_what_it_refuses_is_dropped(vector: dict[str, Any]):
     frame, *attachments = (bytes.fromhex(digits) for digits in vector["frames"])
-    assert decode(frame, attachments) == []
+    assert [each.kind for each in decode(frame, attachments)] == [Kind.UNDECODABLE]
 
 
 def test_an_item_weighs_what_came_beside_it_too():

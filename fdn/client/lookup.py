@@ -1,0 +1,48 @@
+"""A host name lookup that a client's driver waits for like a socket.
+
+libzmq would resolve the name in its I/O thread, take only the first address, and ignore IPv6.
+"""
+
+import os
+import threading
+
+from fdn.transports.resolver import resolver
+
+__all__ = ("NameLookup",)
+
+
+class NameLookup:
+    """One running lookup.
+
+    Attributes:
+        descriptor: Becomes readable when the lookup has ended.
+    """
+
+    def __init__(self, host: str) -> None:
+        self._query = resolver.lookup(host)
+        self.descriptor, self._writer = os.pipe()
+        self._lock = threading.Lock()
+        self._closed = False
+        self._query.add_done_callback(self._wake)
+
+    @property
+    def done(self) -> bool:
+        """Whether the lookup has ended."""
+        return self._query.done()
+
+    def hosts(self) -> list[str]:
+        """Return the addresses as endpoints spell them, IPv4 first. Raises `OSError` if there is none."""
+        found = self._query.result()
+        return [each for each in found if ":" not in each] + [f"[{each}]" for each in found if ":" in each]
+
+    def close(self) -> None:
+        """Release the descriptor without waiting for the name server."""
+        with self._lock:
+            self._closed = True
+            os.close(self.descriptor)
+            os.close(self._writer)
+
+    def _wake(self, query: object) -> None:
+        with self._lock:
+            if not self._closed:
+                os.write(self._writer, b"\0")

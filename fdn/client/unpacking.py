@@ -1,0 +1,50 @@
+"""MessagePack decoding for the values that `msgpack.unpackb` refuses."""
+
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgpack
+
+__all__ = ("UNDECODABLE", "elements", "unpack")
+
+UNDECODABLE: Final = (ValueError, TypeError, OverflowError, RecursionError, msgpack.UnpackException)
+_ARRAYS: Final = frozenset((*range(0x90, 0xA0), 0xDC, 0xDD))
+_MAPS: Final = frozenset((*range(0x80, 0x90), 0xDE, 0xDF))
+
+
+def unpack(packed: bytes | memoryview, ext_hook: Callable[[int, bytes], Any]) -> Any:
+    """Decode one value, or raise one of `UNDECODABLE`. Arrays in map keys become tuples, as on a member."""
+    try:
+        return msgpack.unpackb(packed, strict_map_key=False, timestamp=3, ext_hook=ext_hook)
+    except TypeError:
+        return msgpack.unpackb(packed, strict_map_key=False, timestamp=3, ext_hook=ext_hook, object_pairs_hook=_map)
+
+
+def elements(packed: memoryview) -> list[memoryview]:
+    """Split an array of any depth into its encoded elements, or raise one of `UNDECODABLE`."""
+    unpacker = msgpack.Unpacker(None, max_buffer_size=len(packed))
+    unpacker.feed(packed)
+    found = []
+    for _ in range(unpacker.read_array_header()):
+        start, values_left = unpacker.tell(), 1
+        while values_left:
+            values_left -= 1
+            marker = packed[min(unpacker.tell(), len(packed) - 1)]
+            if marker in _ARRAYS:
+                values_left += unpacker.read_array_header()
+            elif marker in _MAPS:
+                values_left += 2 * unpacker.read_map_header()
+            else:
+                unpacker.skip()
+        found.append(packed[start : unpacker.tell()])
+    if unpacker.tell() != len(packed):
+        raise ValueError("bytes follow the array")
+    return found
+
+
+def _map(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
+    return {_hashable(key): value for key, value in pairs}
+
+
+def _hashable(key: Any) -> Any:
+    return tuple(map(_hashable, key)) if type(key) is list else key

@@ -1,0 +1,82 @@
+"""One odd value affects only its own call, stream or event."""
+
+import functools
+
+import msgpack
+import pytest
+
+import fdn
+from fdn.client.codec import Kind, batch, decode, encode, envelope, wishes_of
+from fdn.client.connection import Tell
+from fdn.client.inbox import Inbox
+from tests.unit.fdn.client.test_core import pending, stream
+from tests.unit.fdn.client.virtual import World
+
+BAD = {
+    "a map as a key": b"\x81\x80\x01",
+    "text that is not UTF-8": b"\xa1\xe9",
+    "a date past the year 9999": msgpack.packb(msgpack.Timestamp(2**40)),
+    "deep nesting": b"\x91" * 2000 + b"\x01",
+}
+
+
+def frame(*envelopes):
+    return batch([envelope(kind, "x", number, 0, None, body) for kind, number, body in envelopes])
+
+
+@pytest.fixture
+def world():
+    made = World()
+    made.connect("data", "events")
+    return made
+
+
+def test_tuple_keys_arrive_as_tuples():
+    value = [{(1, (2, "b")): [3]}]
+    assert decode(frame((Kind.REPLY, 1, encode(value))))[0].body == value
+
+
+@pytest.mark.parametrize("bad", BAD.values(), ids=BAD)
+def test_an_undecodable_value_spoils_only_itself(world, bad):
+    spoilt, good, items, inbox = pending(world), pending(world), stream(world), Inbox("x", "", 7, None)
+    world.core.subscribe(inbox)
+    world.sent("data")
+    data = frame(
+        (Kind.REPLY, spoilt.number, bad),
+        (Kind.ITEM, items.number, b"\x01"),
+        (Kind.ITEM, items.number, bad),
+        (Kind.CALL, 9, bad),
+        (Kind.REPLY, good.number, b"\x02"),
+    )
+    world.core.on_frame("data", data, world.now)
+    assert (good.result(), items.reply.take()) == (2, 1)
+    assert all("cannot decode" in str(error) for error in (spoilt.error, items.reply.error))
+    assert [(each.kind, each.id) for each in world.sent("data")] == [(Kind.CANCEL, items.number), (Kind.ERROR, 9)]
+    world.core.on_frame("events", frame(*((Kind.EVENT, 7, body) for body in (b"\x01", bad, bad, b"\x02"))), world.now)
+    assert [(event.payload, event.missed) for event in (inbox.take(), inbox.take())] == [(1, 0), (2, 2)]
+    assert len(world.effects(Tell)) == 1
+
+
+@pytest.mark.parametrize(
+    ("odd", "cause"),
+    [
+        ({"target": "caf\udce9"}, "UTF-8"),
+        ({"target": "x" * 1025}, "1024"),
+        ({"target": None}, "not a target"),
+        ({"headers": {"file": "caf\udce9"}}, "UTF-8"),
+        ({"payload": [2**70]}, "2**64"),
+        ({"payload": functools.reduce(lambda inner, _: [inner], range(1000), 1)}, "cannot be sent"),
+    ],
+)
+def test_an_unsendable_message_is_refused_before_it_is_queued(world, odd, cause):
+    given = {"target": "x", "payload": 1, "headers": None} | odd
+    for steps in (world.verbs.cast(**given), world.verbs.call(**given, timeout=1, retry=None, channel="data")):
+        error = world.run(steps).error
+        assert isinstance(error, fdn.BadRequest)
+        assert cause in str(error)
+    assert world.sent("data") == []
+
+
+def test_a_key_must_be_utf8():
+    with pytest.raises(fdn.BadRequest):
+        wishes_of("caf\udce9", 0)
