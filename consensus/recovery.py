@@ -29,12 +29,14 @@ class Survivor:
         last_term: Of its last entry.
         last_index: Of its last entry.
         configuration: The newest that it knows: whose group it was.
+        may_vote: False if its log is below `Durable.floor`.
     """
 
     node: NodeId
     last_term: Term
     last_index: LogIndex
     configuration: Configuration
+    may_vote: bool = True
 
     @property
     def has_data(self) -> bool:
@@ -44,7 +46,9 @@ class Survivor:
 def survey(node: NodeId, durable: Durable) -> Survivor:
     """What a node holds, given what its storage found."""
     log = Log(durable.snapshot, durable.entries)
-    return Survivor(node, log.last_term, log.last_index, log.configuration)
+    index, term = durable.floor
+    may_vote = log.last_index >= index and log.last_term >= term
+    return Survivor(node, log.last_term, log.last_index, log.configuration, may_vote)
 
 
 def choose(survivors: Iterable[Survivor]) -> Survivor:
@@ -58,7 +62,7 @@ def choose(survivors: Iterable[Survivor]) -> Survivor:
     if not with_data:
         raise RecoveryRefused("no survivor holds data; expected one at least that is no witness")
     best = max(with_data, key=lambda it: (it.last_term, it.last_index, it.node))
-    names = {it.node for it in everyone}
+    names = {it.node for it in everyone if it.may_vote}
     if all(2 * len(names & {*half}) > len(half) for half in best.configuration.halves):
         present = ", ".join(sorted(names & best.configuration.members))
         raise RecoveryRefused(f"{present} are a majority of the voters: start them, and they elect a leader")

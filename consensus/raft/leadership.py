@@ -9,7 +9,7 @@ import dataclasses
 import math
 from collections.abc import Collection
 
-from fdn.consensus.identity import LogIndex, NodeId
+from fdn.consensus.identity import LogIndex, NodeId, Term
 from fdn.consensus.raft import configuration
 from fdn.consensus.raft.configuration import Configuration
 from fdn.consensus.raft.interface import (
@@ -69,6 +69,7 @@ class Leadership:
 
     def __init__(self, state: State, unreachable: Collection[NodeId] = ()) -> None:
         self._state = state
+        self._term = state.term  # `state.term` may be newer when this leadership is closed
         self.resignation: Resignation | None = None
         self._replication = Replication(state, unreachable)
         self._rounds = Rounds()
@@ -409,6 +410,12 @@ class Leadership:
             request = self._change.wanted.request
             state.answer(RequestResult(request, Outcome.UNKNOWN, Refusal.NOT_LEADER, state.leader))
         return (self._transfer.request, self._transfer.target) if self._transfer is not None else None
+
+    def acknowledged(self) -> dict[NodeId, tuple[Term, LogIndex]]:
+        """For each member, the last committed entry of this term that is on its disk."""
+        state, replication = self._state, self._replication
+        held = {it: min(replication.match_index(it), state.commit_index) for it in (state.me, *replication.followers)}
+        return {node: (self._term, index) for node, index in held.items() if index >= self._first_index}
 
     def peers(self) -> dict[NodeId, PeerStatus]:
         now = self._state.now

@@ -76,6 +76,7 @@ from fdn.consensus.raft.interface import (
     TransferLeadership,
 )
 from fdn.consensus.raft.leadership import Leadership
+from fdn.consensus.raft.log import Log
 from fdn.consensus.raft.messages import (
     TERM_LEAP_MAX,
     AppendEntries,
@@ -126,6 +127,7 @@ class Raft:
         # We may have promised a leader just before we stopped; none was ever heard in term 0.
         self._promised_until = now + settings.lease_s if durable.term else now
         self._handed_over: tuple[int, NodeId] | None = None
+        self._acknowledged: dict[NodeId, tuple[Term, LogIndex]] = {}  # when our last leadership ended
         self._elections = 0
         self._ignored = 0
 
@@ -217,6 +219,20 @@ class Raft:
     @property
     def configuration(self) -> Configuration:
         return self._state.configuration
+
+    @property
+    def log(self) -> Log:
+        """The log, for reading only."""
+        return self._state.log
+
+    @property
+    def is_impaired(self) -> bool:
+        """Whether the log is still below `Durable.floor`."""
+        return self._state.is_impaired
+
+    def acknowledged(self) -> dict[NodeId, tuple[Term, LogIndex]]:
+        """For each member, the last committed entry that it acknowledged during our latest leadership."""
+        return self._acknowledged if self._leadership is None else self._leadership.acknowledged()
 
     def status(self) -> RaftStatus:
         """Where we stand."""
@@ -529,6 +545,7 @@ class Raft:
     def _end_leadership(self) -> None:
         if self._leadership is not None:
             self._state.leader = None
+            self._acknowledged = self._leadership.acknowledged()
             self._handed_over = self._leadership.close()
             self._leadership = None
             self._timer.restart(self._state.now)

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from fdn.consensus.storage.directory import make_private
 from fdn.consensus.storage.errors import StorageFailed
 
 __all__ = ("Copy", "CopyStorage", "Forget")
@@ -68,6 +69,8 @@ class CopyStorage:
             StorageFailed: It cannot be read.
         """
         try:
+            self._path.touch(0o600)  # SQLite gives its write-ahead log the same mode
+            make_private(self._path, Path(f"{self._path}-wal"))
             # Used by one thread at a time, which need not be the one that opens it.
             self._database = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False)
             for pragma in _PRAGMAS:
@@ -75,7 +78,7 @@ class CopyStorage:
             self._database.execute(_SCHEMA)
             found = self._database.execute("SELECT * FROM copies")
             return [Copy(space, key, (high, low), value) for space, key, high, low, value in found]
-        except sqlite3.Error as error:
+        except (OSError, sqlite3.Error) as error:
             self.close()
             raise StorageFailed(f"{self._path} cannot be read: {error}; move it away to begin without it") from error
 

@@ -7,7 +7,19 @@ from pathlib import Path
 
 from fdn.consensus.storage.errors import DirectoryLocked, StorageFailed
 
-__all__ = ("LockedDirectory",)
+__all__ = ("LockedDirectory", "make_private", "private_opener")
+
+
+def private_opener(path: str, flags: int) -> int:
+    """An `opener` for `open`: a new file is readable by this user alone."""
+    return os.open(path, flags, 0o600)
+
+
+def make_private(*paths: Path) -> None:
+    """Remove the permissions of the group and of others, where the file system and the owner allow it."""
+    for path in paths:
+        with contextlib.suppress(OSError):
+            path.chmod(path.stat().st_mode & 0o700)
 
 
 class LockedDirectory:
@@ -37,8 +49,10 @@ class LockedDirectory:
             raise DirectoryLocked(
                 f"{path} is used by another process (pid {holder}); stop it, or give each node a directory of its own"
             ) from error
+        make_private(path, *path.iterdir())
         os.ftruncate(self._descriptor, 0)
-        os.pwrite(self._descriptor, b"%d\n" % os.getpid(), 0)
+        with contextlib.suppress(OSError):  # on a full disk; the pid only improves a message
+            os.pwrite(self._descriptor, b"%d\n" % os.getpid(), 0)
 
     def sync(self) -> None:
         """Names made, changed or removed in it survive from now on.

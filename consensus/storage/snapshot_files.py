@@ -11,7 +11,7 @@ import blake3
 from fdn.consensus.identity import LogIndex, Term
 from fdn.consensus.raft.configuration import Configuration
 from fdn.consensus.raft.messages import Snapshot
-from fdn.consensus.storage.directory import LockedDirectory
+from fdn.consensus.storage.directory import LockedDirectory, private_opener
 from fdn.consensus.storage.errors import LogCorrupted
 
 __all__ = ("SnapshotFiles",)
@@ -33,7 +33,7 @@ class SnapshotFiles:
     def save(self, index: LogIndex, term: Term, configuration: Configuration, pieces: Iterable[bytes]) -> Snapshot:
         """Write one and sync it; it has its name from then on."""
         hasher, size = blake3.blake3(), 0
-        with open(self._path / _TAKEN, "wb") as file:
+        with open(self._path / _TAKEN, "wb", opener=private_opener) as file:
             for piece in pieces:
                 file.write(piece)
                 hasher.update(piece)
@@ -47,7 +47,7 @@ class SnapshotFiles:
 
     def store_chunk(self, offset: int, data: bytes) -> None:
         """A piece of the one that is being received; it need not survive a crash."""
-        with open(self._path / _RECEIVED, "r+b" if offset else "wb") as file:
+        with open(self._path / _RECEIVED, "r+b" if offset else "wb", opener=private_opener) as file:
             file.truncate(offset)
             file.seek(offset)
             file.write(data)
@@ -60,7 +60,7 @@ class SnapshotFiles:
         """
         received = self._path / _RECEIVED
         if not snapshot.size:
-            received.write_bytes(b"")  # there was no piece to store: it is a witness's
+            self.store_chunk(0, b"")  # a witness receives no pieces
         with open(received, "rb") as file:
             for _ in _checked(file.fileno(), snapshot, received):
                 pass

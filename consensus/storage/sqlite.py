@@ -284,6 +284,8 @@ class SqliteStorage:
         mark = self._mark.read()
         if is_new and mark.sequence:
             raise LogCorrupted(f"{self._path / _DATABASE} is missing, and was there: {_where(mark)}")
+        if is_new:
+            (self._path / _DATABASE).touch(0o600)  # SQLite gives its write-ahead log the same mode
         # Used by one thread at a time, which need not be the one that opens it.
         database = sqlite3.connect(self._path / _DATABASE, isolation_level=None, check_same_thread=False)
         self._database = database

@@ -12,6 +12,7 @@ from fdn.consensus.autopilot import Autopilot, AutopilotSettings, Candidate, Pla
 from fdn.consensus.identity import NodeId
 from fdn.coordination.group import Group
 from fdn.coordination.lazy_consensus import LazyConsensus
+from fdn.coordination.log_problems import STORAGE, problem_of
 from fdn.errors import Error
 from fdn.runtime.view import Member, NodeState
 from fdn.settings import ConsensusSettings
@@ -87,7 +88,7 @@ def candidates(
     """Who may hold the log.
 
     A dead member whose name a living one has is not among them: that node has lost its data directory and come back
-    under a new id, so the old one never will.
+    under a new id, so the old one never will. A member whose storage failed counts as dead.
 
     Args:
         members: The cluster, by node id.
@@ -104,7 +105,8 @@ def candidates(
             continue
         if standing is None or not (standing.aside or member.node in foreign):
             is_witness = standing is not None and standing.witness
-            found[node] = Candidate(member.status == "alive", member.tags.get("zone", ""), is_witness)
+            is_alive = member.status == "alive" and not problem_of(member, STORAGE)
+            found[node] = Candidate(is_alive, member.tags.get("zone", ""), is_witness)
     return found
 
 

@@ -8,7 +8,7 @@ import asyncio
 import logging
 import math
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
@@ -69,7 +69,15 @@ from fdn.consensus.raft import (
     decode,
     encode,
 )
-from fdn.consensus.raft.messages import AppendEntries, Message
+from fdn.consensus.raft.messages import (
+    AppendEntries,
+    Heartbeat,
+    Message,
+    PreVote,
+    PreVoteReply,
+    RequestVote,
+    TimeoutNow,
+)
 from fdn.consensus.storage import LogCorrupted, Opened, Storage, StorageError, Write
 from fdn.coordination.errors import ended, error_of, unknown
 from fdn.errors import DeadlineExceeded, Error, NoQuorum, NotLeader
@@ -109,6 +117,7 @@ class Group:
         on_members: Called when a change of members was committed.
 
     Attributes:
+        electable: The only candidates that this member helps to elect while its log is in doubt; otherwise None.
         malformed: Messages that were none.
         on_line: Told of lines that have changed; see `fdn.consensus.claims.ClaimTable`.
     """
@@ -161,6 +170,8 @@ class Group:
         self._restoring: Snapshot | None = None  # the newest that was to be loaded
         self._closed = False
         self._confirmed_at = -math.inf
+        self._me = me
+        self.electable: Collection[str] | None = None
         self.malformed = 0
 
     def start(self, state: State | None = None) -> None:
@@ -189,6 +200,14 @@ class Group:
         except RemoteProtocolError:
             self.malformed += 1
             return
+        if self.electable is not None:
+            match message:
+                case PreVote() | RequestVote() if sender not in self.electable:
+                    return
+                case PreVoteReply() | TimeoutNow() if self._me not in self.electable:
+                    return
+                case Heartbeat():  # its commit index is valid only for the log that the leader remembers
+                    message = msgspec.structs.replace(message, commit_index=0)
         self._give(Received(sender, message))
 
     def lost(self, peer: NodeId, detail: str = "") -> None:
@@ -197,7 +216,6 @@ class Group:
 
     def storage_failed(self, error: StorageError) -> None:
         """Nothing is known of the disk any more: this node takes part in nothing until it is started anew."""
-        _log.error("the storage of consensus failed, and this node takes no part any more: %s", error)
         self._give(PersistFailed(str(error)))
 
     # -- what this node asks
@@ -367,6 +385,29 @@ class Group:
     def configuration(self) -> Configuration:
         """Who holds the log, as far as it has come here."""
         return self._raft.configuration
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether this member has stopped for good, as after a failed write."""
+        return self._raft.role is Role.STOPPED
+
+    @property
+    def is_impaired(self) -> bool:
+        """Whether the disk lost entries that have not been fetched again."""
+        return self._raft.is_impaired
+
+    @property
+    def last_entry(self) -> tuple[int, int]:
+        """The term and index at which the log ends."""
+        return self._raft.log.last_term, self._raft.log.last_index
+
+    def holds(self, term: int, index: int) -> bool:
+        """Whether the log or its snapshot includes this committed entry."""
+        return index <= self._raft.log.last_index and self._raft.log.term_at(LogIndex(index)) in (None, term)
+
+    def acknowledged(self) -> Mapping[NodeId, tuple[int, int]]:
+        """For each member, the term and index that it acknowledged while this node led."""
+        return self._raft.acknowledged()
 
     def unheard(self) -> list[NodeId]:
         """The voters that this node, if it leads, has not heard for an election timeout."""

@@ -176,8 +176,13 @@ class LazyConsensus:
     def _on_cluster_id(self, member: Member, cluster_id: str) -> None:
         mine = self.identity.cluster_id
         if not mine:
-            self.identity.belong(cluster_id, self.identity.has_log)
-            self.stand()
+            try:
+                self.identity.belong(cluster_id, self.identity.has_log)
+            except OSError as error:
+                self.identity.cluster_id = cluster_id
+                why = f"data_dir cannot be written: {error}; free or repair the disk, then restart the node"
+                self.report("storage", why)
+            self.stand(*self._stood)
         else:
             self.foreign.add(member.node)
             self.founding.on_rival(member.name, cluster_id)

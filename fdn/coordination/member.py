@@ -10,26 +10,26 @@ import logging
 import random
 import time
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
-from fdn.consensus.identity import LogIndex, NodeId, Term
-from fdn.consensus.machine import MachineLimits, State
-from fdn.consensus.raft import Changed, Configuration, RaftSettings, Role, Snapshot
-from fdn.consensus.storage import MemoryStorage, Opened, SqliteStorage, Storage, StorageError, Write
+from fdn.consensus.identity import NodeId
+from fdn.consensus.raft import Changed, Configuration, RaftSettings, Role
+from fdn.consensus.storage import Opened, StorageError, Write
 from fdn.coordination.autopilot_driver import CHANGE_S, AutopilotDriver
 from fdn.coordination.claim_requests import ClaimRequests
 from fdn.coordination.copying import NewsTeller
 from fdn.coordination.departure import change_before_stop, give_up_vote
 from fdn.coordination.detours import DETOUR, Detours
 from fdn.coordination.founding.rivals import new_cluster_id
-from fdn.coordination.group import Group, state_of
+from fdn.coordination.group import Group
 from fdn.coordination.keys_copy import KeysCopy
 from fdn.coordination.kv_requests import KvRequests
 from fdn.coordination.lazy_consensus import RAFT, LazyConsensus
 from fdn.coordination.lease_keeper import LeaseKeeper
+from fdn.coordination.log_opening import open_log
+from fdn.coordination.log_problems import OLD_LOG, STORAGE, old_log, problem_of, stopped, storage_failed
 from fdn.coordination.messages import (
     PROTOCOL,
     Answer,
@@ -45,13 +45,13 @@ from fdn.coordination.permissions import objection
 from fdn.coordination.raft_requests import RaftRequests
 from fdn.coordination.requester import Requester
 from fdn.coordination.responder import Responder
+from fdn.coordination.rollback import ACKNOWLEDGED, RollbackGuard
 from fdn.coordination.splitting import send_fitting
 from fdn.coordination.voter_probes import VoterProbes
-from fdn.errors import BadRequest, ConfigError, Error, NotLeader, to_wire
+from fdn.errors import BadRequest, Error, NotLeader, to_wire
 from fdn.keys.rules import beginning
 from fdn.messages.reporting import FailureLog
 from fdn.runtime.facts import LeaderChanged
-from fdn.runtime.identity import LOG_FOLDER
 from fdn.runtime.storage_thread import StorageThread
 from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope
@@ -101,6 +101,8 @@ class ConsensusMember:
         self._thread: StorageThread[Write, Opened] | None = None
         self._answerer: Responder | None = None
         self._steering: AutopilotDriver | None = None
+        self._rollback: RollbackGuard | None = None
+        self._loss = ""  # what the storage found missing when it opened the log
         self._closed = False
         self.group: Group | None = None
         own = settings.consensus
@@ -173,6 +175,8 @@ class ConsensusMember:
             await self._answerer.close()
         if self.group is not None:
             self.group.close()
+        if self._rollback is not None:
+            await self._rollback.close()
         if self._thread is not None:
             await self._thread.close()
 
@@ -219,7 +223,9 @@ class ConsensusMember:
         """A member has sent something for this seat."""
         if protocol == RAFT:
             self._detours.heard(sender)
-            if self.group is not None:
+            if self.group is not None and self._rollback is not None:
+                if self.group.electable is not None:
+                    self._rollback.ask(sender)
                 self.group.receive(NodeId(sender), body)
             else:
                 self._open_soon()  # the leader wants us to hold the log
@@ -227,6 +233,10 @@ class ConsensusMember:
         try:
             if protocol == DETOUR:
                 self._detours.on_message(sender, body)
+                return
+            if protocol == ACKNOWLEDGED:
+                if self._rollback is not None:
+                    self._rollback.on_message(sender, body)
                 return
             message = decode(body)
         except (ValueError, RecursionError) as error:
@@ -243,7 +253,9 @@ class ConsensusMember:
 
     def on_lost(self, node: str, detail: str) -> None:
         """The connection to a member ended, or it is held dead."""
-        if self.group is not None:
+        if self.group is not None and self._rollback is not None:
+            if node in self.group.configuration.members:
+                self._rollback.share()
             self.group.lost(NodeId(node), detail)
         self.asker.on_lost(node)
 
@@ -263,6 +275,8 @@ class ConsensusMember:
         if (leader, term) != (self._leader, self._term):
             self._leader, self._term = leader, term
             self.asker.on_leader()
+        if self._rollback is not None:
+            self._rollback.ask()
         if self.group is None and (self._is_wanted or self._settings.expect):
             self._found_if_due()
         elif self._is_witness():
@@ -311,13 +325,19 @@ class ConsensusMember:
         if voters:
             missing = [self.name_of(node) for node in voters if not self._is_up(node) or self._probes.is_silent(node)]
             everybody = ", ".join(map(self.name_of, voters))
+            problems = {it: problem_of(self._place.members.get(it), STORAGE, OLD_LOG) for it in voters}
+            causes = [f"{self.name_of(node)}: {problem}" for node, problem in problems.items() if problem]
             if missing:
                 advice = _VOLATILE if self._identity.folder is None and 2 * len(missing) >= len(voters) else ""
-                return f"{', '.join(missing)} of the voters {everybody} cannot be reached{advice}"
-            return "" if self.leader() else f"none of the voters {everybody} leads"
-        return self._place.founding.decide().reason
+                causes.insert(0, f"{', '.join(missing)} of the voters {everybody} cannot be reached{advice}")
+            elif not self.leader():
+                causes.insert(0, f"none of the voters {everybody} leads")
+            return "; ".join(causes)
+        return problem_of(self._place.members.get(self._me), STORAGE) or self._place.founding.decide().reason
 
     def _known_voters(self) -> Sequence[str]:
+        if self._is_stopped() and self._voters:
+            return self._voters
         if self.group is not None and self.group.configuration.voters and not self._is_witness():
             return sorted({*self.group.configuration.voters, *self.group.configuration.outgoing})
         return self._voters
@@ -367,39 +387,13 @@ class ConsensusMember:
         self._opening = None
         self.asker.on_leader()
         if not opening.cancelled() and (error := opening.exception()) is not None:
-            _log.error("this node cannot hold the log of consensus: %s", error)
+            self._place.report(STORAGE, storage_failed(error.__cause__ or error))
 
     async def _open(self, founding: Configuration) -> None:
-        snapshot = Snapshot(LogIndex(0), Term(0), founding)
-        folder = self._identity.folder
-        storage: Storage
-        if folder is None:
-            storage = MemoryStorage(snapshot)
-        else:
-            storage = SqliteStorage(Path(folder, LOG_FOLDER), self._me, snapshot)
-        thread = StorageThread(storage, f"fdn-log-{self._identity.name}", self._loop, self._on_storage_failed)
-        try:
-            opened = await thread.open()
-            if opened.is_new and self._identity.has_log:
-                raise ConfigError(
-                    f"the log in {folder}/{LOG_FOLDER} is gone, and with it how this node has voted",
-                    hint=f"delete {folder}/{LOG_FOLDER} as a whole: the node comes back as a new member",
-                )
-            state = await _state_of(thread, opened, self._loop)
-            # The id before the first vote: nobody who has forgotten his log may take part under the same name.
-            cluster_id = self._identity.cluster_id or (new_cluster_id(time.time()) if founding.voters else "")
-            self._identity.belong(cluster_id, folder is not None)
-        except BaseException as error:
-            await thread.close()
-            if isinstance(error, StorageError):
-                raise ConfigError(f"consensus cannot begin: {error}") from error
-            raise
-        if opened.loss:
-            _log.error(
-                "the log of consensus is shorter than it was: %s; it is fetched again before this node votes",
-                opened.loss,
-            )
-        self._thread = thread
+        cluster_id = new_cluster_id(time.time()) if founding.voters else ""
+        thread, opened, state = await open_log(self._identity, founding, cluster_id, self._on_storage_failed)
+        self._thread, self._loss = thread, opened.loss
+        self._place.report(STORAGE, "")
         self.group = group = Group(
             self._me,
             opened,
@@ -420,6 +414,10 @@ class ConsensusMember:
         self._answerer = Responder(self._me, group, self._loop, self._send_answers)
         self._teller = NewsTeller(group.machine, self._loop, self._tell_news)
         self._steering = AutopilotDriver(self._place, group, self._loop, self._may_steer, self._stand)
+        self._rollback = RollbackGuard(
+            self._place, group, self._loop, self._detours.send, self._is_witness, self._stand_soon
+        )
+        self._rollback.start(is_new=opened.is_new)
         group.start(state)
         self._stand()
 
@@ -464,6 +462,9 @@ class ConsensusMember:
     def _after_change(self) -> None:
         if self._closed or self.group is None:
             return
+        if self.group.is_stopped:
+            self._place.report(STORAGE, stopped(self.group.status().history[-1]))
+            self.asker.on_lost(self._me)  # watches that wait here move to another holder
         self._stand()
         self.asker.on_leader()
 
@@ -474,7 +475,10 @@ class ConsensusMember:
     def _stand(self) -> None:
         """Tell the cluster where we stand, if that is new."""
         role, term, voters = "", 0, tuple[str, ...]()
-        if self._is_witness():
+        self._report_old_log()
+        if self._is_stopped():
+            self._control.pin(())
+        elif self._is_witness():
             votes = self._me in self._voters
             role = "witness" if votes else ""
             self._control.pin(self._voters if votes else ())
@@ -493,8 +497,19 @@ class ConsensusMember:
             self._said = said
             self._place.stand(role, term, voters, self._copy.is_kept)
 
+    def _report_old_log(self) -> None:
+        if self.group is None or self._rollback is None:
+            return
+        evidence = (self._loss or "its end is missing") if self.group.is_impaired else self._rollback.evidence
+        is_replaced = self._leader and self.group.known_leader is None and self._me not in self._voters
+        self._place.report(OLD_LOG, old_log(evidence) if evidence and not is_replaced else "")
+
+    def _is_stopped(self) -> bool:
+        return self.group is not None and self.group.is_stopped
+
     def _may_steer(self) -> bool:
         """Those who founded with us are to vote first."""
+        self._report_old_log()
         if self.group is not None and self.group.status().role is Role.LEADER:
             self._stand()
             return self._is_announced
@@ -508,7 +523,9 @@ class ConsensusMember:
         return self._me in known.witnesses if known.members else self._settings.consensus.witness
 
     def _holds_data(self) -> bool:
-        return self.group is not None and self._me in self.group.configuration.members and not self._is_witness()
+        if self.group is None or self.group.is_stopped:
+            return False
+        return self._me in self.group.configuration.members and not self._is_witness()
 
     # -- questions
 
@@ -523,7 +540,7 @@ class ConsensusMember:
             questions = self._allowed(sender, questions, self._place.restrict(sender))
         if self._answerer is not None and self._holds_data():
             self._answerer.answer(sender, questions)
-        elif sender == self._me:  # only what the copy can answer is asked here
+        elif sender == self._me and all(it.about is Ask.LOCAL_READ for it in questions):
             self._loop.call_soon(self._send_answers, sender, list(map(self._copy.answer, questions)))
         else:
             leader = self.leader()
@@ -566,27 +583,8 @@ class ConsensusMember:
         self._send_answers(asker, [Answer(answer.id, error=to_wire(error, node=self._me))])
 
     def _has_data(self, node: str) -> bool:
-        return self._is_up(node) and not self.is_to_witness(node)
+        return self._is_up(node) and not (self.is_to_witness(node) or problem_of(self._place.members[node], STORAGE))
 
     def _is_up(self, node: str) -> bool:
         member = self._place.members.get(node)
         return member is not None and member.status in ("alive", "suspect")
-
-
-async def _state_of(
-    thread: StorageThread[Write, Opened], opened: Opened, loop: asyncio.AbstractEventLoop
-) -> State | None:
-    """That of the snapshot to begin with, if there is one."""
-    snapshot = opened.durable.snapshot
-    if not snapshot.size:
-        return None
-    read: asyncio.Future[State] = loop.create_future()
-
-    def done(state: State | StorageError) -> None:
-        if isinstance(state, StorageError):
-            read.set_exception(state)
-        else:
-            read.set_result(state)
-
-    thread.on_files(lambda files: state_of(files, snapshot, MachineLimits()), done)
-    return await read

@@ -16,7 +16,7 @@ from fdn.consensus.recovery import Survivor, choose, survey
 from fdn.consensus.storage import SqliteStorage, StorageError
 from fdn.coordination.founding.rivals import new_cluster_id
 from fdn.errors import ConfigError
-from fdn.runtime.identity import LOG_FOLDER, NodeIdentity, visit
+from fdn.runtime.identity import ACKNOWLEDGED_FILE, LOG_FOLDER, NodeIdentity, visit
 
 __all__ = ("Remains", "Remnant", "recover_from")
 
@@ -97,6 +97,8 @@ def recover_from(remnant: Remnant) -> str:
     try:
         remnant.identity.belong(cluster_id, has_log=True)
         remnant.storage.refound()
+        assert remnant.identity.folder is not None
+        (remnant.identity.folder / ACKNOWLEDGED_FILE).unlink(missing_ok=True)  # it describes the former group
     except (OSError, StorageError) as error:
         raise ConfigError(f"{remnant.identity.folder} cannot be written: {error}") from error
     return cluster_id

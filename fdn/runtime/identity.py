@@ -16,10 +16,20 @@ from typing import Any
 
 from fdn.errors import ConfigError, Conflict
 
-__all__ = ("COPIES_FILE", "LOG_FOLDER", "NodeIdentity", "default_name", "establish", "visit")
+__all__ = (
+    "ACKNOWLEDGED_FILE",
+    "COPIES_FILE",
+    "LOG_FOLDER",
+    "NodeIdentity",
+    "default_name",
+    "establish",
+    "replace_file",
+    "visit",
+)
 
 LOG_FOLDER = "consensus"  # in the data directory
 COPIES_FILE = "copies.sqlite"  # beside it: what needs no leader
+ACKNOWLEDGED_FILE = f"{LOG_FOLDER}/acknowledged.json"  # see `fdn.coordination.rollback`
 _FILE = "identity.json"
 _LOCK = "lock"
 
@@ -60,8 +70,8 @@ class NodeIdentity:
             OSError: It cannot be kept.
         """
         if (cluster_id, has_log) != (self.cluster_id, self.has_log):
+            dataclasses.replace(self, cluster_id=cluster_id, has_log=has_log).keep()
             self.cluster_id, self.has_log = cluster_id, has_log
-            self.keep()
 
     def keep(self) -> None:
         """Write it to the data directory, if there is one.
@@ -71,7 +81,7 @@ class NodeIdentity:
         """
         if self.folder is not None:
             kept = ("node", "name", "generation", "cluster_id", "has_log", "aside")
-            _write(self.folder / _FILE, {key: getattr(self, key) for key in kept})
+            replace_file(self.folder / _FILE, json.dumps({key: getattr(self, key) for key in kept}).encode())
 
     def release(self) -> None:
         """Give the data directory free for another process. Idempotent."""
@@ -104,7 +114,7 @@ def establish(name: str, data_dir: str) -> NodeIdentity:
         return NodeIdentity(f"{name}-{secrets.token_hex(8)}", name, generation=1)
     directory = Path(data_dir)
     try:
-        directory.mkdir(parents=True, exist_ok=True)
+        directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         lock_fd = _lock(directory)
     except OSError as error:
         raise ConfigError(
@@ -198,16 +208,21 @@ def _read(file: Path) -> dict[str, Any] | None:
     except (ValueError, KeyError, TypeError) as error:
         raise ConfigError(
             f"{file} is damaged: {error}",
-            hint="restore it from a backup, or delete the directory to start as a new node",
+            hint="delete the directory to start as a new node; restore a backup only if no other voter is left",
         ) from error
     return dict(kept)
 
 
-def _write(file: Path, content: dict[str, Any]) -> None:
-    """Replace the file so that a crash leaves the old one or the new one, never half of one."""
+def replace_file(file: Path, content: bytes) -> None:
+    """Write a file that only this user can read. A crash leaves the old content or the new one.
+
+    Raises:
+        OSError: The file cannot be written.
+    """
     fresh = file.with_suffix(".new")
-    with open(fresh, "w") as stream:
-        json.dump(content, stream)
+    fresh.unlink(missing_ok=True)
+    with open(os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as stream:
+        stream.write(content)
         stream.flush()
         os.fsync(stream.fileno())
     os.replace(fresh, file)

@@ -11,6 +11,7 @@ from fdn.runtime.control_interface import DataPlaneSide
 from fdn.runtime.stall_watch import StallWatch, Watched
 from fdn.runtime.view import NodeRecord, NodeState, Standing
 from fdn.settings import DataSettings
+from fdn.topologies.records import RecordsSettings
 
 __all__ = ("OwnRecord",)
 
@@ -77,7 +78,14 @@ class OwnRecord:
         """Say it all again."""
         state = NodeState.DRAINING if self._draining else self.watch.state
         lag_ms = int(self.watch.lag_s(self._loop.time()) * 1000) if state is not NodeState.SERVING else 0
-        self._publish(NodeRecord(state, lag_ms, self._offers, self._standing, parts=self._parts))
+        record = NodeRecord(state, lag_ms, self._offers, self._standing, parts=self._parts)
+        if self._standing is not None and self._standing.problems:
+            # Offers may fill the record: then the texts of problems give way, and last of all their kinds.
+            for problems in (dict.fromkeys(self._standing.problems, "see its log"), {}):
+                if len(msgspec.msgpack.encode(record)) > RecordsSettings().record_bytes_max:
+                    standing = msgspec.structs.replace(self._standing, problems=problems)
+                    record = msgspec.structs.replace(record, standing=standing)
+        self._publish(record)
 
     def on_beat(self) -> None:
         """The user's loop has answered."""

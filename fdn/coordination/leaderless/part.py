@@ -4,7 +4,6 @@ The first request, the first message of a member, or copies in the data director
 """
 
 import asyncio
-import logging
 import random
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
@@ -28,7 +27,6 @@ if TYPE_CHECKING:
 
 __all__ = ("LeaderlessPart",)
 
-_log = logging.getLogger(__name__)
 _LIVING: Final = ("alive", "suspect")
 
 
@@ -156,7 +154,8 @@ class LeaderlessPart(Part):
         return kept
 
     def _on_failure(self, error: StorageError) -> None:
-        _log.error("nothing is kept on the disk any more, so nothing is promised: %s", error)
+        remedy = "free or repair the disk, then restart the node"
+        self.kernel.consensus.report("replicas", f"the storage of eventual and quorum data failed: {error}; {remedy}")
         self._failure = error
         waiting, self._keeping = self._keeping, set()
         for kept in waiting:

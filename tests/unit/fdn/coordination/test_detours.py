@@ -5,18 +5,9 @@ import pytest
 from fdn.errors import DeadlineExceeded, NoQuorum
 from fdn.settings import ConsensusSettings, RelaySettings
 from fdn.testing import Cluster, until, virtual
+from tests.unit.fdn.coordination.voters import in_role, leader_and
 
 THREE_VOTE = ConsensusSettings(voters_target=3, learners_target=0, stable_s=0.1, session_ttl_s=4.0)
-
-
-def in_role(cluster, role):
-    return [cluster[it.name] for it in cluster[0].members() if it.standing and it.standing.role == role]
-
-
-async def leader_and(cluster, role):
-    await cluster[0].kv.put("k", "before")
-    await until(lambda: len(in_role(cluster, "voter")) == 2, "three members vote")
-    return in_role(cluster, "leader")[0], in_role(cluster, role)[0]
 
 
 def next_hop(node, peer):

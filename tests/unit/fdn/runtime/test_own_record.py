@@ -5,8 +5,9 @@ import msgspec
 from fdn.runtime import facts
 from fdn.runtime.own_record import OwnRecord
 from fdn.runtime.stall_watch import Watched
-from fdn.runtime.view import NodeRecord, NodeState, View
+from fdn.runtime.view import NodeRecord, NodeState, Standing, View
 from fdn.settings import DataSettings
+from fdn.topologies.records import RecordsSettings
 from tests.unit.fdn.harness import virtual
 
 
@@ -56,3 +57,12 @@ async def test_what_is_served_is_said_with_the_state_of_the_users_loop() -> None
 
     own.offer(b"\x02", draining=True)
     assert said[-1].state == NodeState.DRAINING
+
+
+@virtual
+async def test_a_problem_is_shortened_when_offers_fill_the_record():
+    said = []
+    own = OwnRecord(DataSettings(), asyncio.get_running_loop(), UserLoop(), said.append)
+    own.offer(msgspec.msgpack.encode(bytes(RecordsSettings().record_bytes_max - 256)), draining=False)
+    own.stand(Standing(problems={"storage": "x" * 600}))
+    assert said[-1].standing.problems == {"storage": "see its log"}

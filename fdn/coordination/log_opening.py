@@ -1,0 +1,76 @@
+"""Opens a member's log on its storage thread, and says what to do when that fails."""
+
+import asyncio
+from collections.abc import Callable
+
+from fdn.consensus.identity import LogIndex, NodeId, Term
+from fdn.consensus.machine import MachineLimits, State
+from fdn.consensus.raft import Configuration, Snapshot
+from fdn.consensus.storage import LogCorrupted, MemoryStorage, Opened, SqliteStorage, Storage, StorageError, Write
+from fdn.coordination.group import state_of
+from fdn.errors import ConfigError
+from fdn.runtime.identity import LOG_FOLDER, NodeIdentity
+from fdn.runtime.storage_thread import StorageThread
+
+__all__ = ("open_log",)
+
+
+async def open_log(
+    identity: NodeIdentity, founding: Configuration, cluster_id: str, on_failure: Callable[[StorageError], None]
+) -> tuple[StorageThread[Write, Opened], Opened, State | None]:
+    """Open or create the log, and record in the identity that it exists.
+
+    Args:
+        identity: Names the node and its data directory.
+        founding: The configuration of a new log; empty for a member that is added to a group.
+        cluster_id: The id to record if the identity has none.
+        on_failure: Called when a later write fails.
+
+    Returns:
+        The storage thread, the stored log, and the state in its snapshot if it has one.
+
+    Raises:
+        ConfigError: The log cannot be used.
+    """
+    loop, folder = asyncio.get_running_loop(), identity.folder
+    snapshot = Snapshot(LogIndex(0), Term(0), founding)
+    storage: Storage
+    if folder is None:
+        storage = MemoryStorage(snapshot)
+    else:
+        storage = SqliteStorage(folder / LOG_FOLDER, NodeId(identity.node), snapshot)
+    thread = StorageThread(storage, f"fdn-log-{identity.name}", loop, on_failure)
+    try:
+        opened = await thread.open()
+        if opened.is_new and identity.has_log:
+            raise LogCorrupted(f"the log in {folder}/{LOG_FOLDER} is gone, and with it how this node has voted")
+        state = await _read_state(thread, opened.durable.snapshot)
+        # Before the first vote: a node that loses its log must not return under the same id.
+        identity.belong(identity.cluster_id or cluster_id, folder is not None)
+    except BaseException as error:
+        await thread.close()
+        if not isinstance(error, StorageError | OSError):
+            raise
+        hint = "check that data_dir is this node's own, is writable and has room"
+        if isinstance(error, LogCorrupted):
+            hint = (
+                f"delete {folder}/{LOG_FOLDER} as a whole: the node comes back as a new member and fetches the data "
+                "from the other voters; restore a backup only if no other voter is left"
+            )
+        raise ConfigError(f"consensus cannot begin: {error}", hint=hint) from error
+    return thread, opened, state
+
+
+async def _read_state(thread: StorageThread[Write, Opened], snapshot: Snapshot) -> State | None:
+    if not snapshot.size:
+        return None
+    read: asyncio.Future[State] = asyncio.get_running_loop().create_future()
+
+    def done(state: State | StorageError) -> None:
+        if isinstance(state, StorageError):
+            read.set_exception(state)
+        else:
+            read.set_result(state)
+
+    thread.on_files(lambda files: state_of(files, snapshot, MachineLimits()), done)
+    return await read

@@ -1,0 +1,37 @@
+"""The ways in which a member's log can be unusable, each worded with its remedy for `Standing.problems`."""
+
+from typing import Final
+
+from fdn.consensus.raft import Cause, Changed
+from fdn.runtime.view import Member
+
+__all__ = ("OLD_LOG", "STORAGE", "old_log", "problem_of", "stopped", "storage_failed")
+
+STORAGE: Final = "storage"  # the member takes no part in Raft; the autopilot replaces it
+OLD_LOG: Final = "old_log"  # the member follows the leader and does not vote
+
+
+def stopped(change: Changed) -> str:
+    """The problem of a member whose Raft core has stopped."""
+    if change.cause is Cause.STORAGE_FAILED:
+        return storage_failed(change.detail)
+    return f"the log of consensus is unusable: {change.cause.value}; stop the node, delete its data_dir, and start it"
+
+
+def old_log(evidence: str) -> str:
+    """The problem of a member whose log was rolled back or cut short."""
+    return (
+        f"the log of consensus is older than it was ({evidence}), so the node does not vote until it has caught up; "
+        "start the other voters, or run `fdn raft recover` on the newest data_dir if none is left"
+    )
+
+
+def storage_failed(detail: object) -> str:
+    """The problem of a member that cannot write its log."""
+    return f"the storage of consensus failed: {detail}; free or repair the disk, then restart the node"
+
+
+def problem_of(member: Member | None, *kinds: str) -> str:
+    """The first problem of these kinds that a member reports, or an empty string."""
+    problems = {} if member is None or member.standing is None else member.standing.problems
+    return next((problems[kind] for kind in kinds if kind in problems), "")
