@@ -13,7 +13,7 @@ os.environ["PATH"] += (
 )
 # The same examples each time, and none is too slow: `--hypothesis-profile=default` looks for new ones.
 hypothesis.settings.load_profile("ci")
-pytest_plugins = ["fdn.testing.plugin", "tests.interop.table"]
+pytest_plugins = ["fdn.testing.plugin", "tests.hosts.table", "tests.interop.table"]
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -27,5 +27,5 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     here = Path(__file__).parent
     for item in items:
         room = item.path.relative_to(here).parts[0]
-        group = {"unit": str(item.path), "docs": "house", "house": "house"}.get(room, "processes")
+        group = {"unit": str(item.path), "docs": "house", "house": "house", "hosts": "hosts"}.get(room, "processes")
         item.add_marker(pytest.mark.xdist_group(group))

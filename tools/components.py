@@ -59,6 +59,8 @@ PROGRAMS: Final = {
     "etcd": Program("Debian", "etcd-server", is_service=True),
     "vmagent": Program("Debian", "victoria-metrics", is_service=True),
     "prometheus": Program("Debian", "prometheus", is_service=True),
+    "ip": Program("Debian", "iproute2"),
+    "nft": Program("Debian", "nftables"),
     "traefik": Program("conda-forge", "traefik"),
     "docker-compose": Program("conda-forge", "docker-compose"),
 }

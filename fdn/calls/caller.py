@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.calls.attempts import OpenAttempts
 from fdn.calls.connector import Connector, LaneSender, Way
 from fdn.calls.loopback import DirectOutlet, Loopback
 from fdn.calls.open_calls import OpenCalls
@@ -80,6 +81,7 @@ class Caller:
         node: Our own node id: calls to it do not touch the network.
 
     Attributes:
+        attempts: The open attempts that have a retry left.
         here: This node as the origin of its own calls.
         rng: The source of chance for pauses.
         streams: The calls with streams; set before anything comes in.
@@ -120,6 +122,7 @@ class Caller:
         self._run_route: Route | None = None  # of those that may join it, too
         self._run_counted = 0  # those in it that `_n_casts` knows of
         self.here = Loopback(node, dispatcher, self, loop)
+        self.attempts = OpenAttempts(self.route)
         self.streams: OpenCalls
         self._n_calls = self._n_casts = self._n_late = self._n_cancelled = self._n_retried = self._n_stray = 0
 
@@ -258,13 +261,16 @@ class Caller:
                 meta = meta or {}
                 meta[_HEADERS] = headers
             node = route.next_but(tried) if tried else route.only or route.next()
+            if options is not None and options.key is not None and not tried:
+                node = route.of_key(options.key)
+            attempt = self.attempts.begin(node, target, options) if retry and len(tried) < retry.attempts else None
             try:
                 link = self._links.get(node)
                 connection = None if link is None else link.connection
                 if connection is None or options is not None:
-                    if options is not None and options.key is not None and not tried:
-                        node = route.of_key(options.key)
                     node, connection = await self._ways.reach(route, node, tried, deadline_at)
+                    if attempt is not None:
+                        attempt.node = node
                 elif connection.full or connection.bulk_full:
                     await self._ways.wait_room(connection, node, deadline_at, body)
                 sender: Connection | LaneSender | None = connection
@@ -298,6 +304,14 @@ class Caller:
                         may_have_run(error)
                     raise
                 ran = ran or not error.retryable
+            except asyncio.CancelledError:
+                if attempt is None or not attempt.end():
+                    raise
+                tried.append(node)
+                ran, pause = True, 0.0  # outside the retry budget: the abandoned attempt might have succeeded
+            finally:
+                if attempt is not None:
+                    attempt.end()
             self._n_retried += 1
             if pause:
                 await self.pause(pause)
@@ -400,7 +414,7 @@ class Caller:
 
     def forget_link(self, node: str) -> None:
         """Messages to `node` take another way from now on; what is in flight is answered all the same."""
-        self._links.pop(node, None)
+        self.attempts.on_rerouted(node)
 
     def stats(self) -> CallerStats:
         return CallerStats(

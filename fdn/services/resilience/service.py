@@ -5,6 +5,7 @@ on as they are. The layers have one order, which `fdn.settings.policy` names.
 """
 
 import asyncio
+import contextlib
 import dataclasses
 import functools
 from collections.abc import Callable, Coroutine, Mapping
@@ -133,6 +134,7 @@ class Resilience:
     def on_view(self, view: View) -> None:
         """The cluster has changed."""
         self._view = view
+        self._caller.attempts.on_view(view)
         self._members = 0
         if self._directory.index.revision != self._revision:
             self._revision = self._directory.index.revision
@@ -220,7 +222,10 @@ class Resilience:
             before = len(call.asked)
             try:
                 hedge_after_s = safeguard.hedge_after_s() if call.aim.idempotent else 0.0
-                return await (self._hedged(call, hedge_after_s) if hedge_after_s else self._try(call))
+                has_retry = may_run_twice and made < tries.attempts
+                if hedge_after_s:
+                    return await self._hedged(call, hedge_after_s, has_retry)
+                return await self._try(call, has_retry)
             except Error as error:
                 now = self._now()
                 if not error.node and len(call.asked) > before and was_not_begun(error, "") and self._others(call):
@@ -231,14 +236,14 @@ class Resilience:
                 pause = tries.pause(made, self._caller.rng)
                 if now + pause >= call.deadline_at:
                     raise
-                if not safeguard.may_try_again(now):
+                if not (error.facts.get("abandoned") and not error.node) and not safeguard.may_try_again(now):
                     raise
             safeguard.n_retried += 1
             if pause:
                 await self._caller.pause(pause)
 
-    async def _try(self, call: _Call) -> Any:
-        """Ask one instance."""
+    async def _try(self, call: _Call, has_retry: bool) -> Any:
+        """Ask one instance. With `has_retry`, the attempt is abandoned when its node becomes suspect."""
         safeguard = call.aim.safeguard
         began_at = self._now()
         left_s = call.deadline_at - began_at
@@ -248,14 +253,16 @@ class Resilience:
         limit_s = safeguard.policy.try_timeout_s
         failed: bool | None = None
         try:
-            answer = await self._caller.call(
-                self._next(call),
-                call.payload,
-                min(left_s, limit_s) if limit_s else left_s,
-                call.decoder,
-                _ONCE,
-                call.options,
-            )
+            target = self._next(call)
+            with self._watched(call) if has_retry else contextlib.nullcontext():
+                answer = await self._caller.call(
+                    target,
+                    call.payload,
+                    min(left_s, limit_s) if limit_s else left_s,
+                    call.decoder,
+                    _ONCE,
+                    call.options,
+                )
             failed = False
             return answer
         except Error as error:
@@ -267,16 +274,16 @@ class Resilience:
             now = self._now()
             safeguard.report(change, now - began_at, failed, now)
 
-    async def _hedged(self, call: _Call, after_s: float) -> Any:
+    async def _hedged(self, call: _Call, after_s: float, has_retry: bool) -> Any:
         """Ask one instance, and when it takes long, a second one as well: the first answer counts."""
         safeguard = call.aim.safeguard
-        first = self._loop.create_task(self._try(call))
+        first = self._loop.create_task(self._try(call, has_retry))
         tries = {first}
         try:
             await asyncio.wait(tries, timeout=after_s)
             if not first.done() and self._others(call) and safeguard.may_try_again(self._now()):
                 safeguard.n_hedged += 1
-                tries.add(self._loop.create_task(self._try(call)))
+                tries.add(self._loop.create_task(self._try(call, has_retry)))
             waiting = tries
             while waiting:
                 done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
@@ -289,6 +296,10 @@ class Resilience:
             for one in tries:
                 one.cancel()
                 one.add_done_callback(_forget)
+
+    def _watched(self, call: _Call) -> contextlib.AbstractContextManager[object]:
+        node = call.asked[-1] or self._route(call).only
+        return self._caller.attempts.begin(node, call.target, SendOptions(match=call.match) if call.match else None)
 
     def _next(self, call: _Call) -> str:
         """The instance to ask now, as a target."""

@@ -1,0 +1,86 @@
+import asyncio
+
+import pytest
+
+import fdn
+from fdn.calls.attempts import OpenAttempts
+from tests.unit.fdn.harness import World, until, virtual
+
+app = fdn.App("attempts")
+
+
+@app.service("who")
+class Who:
+    def __init__(self, node: fdn.Node) -> None:
+        self.node = node
+
+    def name(self) -> str:
+        return self.node.name
+
+
+def status(node, other):
+    return next(member.status for member in node.members() if member.node == other.id)
+
+
+async def vanish(world, warm=True):
+    """n1 and n3, of which n3 has just been cut off."""
+    n1, n2, n3 = await world.cluster(3, app)
+    if warm:
+        await n1.call("who.name@n3")
+    world.cut(n1, n3)
+    world.cut(n2, n3)
+    return n1, n3
+
+
+@pytest.mark.parametrize("warm", [True, False], ids=["waits for the answer", "waits for the link"])
+@pytest.mark.parametrize("options", [{}, {"priority": 1}, {"policy": fdn.Policy(retries=1)}])
+@virtual
+async def test_calls_with_a_retry_left_leave_a_suspect_node(options, warm):
+    async with World() as world:
+        n1, n3 = await vanish(world, warm)
+        more_than_the_retry_budget = [n1.call("who.name", retry=1, **options) for _ in range(120)]
+        assert set(await asyncio.gather(*more_than_the_retry_budget)) == {"n1", "n2"}
+        assert status(n1, n3) == "suspect"
+
+
+@pytest.mark.parametrize(
+    ("target", "options", "count"),
+    [("who.name", {}, 1), ("who.name", {"policy": fdn.Policy(retries=1)}, 1), ("who.name@n3", {"retry": 3}, 3)],
+)
+@virtual
+async def test_a_call_that_cannot_go_elsewhere_outlasts_a_suspicion(target, options, count):
+    async with World() as world:
+        n1, n3 = await vanish(world)
+        calls = asyncio.gather(*(n1.call(target, **options) for _ in range(3)))
+        await until(lambda: status(n1, n3) == "suspect")
+        world.heal()
+        assert (await calls).count("n3") == count
+        assert (await n1.stats()).calls.retried == 0
+
+
+@virtual
+async def test_a_call_that_was_lost_on_a_cut_link_is_retried_over_a_relay():
+    async with World() as world:
+        n1, _, n3 = await world.cluster(3, app)
+        await n1.call("who.name@n3")
+        world.cut(n1, n3)
+        assert await n1.call("who.name@n3", retry=1, timeout=10) == "n3"
+
+
+@pytest.mark.parametrize(("cancelled", "raised"), [(False, fdn.Unreachable), (True, asyncio.CancelledError)])
+@virtual
+async def test_abandoning_swallows_no_cancellation(cancelled, raised):
+    attempts = OpenAttempts(None)
+
+    async def hang():
+        with attempts.begin("n1", "who.name", None):
+            await asyncio.Event().wait()
+
+    task = asyncio.create_task(hang())
+    await asyncio.sleep(0)
+    attempts.on_rerouted("n1")
+    if cancelled:
+        task.cancel()
+    with pytest.raises(raised):
+        await task
+    assert task.cancelling() == cancelled
