@@ -14,6 +14,7 @@ from fdn.events.handlers import OrderedBy
 from fdn.events.subscriptions import policy_of
 from fdn.handlers.services import valid_name
 from fdn.messages.interceptors import Interceptor
+from fdn.messages.rerun_pauses import valid_retries
 from fdn.messages.subjects import valid_pattern, valid_queue
 from fdn.runtime.schedule import Interval, Schedule
 from fdn.services.registry.check import Check, Looking, checks_of
@@ -43,6 +44,7 @@ class Declared:
     threads: int
     description: Description
     checks: tuple[Check, ...]
+    retries: int = 0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -56,6 +58,7 @@ class DeclaredSubscription:
     queue_max: int | None
     concurrency: int
     ordered_by: OrderedBy | None
+    retries: int = 0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -100,6 +103,7 @@ class App:
         weight: int = 1,
         endpoint: str = "",
         checks: Sequence[Looking] = (),
+        retries: int = 0,
     ) -> Callable[[T], T]:
         """Declare a class, whose public methods are called as `name.method`, or a function, called as `name`.
 
@@ -118,6 +122,7 @@ class App:
             weight: How much work this instance should get beside others, 1 to 1000.
             endpoint: `host:port` where it listens itself, for those who do not speak fdn.
             checks: How the node finds out whether it is well; see `fdn.Check`.
+            retries: How often the handler of a cast runs again after it has raised. Calls use their caller's `retry`.
 
         Raises:
             ConfigError: The name is not a dotted name, or is the system's; or what is said of it is not possible.
@@ -129,9 +134,10 @@ class App:
         looking = checks_of(name, checks)
 
         def declare(target: T) -> T:
+            valid_retries(retries, target)
             can = tuple(capabilities)
             self.services.append(
-                Declared(name, target, version, can, concurrency, mailbox_max, threads, description, looking)
+                Declared(name, target, version, can, concurrency, mailbox_max, threads, description, looking, retries)
             )
             return target
 
@@ -146,6 +152,7 @@ class App:
         queue_max: int | None = None,
         concurrency: int = 1,
         ordered_by: OrderedBy | None = None,
+        retries: int = 0,
     ) -> Callable[[H], H]:
         """Declare a function that is run for each event of a subject, or of all that match a pattern.
 
@@ -162,8 +169,9 @@ class App:
         policy_of(policy)
 
         def declare(handler: H) -> H:
+            valid_retries(retries, handler)
             self.subscriptions.append(
-                DeclaredSubscription(pattern, handler, queue, policy, queue_max, concurrency, ordered_by)
+                DeclaredSubscription(pattern, handler, queue, policy, queue_max, concurrency, ordered_by, retries)
             )
             return handler
 

@@ -28,6 +28,7 @@ from fdn.calls.stream_calls import StreamCaller
 from fdn.coordination.lazy_consensus import LazyConsensus
 from fdn.errors import Error, Overloaded
 from fdn.events.delivery.courier import Courier
+from fdn.events.delivery.frames import HANDLED
 from fdn.events.gateway import EventGateway
 from fdn.events.service import Events
 from fdn.handlers.dispatch import Dispatcher
@@ -205,7 +206,7 @@ class Assembly:
             identity,
             agreed,
             credit,
-            features=DATA_FEATURES,
+            features=(*DATA_FEATURES, HANDLED),
             probe=self._sharing.probe,
             sees=self._sharing.sees,
             bulk=settings.data.bulk_window_bytes,
@@ -376,9 +377,12 @@ class Assembly:
         self._closers.append(self._courier.close)
         self._events.on_numbered = self._dispatcher.on_numbered = self._courier.intake.on_message
         self._data.handlers[Kind.ACK] = self._courier.on_ack
-        self._event_gateway = EventGateway(self._events, self._courier, kept.node, self.settings, self._loop)
+        self._event_gateway = EventGateway(
+            self._events, self._courier, self._client_probe, kept.node, self.settings, self._loop
+        )
         self._closers.append(self._event_gateway.close)
         self._events.for_clients = self._event_gateway
+        self._data.handlers[Kind.HANDLED] = self._event_gateway.on_handled
         self._data.handlers[Kind.EVENT] = self._events.on_event
         self._data.handlers[Kind.SUBSCRIBE] = self._by_channel(
             self._client_services.on_subscribe, self._event_gateway.on_subscribe

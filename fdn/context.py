@@ -58,12 +58,14 @@ class Scope(msgspec.Struct, frozen=True):  # made for every call: a frozen datac
         span_id: 8 bytes, this piece of work; empty when there is no trace.
         deadline_at: Loop time in seconds, or 0.0 for none.
         headers: None for none; never changed.
+        expires_at: Loop time at which at-least-once messages expire, or 0.0. Only `deadline` sets it.
     """
 
     trace_id: bytes = b""
     span_id: bytes = b""
     deadline_at: float = 0.0
     headers: Mapping[str, str] | None = None
+    expires_at: float = 0.0
 
 
 scope_var: contextvars.ContextVar[Scope | None] = contextvars.ContextVar("fdn_scope", default=None)
@@ -99,6 +101,7 @@ class Context(msgspec.Struct, frozen=True):
         headers: What the caller, or whoever called it, gave along: see `fdn.headers`.
         missed: Events dropped just before this one, because the handler was too slow (a policy that drops).
         redelivered: It was sent before, to this node or another, and somebody may have handled it (`at_least_once`).
+        attempt: 1 for the first run; each retransmission, redelivery and retry adds 1.
     """
 
     node: str
@@ -110,6 +113,7 @@ class Context(msgspec.Struct, frozen=True):
     headers: Mapping[str, str] = _NONE
     missed: int = 0
     redelivered: bool = False
+    attempt: int = 1
 
     def remaining_s(self) -> float:
         """Seconds left before the deadline; negative when it has passed, `math.inf` without one. Thread-safe."""
@@ -129,12 +133,11 @@ def deadline(seconds: Duration) -> Iterator[None]:
     seconds = to_seconds("deadline", seconds, error=ValueError, required=True)
     if seconds <= 0:
         raise ValueError(f"deadline of {seconds!r} s; expected seconds above 0")
-    outer = scope_var.get()
+    outer = scope_var.get() or Scope()
     at = loop_time() + seconds
-    if outer is None:
-        inner = Scope(deadline_at=at)
-    else:
-        inner = msgspec.structs.replace(outer, deadline_at=min(at, outer.deadline_at) if outer.deadline_at else at)
+    inner = msgspec.structs.replace(
+        outer, deadline_at=min(at, outer.deadline_at or at), expires_at=min(at, outer.expires_at or at)
+    )
     token = scope_var.set(inner)
     try:
         yield

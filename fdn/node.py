@@ -174,13 +174,16 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         and casts, streams included (`calls`); what clients have under way through this node (`clients`); subscriptions
         (`events`); what is not acknowledged (`deliveries`); what waits to leave (`sends`). What comes in meanwhile,
         from members that did not know yet, is done too. Each stage is told in a `DrainStageEnded` fact.
+        At the end, at-least-once messages that still wait here go to other members.
 
         Returns:
             What each stage found and left; true if everything was finished in time.
         """
         self._check_running()
         self._draining = True
-        return await drain(self._drain_stages(), self.settings.drain_timeout_s, self._loop, self._on_stage_ended)
+        report = await drain(self._drain_stages(), self.settings.drain_timeout_s, self._loop, self._on_stage_ended)
+        await self._courier.hand_over(stopping=self._stopping is not None)
+        return report
 
     async def stop(self) -> None:
         """Drain, leave the cluster, and release everything. Bounded by `drain_timeout_s + stop_timeout_s`.
@@ -238,6 +241,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         weight: int = 1,
         endpoint: str = "",
         checks: Sequence[Looking] = (),
+        retries: int = 0,
     ) -> None:
         """Serve a class, an instance or a function under `name`, as `App.service` does.
 
@@ -248,7 +252,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         self._check_running()
         description, looking = Description(name, labels or {}, weight, endpoint), checks_of(name, checks)
         can = tuple(capabilities)
-        self._add_service(name, target, version, can, concurrency, mailbox_max, threads, description, looking)
+        self._add_service(name, target, version, can, concurrency, mailbox_max, threads, description, looking, retries)
         try:
             self._publish_offers()
         except Overloaded:
@@ -333,6 +337,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         threads: int,
         description: Description,
         checks: Sequence[Check],
+        retries: int,
     ) -> None:
         calls = self.settings.calls
         self._dispatcher.add(
@@ -344,6 +349,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
                 concurrency=calls.concurrency if concurrency is None else concurrency,
                 mailbox_max=calls.mailbox_max if mailbox_max is None else mailbox_max,
                 threads=threads,
+                retries=retries,
             )
         )
         self._own_services.begin(description, checks)

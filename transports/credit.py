@@ -25,6 +25,7 @@ EXEMPT_KINDS = frozenset(
         Kind.SUBSCRIBE,
         Kind.UNSUBSCRIBE,
         Kind.ACK,
+        Kind.HANDLED,
         Kind.CREDIT,
         Kind.CORE,
     }

@@ -12,11 +12,13 @@ from typing import Any
 
 import msgspec
 
+from fdn.calls.client_probe import ClientProbe
 from fdn.context import scope_var
 from fdn.errors import BadRequest, Error, Overloaded, to_wire
+from fdn.events.client_receipts import ClientReceipts
 from fdn.events.delivery.classes import Promise
 from fdn.events.delivery.courier import Courier
-from fdn.events.delivery.frames import read_message_id
+from fdn.events.delivery.frames import HANDLED, read_message_id
 from fdn.events.queue import Gap, Policy
 from fdn.events.service import Events
 from fdn.events.subscriptions import Subscription
@@ -53,10 +55,19 @@ class EventGateway:
     """See the module. It sees only clients: nodes tell their interests in their offers."""
 
     def __init__(
-        self, events: Events, courier: Courier, node: str, settings: Settings, loop: asyncio.AbstractEventLoop
+        self,
+        events: Events,
+        courier: Courier,
+        probe: ClientProbe,
+        node: str,
+        settings: Settings,
+        loop: asyncio.AbstractEventLoop,
     ) -> None:
         self._events = events
         self._courier = courier
+        self._probe = probe
+        self._delivery = settings.delivery
+        self._receipts: dict[tuple[Session, int], ClientReceipts] = {}
         self._node = node
         self._loop = loop
         self._waiting_max = settings.data.credit_messages
@@ -112,7 +123,8 @@ class EventGateway:
     ) -> None:
         """Take it over: from then on it is ours to see to, and the client is told so."""
         # How long the client waits for that is its own affair; only if it says so is there an end to the event.
-        scope_var.set(scope_of(envelope, envelope.deadline_ms and self._loop.time() + envelope.deadline_ms / 1000))
+        expires_at = envelope.deadline_ms and self._loop.time() + envelope.deadline_ms / 1000
+        scope_var.set(msgspec.structs.replace(scope_of(envelope, expires_at), expires_at=expires_at))
         identity = read_message_id(meta)
         if identity is not None and identity.origin != session.peer:
             identity = None  # a client's word for another's counts for nothing
@@ -176,6 +188,14 @@ class EventGateway:
         if task is not None:
             task.cancel()
 
+    def on_handled(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        """A HANDLED came in. A client reports on a subscription; a node reports to the courier."""
+        assert isinstance(origin, Session)
+        if not origin.is_client:
+            self._courier.on_handled(origin, envelope)
+        elif (receipts := self._receipts.get((origin, envelope.id))) is not None:
+            receipts.on_handled(envelope.body)
+
     def session_closed(self, session: Session) -> None:
         """A client's session has ended, and with it what it wanted. What it published is still sent."""
         for key in [key for key in self._forwarding if key[0] is session]:
@@ -203,10 +223,14 @@ class EventGateway:
         except Error as error:
             self._fail(session, number, error)
         finally:
+            if (receipts := self._receipts.pop((session, number), None)) is not None:
+                self._probe.release(session)
+                receipts.give_back()
             await subscription.close()
 
     async def _forward(self, session: Session, number: int, subscription: Subscription[Any]) -> None:
         missed, outlet = 0, session.outlet()
+        reports = subscription.queue and HANDLED in session.hello.features
         async for event in subscription:
             if isinstance(event, Gap):
                 missed += event.count
@@ -215,7 +239,9 @@ class EventGateway:
             if event.headers:
                 meta[int(MetaKey.HEADERS)] = event.headers
             if event.redelivered:
-                meta[int(MetaKey.ATTEMPT)] = 1
+                meta[int(MetaKey.ATTEMPT)] = event.attempt - 1
+            if reports and (receipt := subscription._take_receipt()) is not None:
+                meta[int(MetaKey.SEQUENCE)] = self._receipts_of(session, number).add(receipt)
             if missed:
                 meta[int(MetaKey.MISSED)] = missed
             envelope = Envelope(Kind.EVENT, event.subject, number, 0, meta, event.payload)
@@ -226,6 +252,12 @@ class EventGateway:
                 missed += 1
             else:
                 missed = 0
+
+    def _receipts_of(self, session: Session, number: int) -> ClientReceipts:
+        if (session, number) not in self._receipts:
+            self._receipts[session, number] = ClientReceipts(session.peer, self._delivery, self._loop)
+            self._probe.watch(session)
+        return self._receipts[session, number]
 
     # -- the end
 

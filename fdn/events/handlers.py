@@ -19,11 +19,13 @@ from fdn.events.queue import Delivery, Gap, Policy
 from fdn.events.subscriptions import Subscription, wake
 from fdn.exits import from_signal
 from fdn.handlers.jobs import scope_of
+from fdn.handlers.reruns import run_with_retries
 from fdn.handlers.workers import Workers
 from fdn.messages.interceptors import Dispatch, Incoming
 from fdn.messages.payloads import MISFITS, PLAIN, Signature, does_not_fit, signature_of
+from fdn.messages.receipt import attempt_of
 from fdn.runtime.data_plane import Ticket
-from fdn.transports.wire.envelope import MetaKey
+from fdn.transports.wire.envelope import Envelope
 
 __all__ = ("HandledSubscription", "OrderedBy")
 
@@ -62,6 +64,7 @@ class HandledSubscription(Subscription[Any]):
         concurrency: Events handled at once; above 1 they begin in order.
         ordered_by: What the key of an event is: the name of an attribute of its payload, or of a key of a map, or of
             one of the handler's parameters where it has several; or a function of the handler's arguments.
+        retries: How often a handler that raises runs again.
         node_name: For contexts.
         intercept: Runs the handler, if there are interceptors.
     """
@@ -77,6 +80,7 @@ class HandledSubscription(Subscription[Any]):
         bytes_max: int,
         concurrency: int,
         ordered_by: OrderedBy | None = None,
+        retries: int = 0,
         node_name: str,
         intercept: Dispatch | None,
         loop: asyncio.AbstractEventLoop,
@@ -102,8 +106,11 @@ class HandledSubscription(Subscription[Any]):
         self._intercept = intercept
         is_coroutine = asyncio.iscoroutinefunction(handler)
         single = self._signature.single if self._signature.context_name is None else None
-        self._fast_decode = single.decode if single is not None and intercept is None else None
-        self._is_inline = not is_coroutine and intercept is None
+        self._fast_decode = single.decode if single is not None and intercept is None and not retries else None
+        self._is_inline = not is_coroutine and intercept is None and not retries
+        self._retries = retries
+        if retries and not is_coroutine and intercept is None:
+            self._intercept = _call  # a plain function waits for its retries on a worker
         self._key_of = None if ordered_by is None else _key_function(ordered_by, self._signature, pattern)
         self._order: KeyOrder[_Turn] | None = None
         if self._key_of is not None and concurrency > 1:
@@ -132,9 +139,9 @@ class HandledSubscription(Subscription[Any]):
         return bool(self._unfinished or self._queue.count)
 
     async def close(self) -> None:
-        """Want no more events: what waits is dropped, what is being handled is left to finish. Idempotent."""
-        await super().close()
+        """End the subscription as `Subscription.close` does, and let running handlers finish. Idempotent."""
         self._drop_taken()
+        await super().close()
         self._close_when_idle()
 
     async def drain(self) -> None:
@@ -162,9 +169,10 @@ class HandledSubscription(Subscription[Any]):
 
     def _drop_taken(self) -> None:
         """Drop what was taken from the queue and has not begun."""
-        if self._order is not None:
-            self._unfinished -= self._order.clear()
-        self._unfinished -= sum(turn.delivery is not None for turn in self._workers.refuse())
+        for turn in (*self._workers.refuse(), *(() if self._order is None else self._order.clear())):
+            if turn.delivery is not None:
+                self._unfinished -= 1
+                turn.delivery.give_back()
 
     def _close_when_idle(self) -> None:
         # Not awaited by `close`: a handler may well close its own subscription.
@@ -177,10 +185,12 @@ class HandledSubscription(Subscription[Any]):
         envelope = delivery.envelope
         if delivery.deadline_at and self._loop.time() >= delivery.deadline_at:
             self.expired += 1
+            delivery.handled()
             return
         try:
             if self._fast_decode is None or envelope.meta is not None or delivery.deadline_at:
                 _copy_context().run(self._run_in_scope, delivery)
+                delivery.handled()
                 return
             try:
                 argument = self._fast_decode(envelope.body)
@@ -192,6 +202,7 @@ class HandledSubscription(Subscription[Any]):
             self._fail(envelope.to, error)
             if from_signal(error):
                 raise
+            delivery.handled()
 
     def _run_in_scope(self, delivery: Delivery) -> Any:
         scope = scope_of(delivery.envelope, delivery.deadline_at)
@@ -220,7 +231,9 @@ class HandledSubscription(Subscription[Any]):
         if delivery is not None:
             envelope = delivery.envelope
             try:
-                if delivery.deadline_at and self._loop.time() >= delivery.deadline_at:
+                if delivery.receipt is not None and not delivery.receipt.begin():
+                    pass  # another member has it
+                elif delivery.deadline_at and self._loop.time() >= delivery.deadline_at:
                     self.expired += 1
                 elif self._fast_decode is not None and envelope.meta is None and not delivery.deadline_at:
                     if turn.arguments is None:
@@ -229,7 +242,7 @@ class HandledSubscription(Subscription[Any]):
                         coroutine = self._function(*turn.arguments)
                 else:
                     turn.deadline_at = delivery.deadline_at
-                    coroutine = self._coroutine(turn, delivery)
+                    coroutine = self._retried(turn, delivery) if self._retries else self._coroutine(turn, delivery)
             except MISFITS as misfit:
                 self._fail(envelope.to, does_not_fit(misfit))
             except BaseException as error:
@@ -237,6 +250,7 @@ class HandledSubscription(Subscription[Any]):
                     raise
                 self._fail(envelope.to, error)
             if coroutine is None:
+                delivery.handled()
                 self._finish(turn)
         if coroutine is None:
             self._on_idle()
@@ -273,6 +287,7 @@ class HandledSubscription(Subscription[Any]):
                     raise
                 self._fail(envelope.to, error)
                 self._unfinished -= 1
+                turn.delivery.handled()
             turn.delivery = None
 
     def _finish(self, turn: _Turn) -> None:
@@ -284,6 +299,13 @@ class HandledSubscription(Subscription[Any]):
         if following is not None:
             self._workers.put(following)  # after `refuse` there is none
         self._on_more()
+
+    def _retried(self, turn: _Turn, delivery: Delivery) -> Coroutine[Any, Any, Any]:
+        def begin(envelope: Envelope) -> Coroutine[Any, Any, Any]:
+            return self._coroutine(turn, msgspec.structs.replace(delivery, envelope=envelope))
+
+        turn.arguments = None  # each run decodes a fresh payload
+        return run_with_retries(begin, delivery.envelope, self._retries)
 
     def _coroutine(self, turn: _Turn, delivery: Delivery) -> Coroutine[Any, Any, Any]:
         scope = scope_of(delivery.envelope, delivery.deadline_at)
@@ -304,6 +326,8 @@ class HandledSubscription(Subscription[Any]):
         return _awaited(self._intercept, incoming)
 
     def _end(self, turn: _Turn, result: Any, error: BaseException | None, expired: bool) -> None:
+        if turn.delivery is not None and turn.delivery.receipt is not None:
+            turn.delivery.receipt.end(error)
         if expired:
             self.expired += 1
         elif error is not None and not isinstance(error, asyncio.CancelledError):
@@ -326,6 +350,7 @@ class HandledSubscription(Subscription[Any]):
         return {} if name is None else {name: self._context(delivery, scope, missed)}
 
     def _context(self, delivery: Delivery, scope: Scope, missed: int) -> Context:
+        attempt = attempt_of(delivery.envelope.meta)
         return Context(
             node=self._node_name,
             caller=delivery.origin,
@@ -335,12 +360,17 @@ class HandledSubscription(Subscription[Any]):
             deadline_at=scope.deadline_at,
             headers=scope.headers or {},
             missed=missed,
-            redelivered=delivery.envelope.meta is not None and bool(delivery.envelope.meta.get(MetaKey.ATTEMPT)),
+            redelivered=attempt > 1,
+            attempt=attempt,
         )
 
     def _fail(self, subject: str, error: BaseException) -> None:
         self.failed += 1
         self._log.report(subject, error)
+
+
+async def _call(incoming: Incoming) -> Any:
+    return incoming.handler(*incoming.arguments)
 
 
 async def _awaited(intercept: Dispatch, incoming: Incoming) -> Any:

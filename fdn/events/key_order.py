@@ -60,9 +60,10 @@ class KeyOrder(Generic[T]):
         del self._behind[key]
         return None
 
-    def clear(self) -> int:
-        """Drop what is held back; returns how many that were."""
-        dropped, self.held = self.held, 0
+    def clear(self) -> list[T]:
+        """Remove and return the items that are held back."""
+        dropped = [item for behind in self._behind.values() for item in behind]
+        self.held = 0
         for behind in self._behind.values():
             behind.clear()
         return dropped

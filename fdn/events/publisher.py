@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import sys
-from collections.abc import AsyncIterator, Awaitable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, Final
 
 from fdn.context import inherited_meta, scope_var
@@ -15,6 +15,7 @@ from fdn.events.subscriptions import Subscription
 from fdn.events.trees import EventTrees
 from fdn.handlers.workers import loop_pass
 from fdn.messages.payloads import arrive, encode
+from fdn.messages.receipt import Receipt
 from fdn.messages.settled import Settled, settled
 from fdn.messages.subjects import valid_subject
 from fdn.runtime.data_links import DataLinks
@@ -32,6 +33,7 @@ from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 __all__ = ("PLAIN_GROUP", "Publisher")
 
 PLAIN_GROUP: Final = ""  # in `groups`: the subscribers that are in none
+_Issue = Callable[[Envelope, str, float], Receipt]
 _NO_TICKET: Final = NoTicket()
 _EVENT: Final = int(Kind.EVENT)  # to look up a member of an enum costs as much as to make an envelope
 
@@ -167,8 +169,13 @@ class Publisher:
             node = group.next()
         return first
 
-    async def send_here(self, event: Envelope, plain: bool, groups: Sequence[Group], deadline_at: float) -> bool:
+    async def send_here(
+        self, event: Envelope, plain: bool, groups: Sequence[Group], deadline_at: float, issue: _Issue | None = None
+    ) -> bool:
         """Hand an event to subscriptions on this node, when they have room.
+
+        Args:
+            issue: Makes the receipt of an at-least-once event for one group.
 
         Returns:
             False if there is none, or all have ended before they had.
@@ -177,6 +184,7 @@ class Publisher:
             DeadlineExceeded: They had none in time.
         """
         errand = _Errand(self._node, plain, groups)
+        errand.issue = issue
         if not self._try_here(errand, event, deadline_at):
             await self._wait_and_send(errand, event, deadline_at)
         return any(not subscription.closed for subscription in errand.here)
@@ -391,6 +399,8 @@ class Publisher:
         envelope = Envelope(_EVENT, event.to, 0, 0, errand.meta(event.meta), event.body)
         arrive(envelope)
         delivery = Delivery(envelope, self._node, deadline_at)
+        if errand.issue is not None and targets and not targets[0].closed:
+            delivery.receipt = errand.issue(envelope, targets[0].queue, deadline_at)
         for subscription in targets:
             subscription.deliver(delivery, _NO_TICKET)
 
@@ -409,10 +419,11 @@ class _Errand:
         plain: Whether it is for the subscriptions in no group.
         groups: Of which it is for one member each.
         here: Whose turn it is, if the node is this one.
+        issue: Makes the event's receipt, if it needs one.
         options: Of the event, or None.
     """
 
-    __slots__ = ("groups", "here", "node", "options", "plain")
+    __slots__ = ("groups", "here", "issue", "node", "options", "plain")
 
     def __init__(
         self, node: str, plain: bool = True, groups: Sequence[Group] = (), options: SendOptions | None = None
@@ -422,6 +433,7 @@ class _Errand:
         self.groups = groups
         self.options = options
         self.here: Sequence[Subscription[Any]] = ()
+        self.issue: _Issue | None = None
 
     def meta(self, common: dict[int, Any] | None) -> dict[int, Any] | None:
         if not self.groups:

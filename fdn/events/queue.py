@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from fdn.messages.receipt import Receipt
 from fdn.runtime.data_plane import NoTicket, Ticket
 from fdn.transports.wire.envelope import Envelope
 
@@ -45,11 +46,23 @@ class Delivery(msgspec.Struct, gc=False):
         envelope: As it came in; its body is encoded.
         origin: Node id of the publisher's node.
         deadline_at: Loop time after which nobody wants it, or 0.0.
+        receipt: Of an at-least-once event; None for other events.
     """
 
     envelope: Envelope
     origin: str
     deadline_at: float = 0.0
+    receipt: Receipt | None = None
+
+    def handled(self) -> None:
+        """Report that one subscription has finished the event."""
+        if self.receipt is not None:
+            self.receipt.handled()
+
+    def give_back(self) -> None:
+        """Report that one subscription has ended before it finished the event."""
+        if self.receipt is not None:
+            self.receipt.give_back()
 
 
 class Dropped:
@@ -109,6 +122,7 @@ class EventQueue:
     def put(self, delivery: Delivery, ticket: Ticket) -> None:
         """Take one event. Never waits."""
         if self.full and not self._take_full(ticket):
+            delivery.handled()  # the policy has decided
             return
         body = delivery.envelope.body
         size = len(body)
@@ -143,7 +157,10 @@ class EventQueue:
             ticket.release()
 
     def clear(self) -> None:
-        """Drop everything; nobody will read it."""
+        """Empty the queue, and give its at-least-once events back."""
+        for item in self.items:
+            if type(item) is Delivery:
+                item.give_back()
         self.items.clear()
         self.count = self.size = 0
         self.release()
@@ -188,6 +205,7 @@ class EventQueue:
             assert type(oldest) is Delivery  # there is one mark, and it was in front
             self.count -= 1
             self.size -= len(oldest.envelope.body)
+            oldest.handled()  # the policy has decided
             mark.count += 1
             self.dropped += 1
         items.appendleft(mark)

@@ -31,7 +31,8 @@ from fdn.messages.directory import Balance
 from fdn.messages.interceptors import Incoming, Interceptor, compose_dispatch
 from fdn.messages.offers import Interest
 from fdn.messages.outcome import Outcome
-from fdn.messages.payloads import arrive
+from fdn.messages.receipt import Receipt
+from fdn.messages.rerun_pauses import valid_retries
 from fdn.runtime.data_plane import DataPlane, Handler, NoTicket, Origin, Ticket
 from fdn.runtime.view import View
 from fdn.settings import Settings
@@ -128,6 +129,7 @@ class Events:
         queue_max: int | None,
         concurrency: int,
         ordered_by: OrderedBy | None = None,
+        retries: int = 0,
         decoder: "msgspec.msgpack.Decoder[Any]",
     ) -> Subscription[Any]:
         """A subscription that gets events from now on, this node's own at least: the cluster is not told yet.
@@ -143,6 +145,7 @@ class Events:
             )
         if self.object_to is not None and (denied := self.object_to(self._node, "subscribe", pattern)):
             raise denied
+        valid_retries(retries, handler)
         shape: dict[str, Any] = {
             "queue": queue,
             "policy": policy_of(policy),
@@ -165,6 +168,7 @@ class Events:
                 handler,
                 concurrency=concurrency,
                 ordered_by=ordered_by,
+                retries=retries,
                 node_name=self._node_name,
                 intercept=self._intercept,
                 **shape,
@@ -240,28 +244,24 @@ class Events:
 
     # -- for acknowledged delivery
 
-    def take_here(self, event: Envelope, group: str, ticket: Ticket, deadline_at: float) -> bool:
-        """Hand an event to a member of a group on this node at once; False if there is none."""
-        turns = self._here.of(event.to).groups.get(group)
-        if turns is None:
-            return False
-        envelope = Envelope(_EVENT, event.to, 0, 0, event.meta, event.body)
-        arrive(envelope)
-        turns.next().deliver(Delivery(envelope, self._node, deadline_at), ticket)
-        return True
-
-    def take(self, envelope: Envelope, peer: str, ticket: Ticket, deadline_at: float) -> Outcome:
+    def take(
+        self, envelope: Envelope, peer: str, ticket: Ticket, deadline_at: float, receipt: Receipt | None
+    ) -> Outcome:
         """Hand over an event that came in and wants an ACK."""
         local = self._here.of(envelope.to)
         groups = None if envelope.meta is None else envelope.meta.get(MetaKey.GROUPS)
         targets = local.plain if groups is None else self._named(local, groups)
         if not targets:
             self._n_unwanted += 1
+            if groups is None and receipt is not None:
+                receipt.handled()
             return Outcome.ACCEPTED if groups is None else Outcome.REFUSED
         if isinstance(ticket, NoTicket) and any(subscription.full for subscription in targets):
             return Outcome.FULL  # it was sent without credit, and so would be dropped
         self._n_received += 1
-        delivery = Delivery(envelope, peer, deadline_at)
+        if receipt is not None:
+            receipt.open = len(targets)
+        delivery = Delivery(envelope, peer, deadline_at, receipt)
         for subscription in targets:
             subscription.deliver(delivery, ticket)
         return Outcome.ACCEPTED

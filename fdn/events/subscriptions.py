@@ -4,6 +4,7 @@
 """
 
 import asyncio
+import contextvars
 import types
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final, Generic, TypeVar
@@ -15,6 +16,7 @@ from fdn.errors import BadRequest, ConfigError
 from fdn.events.queue import Delivery, Dropped, EventQueue, Gap, Policy
 from fdn.handlers.workers import loop_pass
 from fdn.messages.payloads import MISFITS, decode, open_parcel
+from fdn.messages.receipt import Receipt, attempt_of
 from fdn.messages.reporting import FailureLog
 from fdn.messages.subjects import valid_pattern, valid_queue
 from fdn.runtime.data_plane import Ticket
@@ -29,6 +31,8 @@ I_co = TypeVar("I_co", covariant=True)  # what iterating gives: `Event[T]`, or `
 _NO_HEADERS: Final[Mapping[str, str]] = types.MappingProxyType({})
 _CLUSTERS: Final = int(MetaKey.CLUSTERS)
 _EVENTS_PER_PASS_MAX: Final = 256  # read without waiting before the loop gets its turn
+# The task that last read an at-least-once event. A task that it starts, as `asyncio.wait_for` does, reads for it.
+_reader_var: "contextvars.ContextVar[asyncio.Task[Any] | None]" = contextvars.ContextVar("fdn_reader", default=None)
 
 
 class Event(msgspec.Struct, Generic[T], frozen=True):
@@ -42,6 +46,7 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
         headers: What that gave along: see `fdn.headers`.
         redelivered: It was sent before, to this node or another, and somebody may have handled it (`at_least_once`).
         clusters: Names of the other clusters that it has come through, the first of them first.
+        attempt: 1 for the first run; each retransmission, redelivery and retry adds 1.
     """
 
     subject: str
@@ -51,6 +56,7 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
     headers: Mapping[str, str] = _NO_HEADERS
     redelivered: bool = False
     clusters: tuple[str, ...] = ()
+    attempt: int = 1
 
 
 class Subscription(Generic[I_co]):
@@ -66,6 +72,8 @@ class Subscription(Generic[I_co]):
     stands in the place of what was dropped. An event whose payload is not of the type is dropped, counted in `failed`
     and logged.
     When the node stops, what has arrived can still be read, and then the iteration ends.
+
+    An at-least-once event is handled when its task requests the next event, or calls `mark_handled`.
 
     Attributes:
         pattern: Subject or pattern.
@@ -109,6 +117,7 @@ class Subscription(Generic[I_co]):
         self._readers: list[asyncio.Future[None]] = []
         self._senders: list[asyncio.Future[None]] = []
         self._reads = 0
+        self._unhandled: dict[asyncio.Task[Any] | None, Receipt] = {}  # of the last event of each reading task
         self.deliver: Callable[[Delivery, Ticket], None] = self._queue.put
 
     async def __aenter__(self) -> "Subscription[I_co]":
@@ -122,6 +131,8 @@ class Subscription(Generic[I_co]):
 
     async def __anext__(self) -> I_co:
         # What it gives is told by whoever makes it (`Node.subscribe`), in its type.
+        if self._unhandled:
+            self.mark_handled()
         self._reads += 1
         if self._reads >= _EVENTS_PER_PASS_MAX:
             self._reads = 0
@@ -173,11 +184,29 @@ class Subscription(Generic[I_co]):
         """Whether no further event will come in."""
         return self._closed
 
+    def mark_handled(self) -> None:
+        """Report this task's last event as handled without requesting the next one, for example before `break`."""
+        own = (asyncio.current_task(), _reader_var.get())
+        for reader in tuple(self._unhandled):
+            if reader is not None and reader.cancelled():
+                self._unhandled.pop(reader).give_back()
+            elif reader is None or reader in own or reader.done():
+                self._unhandled.pop(reader).handled()
+
+    def _take_receipt(self) -> Receipt | None:
+        """Take over the receipt of this task's last event. For readers that pass events on."""
+        return self._unhandled.pop(asyncio.current_task(), None) if self._unhandled else None
+
     async def close(self) -> None:
-        """Want no more events: what waits is dropped, and the cluster is told. Idempotent."""
+        """End the subscription, and tell the cluster. Idempotent.
+
+        In a queue group, unhandled at-least-once events go to another member. Other waiting events are dropped.
+        """
         if not self._closed:
             self.end()
             self._detach(self)
+        for reader in tuple(self._unhandled):
+            self._unhandled.pop(reader).give_back()
         self._queue.clear()
 
     async def drain(self) -> None:
@@ -215,23 +244,31 @@ class Subscription(Generic[I_co]):
             await self._wait(self._senders)
 
     def _event(self, delivery: Delivery) -> Event[Any] | None:
-        envelope = delivery.envelope
+        envelope, receipt = delivery.envelope, delivery.receipt
+        if receipt is not None and not receipt.begin():
+            return None
         if delivery.deadline_at and self._loop.time() >= delivery.deadline_at:
             self.expired += 1
+            delivery.handled()
             return None
         body = envelope.body
         try:
             payload = open_parcel(body, self._decoder) if type(body) is Parcel else self._decode(body)
         except MISFITS:
             self._report_misfit(delivery)
+            delivery.handled()
             return None
+        if receipt is not None:
+            reader = asyncio.current_task()
+            self._unhandled[reader] = receipt
+            _reader_var.set(reader)
         if envelope.meta is None:
             return Event(envelope.to, payload, delivery.origin)
         trace_id, _ = unpack_trace(envelope.meta.get(MetaKey.TRACE))
         headers = unpack_headers(envelope.meta.get(MetaKey.HEADERS)) or _NO_HEADERS
-        redelivered = bool(envelope.meta.get(MetaKey.ATTEMPT))
+        attempt = attempt_of(envelope.meta)
         clusters = clusters_of(envelope.meta) if _CLUSTERS in envelope.meta else ()
-        return Event(envelope.to, payload, delivery.origin, trace_id.hex(), headers, redelivered, clusters)
+        return Event(envelope.to, payload, delivery.origin, trace_id.hex(), headers, attempt > 1, clusters, attempt)
 
     def _report_misfit(self, delivery: Delivery) -> None:
         self.failed += 1
@@ -272,6 +309,7 @@ def policy_of(policy: str) -> Policy:
 
 def _ignore(delivery: Delivery, ticket: Ticket) -> None:
     """It came after the end."""
+    delivery.give_back()
 
 
 def wake(waiters: list[asyncio.Future[None]]) -> None:

@@ -36,6 +36,7 @@ from fdn.messages.interceptors import Interceptor
 from fdn.messages.offers import Offers
 from fdn.messages.outcome import Outcome
 from fdn.messages.payloads import MISFITS, decode, does_not_fit
+from fdn.messages.receipt import Receipt
 from fdn.runtime.data_plane import Handler, NoTicket, Origin, Ticket
 from fdn.transports.parcel import Parcel
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
@@ -296,7 +297,7 @@ class Dispatcher:
         self._unfinished += 1
         return True
 
-    def take(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> Outcome:
+    def take(self, origin: Origin, envelope: Envelope, ticket: Ticket, receipt: Receipt | None) -> Outcome:
         """Hand over a cast that came in and wants an ACK."""
         method = self._methods.get(envelope.to)
         if method is None or not self._accepting:
@@ -311,7 +312,10 @@ class Dispatcher:
         elif method.has_streams:
             self.results.report_failed_cast(envelope.to, BadRequest("it has streams, and so needs a call"))
         else:
-            self._enqueue(method, origin, envelope, ticket)
+            self._enqueue(method, origin, envelope, ticket, receipt)
+            return Outcome.ACCEPTED
+        if receipt is not None:
+            receipt.handled()
         return Outcome.ACCEPTED
 
     def on_cancel(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
@@ -405,6 +409,8 @@ class Dispatcher:
 
     async def _close_workers(self, workers: Workers, why: str) -> None:
         for job in workers.refuse():
+            if job.receipt is not None:
+                job.receipt.give_back()
             job.ticket.release()
             self._finish(job)
             if job.is_call and not job.cancelled:
@@ -450,7 +456,9 @@ class Dispatcher:
             return method.function(*arguments)
         return method.function(*arguments, **{name: self._runner.context(origin.peer, envelope, scope)})
 
-    def _enqueue(self, method: Method, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+    def _enqueue(
+        self, method: Method, origin: Origin, envelope: Envelope, ticket: Ticket, receipt: Receipt | None = None
+    ) -> None:
         assert method.workers is not None
         job: Job
         if envelope.kind == _CALL:
@@ -468,7 +476,7 @@ class Dispatcher:
         else:
             # A cast without a deadline may take its time: nobody waits for it.
             deadline_at = self._now() + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0
-            job = Job(method, origin, envelope, ticket, deadline_at)
+            job = Job(method, origin, envelope, ticket, deadline_at, receipt=receipt)
         if method.workers.put(job):
             ticket.held += 1
             self._unfinished += 1
@@ -514,7 +522,7 @@ class Dispatcher:
                 return cast
             except BaseException as error:
                 return _raise(does_not_fit(error) if isinstance(error, MISFITS) else error)
-        if job.cancelled:
+        if job.cancelled or (job.receipt is not None and not job.receipt.begin()):
             self._finish(job)
             return None
         if job.deadline_at:
@@ -522,6 +530,8 @@ class Dispatcher:
             # Of those that wait in a long queue the first is always nearly too late: what is begun must come in time.
             if left_s <= 0 or (left_s < _BEGIN_S and method.workers is not None and method.workers.queued > _LONG):
                 self._n_expired += 1
+                if job.receipt is not None:
+                    job.receipt.handled()
                 self._finish(job)  # the caller's own timer has told it already, or will
                 return None
         scope = scope_of(envelope, job.deadline_at)
@@ -539,6 +549,8 @@ class Dispatcher:
             return _raise(error)
 
     def _end(self, job: Job, result: Any, error: BaseException | None, expired: bool) -> None:
+        if job.receipt is not None:
+            job.receipt.end(error)
         is_call = job.is_call
         if error is None and not is_call and self._unfinished > 1:  # the most frequent end
             self._unfinished -= 1

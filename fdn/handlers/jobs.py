@@ -7,6 +7,7 @@ import msgspec
 from fdn.context import Scope, new_span, new_trace, unpack_headers, unpack_trace
 from fdn.handlers.services import Method
 from fdn.handlers.stream_flow import StreamReceiver, StreamSender
+from fdn.messages.receipt import Receipt
 from fdn.runtime.data_plane import Origin, Ticket
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
@@ -30,6 +31,7 @@ class Job(msgspec.Struct, eq=False):  # made for every message: a plain class co
     ticket: Ticket
     deadline_at: float
     cancelled: bool = False  # of a call only: nobody waits for a cast, so nobody cancels one
+    receipt: Receipt | None = None  # of an at-least-once cast
 
 
 class CallJob(Job, eq=False):

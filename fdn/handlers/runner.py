@@ -11,12 +11,14 @@ from fdn.errors import may_have_run
 from fdn.exits import ends_task
 from fdn.handlers.jobs import STREAMED, CallJob, Job
 from fdn.handlers.request_items import RequestItems
+from fdn.handlers.reruns import run_with_retries
 from fdn.handlers.results import Results
 from fdn.handlers.services import Relay
 from fdn.handlers.stream_flow import StreamSender
 from fdn.messages.interceptors import Dispatch, Incoming, Interceptor, compose_dispatch
 from fdn.messages.payloads import encode
-from fdn.transports.wire.envelope import Envelope, MetaKey
+from fdn.messages.receipt import attempt_of
+from fdn.transports.wire.envelope import Envelope
 
 __all__ = ("Runner",)
 
@@ -43,7 +45,13 @@ class Runner:
         Raises:
             BadRequest: The body does not fit the handler.
         """
-        method, envelope = job.method, job.envelope
+        retries = job.method.service.retries
+        if retries and not job.is_call:
+            return run_with_retries(lambda envelope: self._run_once(job, envelope, scope), job.envelope, retries)
+        return self._run_once(job, job.envelope, scope)
+
+    def _run_once(self, job: Job, envelope: Envelope, scope: Scope) -> Coroutine[Any, Any, Any]:
+        method = job.method
         if method.relay is not None:
             return self._run_relay(job, method.relay, scope)
         arguments = method.signature.arguments(envelope.body)
@@ -63,6 +71,7 @@ class Runner:
 
     def context(self, caller: str, envelope: Envelope, scope: Scope) -> Context:
         """What a handler is told about its message."""
+        attempt = attempt_of(envelope.meta)
         return Context(
             node=self._node_name,
             caller=caller,
@@ -71,7 +80,8 @@ class Runner:
             span_id=scope.span_id.hex(),
             deadline_at=scope.deadline_at,
             headers=scope.headers or {},
-            redelivered=envelope.meta is not None and bool(envelope.meta.get(MetaKey.ATTEMPT)),
+            redelivered=attempt > 1,
+            attempt=attempt,
         )
 
     async def _run_job(

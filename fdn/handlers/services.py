@@ -15,6 +15,7 @@ from fdn.handlers.callees import callees_var
 from fdn.handlers.workers import Workers
 from fdn.messages.offers import Offer
 from fdn.messages.payloads import Signature, decoder_of, signature_of
+from fdn.messages.rerun_pauses import valid_retries
 
 __all__ = ("Method", "Relay", "Service", "idempotent", "valid_name")
 
@@ -122,8 +123,8 @@ class Method:
             )
         self.plain = self.is_coroutine and self.signature.context_name is None and not takes_stream
         single = self.signature.single
-        self.inline = not (self.is_coroutine or self.is_stream or service.executor is not None)
-        alone = self.plain or (self.inline and self.signature.context_name is None)
+        self.inline = not (self.is_coroutine or self.is_stream or service.executor is not None or service.retries)
+        alone = (self.plain and not service.retries) or (self.inline and self.signature.context_name is None)
         self.fast_decode = single.decode if single is not None and alone and relay is None else None
         self.decode_run: Callable[[Any], list[Any]] | None = None
         if self.fast_decode is not None and single is not None:
@@ -150,6 +151,7 @@ class Service:
         concurrency: How many `async def` calls (or threads' calls) run at once; further ones wait in the mailbox.
         mailbox_max: How many may wait beyond `concurrency`; further calls get `Overloaded`, casts are dropped.
         threads: Run plain `def` methods on this many threads, because they block; 0 runs them inline.
+        retries: How often the handler of a cast runs again after it has raised.
         relay: Does the jobs of `target`, a function, which then only stands for them.
         system: It is the node's own (`fdn.*`): every node has it, so nobody is told.
         yields: Another service of its name may take its place.
@@ -168,6 +170,7 @@ class Service:
         concurrency: int,
         mailbox_max: int,
         threads: int = 0,
+        retries: int = 0,
         relay: Relay | None = None,
         system: bool = False,
         yields: bool = False,
@@ -175,6 +178,7 @@ class Service:
         self.name = name if system else valid_name(name)
         self.system = system
         self.yields = yields
+        self.retries = valid_retries(retries, target)
         self.version = version
         self.capabilities = tuple(sorted(capabilities))
         self.concurrency = concurrency

@@ -247,6 +247,20 @@ class DeliverySettings:
     # The same in bytes of payload, a payload counted once for each node that it goes to.
     buffer_bytes_max: int = within(16 * _MIB, 1 * _KIB, 4 * _GIB)
 
+    # Copies that this node keeps between their ACK and their HANDLED. Past this limit the oldest copies for the slowest
+    # receiver are dropped, logged and counted; their messages are lost if that receiver dies.
+    unhandled_max: int = within(65536, 1, 10_000_000)
+
+    # Payload bytes of the copies that this node keeps between their ACK and their HANDLED.
+    unhandled_bytes_max: int = within(64 * _MIB, 1 * _KIB, 4 * _GIB)
+
+    # Seconds that an acknowledged, unhandled message waits for a new member when its group or service has none left.
+    member_wait_s: float = within(60.0, 0.0, 86_400.0)
+
+    # Receivers that one copy goes to, one after the other, before it is given up. This limit stops a message that
+    # crashes every receiver.
+    receivers_max: int = within(16, 1, 1000)
+
     # What a publisher that meets a full buffer gets, when it does not say itself: it waits, or Overloaded.
     when_full: str = one_of("wait", "refuse")
 

@@ -56,11 +56,11 @@ class EventVerbs(Assembly):
             subject: Tokens joined by dots: `orders.eu.created`.
             payload: As for `call`.
             delivery: `at_most_once`; `at_least_once`: kept here, and sent again, until every node that wants it
-                now has accepted it, or is dead, or the deadline has passed; `effectively_once`: and handed over there
+                now has handled it, or is dead, or the deadline has passed; `effectively_once`: and handed over there
                 once. It returns when it is kept. See docs/explanation/delivery.md for what that promises, and what not.
             causal: A label: handed over behind every event of the label that this node had been handed, or had
                 published, before. At least once.
-            confirm: Return only when all have accepted it. At least once.
+            confirm: Return only when all receivers have queued it. At least once.
             key: Events of one key arrive in the order of publishing; within a queue group they go to the same node, as
                 long as the group's nodes stay the same.
             priority: As for `cast`.
@@ -114,6 +114,7 @@ class EventVerbs(Assembly):
         queue_max: int | None = None,
         concurrency: int = 1,
         ordered_by: OrderedBy | None = None,
+        retries: int = 0,
         timeout: Duration | None = None,
     ) -> Subscription[Event[T]]: ...
 
@@ -129,6 +130,7 @@ class EventVerbs(Assembly):
         queue_max: int | None = None,
         concurrency: int = 1,
         ordered_by: OrderedBy | None = None,
+        retries: int = 0,
         timeout: Duration | None = None,
     ) -> Subscription[Event[T] | Gap]: ...
 
@@ -143,6 +145,7 @@ class EventVerbs(Assembly):
         queue_max: int | None = None,
         concurrency: int = 1,
         ordered_by: OrderedBy | None = None,
+        retries: int = 0,
         timeout: Duration | None = None,
     ) -> Subscription[Any]:
         """Get the events of a subject, or of all that match a pattern; `async for event in subscription`.
@@ -163,6 +166,7 @@ class EventVerbs(Assembly):
             ordered_by: Then those with the same key are still handled one after the other: the name of an attribute of
                 the payload (or of a key, where it is a map; or of one of several parameters), or a function of the
                 handler's arguments.
+            retries: How often a handler that raises runs again, after pauses that double from 0.1 s to 5 s.
             timeout: Seconds to wait for the members; None takes `events.subscribe_timeout_s`, 0 does not wait.
 
         Raises:
@@ -179,6 +183,7 @@ class EventVerbs(Assembly):
             queue_max=queue_max,
             concurrency=concurrency,
             ordered_by=ordered_by,
+            retries=retries,
             decoder=PLAIN if payload is None else decoder_for(payload),  # type: ignore[arg-type]
         )
         await self._events.announced(subscription, timeout)

@@ -37,6 +37,7 @@ class Kind(enum.IntEnum):
     RELAY = 19
     SENT = 20
     RUN = 21
+    HANDLED = 22
 
 
 class MetaKey(enum.IntEnum):

@@ -1,15 +1,15 @@
 """The driver of acknowledged delivery: the pure cores between links, subscriptions and services.
 
 What is published goes through `Sender` to the links of its nodes, one stream each, and stays there until it is
-acknowledged. For this node's own subscriptions there is no stream: nothing can be lost.
+acknowledged. `Redelivery` then keeps it until it is handled. This node's own subscriptions need no stream.
 """
 
 import asyncio
-import collections
+import contextlib
 import dataclasses
 import logging
 import random
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from fdn.context import inherited_meta, scope_var
@@ -18,23 +18,24 @@ from fdn.events.delivery.backoff import Backoff
 from fdn.events.delivery.causal import CausalPast
 from fdn.events.delivery.classes import Promise
 from fdn.events.delivery.frames import (
+    HANDLED,
+    QUERY,
     Dependency,
     MessageId,
     pack_causal,
     read_ack,
+    read_handled,
+    read_query,
 )
 from fdn.events.delivery.intake import Intake
 from fdn.events.delivery.pump import DeliveryPump
 from fdn.events.delivery.receiver import Outcome, Receiver, ReceiverStats
+from fdn.events.delivery.redelivery import Redelivery, RedeliveryStats
 from fdn.events.delivery.sender import (
     Consignment,
-    Effect,
-    GaveUp,
     Message,
-    Reroute,
     Sender,
     SenderStats,
-    Settled,
     Way,
 )
 from fdn.events.delivery.window import DedupWindow
@@ -46,9 +47,10 @@ from fdn.messages.directory import Directory
 from fdn.messages.payloads import arrive, encode
 from fdn.runtime.data_links import DataLinks
 from fdn.runtime.data_plane import NoTicket, Origin, Ticket
-from fdn.runtime.facts import DeliveryGivenUp, Fact
+from fdn.runtime.facts import Fact
 from fdn.runtime.pausing import pause
 from fdn.runtime.send_options import node_of_key
+from fdn.runtime.sessions import Session
 from fdn.runtime.view import View
 from fdn.settings import Settings
 from fdn.transports.channel import Channel
@@ -59,9 +61,8 @@ __all__ = ("Courier", "CourierStats")
 
 _log = logging.getLogger("fdn.messaging.delivery.courier")
 _EVENTS, _DATA = Channel.EVENTS.value, Channel.DATA.value
-_CHANNELS: Final = {_EVENTS: Channel.EVENTS, _DATA: Channel.DATA}
 _SEQUENCE_BITS: Final = 62
-_TRIED_MAX: Final = 16  # nodes that one copy may go to
+_HAND_OVER_S: Final = 1.0  # for the ACKs of the messages that a draining node passes on
 _LIVING: Final = ("alive", "suspect")
 _NO_TICKET: Final = NoTicket()
 
@@ -76,6 +77,7 @@ class CourierStats:
     malformed: int  # messages and ACKs that could not be read
     causal_past: int  # messages that what is sent now would name as its past, over all labels
     causal_forgotten: int  # of those, dropped because of a bound
+    redelivery: RedeliveryStats
 
 
 class _Kept:
@@ -121,7 +123,7 @@ class Courier:
         self._dispatcher = dispatcher
         self._events = events
         self._loop = loop
-        self._publish_fact = publish_fact
+        self._receivers_max = bounds.receivers_max
         self._here = here
         self._timeout_s = settings.calls.timeout_s
         self._body_bytes_max = settings.data.body_bytes_max
@@ -147,16 +149,29 @@ class Courier:
         )
         self._past_max = bounds.causal_past_max
         self._past = CausalPast(node, bounds.causal_labels_max, bounds.causal_past_max)
-        self._living: frozenset[str] = frozenset()
+        self._living: dict[str, int] = {}  # boot generations, by node
         self._sequence = rng.getrandbits(_SEQUENCE_BITS)
         self._clock: asyncio.TimerHandle | None = None
-        self.intake = Intake(self._receiver, self._past, dispatcher, events, loop, self._set_clock)
-        self._astray: dict[Consignment, asyncio.TimerHandle] = {}  # those that lost their node, and wait for room here
+        self._redelivery = Redelivery(
+            node,
+            self._sender,
+            self._pump,
+            self._backoff,
+            bounds,
+            loop,
+            members=self._members,
+            take_here=self._take_here,
+            publish_fact=publish_fact,
+            on_change=self._on_change,
+        )
+        self.intake = Intake(
+            self._receiver, self._past, dispatcher, events, loop, self._set_clock, self._redelivery.adopt, bounds
+        )
+        self._ledger = self.intake.ledger
         self._room: list[asyncio.Future[None]] = []
         self._idle: list[asyncio.Future[None]] = []
-        self._n_given_up_unflushed = 0
         self._n_malformed = 0  # ACKs
-        self._closed = False
+        self._closed = self._stopping = False
 
     # -- what is sent
 
@@ -184,7 +199,7 @@ class Courier:
         copies += (((node, _EVENTS), "") for node in route.nodes if node != self._node)
         groups_here = []
         for group in route.groups:
-            held = self._sender.holder(group.name, asked.key) if asked.key else None
+            held = self._redelivery.holder(group.name, asked.key) if asked.key else None
             if held is not None:
                 copies.append((held, group.name))
                 continue
@@ -222,10 +237,10 @@ class Courier:
         message, ends_at = await self._message(Kind.CAST, target, payload, asked, None)
         route = self._directory.route(target)
         message.to = route.to
-        held = self._sender.holder(target, asked.key) if asked.key else None
+        held = self._redelivery.holder(target, asked.key) if asked.key else None
         node = held[0] if held is not None else node_of_key(asked.key, route.nodes) if asked.key else route.next()
         if node == self._node:
-            if await self._cast_here(message, asked, ends_at):
+            if await self._cast_here(message, target, asked, ends_at):
                 return
             others = tuple(each for each in self._directory.route(target).nodes if each != self._node)
             if not others:
@@ -254,7 +269,7 @@ class Courier:
                 await self.drain()
         except TimeoutError:
             raise self._unacknowledged(self._sender.unacked_by()) from None
-        given_up, self._n_given_up_unflushed = self._n_given_up_unflushed, 0
+        given_up, self._redelivery.unflushed = self._redelivery.unflushed, 0
         return given_up
 
     # -- the data plane, and the node, call these
@@ -265,19 +280,36 @@ class Courier:
         if ack is None:
             self._n_malformed += 1
             return
-        for channel in (_EVENTS, _DATA):  # a stream has one name, and so one of the two
-            way = (origin.peer, channel)
-            self._carry_out(self._sender.on_ack(way, ack, self._loop.time()))
-            self._pump.send(way)
+        way = self._sender.way_of(origin.peer, ack.stream)
+        if way is not None:
+            assert isinstance(origin, Session)
+            hello = origin.hello
+            self._redelivery.on_ack(way, ack, hello.identity.incarnation[0] if HANDLED in hello.features else None)
+
+    def on_handled(self, session: Session, envelope: Envelope) -> None:
+        """A HANDLED came in from a node: a report, or a query."""
+        if envelope.to == QUERY and HANDLED in session.hello.features and (numbers := read_query(envelope.body)):
+            self._ledger.on_query(session, envelope.id, numbers)
+        elif not envelope.to and (report := read_handled(envelope.body)):
+            way = self._sender.way_of(session.peer, envelope.id)
+            if way is not None:
+                self._redelivery.on_handled(way, *report)
+        else:
+            self._n_malformed += 1
 
     def on_view(self, view: View) -> None:
         """The cluster has changed."""
         former = self._living
-        self._living = frozenset(node for node, member in view.members.items() if member.status in _LIVING)
-        for node in former - self._living:
+        self._living = {node: each.incarnation[0] for node, each in view.members.items() if each.status in _LIVING}
+        for node, generation in () if former == self._living else sorted(former.items() - self._living.items()):
+            self._ledger.on_gone(node, generation)
+            if node in self._living:
+                self._redelivery.on_restart(node, self._living[node])
+                continue
             member = view.members.get(node)
             reason = "it is forgotten" if member is None else f"{member.name} is {member.status}: {member.reason}"
             self._on_gone(node, reason)
+        self._redelivery.unpark()
 
     @property
     def unacked(self) -> int:
@@ -289,16 +321,38 @@ class Courier:
         while self._sender.unacked:
             await self._wait(self._idle)
 
+    async def hand_over(self, *, stopping: bool) -> None:
+        """End a drain: give back the unhandled messages that another node can take.
+
+        Args:
+            stopping: Also give back the messages that are being handled, and every message that its sender keeps.
+        """
+        self._stopping |= stopping
+        count, unacked = 0, self._sender.unacked
+        for receipt in self._ledger.receipts():
+            if receipt.group and (stopping or not receipt.begun):
+                members = self._members(receipt.envelope.kind, receipt.envelope.to, receipt.group)
+                receipt.revoked = any(node != self._node for node in members)
+                if receipt.revoked or (stopping and self._ledger.has_sender(receipt)):
+                    receipt.give_back()
+                    count += 1
+        if count:
+            _log.warning("the drain has ended: %d unhandled message(s) are given back", count, extra={"left": count})
+        self.intake.answer()
+        if self._sender.unacked > unacked:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_HAND_OVER_S):
+                    await self.drain()
+
     async def close(self) -> None:
         """Give up what is not acknowledged, and stop."""
         self._closed = True
         self.intake.close()
-        stops = "this node stops"
-        self._carry_out(self._sender.abandon(stops))
-        for consignment, timer in self._astray.items():
-            timer.cancel()
-            self._carry_out(self._sender.give_up(consignment, stops))
-        self._astray.clear()
+        self._redelivery.close()
+        if left := sum(not self._ledger.has_sender(receipt) for receipt in self._ledger.receipts()):
+            _log.warning(
+                "this node stops with %d unhandled message(s) that no other node keeps", left, extra={"left": left}
+            )
         if self._clock is not None:
             self._clock.cancel()
         await self._pump.close()
@@ -311,6 +365,7 @@ class Courier:
             malformed=self.intake.malformed + self._n_malformed,
             causal_past=len(self._past),
             causal_forgotten=self._past.forgotten,
+            redelivery=self._redelivery.stats(),
         )
 
     # -- taking over
@@ -328,8 +383,8 @@ class Courier:
         if type(body) is Parcel:
             body = body.copy()  # it may be sent again long after this returns, and must be the same then
         scope = scope_var.get()
-        deadline_at = 0.0 if scope is None else scope.deadline_at
-        ends_at = deadline_at or self._loop.time() + self._timeout_s
+        deadline_at = 0.0 if scope is None else scope.expires_at
+        ends_at = (0.0 if scope is None else scope.deadline_at) or self._loop.time() + self._timeout_s
         if self._sender.full:
             await self._wait_room(asked.refuse, ends_at)
         if asked.identified and identity is None:
@@ -454,100 +509,39 @@ class Courier:
     def _on_clock(self) -> None:
         self._clock = None
         now = self._loop.time()
-        self._carry_out(self._sender.on_time(now))
+        self._redelivery.carry_out(self._sender.on_time(now))
         self.intake.on_time(now)
         self._set_clock()
 
     # -- what comes of it
 
-    def _carry_out(self, effects: Iterable[Effect]) -> None:
-        given_up: collections.Counter[tuple[str, str]] = collections.Counter()
-        last: dict[tuple[str, str], str] = {}
-        queue = collections.deque(effects)
-        while queue:
-            effect = queue.popleft()
-            match effect:
-                case Reroute(consignments, reason):
-                    for consignment in consignments:
-                        queue.extend(self._reroute(consignment, reason))
-                case GaveUp(consignment, reason):
-                    about = (consignment.tried[-1] if consignment.tried else consignment.way[0], reason)
-                    given_up[about] += 1
-                    last[about] = consignment.message.to
-                case Settled(message):
-                    if message.waiter is not None and not message.waiter.done():
-                        message.waiter.set_result(None)
-        for (node, reason), count in given_up.items():
-            self._tell_given_up(node, last[node, reason], count, reason)
+    def _on_change(self) -> None:
+        self._set_clock()
         if self._room and not self._sender.full:
             _wake(self._room)
         if self._idle and not self._sender.unacked:
             _wake(self._idle)
 
-    def _reroute(self, consignment: Consignment, reason: str) -> list[Effect]:
-        """Find another member of the group, or another node that offers the target."""
-        if self._closed or len(consignment.tried) >= _TRIED_MAX:
-            return self._sender.give_up(consignment, reason)
-        message = consignment.message
-        held = self._sender.holder(consignment.group, message.key) if message.key else None
-        if held is not None:
-            self._sender.redirect(consignment, held)
-            self._pump.send(held)
-            return []
-        is_cast = message.kind == Kind.CAST
-        for node in self._others(consignment):
-            if node != self._node:
-                way = (node, _DATA if is_cast else _EVENTS)
-                self._sender.redirect(consignment, way)
-                self._pump.send(way)
-                return []
-            outcome = self._take_here(consignment)
-            if outcome is Outcome.ACCEPTED:
-                return self._sender.accepted_here(consignment)
-            if outcome is Outcome.FULL:
-                self._astray[consignment] = self._loop.call_later(
-                    self._backoff.pause(len(consignment.tried)), self._try_again, consignment, reason
-                )
-                return []
-            consignment.tried.append(node)
-        return self._sender.give_up(consignment, reason)
-
-    def _try_again(self, consignment: Consignment, reason: str) -> None:
-        """There was no room here; there may be now, or another node."""
-        del self._astray[consignment]
-        expires_at = consignment.message.deadline_at
-        if expires_at and self._loop.time() >= expires_at:
-            self._carry_out(self._sender.give_up(consignment, "its deadline has passed"))
-            return
-        self._carry_out([Reroute((consignment,), reason)])
-        if expires_at:
-            self._set_clock()  # which may have forgotten it meanwhile
-
-    def _others(self, consignment: Consignment) -> Iterable[str]:
-        message, last = consignment.message, consignment.tried[-1]
-        if message.kind == Kind.CAST:
-            try:
-                nodes: Sequence[str] = self._directory.route(consignment.group).nodes
-            except (NotFound, Unreachable):
-                nodes = ()
-        else:
-            groups = self._events.publisher.route(message.to).groups
-            nodes = next((group.nodes for group in groups if group.name == consignment.group), ())
-        fresh = [node for node in nodes if node not in consignment.tried]
-        again = [node for node in nodes if node in consignment.tried and node != last and node in self._living]
-        if message.key:
-            first = [node_of_key(message.key, fresh)] if fresh else []
-            return [*first, *(node for node in fresh if node not in first), *again]
-        start = message.size + len(consignment.tried) + consignment.number  # not always the same one
-        return [*fresh[start % len(fresh) :], *fresh[: start % len(fresh)], *again] if fresh else again
+    def _members(self, kind: int, to: str, group: str) -> Sequence[str]:
+        """The living nodes that serve the target of a cast, or that belong to the queue group of an event."""
+        try:
+            if kind == Kind.CAST:
+                nodes: Sequence[str] = self._directory.route(group).nodes
+            else:
+                nodes = next((each.nodes for each in self._events.publisher.route(to).groups if each.name == group), ())
+        except (BadRequest, NotFound, Unreachable):
+            return ()
+        return [node for node in nodes if (not self._stopping if node == self._node else node in self._living)]
 
     async def _give_group_here(self, message: Message, group: Group, asked: Promise) -> Message | None:
         """Hand it to a member on this node. Should that end before it has room, the message goes to another one: what
         is then to be acknowledged is returned.
         """
         publisher = self._events.publisher
-        for _ in range(_TRIED_MAX):
-            if await publisher.send_here(_event(message), False, (group,), message.deadline_at):
+        for _ in range(self._receivers_max):
+            if await publisher.send_here(
+                _event(message), False, (group,), message.deadline_at, self._ledger.issue_local
+            ):
                 return None
             left = next((each for each in publisher.route(message.to).groups if each.name == group.name), None)
             if left is None:
@@ -568,23 +562,31 @@ class Courier:
         message = consignment.message
         meta = {**message.meta, int(MetaKey.ATTEMPT): consignment.sends} if consignment.sends else message.meta
         if message.kind == Kind.CAST:
-            return self._take_cast(message, meta)
+            return self._take_cast(message, consignment.group, meta)
         if not self._is_new_here(message, consignment.group):
             return Outcome.ACCEPTED
-        event = Envelope(Kind.EVENT, message.to, 0, 0, meta or None, message.body)
-        taken = self._events.take_here(event, consignment.group, _Kept(), message.deadline_at)
-        return Outcome.ACCEPTED if taken else Outcome.REFUSED
+        event = Envelope(Kind.EVENT, message.to, 0, 0, {**meta, int(MetaKey.GROUPS): [consignment.group]}, message.body)
+        arrive(event)
+        receipt = self._ledger.issue_local(event, consignment.group, message.deadline_at)
+        outcome = self._events.take(event, self._node, _Kept(), message.deadline_at, receipt)
+        if outcome is not Outcome.ACCEPTED:
+            self._ledger.discard(receipt)
+        return outcome
 
-    def _take_cast(self, message: Message, meta: dict[int, Any]) -> Outcome:
+    def _take_cast(self, message: Message, target: str, meta: dict[int, Any]) -> Outcome:
         left_ms = max(1, int((message.deadline_at - self._loop.time()) * 1000)) if message.deadline_at else 0
-        envelope = Envelope(Kind.CAST, message.to, 0, left_ms, meta or None, message.body)
+        envelope = Envelope(Kind.CAST, message.to, 0, left_ms, meta, message.body)  # a meta avoids the fast path
         arrive(envelope)
-        return self._dispatcher.take(self._here, envelope, _NO_TICKET)
+        receipt = self._ledger.issue_local(envelope, target, message.deadline_at)
+        outcome = self._dispatcher.take(self._here, envelope, _NO_TICKET, receipt)
+        if outcome is not Outcome.ACCEPTED:
+            self._ledger.discard(receipt)
+        return outcome
 
-    async def _cast_here(self, message: Message, asked: Promise, ends_at: float) -> bool:
+    async def _cast_here(self, message: Message, target: str, asked: Promise, ends_at: float) -> bool:
         """Hand it to the service on this node, when that has room. False: it does not serve it any more."""
         tries = 0
-        while (outcome := self._take_cast(message, message.meta)) is Outcome.FULL:
+        while (outcome := self._take_cast(message, target, message.meta)) is Outcome.FULL:
             pause_s = self._backoff.pause(tries := tries + 1)
             if asked.refuse or self._loop.time() + pause_s >= ends_at:
                 raise Overloaded(
@@ -598,20 +600,8 @@ class Courier:
         self._past.on_gone(node)
         for channel in (_EVENTS, _DATA):
             self._pump.forget((node, channel))
-        self._carry_out(self._sender.on_gone(node, reason))
+        self._redelivery.on_gone(node, reason)
         self.intake.on_gone(node)
-
-    def _tell_given_up(self, node: str, to: str, count: int, reason: str) -> None:
-        self._n_given_up_unflushed += count
-        self._publish_fact(DeliveryGivenUp(self._loop.time(), node, to, count, reason))
-        _log.warning(
-            "gave up %d message(s) that node %s has not acknowledged, the last to %s: %s",
-            count,
-            node,
-            to,
-            reason,
-            extra={"peer": node, "target": to, "given_up": count},
-        )
 
 
 def _event(message: Message) -> Envelope:

@@ -1,24 +1,30 @@
 """What acknowledged delivery says on the wire: spec 0001, section 4.8. Reading trusts nothing that came in."""
 
-from collections.abc import Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
-from fdn.transports.wire.envelope import MetaKey
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = (
     "ACK_RANGES_MAX",
     "DEPENDENCIES_MAX",
+    "HANDLED",
+    "QUERY",
     "Ack",
     "Dependency",
     "MessageId",
     "Tag",
     "pack_ack",
     "pack_causal",
+    "pack_handled",
+    "pack_query",
     "read_ack",
     "read_causal",
+    "read_handled",
     "read_message_id",
+    "read_query",
     "read_tag",
 )
 
@@ -27,6 +33,12 @@ DEPENDENCIES_MAX: Final = 1024  # in one message
 _LABEL_CHARACTERS_MAX: Final = 256
 _NODE_CHARACTERS_MAX: Final = 256
 _NUMBER_MAX: Final = 2**63 - 1
+HANDLED: Final = "handled"  # the feature of peers that send and understand HANDLED
+QUERY: Final = "query"  # `to` of a HANDLED that asks for a report
+_HANDLED_MAX: Final = 2048  # numbers in one array of a HANDLED
+_Numbers = Annotated[list[int], msgspec.Meta(max_length=_HANDLED_MAX)]
+_handled_decoder = msgspec.msgpack.Decoder(tuple[_Numbers, _Numbers])
+_query_decoder: "msgspec.msgpack.Decoder[list[int]]" = msgspec.msgpack.Decoder(_Numbers)
 _ack_decoder = msgspec.msgpack.Decoder(tuple[int, list[tuple[int, int]], list[int]])
 
 
@@ -152,3 +164,35 @@ def read_ack(stream: int, body: Any) -> Ack | None:
     if len(ranges) > ACK_RANGES_MAX or len(refused) > ACK_RANGES_MAX or any(last < first for first, last in ranges):
         return None
     return Ack(stream, upto, ranges, refused)
+
+
+def pack_handled(stream: int, handled: Sequence[int], returned: Sequence[int]) -> Iterator[Envelope]:
+    """The HANDLED messages that report these numbers of a stream."""
+    for at in range(0, max(len(handled), len(returned)), _HANDLED_MAX):
+        yield _handled("", stream, (handled[at : at + _HANDLED_MAX], returned[at : at + _HANDLED_MAX]))
+
+
+def pack_query(stream: int, numbers: Sequence[int]) -> Iterator[Envelope]:
+    """The HANDLED messages that ask about these numbers of a stream."""
+    for at in range(0, len(numbers), _HANDLED_MAX):
+        yield _handled(QUERY, stream, numbers[at : at + _HANDLED_MAX])
+
+
+def read_handled(body: Any) -> tuple[list[int], list[int]] | None:
+    """The handled and the returned numbers of a report; None if the body is malformed."""
+    try:
+        return _handled_decoder.decode(body)
+    except (ValueError, TypeError, RecursionError):
+        return None
+
+
+def read_query(body: Any) -> list[int] | None:
+    """The numbers of a query; None if the body is malformed."""
+    try:
+        return _query_decoder.decode(body)
+    except (ValueError, TypeError, RecursionError):
+        return None
+
+
+def _handled(to: str, stream: int, body: object) -> Envelope:
+    return Envelope(Kind.HANDLED, to, stream, 0, None, msgspec.Raw(msgspec.msgpack.encode(body)))

@@ -1,6 +1,6 @@
 """What comes in and wants an ACK: on to the subscriptions and services here, and acknowledged when they have it.
 
-One ACK a stream answers for all of a loop pass.
+One ACK and one HANDLED per stream answer for all messages of a loop pass.
 """
 
 import asyncio
@@ -9,13 +9,17 @@ from collections.abc import Callable, Iterable
 
 from fdn.errors import Error
 from fdn.events.delivery.causal import CausalPast
-from fdn.events.delivery.frames import pack_ack, read_causal, read_message_id, read_tag
+from fdn.events.delivery.frames import HANDLED, pack_ack, read_causal, read_message_id, read_tag
+from fdn.events.delivery.ledger import HandlingLedger
 from fdn.events.delivery.receiver import Arrival, Outcome, Receiver
 from fdn.events.service import Events
 from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.payloads import encode
+from fdn.messages.receipt import Receipt
 from fdn.runtime.data_plane import Origin, Ticket
-from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.runtime.sessions import Session
+from fdn.settings import DeliverySettings
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = ("Intake",)
 
@@ -23,9 +27,12 @@ __all__ = ("Intake",)
 class _Incoming:
     """A message on its way in."""
 
-    __slots__ = ("deadline_at", "envelope", "handed", "holds", "label", "origin", "ticket")
+    __slots__ = ("deadline_at", "envelope", "handed", "holds", "label", "origin", "stream", "ticket")
 
-    def __init__(self, origin: Origin, envelope: Envelope, ticket: Ticket, deadline_at: float, label: str) -> None:
+    def __init__(
+        self, origin: Origin, envelope: Envelope, ticket: Ticket, deadline_at: float, label: str, stream: int
+    ) -> None:
+        self.stream = stream
         self.origin = origin
         self.envelope = envelope
         self.ticket = ticket
@@ -41,8 +48,10 @@ class Intake:
     Args:
         past: Learns what was delivered under each causal label.
         on_held: Called when a message has to wait for its causes, so that `on_time` comes in time.
+        on_orphans: Called with messages that were given back and that no other node keeps.
 
     Attributes:
+        ledger: Tracks the queued messages until they are handled.
         object_to: Why what a peer has sent must not be handled; None if it may. Without it everything may.
         expired: Messages whose deadline had passed.
         malformed: Those that could not be read.
@@ -56,7 +65,11 @@ class Intake:
         events: Events,
         loop: asyncio.AbstractEventLoop,
         on_held: Callable[[], None],
+        on_orphans: Callable[[list[Receipt]], None],
+        settings: DeliverySettings,
     ) -> None:
+        self.ledger = HandlingLedger(settings.streams_max, settings.window_max, self._answer_soon, self._on_returned)
+        self._on_orphans = on_orphans
         self._receiver = receiver
         self._past = past
         self._dispatcher = dispatcher
@@ -79,7 +92,7 @@ class Intake:
             return
         label, past = read_causal(meta) or ("", ())
         deadline_at = self._loop.time() + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0
-        item = _Incoming(origin, envelope, ticket, deadline_at, label)
+        item = _Incoming(origin, envelope, ticket, deadline_at, label, tag.stream)
         peer = origin.peer
         self._answers[peer, tag.stream] = origin
         ready = self._receiver.on_message(peer, tag, envelope.id, item, self._loop.time(), read_message_id(meta), past)
@@ -98,8 +111,23 @@ class Intake:
         """Nothing more comes from this node, and nobody waits for what it would have sent."""
         self._hand_over(self._receiver.on_gone(node))
 
+    def answer(self) -> None:
+        """Send the ACKs that are due, and then the HANDLED messages."""
+        if self._closed:
+            return
+        self._is_acknowledging = False
+        answers, self._answers = self._answers, {}
+        for peer, ack in self._receiver.take_acks():
+            origin = answers.get((peer, ack.stream))
+            if origin is not None:  # else it is acknowledged when it comes again
+                stream, body = pack_ack(ack)
+                origin.answer(Envelope(Kind.ACK, "", stream, 0, None, encode(body)))
+        if orphans := self.ledger.report():
+            self._on_orphans(orphans)
+
     def close(self) -> None:
-        """Take nothing more."""
+        """Send the answers that are due, and take nothing more."""
+        self.answer()
         self._closed = True
 
     def _hand_over(self, ready: Iterable[Arrival]) -> None:
@@ -117,27 +145,48 @@ class Intake:
         for dropped in self._receiver.take_dropped():
             if dropped.holds:
                 dropped.ticket.release()
-        if self._answers and not self._is_acknowledging:
-            self._is_acknowledging = True
-            self._loop.call_soon(self._acknowledge)
+            settled = self._receiver.is_settled(dropped.origin.peer, dropped.stream, dropped.envelope.id)
+            if settled and (receipt := self._receipt(dropped)) is not None:
+                receipt.handled()  # a duplicate
+        if self._answers:
+            self._answer_soon()
 
     def _take(self, item: _Incoming) -> Outcome:
         item.handed = True
+        receipt = self._receipt(item)
         if item.deadline_at and self._loop.time() >= item.deadline_at:
             self.expired += 1
+            if receipt is not None:
+                receipt.handled()
             return Outcome.ACCEPTED
         if self.object_to is not None and self.object_to(item.origin, item.envelope) is not None:
-            return Outcome.REFUSED
-        if item.envelope.kind == Kind.CAST:
-            return self._dispatcher.take(item.origin, item.envelope, item.ticket)
-        return self._events.take(item.envelope, item.origin.peer, item.ticket, item.deadline_at)
+            outcome = Outcome.REFUSED
+        elif item.envelope.kind == Kind.CAST:
+            outcome = self._dispatcher.take(item.origin, item.envelope, item.ticket, receipt)
+        else:
+            outcome = self._events.take(item.envelope, item.origin.peer, item.ticket, item.deadline_at, receipt)
+        if receipt is not None and outcome is not Outcome.ACCEPTED:
+            self.ledger.discard(receipt)
+        return outcome
 
-    def _acknowledge(self) -> None:
-        """Once for all of a loop pass."""
-        self._is_acknowledging = False
-        answers, self._answers = self._answers, {}
-        for peer, ack in self._receiver.take_acks():
-            origin = answers.get((peer, ack.stream))
-            if origin is not None:  # else it is acknowledged when it comes again
-                stream, body = pack_ack(ack)
-                origin.answer(Envelope(Kind.ACK, "", stream, 0, None, encode(body)))
+    def _receipt(self, item: _Incoming) -> Receipt | None:
+        """Issue a receipt, if the sender understands HANDLED."""
+        session, envelope = item.origin, item.envelope
+        if not isinstance(session, Session) or HANDLED not in session.hello.features:
+            return None
+        match (envelope.meta or {}).get(MetaKey.GROUPS):
+            case [str(group)]:
+                pass
+            case _:
+                group = envelope.to if envelope.kind == Kind.CAST else ""
+        return self.ledger.issue(session, item.stream, envelope, group, item.deadline_at)
+
+    def _on_returned(self, receipt: Receipt) -> None:
+        identity = read_message_id(receipt.envelope.meta or {})
+        if identity is not None:
+            self._receiver.forget_identity(identity)
+
+    def _answer_soon(self) -> None:
+        if not self._is_acknowledging and not self._closed:
+            self._is_acknowledging = True
+            self._loop.call_soon(self.answer)

@@ -5,21 +5,19 @@ is not acknowledged, one timer.
 """
 
 import asyncio
-from typing import Final
+from collections.abc import Iterable
 
 from fdn.errors import Unreachable
 from fdn.events.delivery.backoff import Backoff
+from fdn.events.delivery.consignment import CHANNELS
 from fdn.events.delivery.sender import Sender, Transmission, Way
 from fdn.runtime.data_links import DataLinks
 from fdn.runtime.link import Link
 from fdn.runtime.pausing import pause
-from fdn.transports.channel import Channel
 from fdn.transports.transport import Connection
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = ("DeliveryPump",)
-
-_CHANNELS: Final = {channel.value: channel for channel in (Channel.EVENTS, Channel.DATA)}
 
 
 class DeliveryPump:
@@ -80,6 +78,13 @@ class DeliveryPump:
         else:
             self._set_timer(way, self._sender.next_deadline(way))
 
+    def send_exempt(self, way: Way, envelopes: Iterable[Envelope]) -> None:
+        """Send envelopes that need no credit and may be lost."""
+        link = self._link(way)
+        if link is not None:
+            for envelope in envelopes:
+                link.send_exempt(envelope)
+
     def forget(self, way: Way) -> None:
         """The node is gone."""
         self._connections.pop(way, None)
@@ -103,7 +108,7 @@ class DeliveryPump:
         try:
             while self._sender.has_due(way, self._loop.time()):
                 try:
-                    link = self._data_links.link(way[0], _CHANNELS[way[1]])
+                    link = self._data_links.link(way[0], CHANNELS[way[1]])
                     connection = await link.wait_open()
                     await connection.wait_room()
                 except Unreachable:
@@ -121,7 +126,7 @@ class DeliveryPump:
 
     def _link(self, way: Way) -> Link | None:
         try:
-            return self._data_links.link(way[0], _CHANNELS[way[1]])
+            return self._data_links.link(way[0], CHANNELS[way[1]])
         except Unreachable:
             return None
 
@@ -149,6 +154,6 @@ def _envelope(transmission: Transmission) -> Envelope:
     meta = {**message.meta, int(MetaKey.DELIVERY): transmission.tag}
     if consignment.sends > 1:
         meta[int(MetaKey.ATTEMPT)] = consignment.sends - 1
-    if consignment.group and message.kind == Kind.EVENT:
+    if consignment.group and (message.kind == Kind.EVENT or consignment.group != message.to):
         meta[int(MetaKey.GROUPS)] = [consignment.group]
     return Envelope(message.kind, message.to, consignment.number, 0, meta, message.body)

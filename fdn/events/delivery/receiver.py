@@ -237,6 +237,15 @@ class Receiver:
         self._dedup.add(identity)
         return True
 
+    def forget_identity(self, identity: MessageId) -> None:
+        """Accept this message again: it was given back unhandled."""
+        self._dedup.discard(identity)
+
+    def is_settled(self, peer: str, stream: int, number: int) -> bool:
+        """Whether the ACKs of a stream cover this number."""
+        inbound = self._streams.get((peer, stream))
+        return inbound is not None and inbound.progress.has(number)
+
     def stats(self) -> ReceiverStats:
         return ReceiverStats(
             accepted=self._accepted,

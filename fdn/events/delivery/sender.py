@@ -19,11 +19,12 @@ import dataclasses
 import heapq
 import itertools
 import random
-from collections.abc import Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypeAlias
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final, NamedTuple, TypeAlias
 
 from fdn.events.delivery.backoff import Backoff
-from fdn.events.delivery.frames import Ack, MessageId, Tag
+from fdn.events.delivery.consignment import CHANNELS, Consignment, Message, Way
+from fdn.events.delivery.frames import Ack, Tag
 
 __all__ = (
     "Consignment",
@@ -38,110 +39,7 @@ __all__ = (
     "Way",
 )
 
-Way: TypeAlias = tuple[str, str]  # node id and channel
 _STREAM_BITS: Final = 62
-_ENVELOPE_BYTES: Final = 64  # what a message weighs beside its payload, for the bound only
-
-
-class Message:
-    """One message.
-
-    Attributes:
-        kind: Of envelope.
-        to: Subject, or target.
-        meta: What its envelopes have in common.
-        body: The payload, encoded.
-        deadline_at: When nobody wants it any more, or 0.0.
-        key: Messages of one key stay in order; empty for none.
-        identity: For effectively once; else None.
-        priority: Higher leaves first.
-        copies: How many were made, redelivered ones not counted again.
-        open: Copies that are neither acknowledged nor given up.
-        unconfirmed: Node ids of those that were given up, as far as they are known, and why.
-        waiter: The driver's.
-    """
-
-    __slots__ = (
-        "body",
-        "copies",
-        "deadline_at",
-        "identity",
-        "key",
-        "kind",
-        "meta",
-        "open",
-        "priority",
-        "size",
-        "to",
-        "unconfirmed",
-        "waiter",
-    )
-
-    def __init__(
-        self,
-        kind: int,
-        to: str,
-        meta: dict[int, Any],
-        body: Any,
-        *,
-        deadline_at: float = 0.0,
-        key: str | bytes = "",
-        identity: MessageId | None = None,
-        priority: int = 0,
-    ) -> None:
-        self.kind = kind
-        self.to = to
-        self.meta = meta
-        self.body = body
-        self.size = _ENVELOPE_BYTES + (0 if body is None else len(body))
-        self.deadline_at = deadline_at
-        self.key = key
-        self.identity = identity
-        self.priority = priority
-        self.copies = self.open = 0
-        self.unconfirmed: list[tuple[str, str]] = []
-        self.waiter: Any = None
-
-    def copy(self) -> "Message":
-        """The same for others, to be submitted by itself."""
-        return Message(
-            self.kind,
-            self.to,
-            self.meta,
-            self.body,
-            deadline_at=self.deadline_at,
-            key=self.key,
-            identity=self.identity,
-            priority=self.priority,
-        )
-
-
-class Consignment:
-    """One copy of a message.
-
-    Attributes:
-        message: The message.
-        way: Where it goes now.
-        group: The queue group, or the target of a cast, one member of which it is for; empty if it is for that node.
-        number: In the stream to that node.
-        previous: The number before it with the same key, or 0.
-        sends: How often it was sent on any way.
-        tried: The nodes that it went to before.
-    """
-
-    __slots__ = ("due", "group", "message", "number", "previous", "resend_at", "sends", "sent_at", "tried", "way")
-
-    def __init__(self, message: Message, way: Way, group: str) -> None:
-        self.message = message
-        self.way = way
-        self.group = group
-        self.number = 0
-        self.previous = 0
-        self.sends = 0
-        self.tried: list[str] = []
-        self.due = True  # to be sent as soon as there is room
-        self.sent_at = 0.0
-        self.resend_at = 0.0
 
 
 class Reroute(NamedTuple):
@@ -294,13 +192,47 @@ class Sender:
         """One that lost its node was accepted on this one."""
         self._redelivered += 1
         self._acked += 1
-        return self._close(consignment)
+        return self.release(consignment)
 
     def give_up(self, consignment: Consignment, reason: str) -> list[Effect]:
         """Nobody is left for one that lost its node."""
-        self._given_up += 1
+        self._given_up += not consignment.was_queued
         consignment.message.unconfirmed.append((consignment.tried[-1] if consignment.tried else "", reason))
-        return [GaveUp(consignment, reason), *self._close(consignment)]
+        return [GaveUp(consignment, reason), *self.release(consignment)]
+
+    def release(self, consignment: Consignment) -> list[Effect]:
+        """Stop counting a copy that is in no stream."""
+        message = consignment.message
+        self._unacked -= 1
+        self._bytes -= message.size
+        self._weigh()
+        message.open -= 1
+        return [] if message.open else [Settled(message)]
+
+    def readmit(self, copies: Iterable[Consignment], reason: str) -> list[Effect]:
+        """Take back acknowledged copies that lost their receiver. The buffer admits them even if it is full."""
+        effects: list[Effect] = []
+        for old in copies:
+            new = Consignment(old.message.copy(), old.way, old.group)  # `confirm` counts only the first ACK
+            new.message.copies = new.message.open = 1
+            new.number, new.sends, new.parked_until, new.was_queued = old.number, old.sends, old.parked_until, True
+            new.tried = old.tried if old.parked_until else [*old.tried, old.way[0]]
+            self._unacked += 1
+            self._bytes += new.message.size
+            effects += [Reroute((new,), reason)] if new.group else self.give_up(new, reason)
+        self._weigh()
+        return effects
+
+    def recall_keys(self, way: Way, returned: Iterable[Consignment], reason: str) -> list[Effect]:
+        """Reroute the open copies that share group and key with returned copies, to keep their order."""
+        keys = {(each.group, each.message.key) for each in returned if each.group and each.message.key}
+        open_ = self._streams[way].open.values() if keys else ()
+        return self._reroute({each: None for each in open_ if (each.group, each.message.key) in keys}, reason)
+
+    def way_of(self, node: str, stream: int) -> Way | None:
+        """The way that carries this stream to a node; None for an unknown stream."""
+        ways = ((node, channel) for channel in CHANNELS)
+        return next((way for way in ways if way in self._streams and self._streams[way].stream == stream), None)
 
     # -- sending
 
@@ -384,7 +316,7 @@ class Sender:
             self._expired += 1
             reason = "its deadline has passed"
             consignment.message.unconfirmed.append((consignment.way[0], reason))
-            effects += [GaveUp(consignment, reason), *self._close(consignment)]
+            effects += [GaveUp(consignment, reason), *self.release(consignment)]
         return effects
 
     def on_open(self, way: Way) -> None:
@@ -398,8 +330,8 @@ class Sender:
         outbound.again.clear()
         outbound.resends.clear()
 
-    def on_ack(self, way: Way, ack: Ack, now: float) -> list[Effect]:
-        """An acknowledgement came from a node. One of another stream is late, and of no use."""
+    def on_ack(self, way: Way, ack: Ack, now: float, keep: Callable[[Consignment], None] | None = None) -> list[Effect]:
+        """Process an ACK, and pass each accepted copy to `keep`. An ACK of another stream is ignored."""
         outbound = self._streams.get(way)
         if outbound is None or outbound.stream != ack.stream:
             return []
@@ -418,7 +350,9 @@ class Sender:
                 newest = consignment = outbound.open[number]
                 self._leave(consignment)
                 self._acked += 1
-                effects += self._close(consignment)
+                if keep is not None:
+                    keep(consignment)
+                effects += self.release(consignment)
         if newest is not None and newest.sends == 1:  # of one sent again nobody knows which time is meant (Karn)
             outbound.on_round_trip(now - newest.sent_at)
         return effects
@@ -582,14 +516,6 @@ class Sender:
     def _is_open(self, consignment: Consignment) -> bool:
         outbound = self._streams.get(consignment.way)
         return outbound is not None and outbound.open.get(consignment.number) is consignment
-
-    def _close(self, consignment: Consignment) -> list[Effect]:
-        message = consignment.message
-        self._unacked -= 1
-        self._bytes -= message.size
-        self._weigh()
-        message.open -= 1
-        return [] if message.open else [Settled(message)]
 
     def _weigh(self) -> None:
         self.full = self._unacked >= self._copies_max or self._bytes >= self._bytes_max

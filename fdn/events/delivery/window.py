@@ -4,12 +4,13 @@ A stream is numbered without gaps, so what was accepted is one number and the fe
 The messages of an origin come to a node over several ways and with gaps; of those the last so many are remembered.
 """
 
+import bisect
 import collections
 from typing import Final
 
 from fdn.events.delivery.frames import ACK_RANGES_MAX, MessageId
 
-__all__ = ("DedupWindow", "Progress")
+__all__ = ("DedupWindow", "NumberRanges", "Progress")
 
 _FIRST: Final = 1
 
@@ -65,6 +66,33 @@ class Progress:
             above.remove(self.upto)
 
 
+class NumberRanges:
+    """A set of numbers, stored as at most `ranges_max` ranges. The lowest range is forgotten first."""
+
+    __slots__ = ("_bounds", "_ranges_max")
+
+    def __init__(self, ranges_max: int) -> None:
+        self._ranges_max = ranges_max
+        self._bounds: list[int] = []  # start and stop of each half-open range, ascending
+
+    def __contains__(self, number: int) -> bool:
+        return bisect.bisect_right(self._bounds, number) % 2 == 1
+
+    def add(self, number: int) -> None:
+        """Add a number, and merge the ranges that it joins."""
+        bounds = self._bounds
+        if bounds and bounds[-1] == number:
+            bounds[-1] += 1
+        elif number not in self:
+            for bound in (number, number + 1):
+                index = bisect.bisect_left(bounds, bound)
+                if bounds[index : index + 1] == [bound]:
+                    del bounds[index]
+                else:
+                    bounds.insert(index, bound)
+            del bounds[: -2 * self._ranges_max]
+
+
 class DedupWindow:
     """The messages that were accepted here, by origin and sequence: the last `messages_max` of the last `origins_max`.
 
@@ -91,6 +119,11 @@ class DedupWindow:
         seen[message] = None
         if len(seen) > self._messages_max:
             seen.popitem(last=False)
+
+    def discard(self, message: MessageId) -> None:
+        """Forget a message, so that it can be accepted again."""
+        if self.has(message):
+            del self._seen[message.origin][message]
 
     def __len__(self) -> int:
         return sum(len(seen) for seen in self._seen.values())

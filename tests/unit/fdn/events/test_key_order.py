@@ -25,7 +25,7 @@ def test_what_is_held_back_is_bounded_and_can_be_dropped():
     assert not order.full
     order.hold("a", 2)
     assert order.full
-    assert order.clear() == 2
+    assert len(order.clear()) == 2
     assert not order.full
     assert order.done("a") is None
 

@@ -324,11 +324,11 @@ async def test_what_finds_no_room_after_its_node_has_died_is_given_up_at_its_dea
             await asyncio.sleep(0.1)  # one is handled, one waits
         world.kill(second)
         await asyncio.sleep(50)
-        assert first._courier.unacked == 1
+        assert first._courier.unacked == 2  # the dead node has not finished cast 0, which has no deadline
         await asyncio.sleep(20)
-        assert first._courier.unacked == 0
-        assert await first.flush() == 1
+        assert first._courier.unacked == 1
         go.set()
+        assert await first.flush() == 1
 
 
 @virtual

@@ -1,0 +1,56 @@
+"""The at-least-once events that a node has sent to one subscription of a client, until the client has handled them."""
+
+import asyncio
+import collections
+
+import msgspec
+
+from fdn.errors import Overloaded
+from fdn.messages.receipt import Receipt
+from fdn.messages.reporting import FailureLog
+from fdn.settings import DeliverySettings
+
+__all__ = ("ClientReceipts",)
+
+_decode_number = msgspec.msgpack.Decoder(int).decode
+
+
+class ClientReceipts:
+    """Numbers the events from 1, and holds their receipts within the limits for unhandled copies."""
+
+    def __init__(self, client: str, settings: DeliverySettings, loop: asyncio.AbstractEventLoop) -> None:
+        self._client = client
+        self._settings = settings
+        self._receipts: collections.deque[Receipt] = collections.deque()
+        self._ended = self._size = 0
+        self._log = FailureLog(loop, "%d event(s) for client %s cannot be redelivered: %s")
+
+    def add(self, receipt: Receipt) -> int:
+        """Hold a receipt, and return the number of its event."""
+        self._receipts.append(receipt)
+        self._size += len(receipt.envelope.body)
+        while len(self._receipts) > self._settings.unhandled_max or self._size > self._settings.unhandled_bytes_max:
+            self._pop().handled()
+            hint = "add subscribers, or raise delivery.unhandled_max and delivery.unhandled_bytes_max"
+            self._log.report(self._client, Overloaded("the client has too many unhandled events", hint=hint))
+        return self._ended + len(self._receipts)
+
+    def on_handled(self, body: msgspec.Raw) -> None:
+        """End the receipts up to the number in the body of a HANDLED. A malformed body is ignored."""
+        try:
+            upto = _decode_number(body)
+        except (ValueError, TypeError):
+            return
+        while self._receipts and self._ended < upto:
+            self._pop().handled()
+
+    def give_back(self) -> None:
+        """Give all events back, because the subscription has ended."""
+        while self._receipts:
+            self._pop().give_back()
+
+    def _pop(self) -> Receipt:
+        receipt = self._receipts.popleft()
+        self._ended += 1
+        self._size -= len(receipt.envelope.body)
+        return receipt

@@ -1,0 +1,141 @@
+"""The receiver's record of at-least-once messages: which are still queued or running, and which are handled.
+
+The ledger reports to senders in HANDLED messages and answers their queries (spec 0001, section 4.8). It reports a
+number that it does not know as returned. Forgetting therefore causes a duplicate, never a loss.
+"""
+
+import collections
+from collections.abc import Callable, Iterable
+
+from fdn.events.delivery.frames import pack_handled
+from fdn.events.delivery.window import NumberRanges
+from fdn.messages.receipt import Receipt
+from fdn.runtime.sessions import Session
+from fdn.transports.wire.envelope import Envelope
+
+__all__ = ("HandlingLedger",)
+
+
+class _Account:
+    """The messages of one sender's stream.
+
+    Attributes:
+        session: Reaches the sender; None while the sender is dead or has left.
+        handled_unsent: Handled numbers for the next report.
+        returned_unsent: Returned numbers for the next report.
+    """
+
+    __slots__ = ("handled", "handled_unsent", "pending", "returned_unsent", "session", "stream")
+
+    def __init__(self, stream: int, ranges_max: int) -> None:
+        self.stream = stream
+        self.session: Session | None = None
+        self.pending: set[int] = set()
+        self.handled = NumberRanges(ranges_max)
+        self.handled_unsent: list[int] = []
+        self.returned_unsent: list[int] = []
+
+
+class HandlingLedger:
+    """Issues receipts, and collects their ends for `report`. The queues of the handlers bound the open receipts.
+
+    Args:
+        streams_max: Number of streams remembered; the least recently used stream is forgotten first.
+        ranges_max: Ranges of handled numbers remembered per stream.
+        on_news: Called when `report` has something to send.
+        on_returned: Called with each receipt that is given back.
+    """
+
+    def __init__(
+        self, streams_max: int, ranges_max: int, on_news: Callable[[], None], on_returned: Callable[[Receipt], None]
+    ) -> None:
+        self._streams_max = streams_max
+        self._ranges_max = ranges_max
+        self._on_news = on_news
+        self._on_returned = on_returned
+        self._accounts: collections.OrderedDict[tuple[str, int], _Account] = collections.OrderedDict()
+        self._open: dict[Receipt, _Account | None] = {}
+        self._changed: dict[_Account, None] = {}
+        self._orphans: list[Receipt] = []
+
+    def issue(self, session: Session, stream: int, envelope: Envelope, group: str, deadline_at: float) -> Receipt:
+        """Make the receipt of a message from another node."""
+        receipt = Receipt(envelope, group, deadline_at, self._on_end)
+        account = self._open[receipt] = self._account(session, stream)
+        account.pending.add(envelope.id)
+        return receipt
+
+    def issue_local(self, envelope: Envelope, group: str, deadline_at: float) -> Receipt:
+        """Make the receipt of a message that this node sends to itself."""
+        receipt = Receipt(envelope, group, deadline_at, self._on_end)
+        self._open[receipt] = None
+        return receipt
+
+    def discard(self, receipt: Receipt) -> None:
+        """Forget the receipt of a message that was not queued."""
+        account = self._open.pop(receipt)
+        if account is not None:
+            account.pending.discard(receipt.envelope.id)
+
+    def receipts(self) -> list[Receipt]:
+        """The open receipts, oldest first."""
+        return list(self._open)
+
+    def has_sender(self, receipt: Receipt) -> bool:
+        """Whether another node keeps a copy of the message of an open receipt."""
+        account = self._open[receipt]
+        return account is not None and account.session is not None
+
+    def on_query(self, session: Session, stream: int, numbers: Iterable[int]) -> None:
+        """Report again each of these numbers that is not queued or running."""
+        account = self._account(session, stream)
+        for number in numbers:
+            if number in account.handled:
+                account.handled_unsent.append(number)
+            elif number not in account.pending:
+                account.returned_unsent.append(number)
+        self._changed[account] = None
+        self._on_news()
+
+    def on_gone(self, node: str, generation: int) -> None:
+        """Note that a sender has ended, in all boot generations up to `generation`."""
+        for (peer, _), account in self._accounts.items():
+            if peer == node and account.session and account.session.hello.identity.incarnation[0] <= generation:
+                account.session = None
+
+    def report(self) -> list[Receipt]:
+        """Send the HANDLED messages that are due. Returns the returned messages that no other node keeps."""
+        changed, self._changed = self._changed, {}
+        for account in changed:
+            if account.session is not None:
+                for envelope in pack_handled(account.stream, account.handled_unsent, sorted(account.returned_unsent)):
+                    account.session.answer(envelope)
+            account.handled_unsent, account.returned_unsent = [], []
+        orphans, self._orphans = self._orphans, []
+        return orphans
+
+    def _account(self, session: Session, stream: int) -> _Account:
+        key = (session.peer, stream)
+        account = self._accounts.get(key)
+        if account is None:
+            account = self._accounts[key] = _Account(stream, self._ranges_max)
+            if len(self._accounts) > self._streams_max:
+                self._accounts.popitem(last=False)
+        self._accounts.move_to_end(key)
+        account.session = session
+        return account
+
+    def _on_end(self, receipt: Receipt, handled: bool) -> None:
+        if not handled:
+            self._on_returned(receipt)
+            if not self.has_sender(receipt):
+                self._orphans.append(receipt)
+        account = self._open.pop(receipt)
+        if account is not None:
+            number = receipt.envelope.id
+            account.pending.discard(number)
+            if handled:
+                account.handled.add(number)
+            (account.handled_unsent if handled else account.returned_unsent).append(number)
+            self._changed[account] = None
+        self._on_news()

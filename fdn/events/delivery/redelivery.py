@@ -1,0 +1,310 @@
+"""Redelivery: keeps each copy until it is handled, and finds another member for a copy that lost its receiver.
+
+A copy loses its receiver when that node dies, restarts, leaves, refuses the copy, or gives it back.
+"""
+
+import asyncio
+import collections
+import dataclasses
+import functools
+import logging
+import math
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final
+
+from fdn.events.delivery.backoff import Backoff
+from fdn.events.delivery.consignment import CHANNELS, Consignment, Message, Way, way_to
+from fdn.events.delivery.frames import Ack, pack_query, read_message_id
+from fdn.events.delivery.pump import DeliveryPump
+from fdn.events.delivery.sender import Effect, GaveUp, Reroute, Sender, Settled
+from fdn.events.delivery.unhandled import UnhandledCopies
+from fdn.messages.outcome import Outcome
+from fdn.messages.receipt import Receipt, attempt_of
+from fdn.runtime.facts import DeliveryGivenUp, Fact
+from fdn.runtime.send_options import NO_OPTIONS, node_of_key, options_from_wire
+from fdn.settings import DeliverySettings
+from fdn.transports.wire.envelope import MetaKey
+
+__all__ = ("Redelivery", "RedeliveryStats")
+
+_log = logging.getLogger("fdn.events.delivery.courier")  # one logger for the sending side
+_EXPIRED: Final = "its deadline has passed"
+_STOPS: Final = "this node stops"
+_END_TO_END: Final = frozenset(
+    {MetaKey.TRACE, MetaKey.HEADERS, MetaKey.PARTITION_KEY, MetaKey.PRIORITY, MetaKey.ORIGIN, MetaKey.SEQUENCE}
+)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class RedeliveryStats:
+    """Copies of messages between their ACK and their HANDLED."""
+
+    unhandled: int  # copies kept at present
+    unhandled_bytes: int  # bytes of the copies kept at present
+    parked: int  # kept copies that wait for a member of their group
+    handled: int  # copies that their receiver reported as handled
+    dropped: int  # copies dropped at delivery.unhandled_max or delivery.unhandled_bytes_max
+    lost: int  # acknowledged copies that lost their receiver and that no other member took
+
+
+class Redelivery:
+    """Carries out the effects of a `Sender`. All methods belong to the data plane's loop.
+
+    Args:
+        node: This node's id.
+        members: Returns the nodes that can take a message, by envelope kind, subject and group.
+        take_here: Hands a copy to a subscription or service of this node.
+        on_change: Called after the sender's buffer or deadlines may have changed.
+
+    Attributes:
+        unflushed: Copies given up without any ACK since the last flush.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        sender: Sender,
+        pump: DeliveryPump,
+        backoff: Backoff,
+        settings: DeliverySettings,
+        loop: asyncio.AbstractEventLoop,
+        *,
+        members: Callable[[int, str, str], Sequence[str]],
+        take_here: Callable[[Consignment], Outcome],
+        publish_fact: Callable[[Fact], None],
+        on_change: Callable[[], None],
+    ) -> None:
+        self._node = node
+        self._sender = sender
+        self._pump = pump
+        self._backoff = backoff
+        self._settings = settings
+        self._loop = loop
+        self._members = members
+        self._take_here = take_here
+        self._publish_fact = publish_fact
+        self._on_change = on_change
+        self._copies = UnhandledCopies(settings.unhandled_max, settings.unhandled_bytes_max)
+        self._astray: dict[Consignment, asyncio.TimerHandle] = {}  # copies that wait for room on this node
+        self._query_timer: asyncio.TimerHandle | None = None
+        self._park_timer: asyncio.TimerHandle | None = None
+        self._handled = self._dropped = self._dropped_logged = self._lost = 0
+        self._closed = False
+        self.unflushed = 0
+
+    def holder(self, group: str, key: str | bytes) -> Way | None:
+        """The way that a message must take so that it does not overtake unhandled messages of its key."""
+        return self._sender.holder(group, key) or self._copies.holder(group, key)
+
+    def on_ack(self, way: Way, ack: Ack, generation: int | None) -> None:
+        """Process an ACK. `generation` is the receiver's boot generation, or None if the receiver sends no HANDLED."""
+        keep = None
+        if generation is not None:
+            self.on_restart(way[0], generation)
+            keep = functools.partial(self._copies.keep, way, generation)
+        self.carry_out(self._sender.on_ack(way, ack, self._loop.time(), keep))
+        self._pump.send(way)
+
+    def on_handled(self, way: Way, handled: Iterable[int], returned: Iterable[int]) -> None:
+        """Process a HANDLED: drop the handled copies, and redeliver the returned copies."""
+        self._handled += len(self._copies.take(way, handled))
+        if copies := self._copies.take(way, returned):
+            reason = "the receiver gave it back"
+            behind = self._sender.recall_keys(way, copies, reason)
+            self.carry_out([*self._sender.readmit(copies, reason), *behind])
+
+    def on_restart(self, node: str, generation: int) -> None:
+        """Redeliver the copies that `node` queued before this boot generation."""
+        if effects := self._recall(node, generation, "the receiver was restarted"):
+            self.carry_out(effects)
+
+    def on_gone(self, node: str, reason: str) -> None:
+        """Redeliver all copies for a node that is dead or has left, the acknowledged copies first."""
+        self.carry_out([*self._recall(node, math.inf, reason), *self._sender.on_gone(node, reason)])
+
+    def adopt(self, receipts: Iterable[Receipt]) -> None:
+        """Redeliver messages that this node has queued and given back, and that no other node keeps."""
+        copies = []
+        for number, receipt in enumerate(receipts):
+            copy = Consignment(_message_of(receipt), way_to(self._node, receipt.envelope.kind), receipt.group)
+            copy.number, copy.sends = number, attempt_of(receipt.envelope.meta)
+            copies.append(copy)
+        self.carry_out(self._sender.readmit(copies, "its subscription or service has ended"))
+
+    def unpark(self) -> None:
+        """Send the parked copies whose group has a member, and give up the copies that have waited too long."""
+        if not self._copies.parked:
+            return
+        now, members = self._loop.time(), functools.cache(self._members)
+        due = self._copies.unpark(
+            lambda copy: now >= copy.parked_until or bool(members(copy.message.kind, copy.message.to, copy.group))
+        )
+        reason = f"no member took it within delivery.member_wait_s={self._settings.member_wait_s:g}"
+        self.carry_out(self._sender.readmit(due, reason))
+
+    def carry_out(self, effects: Iterable[Effect]) -> None:
+        """Carry out the sender's effects, and log the copies that are given up."""
+        given_up: dict[tuple[str, str, bool], list[str]] = {}
+        queue = collections.deque(effects)
+        while queue:
+            match queue.popleft():
+                case Settled(message):
+                    if message.waiter is not None and not message.waiter.done():
+                        message.waiter.set_result(None)
+                case Reroute(copies, reason):
+                    for copy in copies:
+                        queue.extend(self._reroute(copy, reason))
+                case GaveUp(copy, reason):
+                    node = copy.tried[-1] if copy.tried else copy.way[0]
+                    given_up.setdefault((node, reason, copy.was_queued), []).append(copy.message.to)
+        for (node, reason, was_queued), targets in given_up.items():
+            self._tell_given_up(node, targets[-1], len(targets), reason, was_queued)
+        if self._copies.count and not self._closed:
+            self._watch_copies()
+        self._on_change()
+
+    def close(self) -> None:
+        """Give up every copy that no receiver has queued."""
+        self._closed = True
+        effects = self._sender.abandon(_STOPS) + self._sender.readmit(self._copies.unpark(lambda _: True), _STOPS)
+        for copy in self._astray:
+            effects += self._sender.give_up(copy, _STOPS)
+        for timer in filter(None, (*self._astray.values(), self._query_timer, self._park_timer)):
+            timer.cancel()
+        self._astray.clear()
+        self.carry_out(effects)
+        self._log_dropped()
+
+    def stats(self) -> RedeliveryStats:
+        copies = self._copies
+        return RedeliveryStats(copies.count, copies.size, copies.parked, self._handled, self._dropped, self._lost)
+
+    # -- finding another member
+
+    def _recall(self, node: str, generation: float, reason: str) -> list[Effect]:
+        copies = [copy for channel in CHANNELS for copy in self._copies.take_older((node, channel), generation)]
+        return self._sender.readmit(copies, reason)
+
+    def _reroute(self, copy: Consignment, reason: str) -> list[Effect]:
+        message, now = copy.message, self._loop.time()
+        if self._closed:
+            return self._sender.give_up(copy, reason)
+        if len(copy.tried) >= self._settings.receivers_max:
+            return self._sender.give_up(copy, f"{reason}, and delivery.receivers_max={len(copy.tried)} is reached")
+        if message.deadline_at and now >= message.deadline_at:
+            return self._sender.give_up(copy, _EXPIRED)
+        for node in self._candidates(copy):
+            if node != self._node:
+                copy.parked_until = 0.0
+                self._sender.redirect(copy, way_to(node, message.kind))
+                self._pump.send(copy.way)
+                return []
+            outcome = self._take_here(copy)
+            if outcome is Outcome.ACCEPTED:
+                return self._sender.accepted_here(copy)
+            if outcome is Outcome.FULL:
+                pause_s = self._backoff.pause(len(copy.tried))
+                self._astray[copy] = self._loop.call_later(pause_s, self._try_again, copy, reason)
+                return []
+            copy.tried.append(node)
+        copy.parked_until = copy.parked_until or now + self._settings.member_wait_s
+        if not copy.was_queued or now >= copy.parked_until:
+            return self._sender.give_up(copy, reason)
+        self._copies.park(copy)
+        return self._sender.release(copy)
+
+    def _try_again(self, copy: Consignment, reason: str) -> None:
+        del self._astray[copy]
+        self.carry_out([Reroute((copy,), reason)])
+
+    def _candidates(self, copy: Consignment) -> list[str]:
+        """The nodes to try, in order. The last receiver gets another try only after the copy was parked."""
+        message, last = copy.message, "" if copy.parked_until else copy.tried[-1]
+        held = self.holder(copy.group, message.key) if message.key else None
+        if held is not None and held[0] != last:
+            return [held[0]]
+        nodes = self._members(message.kind, message.to, copy.group)
+        fresh = [node for node in nodes if node not in copy.tried]
+        again = [node for node in nodes if node in copy.tried and node != last]
+        if not fresh:
+            return again
+        first = fresh.index(node_of_key(message.key, fresh)) if message.key else copy.number % len(fresh)
+        return [*fresh[first:], *fresh[:first], *again]
+
+    # -- limits, timers and the log
+
+    def _watch_copies(self) -> None:
+        self._dropped += len(self._copies.trim())
+        if not self._dropped_logged:  # later drops are summed up by the query timer
+            self._log_dropped()
+        if self._query_timer is None:
+            self._query_timer = self._loop.call_later(self._settings.retransmit_max_s, self._query)
+        if self._park_timer is None and self._copies.parked:
+            self._park_timer = self._loop.call_later(self._backoff.pause(1), self._on_park_timer, 1)
+
+    def _query(self) -> None:
+        """Ask the receivers about their copies: a HANDLED can be lost with its connection."""
+        self._query_timer = None
+        self._log_dropped()
+        for way, numbers in self._copies.numbers().items():
+            self._pump.send_exempt(way, pack_query(self._sender.stream_of(way), numbers))
+        if self._copies.count:
+            self._watch_copies()
+
+    def _on_park_timer(self, rounds: int) -> None:
+        self.unpark()
+        self._park_timer = None
+        if parked := self._copies.parked:
+            self._park_timer = self._loop.call_later(self._backoff.pause(rounds + 1), self._on_park_timer, rounds + 1)
+            if rounds == 1:
+                _log.warning(
+                    "%d unhandled message(s) wait up to delivery.member_wait_s=%g for another receiver",
+                    parked,
+                    self._settings.member_wait_s,
+                    extra={"parked": parked},
+                )
+
+    def _log_dropped(self) -> None:
+        count, self._dropped_logged = self._dropped - self._dropped_logged, self._dropped
+        if count:
+            _log.warning(
+                "dropped the copies of %d unhandled message(s), which cannot be redelivered: "
+                "add subscribers, or raise delivery.unhandled_max=%d and delivery.unhandled_bytes_max=%d",
+                count,
+                self._settings.unhandled_max,
+                self._settings.unhandled_bytes_max,
+                extra={"dropped": count},
+            )
+
+    def _tell_given_up(self, node: str, to: str, count: int, reason: str, was_queued: bool) -> None:
+        if was_queued:
+            self._lost += count
+        else:
+            self.unflushed += count
+        self._publish_fact(DeliveryGivenUp(self._loop.time(), node, to, count, reason))
+        _log.warning(
+            "gave up %d message(s) that node %s has not %s, the last to %s: %s",
+            count,
+            node,
+            "reported as handled" if was_queued else "acknowledged",
+            to,
+            reason,
+            extra={"peer": node, "target": to, "given_up": count},
+        )
+
+
+def _message_of(receipt: Receipt) -> Message:
+    """A received message in the form for sending."""
+    envelope = receipt.envelope
+    meta = {key: value for key, value in (envelope.meta or {}).items() if key in _END_TO_END}
+    options = options_from_wire(meta) or NO_OPTIONS
+    return Message(
+        envelope.kind,
+        envelope.to,
+        meta,
+        envelope.body.copy(),
+        deadline_at=receipt.deadline_at,
+        key=options.key or "",
+        identity=read_message_id(meta),
+        priority=options.priority,
+    )

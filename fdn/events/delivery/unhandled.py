@@ -1,0 +1,117 @@
+"""The sender's copies of messages that a receiver has queued and not handled yet. A pure core.
+
+A copy enters with its ACK, and leaves with its HANDLED or with its receiver. A copy whose group has no member is
+*parked* until a member appears. One pair of limits covers both kinds of copies.
+"""
+
+import collections
+import itertools
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from fdn.events.delivery.consignment import Consignment, Way
+
+__all__ = ("UnhandledCopies",)
+
+_PARKED: Final[Way] = ("", "")
+
+
+class _Backlog:
+    """The copies for one receiver and channel, by number, oldest first."""
+
+    __slots__ = ("copies", "generation", "size")
+
+    def __init__(self, generation: int) -> None:
+        self.generation = generation  # of the receiver's boot
+        self.copies: collections.OrderedDict[int, Consignment] = collections.OrderedDict()
+        self.size = 0
+
+
+class UnhandledCopies:
+    """A bounded store of copies. Call `trim` after `keep` and `park`.
+
+    Attributes:
+        count: Number of copies, parked copies included.
+        size: Bytes of all copies.
+    """
+
+    def __init__(self, copies_max: int, bytes_max: int) -> None:
+        self._copies_max = copies_max
+        self._bytes_max = bytes_max
+        self._backlogs: dict[Way, _Backlog] = {}
+        self._holders: dict[tuple[str, str | bytes], dict[Way, int]] = {}  # copies per way, by group and key
+        self._serial = itertools.count()
+        self.count = self.size = 0
+
+    def keep(self, way: Way, generation: int, copy: Consignment) -> None:
+        """Keep a copy that a receiver has acknowledged in the given boot generation."""
+        backlog = self._backlogs.get(way) or self._backlogs.setdefault(way, _Backlog(generation))
+        backlog.copies[copy.number] = copy
+        self._account(way, backlog, copy, 1)
+
+    def park(self, copy: Consignment) -> None:
+        """Keep a copy that has no receiver."""
+        copy.number = next(self._serial)
+        self.keep(_PARKED, 0, copy)
+
+    def take(self, way: Way, numbers: Iterable[int]) -> list[Consignment]:
+        """Remove and return the copies with these numbers. Unknown numbers are ignored."""
+        backlog = self._backlogs.get(way)
+        if backlog is None:
+            return []
+        taken = [copy for number in numbers if (copy := backlog.copies.pop(number, None)) is not None]
+        for copy in taken:
+            self._account(way, backlog, copy, -1)
+        if not backlog.copies:
+            del self._backlogs[way]
+        return taken
+
+    def take_older(self, way: Way, generation: float) -> list[Consignment]:
+        """Remove and return the copies that the receiver acknowledged before this boot generation."""
+        backlog = self._backlogs.get(way)
+        return self.take(way, sorted(backlog.copies)) if backlog and backlog.generation < generation else []
+
+    def unpark(self, is_due: Callable[[Consignment], bool]) -> list[Consignment]:
+        """Remove and return the parked copies that satisfy `is_due`, oldest first."""
+        backlog = self._backlogs.get(_PARKED)
+        return self.take(_PARKED, [copy.number for copy in backlog.copies.values() if is_due(copy)]) if backlog else []
+
+    def trim(self) -> list[Consignment]:
+        """Remove and return copies beyond the limits: the oldest copies of the largest backlog."""
+        dropped: list[Consignment] = []
+        while self.count > self._copies_max or self.size > self._bytes_max:
+            way = max(self._backlogs, key=self._share)
+            dropped += self.take(way, [next(iter(self._backlogs[way].copies))])
+        return dropped
+
+    def holder(self, group: str, key: str | bytes) -> Way | None:
+        """The way to the member that has unhandled messages of this key; the latest member if several have."""
+        return next(reversed(self._holders.get((group, key), {})), None)
+
+    def numbers(self) -> dict[Way, list[int]]:
+        """The numbers of the copies that each receiver has queued."""
+        return {way: list(backlog.copies) for way, backlog in self._backlogs.items() if way != _PARKED}
+
+    @property
+    def parked(self) -> int:
+        """Number of copies that have no receiver."""
+        backlog = self._backlogs.get(_PARKED)
+        return len(backlog.copies) if backlog else 0
+
+    def _share(self, way: Way) -> float:
+        backlog = self._backlogs[way]
+        return max(len(backlog.copies) / self._copies_max, backlog.size / self._bytes_max)
+
+    def _account(self, way: Way, backlog: _Backlog, copy: Consignment, change: int) -> None:
+        message = copy.message
+        self.count += change
+        self.size += change * message.size
+        backlog.size += change * message.size
+        if message.key and copy.group and way != _PARKED:
+            selector = (copy.group, message.key)
+            ways = self._holders.setdefault(selector, {})
+            ways[way] = ways.get(way, 0) + change
+            if not ways[way]:
+                del ways[way]
+            if not ways:
+                del self._holders[selector]

@@ -1,0 +1,32 @@
+"""The `retries=` argument of handlers: its check, and the pauses between the runs. Clients import this module, too."""
+
+from collections.abc import Iterator
+from typing import Final
+
+from fdn.errors import ConfigError
+
+__all__ = ("rerun_pauses", "valid_retries")
+
+_FIRST_S: Final = 0.1
+_LONGEST_S: Final = 5.0
+
+
+def valid_retries(retries: int, handler: object) -> int:
+    """Return `retries` if `handler` can use it.
+
+    Raises:
+        ConfigError: `retries` is negative, is no integer, or is given without a handler.
+    """
+    if type(retries) is not int or retries < 0:
+        raise ConfigError(f"retries={retries!r}", hint="expected a whole number, 0 or more")
+    if retries and handler is None:
+        raise ConfigError(f"retries={retries} without a handler", hint="pass a handler, or retry inside the loop")
+    return retries
+
+
+def rerun_pauses(retries: int) -> Iterator[float]:
+    """The seconds to wait before each retry: 0.1, doubling up to 5."""
+    pause_s = _FIRST_S
+    for _ in range(retries):
+        yield pause_s
+        pause_s = min(2 * pause_s, _LONGEST_S)
