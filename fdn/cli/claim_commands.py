@@ -23,7 +23,7 @@ from fdn.units import format_duration
 if TYPE_CHECKING:
     from fdn.sync.claims import ClientClaim
 
-__all__ = ("add_ls", "break_line", "claim_options", "run_held", "runs")
+__all__ = ("add_ls", "break_line", "claim_options", "run_held", "runs", "time_limit")
 
 _SHARE: Final = 0.9  # of --timeout for the cluster, so that its answer says more than that there was none
 _LOOK_S: Final = 0.05
@@ -39,6 +39,11 @@ _HOLDERS: Final = (
     Column("value", wide=True, show=lambda value: str(value)),
     Column("claim", wide=True),
 )
+
+
+def time_limit(invocation: Invocation) -> dict[str, Any]:
+    """The `timeout_s` field of a request, chosen so that the node's error arrives within `--timeout`."""
+    return {"timeout_s": invocation.timeout_s * _SHARE}
 
 
 def claim_options(command: _Command) -> _Command:
@@ -147,12 +152,16 @@ def break_line(invocation: Invocation, kind: str, name: str, yes: bool) -> None:
         owners = ", ".join(claim["owner"] or "?" for claim in holders)
         confirm(f'{owners} may still work under {kind} "{name}". Take it away?', yes)
         for claim in holders:
-            ask(client, "fdn.line.leave", {"kind": kind, "name": name, "claim": claim["claim"], "done": False})
+            ask(
+                client,
+                "fdn.line.leave",
+                {"kind": kind, "name": name, "claim": claim["claim"], "done": False} | time_limit(invocation),
+            )
     invocation.emit({"name": name, "owners": owners})
 
 
 def _look(invocation: Invocation, client: Any, kind: str, name: str) -> list[dict[str, Any]]:
-    wanted = {"kind": kind, "name": name, "timeout_s": invocation.timeout_s * _SHARE}
+    wanted = {"kind": kind, "name": name} | time_limit(invocation)
     lines: list[dict[str, Any]] = ask(client, "fdn.line.look", wanted)
     return lines
 

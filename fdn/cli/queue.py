@@ -3,7 +3,7 @@
 import click
 
 from fdn.cli.arguments import value_bytes
-from fdn.cli.claim_commands import run_held, runs
+from fdn.cli.claim_commands import run_held, runs, time_limit
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
@@ -29,7 +29,9 @@ def put(invocation: Invocation, /, name: str, value: str) -> None:
     """Put VALUE at the end of queue NAME; - reads it from standard input."""
     content = value_bytes(value)
     with connected(invocation) as client:
-        number = ask(client, "fdn.line.push", {"kind": "queue", "name": name, "value": content})
+        number = ask(
+            client, "fdn.line.push", {"kind": "queue", "name": name, "value": content} | time_limit(invocation)
+        )
     invocation.emit({"name": name, "item": number})
 
 
@@ -52,6 +54,6 @@ def run(invocation: Invocation, /, name: str, command: tuple[str, ...], ttl: flo
 def ls(invocation: Invocation, /, name: str | None) -> None:
     """List queues: how many items wait, are being worked on, and how many takers wait for one."""
     with connected(invocation) as client:
-        lines = ask(client, "fdn.line.look", {"kind": "queue", "name": name or ""})
+        lines = ask(client, "fdn.line.look", {"kind": "queue", "name": name or ""} | time_limit(invocation))
     columns = (Column("name"), Column("items"), Column("held", "UNDER WAY"), Column("waits", "TAKERS WAITING"))
     invocation.emit([{key: line[key] for key in ("name", "items", "held", "waits")} for line in lines], *columns)

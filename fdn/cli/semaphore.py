@@ -2,7 +2,7 @@
 
 import click
 
-from fdn.cli.claim_commands import add_ls, run_held, runs
+from fdn.cli.claim_commands import add_ls, run_held, runs, time_limit
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
@@ -47,5 +47,5 @@ add_ls(command, "semaphore", "downloads", "List who holds permits and who waits,
 def resize(invocation: Invocation, /, name: str, permits: int) -> None:
     """Say how many permits semaphore NAME has from now on. Nobody loses what he holds."""
     with connected(invocation) as client:
-        size = ask(client, "fdn.line.resize", {"name": name, "size": permits})
+        size = ask(client, "fdn.line.resize", {"name": name, "size": permits} | time_limit(invocation))
     invocation.emit({"name": name, "permits": size})

@@ -73,6 +73,7 @@ class Meta:
     WINDOW: Final = 18
     REQUEST_STREAM: Final = 19
     DELIVERY: Final = 20
+    REPLY_MS: Final = 24
 
 
 class Received(NamedTuple):

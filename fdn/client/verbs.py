@@ -144,6 +144,8 @@ class Verbs:
         pending = made(target, "data", self.core.new_number(), deadline_at)
         if streams_reply:  # `timeout` is the longest silence; who wants an end closes the stream
             pending.deadline_at = self._clock() + (NO_LIMIT_S if whole is None else whole)
+            # A handler with a single reply must know when this caller gives up, to report its own error in time.
+            wishes = {**(wishes or {}), Meta.REPLY_MS: int(1000 * min(self._timeout(timeout), NO_LIMIT_S))}
         self.core.call(pending, body, headers=headers, streams=streams_request, wishes=wishes)
         return pending
 
@@ -157,8 +159,8 @@ class Verbs:
                 return END
             if self._clock() >= silent_at:
                 raise DeadlineExceeded(
-                    f"{stream.target} has sent no item in {self._timeout(timeout):g} s",
-                    hint="allow more time between items with timeout=",
+                    f"{stream.target} does not answer: no reply and no item in {self._timeout(timeout):g} s",
+                    hint="allow more time with timeout= or --timeout; for a stream, it limits the wait for each item",
                 )
             yield Wait(stream.signal, silent_at)
         return self.core.take_item(stream)

@@ -15,7 +15,9 @@ import asyncio
 import collections
 import dataclasses
 import itertools
+import shlex
 import statistics
+import sys
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -113,13 +115,15 @@ class Demonstration:
         return self.report.as_object(self.ledger, str(self._root))
 
     def commands(self) -> list[str]:
-        """What to try next."""
+        """Commands to try next. They name the program in full: another terminal has no activated environment."""
+        script = Path(sys.executable).with_name("fdn")
+        fdn = shlex.join([str(script)] if script.exists() else [sys.executable, "-m", "fdn.cli"])
         name = QUERIES[0]
         holders = [result.node for result in self.ledger.results.values() if name in result.entry.names]
         return [
-            "fdn members",
-            "fdn service call add '[2, 3]'",
-            f"fdn service call index.find@{holders[0] if holders else 'n1'} '\"{name}\"'",
+            f"{fdn} members",
+            f"{fdn} service call add '[2, 3]'",
+            f"{fdn} service call index.find@{holders[0] if holders else 'n1'} '\"{name}\"'",
         ]
 
     # -- 1: the cluster

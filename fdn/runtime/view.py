@@ -29,7 +29,7 @@ class Standing(msgspec.Struct, frozen=True, omit_defaults=True):
         role: `leader`, `voter`, `witness` or `learner`; empty if it holds no log.
         term: In which it leads.
         voters: Node ids of those who vote, said by the leader.
-        founds: It may begin consensus, because it was started without anybody to join.
+        founds: The node may found consensus alone, because it joins no other node.
         expect: It waits for so many nodes to begin it with.
         storage: `disk`, or `memory`: then it forgets when it stops, and comes back as a new member.
         aside: It was told not to hold the log.

@@ -98,8 +98,8 @@ class Settings:
     # Seconds that a start may take to reach one of `join`. Higher lets whole clusters start in any order.
     join_timeout_s: float = within(10.0, 0.1, 86400.0)
 
-    # Begin consensus as soon as so many nodes with the same number have met, for lists that name everyone in `join`. 0
-    # leaves it to the node that was started without `join`, once consensus is first used; 1 has it begin at once.
+    # Begin consensus when this many nodes with the same value have met. Address lists in `join`, names with several
+    # addresses and discovery need it. With 0, the node that joins no other node founds consensus on its first use.
     expect: int = within(0, 0, 64)
 
     # A directory of this node's own, where its identity survives a restart; empty makes a new node of every start.

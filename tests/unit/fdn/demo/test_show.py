@@ -1,5 +1,7 @@
 import asyncio
 import io
+import shlex
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -67,7 +69,9 @@ def test_the_commands_to_try_name_a_node_that_has_the_answer(demonstration: Demo
     assert "@n1" in demonstration.commands()[-1]
     entry = index_source("a.py", f"class {QUERIES[0]}: ...\n".encode())
     demonstration.ledger.record(Indexed(entry, "n3", 7))
-    assert demonstration.commands()[-1] == f"fdn service call index.find@n3 '\"{QUERIES[0]}\"'"
+    program, *words = shlex.split(demonstration.commands()[-1])
+    assert shutil.which(program, path="/nowhere")
+    assert words[-4:] == ["service", "call", "index.find@n3", f'"{QUERIES[0]}"']
 
 
 def test_only_the_death_that_was_ordered_is_expected(demonstration: Demonstration, said: list[str]):
