@@ -1,23 +1,22 @@
 """An app: services, subscriptions, timers and a lifespan, declared before a node exists."""
 
 import contextlib
-import dataclasses
 import inspect
 import math
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from fdn.declarations import AppContents, Declared, DeclaredSubscription, DeclaredTimer
 from fdn.durations import Duration, to_seconds
 from fdn.errors import ConfigError
 from fdn.events.handlers import OrderedBy
 from fdn.events.subscriptions import policy_of
 from fdn.handlers.services import valid_name
-from fdn.messages.interceptors import Interceptor
 from fdn.messages.rerun_pauses import valid_retries
 from fdn.messages.subjects import valid_pattern, valid_queue
 from fdn.runtime.schedule import Interval, Schedule
-from fdn.services.registry.check import Check, Looking, checks_of
+from fdn.services.registry.check import Looking, checks_of
 from fdn.services.registry.description import Description
 
 if TYPE_CHECKING:
@@ -31,49 +30,7 @@ Lifespan = Callable[["Node"], AbstractAsyncContextManager[Any]]
 L = TypeVar("L", bound=Callable[["Node"], AbstractAsyncContextManager[Any] | AsyncIterator[Any]])
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Declared:
-    """A service as an app declares it; None takes the node's setting."""
-
-    name: str
-    target: Any
-    version: str
-    capabilities: tuple[str, ...]
-    concurrency: int | None
-    mailbox_max: int | None
-    threads: int
-    description: Description
-    checks: tuple[Check, ...]
-    retries: int = 0
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class DeclaredSubscription:
-    """A subscription as an app declares it; None takes the node's setting."""
-
-    pattern: str
-    handler: Callable[..., Any]
-    queue: str
-    policy: str
-    queue_max: int | None
-    concurrency: int
-    ordered_by: OrderedBy | None
-    retries: int = 0
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class DeclaredTimer:
-    """A timer as an app declares it."""
-
-    name: str
-    handler: Callable[..., Any]
-    schedule: Schedule
-    jitter_s: float
-    at_once: bool
-    singleton: bool = False
-
-
-class App:
+class App(AppContents):
     """What belongs together. Give it to a node, `fdn.Node(app)`; or run it: `fdn run MODULE:APP`, or `app.run()`.
 
     Args:
@@ -81,14 +38,6 @@ class App:
         interceptors: Around every send and every handler of a node with this app, the other apps' included; those that
             the node itself is given are further out, and those of the first app next.
     """
-
-    def __init__(self, name: str = "app", *, interceptors: Sequence[Interceptor] = ()) -> None:
-        self.name = name
-        self.services: list[Declared] = []
-        self.subscriptions: list[DeclaredSubscription] = []
-        self.timers: list[DeclaredTimer] = []
-        self.lifespans: list[Lifespan] = []
-        self.interceptors = list(interceptors)
 
     def service(
         self,
@@ -281,7 +230,7 @@ class App:
         Raises:
             SystemExit: With the error's code, after printing it, when the node cannot start.
         """
-        from fdn.running import run  # here, because the node knows apps
+        from fdn.running import run  # here, so that declaring an app does not import the node
 
         run(self, **settings)
 

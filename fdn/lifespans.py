@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from fdn.app import App
+from fdn.declarations import AppContents
 from fdn.errors import Error
 
 __all__ = ("Lifespans",)
@@ -31,7 +31,7 @@ class Lifespans:
         broken: Why they ended by themselves; None as long as they did not.
     """
 
-    def __init__(self, apps: Sequence[App], node: Any, on_broken: Callable[[], None]) -> None:
+    def __init__(self, apps: Sequence[AppContents], node: Any, on_broken: Callable[[], None]) -> None:
         self._apps = apps
         self._node = node
         self._on_broken = on_broken
@@ -96,7 +96,7 @@ class Lifespans:
             self._entered.cancel()  # without an effect, if it is done
 
 
-async def _enter(stack: contextlib.AsyncExitStack, app: App, lifespan: Any) -> None:
+async def _enter(stack: contextlib.AsyncExitStack, app: AppContents, lifespan: Any) -> None:
     try:
         await stack.enter_async_context(lifespan)
     except Error:

@@ -14,11 +14,11 @@ import time
 import weakref
 from collections.abc import Callable, Collection, Mapping, Sequence
 from threading import get_ident
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from fdn.app import App
 from fdn.assembly import TransportFactory
 from fdn.context import scope_var
+from fdn.declarations import AppContents
 from fdn.errors import ConfigError, Error, Overloaded
 from fdn.handlers.draining import DrainReport, DrainStage, Stage, drain
 from fdn.handlers.injection import given
@@ -40,6 +40,9 @@ from fdn.verbs.members import MemberVerbs, NodeStats
 from fdn.verbs.objects import ObjectVerbs
 from fdn.verbs.options import WhenFull
 from fdn.verbs.requests import RequestVerbs
+
+if TYPE_CHECKING:
+    from fdn.app import App
 
 __all__ = ("Node", "NodeStats", "TransportFactory", "WhenFull")
 
@@ -80,7 +83,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
 
     def __init__(
         self,
-        *apps: App,
+        *apps: "App",
         settings: Settings | None = None,
         interceptors: Sequence[Interceptor] = (),
         control: str = "thread",
@@ -92,7 +95,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         if control not in ("thread", "inline"):
             raise ConfigError(f"control={control!r}", hint="expected 'thread' or 'inline'")
         for app in apps:
-            if not isinstance(app, App):
+            if not isinstance(app, AppContents):
                 raise ConfigError(f"Node({app!r}): expected apps, then settings", hint="a name is given as name=...")
         super().__init__(
             _override(settings or Settings(), overrides),

@@ -23,7 +23,7 @@ import types
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from fdn.app import App
+from fdn.declarations import AppContents
 from fdn.errors import Error
 from fdn.exits import run_loop
 from fdn.log_limit import LogLimit
@@ -61,7 +61,7 @@ def run_node(
     return run_loop(_Process(node, on_ready, on_hangup, say).run())
 
 
-def run(*apps: App, **settings: Any) -> None:
+def run(*apps: AppContents, **settings: Any) -> None:
     """Run a node with these apps until Ctrl-C or SIGTERM; see `App.run`."""
     _check_place()
     settle_process()

@@ -1,10 +1,12 @@
 """The rooms are kept: every module says what it is, what it offers, and where it is tested."""
 
 import ast
+import graphlib
 import importlib
 import types
 from pathlib import Path
 
+import grimp
 import pytest
 
 ROOT = Path(__file__).parents[2]
@@ -83,6 +85,14 @@ def test_folder_is_a_package(folder: Path):
 @pytest.mark.parametrize("room", ROOMS)
 def test_room_is_typed(room: str):
     assert (ROOT / room / "py.typed").is_file()
+
+
+def test_no_import_circle():
+    """Imports inside functions count; imports for annotations never run, and do not count."""
+    graph = grimp.build_graph("fdn", exclude_type_checking_imports=True, cache_dir=None)
+    imports = {name: graph.find_modules_directly_imported_by(name) for name in graph.modules}
+    order = list(graphlib.TopologicalSorter(imports).static_order())  # CycleError names the circle
+    assert order.index("fdn.transports.channel") < order.index("fdn.node")
 
 
 def test_the_rule_for_test_files():

@@ -1,0 +1,68 @@
+"""The contents of an app, as data. A node reads them; `fdn.app` adds the decorators and `run`."""
+
+import dataclasses
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import Any
+
+from fdn.events.handlers import OrderedBy
+from fdn.messages.interceptors import Interceptor
+from fdn.runtime.schedule import Schedule
+from fdn.services.registry.check import Check
+from fdn.services.registry.description import Description
+
+__all__ = ("AppContents", "Declared", "DeclaredSubscription", "DeclaredTimer")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Declared:
+    """A service as an app declares it; None takes the node's setting."""
+
+    name: str
+    target: Any
+    version: str
+    capabilities: tuple[str, ...]
+    concurrency: int | None
+    mailbox_max: int | None
+    threads: int
+    description: Description
+    checks: tuple[Check, ...]
+    retries: int = 0
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class DeclaredSubscription:
+    """A subscription as an app declares it; None takes the node's setting."""
+
+    pattern: str
+    handler: Callable[..., Any]
+    queue: str
+    policy: str
+    queue_max: int | None
+    concurrency: int
+    ordered_by: OrderedBy | None
+    retries: int = 0
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class DeclaredTimer:
+    """A timer as an app declares it."""
+
+    name: str
+    handler: Callable[..., Any]
+    schedule: Schedule
+    jitter_s: float
+    at_once: bool
+    singleton: bool = False
+
+
+class AppContents:
+    """The services, subscriptions, timers, lifespans and interceptors that an `App` declares."""
+
+    def __init__(self, name: str = "app", *, interceptors: Sequence[Interceptor] = ()) -> None:
+        self.name = name
+        self.services: list[Declared] = []
+        self.subscriptions: list[DeclaredSubscription] = []
+        self.timers: list[DeclaredTimer] = []
+        self.lifespans: list[Callable[[Any], AbstractAsyncContextManager[Any]]] = []
+        self.interceptors = list(interceptors)
