@@ -111,6 +111,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         self._endings: set[asyncio.Task[None]] = set()  # of services that were not accepted
         self._stopped: asyncio.Event | None = None
         self._starting: asyncio.Task[Any] | None = None
+        self._conflict: Error | None = None  # another process has this node's identity
         self._stopping: asyncio.Task[None] | None = None
         self._guard.on_fork = self._disown
         self._shut_verbs()
@@ -160,7 +161,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
             await self._tear_down()
             if given_up and self._starting is not None and isinstance(error, asyncio.CancelledError):
                 self._starting.uncancel()  # it was `stop` that cancelled, not whoever waits for the start
-                why = self._lifespans.broken or Error("this node was stopped while it started", hint="make a new Node")
+                why = self._failure() or Error("this node was stopped while it started", hint="make a new Node")
                 raise why from None
             raise
         finally:
@@ -211,12 +212,13 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         """Return when the node has stopped, for whatever reason (`fdn leave` among them).
 
         Raises:
+            Conflict: Another process runs with this node's identity.
             Error: The reason is that a lifespan of an app ended by itself.
         """
         if self._stopped is not None:
             await self._stopped.wait()
-        if self._lifespans.broken is not None:
-            raise self._lifespans.broken
+        if (failure := self._failure()) is not None:
+            raise failure
 
     async def join(self, *seeds: str) -> None:
         """Find further members through any of `seeds` (base addresses).
@@ -288,7 +290,12 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         self._data.start()
         self._sharing.start()
         offers = self._encoded_offers()
+        duplicates = self._control.duplicates
+        duplicates.on_conflict = self._on_duplicate
         await self._host.call(lambda: self._start_control(identity, offers))
+        if kept.endpoint not in ("", self.endpoint):
+            await self._host.run(duplicates.check_before_start(kept.endpoint))
+        await self._host.call(lambda: kept.runs_at(self.endpoint))
         await self._parts.start("control")
         if self.settings.join:
             await self._host.run(self._control.join(self.settings.join))
@@ -408,7 +415,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         )
 
     async def _stop(self) -> None:
-        if self._state == "running":
+        if self._state == "running" and self._conflict is None:  # a duplicate must not announce that the member leaves
             await self.drain()
             try:
                 async with asyncio.timeout(self.settings.stop_timeout_s):
@@ -459,6 +466,13 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
     def _stop_soon(self) -> None:
         """Asked over the network, on the control plane's loop: answer first, then go."""
         self._loop.call_soon_threadsafe(self._begin_stop)
+
+    def _on_duplicate(self, conflict: Error) -> None:
+        self._conflict = conflict
+        self._stop_soon()
+
+    def _failure(self) -> Error | None:
+        return self._conflict or self._lifespans.broken
 
     def _disown(self) -> None:
         """In a forked child: what was inherited is neither used nor closed, but the lock of the data directory."""

@@ -25,7 +25,7 @@ from fdn.transports.transport import (
     Transport,
 )
 from fdn.transports.wire.envelope import Envelope, Kind
-from fdn.transports.wire.handshake import Hello, Identity, Refused, Welcome
+from fdn.transports.wire.handshake import Hello, Identity, Refused, RefusedCode, Welcome
 
 __all__ = ("CONTROL_CHANNELS", "ControlLinks", "LinksOwner")
 
@@ -47,6 +47,9 @@ class LinksOwner(Protocol):
 
     def on_seed(self, endpoint: str, outcome: Identity | Refused | ConnectionEvent) -> None:
         """What came of dialling a bare endpoint."""
+
+    def on_id_taken(self, refused: Refused) -> None:
+        """A peer has refused this node because its id is in use at another address."""
 
     def on_envelope(self, session: Session, envelope: Envelope) -> None:
         """Something came in on a session."""
@@ -389,6 +392,8 @@ class ControlLinks:
 
     def on_link_refused(self, link: Link, refused: Refused) -> None:
         self._publish(HandshakeRefused(self._loop.time(), link.endpoint, refused.code, refused.reason, inbound=False))
+        if refused.code == RefusedCode.ID_TAKEN:
+            self._owner.on_id_taken(refused)
         if refused.cluster_id:
             self._greeter.on_rival(refused.name, refused.cluster_id)
         if not link.peer:

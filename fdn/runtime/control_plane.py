@@ -5,6 +5,7 @@ core's effects are another's inputs. It publishes immutable views of the cluster
 """
 
 import asyncio
+import functools
 import logging
 import random
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -20,8 +21,10 @@ from fdn.runtime.control_bulk import BULK, BULK_FEATURE, ControlBulk
 from fdn.runtime.control_interface import ControlPlaneStats, DataPlaneSide, Decider, Guest
 from fdn.runtime.control_links import ControlLinks
 from fdn.runtime.control_requests import ControlRequests
+from fdn.runtime.duplicates import DuplicateWatch, lives_elsewhere
 from fdn.runtime.greeting import Greeter
 from fdn.runtime.joining import Joining, coordination_endpoint
+from fdn.runtime.link import Link
 from fdn.runtime.member_facts import clashes, fact_of
 from fdn.runtime.overlays import OVERLAY, OVERLAY_FEATURE, Overlays
 from fdn.runtime.own_record import OwnRecord
@@ -103,6 +106,8 @@ class ControlPlane:
             publish=data_side.fact,
             owner=self,
         )
+        make_link = functools.partial(Link, transport=transport, settings=settings.links, loop=loop, rng=rng)
+        self.duplicates = DuplicateWatch(greeter, loop, make_link)
         self.requests = ControlRequests(identity.node, loop, rng.getrandbits(63), self._send_request)
         self.bulk = ControlBulk(self.links, loop, rng.getrandbits(63), self._on_bulk)
         self._pump = CorePump(loop, self._settle)
@@ -187,14 +192,14 @@ class ControlPlane:
         }
         if known.intersection(seeds):
             return
-        joining = Joining(seeds, self._loop.create_future(), self._loop.time())
+        joining = Joining(seeds, self._loop.create_future(), self._loop.time(), has_key=bool(self._settings.key_file))
         self._joinings.append(joining)
         self._feed(_HEALER, SeedsFound(seeds) if found else SeedsAdded(seeds))
         try:
             async with asyncio.timeout(self._settings.join_timeout_s):
                 await joining.done
         except TimeoutError:
-            if not joining.names_us:
+            if not joining.names_us or joining.is_duplicate:
                 raise joining.failure(self._settings.join_timeout_s) from None
             _log.warning("alone for now: %s", joining.heard_so_far)
         finally:
@@ -268,7 +273,7 @@ class ControlPlane:
         """Say goodbye to the cluster. What was sent still has to leave the sockets: `close` with a goodbye sees to
         it.
         """
-        if self._swim is not None:
+        if self._swim is not None and self.duplicates.conflict is None:  # a duplicate must not speak for the member
             self._feed(_SWIM, swim.Leave(reason))
             self._broadcast_claim(self._swim.me)
 
@@ -280,6 +285,7 @@ class ControlPlane:
             joining.give_up()
         await self.requests.close()
         self.bulk.close()
+        self.duplicates.close()
         self.links.close(goodbye)
         await self._transport.close()
 
@@ -378,6 +384,10 @@ class ControlPlane:
         if self._swim.me.status is swim.Status.LEFT:
             return Refused(RefusedCode.LEAVING, f"node {self._identity.name!r} is leaving", retry=True)
         them = hello.identity
+        if refused := self.duplicates.objection(hello, self._claims.get(NodeId(them.node))):
+            # The member may have moved: a probe of its former address settles that soon.
+            self._feed(_SWIM, swim.Evidence(NodeId(them.node), swim.EvidenceKind.CLOSED, "its id dials from elsewhere"))
+            return refused
         if hello.role is not Role.NODE or hello.channel != Channel.COORDINATION.value:
             return None
         for claim in (self._swim.me, *self._claims.values()):
@@ -421,8 +431,13 @@ class ControlPlane:
     # -- the links tell
 
     def on_met(self, identity: Identity, inbound: bool) -> None:
-        if identity.endpoints:
+        if identity.endpoints and not lives_elsewhere(identity, self._claims.get(NodeId(identity.node))):
             self._feed(_SWIM, swim.Met(_claim_of(identity)))
+
+    def on_id_taken(self, refused: Refused) -> None:
+        # Without `retry` the refusal is the duplicate's own, and an established member does not give way to it.
+        if refused.retry or (self._joinings and not self._told):
+            self.duplicates.check(refused.endpoint)
 
     def on_evidence(self, node: str, event: ConnectionEvent) -> None:
         claim = self._claims.get(NodeId(node))

@@ -5,6 +5,7 @@ counter survive a restart, so that the restarted node is the same member with a 
 start is a new node.
 """
 
+import contextlib
 import dataclasses
 import fcntl
 import json
@@ -47,6 +48,7 @@ class NodeIdentity:
         has_log: Whether it holds, or has held, a log of the cluster's consensus in `LOG_FOLDER`.
         aside: Whether it was told not to hold one.
         folder: The data directory, or None.
+        endpoint: The coordination endpoint of the last start; empty if unknown.
     """
 
     node: str
@@ -57,6 +59,7 @@ class NodeIdentity:
     has_log: bool = False
     aside: bool = False
     folder: Path | None = None
+    endpoint: str = ""
 
     @property
     def has_copies(self) -> bool:
@@ -73,6 +76,13 @@ class NodeIdentity:
             dataclasses.replace(self, cluster_id=cluster_id, has_log=has_log).keep()
             self.cluster_id, self.has_log = cluster_id, has_log
 
+    def runs_at(self, endpoint: str) -> None:
+        """Store where this node runs, so that a copy of its data directory can look for it there."""
+        if endpoint != self.endpoint:
+            self.endpoint = endpoint
+            with contextlib.suppress(OSError):  # the members still refuse such a copy
+                self.keep()
+
     def keep(self) -> None:
         """Write it to the data directory, if there is one.
 
@@ -80,7 +90,7 @@ class NodeIdentity:
             OSError: It cannot be written.
         """
         if self.folder is not None:
-            kept = ("node", "name", "generation", "cluster_id", "has_log", "aside")
+            kept = ("node", "name", "generation", "cluster_id", "has_log", "aside", "endpoint")
             replace_file(self.folder / _FILE, json.dumps({key: getattr(self, key) for key in kept}).encode())
 
     def release(self) -> None:
@@ -191,6 +201,7 @@ def _identity(directory: Path, kept: dict[str, Any], lock_fd: int) -> NodeIdenti
         has_log=bool(kept.get("has_log", False)),
         aside=bool(kept.get("aside", False)),
         folder=directory,
+        endpoint=str(kept.get("endpoint", "")),
     )
 
 

@@ -41,6 +41,7 @@ class RefusedCode(enum.StrEnum):
     NO_COMMON_VERSION = "no_common_version"
     WRONG_CHANNEL = "wrong_channel"
     NAME_TAKEN = "name_taken"
+    ID_TAKEN = "id_taken"
     LEAVING = "leaving"
     OVERLOADED = "overloaded"
     DENIED = "denied"
@@ -137,6 +138,7 @@ class Refused(msgspec.Struct, frozen=True, omit_defaults=True):
     """The answer to a HELLO that was not believed: why, naming both sides.
 
     `name` and `cluster_id` are the listener's, and are set only if the cluster ids differ.
+    `endpoint` comes with `ID_TAKEN`: the address at which the node id is in use.
     """
 
     code: str
@@ -144,6 +146,7 @@ class Refused(msgspec.Struct, frozen=True, omit_defaults=True):
     retry: bool = False
     name: str = ""
     cluster_id: str = ""
+    endpoint: str = ""
 
 
 class Bye(msgspec.Struct, frozen=True, omit_defaults=True):
