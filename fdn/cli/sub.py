@@ -53,6 +53,8 @@ def command(
             if headers_only:
                 del told["payload"]
             _show(invocation, told, raw)
+            if event._number:
+                subscription.mark_handled()  # the last event of --count has no successor
 
 
 def _show(invocation: Invocation, event: dict[str, Any], raw: bool) -> None:

@@ -57,6 +57,7 @@ class Kind:
     ACK: Final = 15
     CREDIT: Final = 16
     CORE: Final = 18
+    HANDLED: Final = 22
 
 
 class Meta:

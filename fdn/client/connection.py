@@ -372,7 +372,7 @@ class Connection:
             "channel": link.name,
             "epoch": self._epoch,
             "role": "client",
-            "features": [FEATURE],
+            "features": [FEATURE, "handled"],
         }
         frame = batch([envelope(Kind.HELLO, "", 0, 0, None, encode(hello))])
         link.begin(endpoint, self._epoch, frame, now + seconds)

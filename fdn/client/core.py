@@ -18,7 +18,7 @@ from typing import Any, Final
 from fdn.client.addresses import Addresses
 from fdn.client.codec import Kind, Meta, Received, encode, meta_of
 from fdn.client.connection import Connection, Dial, Hang, Owner, Sweep, Tell
-from fdn.client.inbox import ClientEvent, Inbox
+from fdn.client.inbox import ClientEvent, Inbox, event_of
 from fdn.client.outbox import Outgoing
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.serving import Job, Run, Service, Stop
@@ -294,6 +294,12 @@ class Core(Owner):
         """The oldest event; there must be one."""
         return inbox.take()
 
+    def report_handled(self, inbox: Inbox) -> None:
+        """Tell the node that the event last taken from `inbox` is handled."""
+        number, inbox.unreported = inbox.unreported, 0
+        if number and not inbox.closed:
+            self._put("events", Outgoing(Kind.HANDLED, "", inbox.number, encode(number)))
+
     def serve(self, service: Service) -> None:
         """Serve it, now and on every later connection.
 
@@ -410,18 +416,7 @@ class Core(Owner):
             case Kind.EVENT:
                 inbox = self._inboxes.get(received.id)
                 if inbox is not None:
-                    origin, missed = received.meta.get(Meta.ORIGIN), received.meta.get(Meta.MISSED)
-                    headers = received.meta.get(Meta.HEADERS)
-                    inbox.put(
-                        ClientEvent(
-                            received.to,
-                            received.body,
-                            origin if isinstance(origin, str) else "",
-                            missed if isinstance(missed, int) else 0,
-                            headers if isinstance(headers, dict) else {},
-                            bool(received.meta.get(Meta.ATTEMPT)),
-                        )
-                    )
+                    inbox.put(event_of(received))
             case Kind.CALL | Kind.CAST if channel == "data":
                 self._on_call(received, now)
             case Kind.ACK if channel == "events" and received.id in self._calls:
@@ -468,10 +463,14 @@ class Core(Owner):
             self._effects.append(Tell(f"the node did not take a message: {error}", True))
         self.denied = error
 
+    def warn(self, text: str) -> None:
+        """Log a warning."""
+        self._effects.append(Tell(text, True))
+
     def _warn_once(self, text: str) -> None:
         if text not in self._warnings and len(self._warnings) < _WARNINGS_MAX:
             self._warnings.add(text)
-            self._effects.append(Tell(text, True))
+            self.warn(text)
 
     # -- answers
 

@@ -5,17 +5,27 @@ import types
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
+from fdn.client.codec import Meta, Received
 from fdn.client.signals import Signal
 from fdn.errors import Error, from_wire
 
-__all__ = ("ClientEvent", "Inbox")
+__all__ = ("ClientEvent", "Inbox", "event_of")
 
 _WAITING_MAX: Final = 8192
 _UNKNOWN: Final = -1
 _NO_HEADERS: Final[Mapping[str, str]] = types.MappingProxyType({})
 
 
-class ClientEvent(NamedTuple):
+class _EventFields(NamedTuple):
+    subject: str
+    payload: Any
+    origin: str
+    missed: int
+    headers: Mapping[str, str] = _NO_HEADERS
+    redelivered: bool = False
+
+
+class ClientEvent(_EventFields):
     """One event.
 
     Attributes:
@@ -26,14 +36,42 @@ class ClientEvent(NamedTuple):
             were read or could not be decoded. It is -1 after a reconnect, when their number is not known.
         headers: What the publisher gave along.
         redelivered: It was sent before, and somebody may have handled it.
+        attempt: 1 for the first run; each retransmission, redelivery and retry adds 1.
     """
 
-    subject: str
-    payload: Any
-    origin: str
-    missed: int
-    headers: Mapping[str, str] = _NO_HEADERS
-    redelivered: bool = False
+    # Attributes beside the tuple, so that an event unpacks into six values.
+    attempt = 1
+    _number = 0  # for HANDLED; 0 if the node expects no report
+
+    def _changed(self, **fields: Any) -> "ClientEvent":
+        event = self._replace(**fields)
+        vars(event).update(vars(self))
+        return event
+
+    def _retried(self) -> "ClientEvent":
+        event = self._changed(redelivered=True)
+        event.attempt += 1
+        return event
+
+
+def event_of(received: Received) -> ClientEvent:
+    """Read an EVENT. Malformed meta values are ignored."""
+    meta = received.meta
+    origin, missed, headers = meta.get(Meta.ORIGIN), meta.get(Meta.MISSED), meta.get(Meta.HEADERS)
+    before = meta.get(Meta.ATTEMPT)
+    event = ClientEvent(
+        received.to,
+        received.body,
+        origin if isinstance(origin, str) else "",
+        missed if isinstance(missed, int) else 0,
+        headers if isinstance(headers, dict) else {},
+        bool(before),
+    )
+    if before and isinstance(before, int):
+        event.attempt += before
+    if Meta.SEQUENCE in meta and isinstance(number := meta[Meta.SEQUENCE], int):
+        event._number = number
+    return event
 
 
 class Inbox:
@@ -50,6 +88,7 @@ class Inbox:
         unaware: Names of the members that had not confirmed by then.
         error: Why it ended, once it has.
         signal: Fires when any of these changes, and for each event.
+        unreported: Number of the at-least-once event that the reader has taken and not reported, or 0.
     """
 
     def __init__(self, pattern: str, queue: str, number: int, timeout_ms: int | None) -> None:
@@ -61,6 +100,7 @@ class Inbox:
         self.unaware: tuple[str, ...] = ()
         self.error: Error | None = None
         self.closed = False
+        self.unreported = 0
         self.signal = Signal()
         self._waiting: collections.deque[ClientEvent] = collections.deque()
         self._missed = 0
@@ -92,6 +132,9 @@ class Inbox:
 
     def on_lost(self) -> None:
         """The connection is gone: who knows what is published until the next."""
+        self.unreported = 0
+        for event in self._waiting:
+            event._number = 0  # the next connection numbers its events from 1
         if self.confirmed:
             self._missed = _UNKNOWN
         self.confirmed = False
@@ -105,16 +148,18 @@ class Inbox:
         if len(self._waiting) >= _WAITING_MAX:
             dropped = self._waiting.popleft()
             oldest = self._waiting.popleft()
-            self._waiting.appendleft(oldest._replace(missed=_sum(dropped.missed, 1, oldest.missed)))
+            self._waiting.appendleft(oldest._changed(missed=_sum(dropped.missed, 1, oldest.missed)))
         if self._missed:
-            event = event._replace(missed=_sum(self._missed, event.missed))
+            event = event._changed(missed=_sum(self._missed, event.missed))
             self._missed = 0
         self._waiting.append(event)
         self.signal.fire()
 
     def take(self) -> ClientEvent:
         """The oldest; there must be one."""
-        return self._waiting.popleft()
+        event = self._waiting.popleft()
+        self.unreported = event._number
+        return event
 
 
 def _sum(*missed: int) -> int:

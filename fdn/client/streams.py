@@ -1,7 +1,7 @@
 """What comes one after the other to an asyncio client: streamed replies, and events."""
 
 import time
-from collections.abc import AsyncIterable, Callable, Iterable
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 from fdn.client.inbox import ClientEvent, Inbox
@@ -9,6 +9,7 @@ from fdn.client.pending import Pending, ReplyStream
 from fdn.client.verbs import END, FOREVER, Steps
 from fdn.durations import Duration, to_seconds
 from fdn.errors import Error
+from fdn.messages.rerun_pauses import rerun_pauses
 
 if TYPE_CHECKING:
     import asyncio
@@ -107,11 +108,14 @@ class ClientSubscription:
         queue: The queue group, or empty.
     """
 
-    def __init__(self, client: "Client", inbox: Inbox, handler: Callable[[ClientEvent], Any] | None) -> None:
+    def __init__(
+        self, client: "Client", inbox: Inbox, handler: Callable[[ClientEvent], Any] | None, retries: int = 0
+    ) -> None:
         self.pattern = inbox.pattern
         self.queue = inbox.queue
         self._client = client
         self._inbox = inbox
+        self._retries = retries
         self._task: asyncio.Task[None] | None = None
         if handler is not None:
             assert client._loop is not None
@@ -152,14 +156,19 @@ class ClientSubscription:
         if self._task is not None:
             await end_task(self._task)
 
+    def mark_handled(self) -> None:
+        """Report the last event as handled without requesting the next one, for example before `break`."""
+        self._client._now(self._client._core.report_handled, self._inbox)
+
     async def _next(self, until: float) -> ClientEvent | None:
+        if self._inbox.unreported:
+            self.mark_handled()
         if len(self._inbox):
             return self._inbox.take()
         found = await self._client._do(self._client._verbs.next_event(self._inbox, until))
         return found if isinstance(found, ClientEvent) else None
 
     async def _handle_all(self, handler: Callable[[ClientEvent], Any]) -> None:
-        import inspect
         import logging
 
         from fdn.exits import ends_task
@@ -168,15 +177,32 @@ class ClientSubscription:
         try:
             async for event in self:
                 try:
-                    done = handler(event)
-                    if inspect.isawaitable(done):
-                        await done
+                    await _run_handler(handler, event, self._retries)
                 except BaseException as error:
                     if ends_task(error):
                         raise
                     log.exception("the handler of %s failed", self.pattern)
         except Error as error:
             log.error("the subscription to %s has ended: %s", self.pattern, error)
+
+
+async def _run_handler(handler: Callable[[ClientEvent], Any], event: ClientEvent, retries: int) -> None:
+    pauses = rerun_pauses(retries)
+    while True:
+        try:
+            done = handler(event)
+            if isinstance(done, Awaitable):
+                await done
+            return
+        except BaseException as error:
+            import asyncio
+
+            from fdn.exits import ends_task
+
+            if ends_task(error) or (pause_s := next(pauses, None)) is None:
+                raise
+        await asyncio.sleep(pause_s)
+        event = event._retried()
 
 
 async def end_task(task: "asyncio.Task[None]") -> None:

@@ -24,6 +24,7 @@ from fdn.client.verbs import END, FOREVER, Steps
 from fdn.client.wires import Wires
 from fdn.durations import Duration
 from fdn.errors import ConfigError, Error, may_have_run, raised_by_handler
+from fdn.messages.rerun_pauses import valid_retries
 from fdn.sync.client_streams import ClientStream, ClientSubscription
 from fdn.sync.waiter import Waiter
 from fdn.sync.workers import Workers
@@ -270,6 +271,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         handler: Callable[[ClientEvent], Any] | None = None,
         *,
         queue: str = "",
+        retries: int = 0,
         timeout: Duration | None = None,
     ) -> "ClientSubscription":
         """Get the events of a subject, or of all that match a pattern: `for event in subscription`.
@@ -281,14 +283,16 @@ class Client(AgreeingDriver["ClientClaim"]):
             handler: Called with each event, one after the other, on a thread of its own, instead of iterating. What it
                 raises is logged.
             queue: A queue group: one member of it in the whole cluster gets each event.
+            retries: How often a handler that raises runs again, after pauses that double from 0.1 s to 5 s.
             timeout: Seconds to wait until the members know of it; None takes the node's setting.
 
         Raises:
             ConfigError: The pattern or the group is not possible.
             Overloaded: The node has too many subscriptions.
         """
+        valid_retries(retries, handler)
         inbox = self._do(self._verbs.subscribe(pattern, queue, timeout))
-        return ClientSubscription(self, inbox, handler)
+        return ClientSubscription(self, inbox, handler, retries)
 
     def serve(
         self,

@@ -10,6 +10,7 @@ from fdn.client.pending import Pending, ReplyStream
 from fdn.client.verbs import END, FOREVER, Steps
 from fdn.durations import Duration, to_seconds
 from fdn.errors import Error
+from fdn.sync.reruns import call_with_retries
 
 if TYPE_CHECKING:
     from fdn.sync.client import Client
@@ -90,11 +91,14 @@ class ClientSubscription:
         queue: The queue group, or empty.
     """
 
-    def __init__(self, client: "Client", inbox: Inbox, handler: Callable[[ClientEvent], Any] | None) -> None:
+    def __init__(
+        self, client: "Client", inbox: Inbox, handler: Callable[[ClientEvent], Any] | None, retries: int = 0
+    ) -> None:
         self.pattern = inbox.pattern
         self.queue = inbox.queue
         self._client = client
         self._inbox = inbox
+        self._retries = retries
         if handler is not None:
             name = f"fdn-client-{self.pattern}"
             threading.Thread(target=self._handle_all, args=(handler,), name=name, daemon=True).start()
@@ -132,7 +136,13 @@ class ClientSubscription:
         """Want no more. Idempotent."""
         self._client._now(self._client._core.unsubscribe, self._inbox)
 
+    def mark_handled(self) -> None:
+        """Report the last event as handled without requesting the next one, for example before `break`."""
+        self._client._now(self._client._core.report_handled, self._inbox)
+
     def _next(self, until: float) -> ClientEvent | None:
+        if self._inbox.unreported:
+            self.mark_handled()
         found = self._client._do(self._client._verbs.next_event(self._inbox, until))
         return found if isinstance(found, ClientEvent) else None
 
@@ -143,7 +153,7 @@ class ClientSubscription:
         try:
             for event in self:
                 try:
-                    handler(event)
+                    call_with_retries(handler, event, self._retries, ClientEvent._retried)
                 except BaseException:  # `sys.exit()` would end this thread, and the subscription with it
                     log.exception("the handler of %s failed", self.pattern)
         except Error as error:

@@ -24,6 +24,7 @@ from fdn.exits import run_loop
 from fdn.handlers.draining import DrainReport
 from fdn.messages.blob import Blob, Progress
 from fdn.messages.offers import Offer
+from fdn.messages.rerun_pauses import valid_retries
 from fdn.node import NodeStats
 from fdn.runtime.send_options import Key
 from fdn.runtime.view import Member
@@ -286,6 +287,7 @@ class Node(BlockingAgreement):
         queue: str = "",
         policy: str = "wait",
         queue_max: int | None = None,
+        retries: int = 0,
         timeout: Duration | None = None,
     ) -> "NodeSubscription[T]":
         """Get the events of a subject, or of all that match a pattern: `for event in subscription`.
@@ -298,6 +300,7 @@ class Node(BlockingAgreement):
             queue: A queue group.
             policy: What happens when `queue_max` events wait.
             queue_max: None takes the setting.
+            retries: How often a handler that raises runs again, after pauses that double from 0.1 s to 5 s.
             timeout: Seconds to wait until the members know.
         """
 
@@ -312,7 +315,8 @@ class Node(BlockingAgreement):
             )
             return await wanted
 
-        return NodeSubscription(self, self._do(subscribe), handler)
+        valid_retries(retries, handler)
+        return NodeSubscription(self, self._do(subscribe), handler, retries)
 
     def serve(
         self,
@@ -324,6 +328,7 @@ class Node(BlockingAgreement):
         concurrency: int | None = None,
         mailbox_max: int | None = None,
         threads: int = _HANDLER_THREADS,
+        retries: int = 0,
     ) -> None:
         """Serve a class, an instance or a function under `name`. See `fdn.Node.serve`.
 
@@ -335,6 +340,7 @@ class Node(BlockingAgreement):
             concurrency: None takes the setting.
             mailbox_max: None takes the setting.
             threads: For handlers that are plain functions, so that they may block; 0 runs them on the node's loop.
+            retries: How often the handler of a cast runs again after it has raised.
         """
 
         async def serve() -> None:
@@ -346,6 +352,7 @@ class Node(BlockingAgreement):
                 concurrency=concurrency,
                 mailbox_max=mailbox_max,
                 threads=threads,
+                retries=retries,
             )
 
         self._do(serve)

@@ -3,17 +3,22 @@
 import asyncio
 import collections
 import concurrent.futures
+import contextlib
 import functools
 import logging
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
+import msgspec
+
 from fdn.calls.streams import Stream
 from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, Error
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription
+from fdn.messages.receipt import Receipt
+from fdn.sync.reruns import call_with_retries
 from fdn.sync.workers import Workers
 
 if TYPE_CHECKING:
@@ -70,10 +75,14 @@ class NodeSubscription(Generic[T]):
         node: "Node",
         subscription: Subscription[Event[T] | Gap],
         handler: Callable[[Event[Any] | Gap], Any] | None,
+        retries: int = 0,
     ) -> None:
         self._node = node
         self._subscription = subscription
-        self._fetched: collections.deque[Event[T] | Gap] = collections.deque()
+        self._fetched: collections.deque[tuple[Event[T] | Gap, Receipt | None]] = collections.deque()
+        self._receipt: Receipt | None = None  # of the event that the reader has taken last
+        self._receipts: dict[Receipt, None] = {}  # of all fetched, unhandled events; belongs to the loop
+        self._retries = retries
         if handler is not None:
             name = f"fdn-sync-{subscription.pattern}"
             threading.Thread(target=self._handle_all, args=(handler,), name=name, daemon=True).start()
@@ -114,35 +123,74 @@ class NodeSubscription(Generic[T]):
         """Want no more. Idempotent."""
         self._fetched.clear()
         if self._node._loop is not None and not self._node._loop.is_closed():
-            self._node._do(self._subscription.close)
+            self._node._do(self._close)
+
+    def mark_handled(self) -> None:
+        """Report the last event as handled without requesting the next one, for example before `break`."""
+        receipt, self._receipt = self._receipt, None
+        if receipt is not None and self._node._loop is not None:
+            with contextlib.suppress(RuntimeError):  # the node has stopped
+                self._node._loop.call_soon_threadsafe(self._on_handled, receipt)
+
+    def _on_handled(self, receipt: Receipt) -> None:
+        if receipt in self._receipts:
+            del self._receipts[receipt]
+            receipt.handled()
+
+    async def _close(self) -> None:
+        receipts, self._receipts = self._receipts, {}
+        for receipt in receipts:
+            receipt.give_back()
+        await self._subscription.close()
 
     def _next(self, timeout: float | None) -> Event[T] | Gap | None:
-        if not self._fetched:
-            self._node._do(lambda: self._fetch(timeout))
-        try:
-            return self._fetched.popleft()
-        except IndexError:  # no more, or another thread has closed it just now
-            return None
+        while True:
+            if self._receipt is not None:
+                self.mark_handled()
+            if not self._fetched:
+                self._node._do(lambda: self._fetch(timeout))
+            try:
+                event, receipt = self._fetched.popleft()
+            except IndexError:  # no more, or another thread has closed it just now
+                return None
+            self._receipt = receipt
+            if receipt is None or receipt.begin():
+                return event
 
     async def _fetch(self, timeout: float | None) -> None:
         """On the loop: wait for one, and take with it what else is there; a visit costs far more than an event."""
         try:
             async with asyncio.timeout(timeout):
-                self._fetched.append(await anext(self._subscription))
-                while self._subscription.pending and len(self._fetched) < _EVENTS_AT_ONCE_MAX:
-                    self._fetched.append(await anext(self._subscription))
+                self._keep(await anext(self._subscription))
+            if self._subscription.pending:
+                async with asyncio.timeout(0):  # the pending events may all be skipped
+                    while self._subscription.pending and len(self._fetched) < _EVENTS_AT_ONCE_MAX:
+                        self._keep(await anext(self._subscription))
         except (TimeoutError, StopAsyncIteration):
             pass  # none in time, or no more
+
+    def _keep(self, event: Event[T] | Gap) -> None:
+        receipt = self._subscription._take_receipt()
+        if receipt is not None:
+            receipt.begun = False  # until the reader's thread takes the event
+            self._receipts[receipt] = None
+        self._fetched.append((event, receipt))
 
     def _handle_all(self, handler: Callable[[Event[Any] | Gap], Any]) -> None:
         try:
             for event in self:
                 try:
-                    handler(event)
+                    call_with_retries(handler, event, self._retries, _retried)
                 except BaseException:  # `sys.exit()` would end this thread, and the subscription with it
                     _log.exception("the handler of %s failed", self.pattern)
         except Error as error:
             _log.debug("the subscription to %s has ended: %s", self.pattern, error)
+
+
+def _retried(event: Event[Any] | Gap) -> Event[Any] | Gap:
+    if isinstance(event, Gap):
+        return event
+    return msgspec.structs.replace(event, redelivered=True, attempt=event.attempt + 1)
 
 
 async def aside(items: Iterator[Any]) -> AsyncIterator[Any]:
