@@ -94,9 +94,20 @@ def add_ls(group: click.Group, kind: str, example: str, summary: str) -> None:
 
 
 def run_held(
-    invocation: Invocation, kind: str, name: str, command: Sequence[str], *, ttl: float, wait: float, **fields: Any
+    invocation: Invocation,
+    kind: str,
+    name: str,
+    command: Sequence[str],
+    *,
+    ttl: float,
+    wait: float,
+    variables: "Callable[[ClientClaim], dict[str, str]]" = lambda claim: {},
+    **fields: Any,
 ) -> int:
     """Run a command while something is held, and end it when that is lost. Returns its exit status.
+
+    Args:
+        variables: Returns further environment variables for the command.
 
     Raises:
         Conflict: Somebody else has it, and we were not to wait; or it was lost.
@@ -108,7 +119,7 @@ def run_held(
             raise Conflict(f'{kind} "{name}" is taken', hint=f"`fdn {kind} ls {name}` says by whom")
         done = False
         try:
-            status = _run(claim, kind, name, command)
+            status = _run(claim, kind, name, command, variables(claim))
             done = status == 0
         finally:
             was_held = claim.release(done=done)
@@ -166,15 +177,14 @@ def _look(invocation: Invocation, client: Any, kind: str, name: str) -> list[dic
     return lines
 
 
-def _run(claim: "ClientClaim", kind: str, name: str, command: Sequence[str]) -> int:
+def _run(claim: "ClientClaim", kind: str, name: str, command: Sequence[str], variables: dict[str, str]) -> int:
     environment = {
         **os.environ,
         "FDN_LOCK_KIND": kind,
         "FDN_LOCK_NAME": name,
         "FDN_LOCK_TOKEN": str(claim.token),
+        **variables,
     }
-    if kind == "queue":
-        environment["FDN_ITEM"] = claim.value.decode(errors="surrogateescape")
     child = subprocess.Popen(leash.command("fdn.processes.execute", *command), env=environment)
     with _passed_on(child):
         while child.poll() is None:

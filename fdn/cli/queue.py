@@ -1,5 +1,9 @@
 """`fdn queue`: jobs that are not lost, from a shell."""
 
+import contextlib
+import os
+from typing import TYPE_CHECKING, Final
+
 import click
 
 from fdn.cli.arguments import value_bytes
@@ -8,8 +12,15 @@ from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column
+from fdn.coordination.failed_items import TRIES, failed_queue
+from fdn.errors import Denied
+
+if TYPE_CHECKING:
+    from fdn.sync.claims import ClientClaim
 
 __all__ = ("command",)
+
+_VARIABLE_BYTES_MAX: Final = 128 * 1024 - len("FDN_ITEM=\0")  # MAX_ARG_STRLEN in execve(2)
 
 
 @examples("fdn queue put invoices 4711", "fdn queue run invoices -- ./send.sh", "fdn queue ls")
@@ -35,14 +46,76 @@ def put(invocation: Invocation, /, name: str, value: str) -> None:
     invocation.emit({"name": name, "item": number})
 
 
-@examples("fdn queue run invoices -- ./send.sh")
+@examples("fdn queue run invoices -- ./send.sh", "fdn queue run scans --file --tries 3 -- ./convert.sh")
 @runs(command)
-def run(invocation: Invocation, /, name: str, command: tuple[str, ...], ttl: float, wait: float) -> int:
+@click.option(
+    "--tries",
+    type=click.IntRange(min=0),
+    default=TRIES,
+    show_default=True,
+    help="Set an item aside after this number of tries; 0 means no limit.",
+)
+@click.option("--file", "as_file", is_flag=True, help="Pass the item in a temporary file, named in FDN_ITEM_FILE.")
+def run(
+    invocation: Invocation, /, name: str, command: tuple[str, ...], ttl: float, wait: float, tries: int, as_file: bool
+) -> int:
     """Take the next item of queue NAME, and run COMMAND for it, with the item in FDN_ITEM.
 
-    If the command ends with 0 the item is done with. Else, or if this machine dies, it is handed out again.
+    Exit status 0 finishes the item. After a failure or a crash the item is handed out again; FDN_ITEM_ATTEMPT counts
+    the tries. After the last try the item moves to the queue NAME.failed. Without --file, an item moves there at once
+    if it has a zero byte or about 128 KiB or more.
     """
-    return run_held(invocation, "queue", name, command, ttl=ttl, wait=wait)
+    import tempfile
+
+    with contextlib.ExitStack() as files:
+
+        def variables(item: "ClientClaim") -> dict[str, str]:
+            found = {"FDN_ITEM_ATTEMPT": str(item.attempt)}
+            if not as_file:
+                return found | {"FDN_ITEM": os.fsdecode(item.value)}
+            path = os.path.join(files.enter_context(tempfile.TemporaryDirectory(prefix="fdn-")), "item")
+            with open(path, "wb") as file:
+                file.write(item.value)
+            return found | {"FDN_ITEM_FILE": path}
+
+        def objection(value: bytes) -> str:
+            if as_file or (len(value) <= _VARIABLE_BYTES_MAX and 0 not in value):
+                return ""
+            return f"{'has a zero byte' if 0 in value else 'is too large'}, so FDN_ITEM cannot hold it (use --file)"
+
+        return run_held(
+            invocation,
+            "queue",
+            name,
+            command,
+            ttl=ttl,
+            wait=wait,
+            variables=variables,
+            tries=tries,
+            objection=objection,
+        )
+
+
+@examples("fdn queue retry invoices")
+@command.command("retry")
+@output_options
+@target_options
+@click.argument("name")
+@click.pass_obj
+def retry(invocation: Invocation, /, name: str) -> None:
+    """Move the items of queue NAME.failed back to queue NAME, with fresh tries."""
+    failed, moved = failed_queue(name), 0
+    with connected(invocation) as client:
+        waiting = sum(line["items"] for line in ask(client, "fdn.line.look", {"kind": "queue", "name": failed}))
+        while moved < waiting and (item := client.claim("queue", failed, waits=False, tries=0)).acquire():
+            done = False
+            try:
+                ask(client, "fdn.line.push", {"kind": "queue", "name": name, "value": item.value})
+                done = True
+            finally:
+                item.release(done=done)
+            moved += 1
+    invocation.emit({"name": name, "items": moved})
 
 
 @examples("fdn queue ls", "fdn queue ls invoices --json")
@@ -55,5 +128,8 @@ def ls(invocation: Invocation, /, name: str | None) -> None:
     """List queues: how many items wait, are being worked on, and how many takers wait for one."""
     with connected(invocation) as client:
         lines = ask(client, "fdn.line.look", {"kind": "queue", "name": name or ""} | time_limit(invocation))
+        if name:
+            with contextlib.suppress(Denied):  # a permission may cover the queue alone
+                lines += ask(client, "fdn.line.look", {"kind": "queue", "name": failed_queue(name)})
     columns = (Column("name"), Column("items"), Column("held", "UNDER WAY"), Column("waits", "TAKERS WAITING"))
     invocation.emit([{key: line[key] for key in ("name", "items", "held", "waits")} for line in lines], *columns)

@@ -68,7 +68,8 @@ class AgreeingDriver(Driver, Generic[_Claim]):
             name: Its name.
             ttl: As in `lock`.
             timeout: As in `lock`.
-            **fields: What `fdn.line.enter` takes: see docs/spec/0001-wire.md.
+            **fields: What `fdn.line.enter` takes: see docs/spec/0001-wire.md. A queue also takes `tries`, as
+                `fdn.Node.queue` does.
         """
         from fdn.client.claims import ClaimSteps
 

@@ -8,8 +8,9 @@ from typing import Any, Final
 
 from fdn.client.signals import Signal
 from fdn.client.verbs import FOREVER, Steps, Verbs
+from fdn.coordination.failed_items import TRIES, describe_set_aside, failed_queue, valid_tries
 from fdn.coordination.lease import Lease, LeaseState
-from fdn.errors import Conflict, DeadlineExceeded, Error
+from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Denied, Error
 
 __all__ = ("ClaimSteps",)
 
@@ -29,11 +30,13 @@ class ClaimSteps:
         kind: `lock`, `election`, `semaphore`, `barrier` or `queue`.
         name: Its name.
         ttl_s: How long this client may be silent before it loses what it holds.
-        fields: What else `fdn.line.enter` takes.
+        fields: What else `fdn.line.enter` takes. A queue also takes `tries`, and `objection`: a function that
+            returns why an item must be set aside at once, or an empty string.
 
     Attributes:
         token: Larger than that of every earlier holder whom this one excludes; 0 before it is held.
         value: Of a queue, the item.
+        attempt: Of a queue, how often the item was handed out, this time included.
     """
 
     def __init__(
@@ -51,14 +54,16 @@ class ClaimSteps:
         self._owner = owner
         self._line = {"kind": kind, "name": name}
         self._ttl_s = ttl_s
-        self._fields = fields
+        self._fields = dict(fields)
+        self._tries = valid_tries(self._fields.pop("tries", TRIES)) if kind == "queue" else 0
+        self._objection: Callable[[bytes], str] = self._fields.pop("objection", lambda value: "")
         self._session = 0
         self._claim = 0
         self._lease = Lease(ttl_s, clock()).ended()
         self._got = Signal()
         self._over = Signal()
-        self._is_over = False
-        self.token = 0
+        self._is_over = self._is_held = False
+        self.token = self.attempt = 0
         self.value: Any = None
 
     @property
@@ -86,20 +91,17 @@ class ClaimSteps:
             Conflict: The session has ended meanwhile, or others use it in another way.
         """
         gives_up_at = self._clock() + (self._verbs.timeout_s if timeout is None else timeout)
-        found = yield from self._ask("fdn.line.enter", timeout, **self._line, **self._fields, session=self._session)
-        if found is None:
-            return False
-        self._claim = found["claim"]
-        while not found["token"]:
-            left = gives_up_at - self._clock()
-            if left <= 0:
-                raise DeadlineExceeded(
-                    f"{self._line['kind']} {self._line['name']!r} was not to be had in time",
-                    hint=f"wait longer, or see who is there with `fdn {self._line['kind']} ls`",
-                )
-            found = yield from self._wait("held", min(left, _LOOK_S))
+        while True:
+            found = yield from self._wait_turn(timeout, gives_up_at)
             if found is None:
-                raise Conflict(f"{self._line['kind']} {self._line['name']!r}: our session ended while we waited")
+                return False
+            spent = self._tries and found["attempt"] > self._tries
+            reason = f"was not finished in {found['attempt'] - 1} tries" if spent else self._objection(found["value"])
+            if not reason:
+                break
+            if (yield from self._set_aside(found["value"], reason)):  # else it stays held until the session ends
+                yield from self._ask("fdn.line.leave", None, **self._line, claim=self._claim, done=True)
+        self.attempt, self._is_held = found.get("attempt", 0), True
         self.token, self.value = found["token"], found["value"]
         self._got.fire()
         return True
@@ -131,7 +133,10 @@ class ClaimSteps:
 
     def leave(self, done: bool, timeout: float | None) -> Steps[bool]:
         """Give it back, and end the session; whether it was held up to now."""
-        self._lease = self._lease.ended()
+        was_last_try = 0 < self._tries <= self.attempt and self._is_held and self.state is LeaseState.SAFE
+        self._lease, self._is_held = self._lease.ended(), False
+        if was_last_try and not done:
+            done = yield from self._set_aside(self.value, f"failed in try {self.attempt}")
         left = False
         if self._claim:
             left = yield from self._ask("fdn.line.leave", timeout, **self._line, claim=self._claim, done=done)
@@ -154,6 +159,33 @@ class ClaimSteps:
         if error is None:
             raise problem
         error.add_note(str(problem))
+
+    def _wait_turn(self, timeout: float | None, gives_up_at: float) -> Steps[Any]:
+        found = yield from self._ask("fdn.line.enter", timeout, **self._line, **self._fields, session=self._session)
+        if found is None:
+            return None
+        self._claim = found["claim"]
+        while not found["token"]:
+            left = gives_up_at - self._clock()
+            if left <= 0:
+                raise DeadlineExceeded(
+                    f"{self._line['kind']} {self._line['name']!r} was not to be had in time",
+                    hint=f"wait longer, or see who is there with `fdn {self._line['kind']} ls`",
+                )
+            found = yield from self._wait("held", min(left, _LOOK_S))
+            if found is None:
+                raise Conflict(f"{self._line['kind']} {self._line['name']!r}: our session ended while we waited")
+        return found
+
+    def _set_aside(self, value: bytes, reason: str) -> Steps[bool]:
+        """Copy an item to the dead-letter queue. Returns False if that queue refuses it."""
+        name, refusal = self._line["name"], None
+        try:
+            yield from self._ask("fdn.line.push", None, kind="queue", name=failed_queue(name), value=value)
+        except (BadRequest, Denied) as error:
+            refusal = error
+        self._verbs.core.warn(describe_set_aside(name, value, reason, refusal))
+        return refusal is None
 
     def _wait(self, until: str, wait_s: float) -> Steps[Any]:
         question = {**self._line, "claim": self._claim, "until": until, "wait_s": wait_s}

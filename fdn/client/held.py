@@ -40,6 +40,11 @@ class ClientClaim:
         return self._steps.value
 
     @property
+    def attempt(self) -> int:
+        """Of a queue, how often the item was handed out, this time included."""
+        return self._steps.attempt
+
+    @property
     def state(self) -> LeaseState:
         """`safe`; `jeopardy` when the cluster has not answered for a while; `expired`: it is lost, or was released."""
         return self._steps.state

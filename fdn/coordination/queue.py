@@ -1,12 +1,20 @@
 """Queues that outlive whoever fills and empties them."""
 
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable
+
 from fdn.consensus.claims import Enter, Kind, Push
 from fdn.coordination.claimable import Claimable
-from fdn.coordination.claims import Desk
+from fdn.coordination.claims import Desk, Hold
+from fdn.coordination.failed_items import TRIES, describe_set_aside, failed_queue, valid_tries
+from fdn.coordination.lease import LeaseState
 from fdn.durations import Duration, to_seconds
-from fdn.errors import BadRequest
+from fdn.errors import BadRequest, Denied, Error, NoQuorum
 
 __all__ = ("Queue",)
+
+_log = logging.getLogger(__name__)
 
 
 class Queue(Claimable):
@@ -28,10 +36,14 @@ class Queue(Claimable):
         name: Its name.
         ttl: See `Lock`.
         timeout: Seconds to wait for an item; None takes `calls.timeout_s`.
+        tries: How often an item is handed out before it moves to the queue `NAME.failed`; 0 means no limit.
     """
 
-    def __init__(self, desk: Desk, name: str, *, ttl: Duration | None = None, timeout: Duration | None = None) -> None:
+    def __init__(
+        self, desk: Desk, name: str, *, ttl: Duration | None = None, timeout: Duration | None = None, tries: int = TRIES
+    ) -> None:
         super().__init__(desk, Enter(Kind.QUEUE, name), ttl=ttl, timeout=timeout)
+        self._tries = valid_tries(tries)
 
     async def put(self, value: bytes | str, *, timeout: Duration | None = None) -> int:
         """Add an item at the end; returns its number, which rises.
@@ -54,3 +66,70 @@ class Queue(Claimable):
         """
         line = await self.look()
         return 0 if line is None else line.items
+
+    async def acquire(self, *, timeout: Duration | None = None) -> Hold:
+        """Wait for the next item that has tries left; `timeout` starts again after an item is set aside.
+
+        Raises:
+            DeadlineExceeded: No item came in time.
+            NoQuorum: No majority can be reached.
+        """
+        hold = await self._next_item(lambda: Claimable.acquire(self, timeout=timeout))
+        assert hold is not None
+        return hold
+
+    async def try_acquire(self) -> Hold | None:
+        """Take the next item that has tries left, or return None if no item waits.
+
+        Raises:
+            NoQuorum: No majority can be reached.
+        """
+        return await self._next_item(super().try_acquire)
+
+    async def end(self, hold: Hold, error: BaseException | None = None) -> None:
+        """End an `async with` block. An error puts the item back, or sets it aside after its last try.
+
+        Raises:
+            Conflict: The item was lost to another taker, and the block has raised no error.
+        """
+        failed = isinstance(error, Exception) and not isinstance(error, NoQuorum)
+        try:
+            if failed and 0 < self._tries <= hold.attempt and hold.state is LeaseState.SAFE:
+                with contextlib.suppress(Error):  # the next taker sets the item aside
+                    await self._set_aside(hold, f"failed in try {hold.attempt} with {error!r}")
+        finally:
+            await super().end(hold, error)
+
+    def failed(self) -> "Queue":
+        """The dead-letter queue `NAME.failed`, which holds the items that were set aside."""
+        return Queue(self._desk, failed_queue(self._wanted.name), ttl=self._ttl, timeout=self._timeout, tries=0)
+
+    async def retry_failed(self) -> int:
+        """Move the items that were set aside to the end of this queue, with fresh tries. Returns their number.
+
+        Raises:
+            NoQuorum: No majority can be reached.
+        """
+        failed = self.failed()
+        moved, waiting = 0, await failed.size()
+        while moved < waiting and (hold := await failed.try_acquire()) is not None:
+            async with hold:
+                await self.put(hold.value)
+            moved += 1
+        return moved
+
+    async def _next_item(self, take: Callable[[], Awaitable[Hold | None]]) -> Hold | None:
+        with contextlib.ExitStack() as spent:  # an item that cannot be moved stays held until the next one is taken
+            while (hold := await take()) is not None and 0 < self._tries < hold.attempt:
+                spent.callback(hold._leave, False)
+                await self._set_aside(hold, f"was not finished in {hold.attempt - 1} tries")
+            return hold
+
+    async def _set_aside(self, hold: Hold, reason: str) -> None:
+        try:
+            await self.failed().put(hold.value)
+        except (BadRequest, Denied) as refusal:
+            _log.error("%s", describe_set_aside(hold.name, hold.value, reason, refusal), extra={"queue": hold.name})
+        else:
+            _log.warning("%s", describe_set_aside(hold.name, hold.value, reason), extra={"queue": hold.name})
+            await hold.release()

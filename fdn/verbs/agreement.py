@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import TYPE_CHECKING, Any
 
 from fdn.assembly import Assembly
+from fdn.coordination.failed_items import TRIES
 from fdn.durations import Duration
 
 if TYPE_CHECKING:
@@ -90,11 +91,13 @@ class AgreementVerbs(Assembly):
 
         return Barrier(self._desk, name, parties, party=party, ttl=ttl, timeout=timeout)
 
-    def queue(self, name: str, *, ttl: Duration | None = None, timeout: Duration | None = None) -> "Queue":
-        """Items in order, each for one taker until he is done. See `fdn.coordination.queue.Queue`."""
+    def queue(
+        self, name: str, *, ttl: Duration | None = None, timeout: Duration | None = None, tries: int = TRIES
+    ) -> "Queue":
+        """A durable job queue that sets an item aside after `tries`. See `fdn.coordination.queue.Queue`."""
         from fdn.coordination.queue import Queue
 
-        return Queue(self._desk, name, ttl=ttl, timeout=timeout)
+        return Queue(self._desk, name, ttl=ttl, timeout=timeout, tries=tries)
 
     def counter(self, name: str) -> "Counter":
         """A number that all count on. See `fdn.coordination.counter.Counter`."""

@@ -1,0 +1,37 @@
+"""When and where a queue item is set aside. Nodes, clients and the command line share these rules.
+
+The taker moves the item with the ordinary operations `Push` and `Leave`, so members of every version apply the same
+log. A taker that dies between the two operations leaves a duplicate, never a gap.
+"""
+
+from typing import Final
+
+from fdn.errors import BadRequest, Error
+
+__all__ = ("TRIES", "describe_set_aside", "failed_queue", "valid_tries")
+
+TRIES: Final = 5
+
+
+def failed_queue(name: str) -> str:
+    """The name of the dead-letter queue of a queue."""
+    return f"{name}.failed"
+
+
+def valid_tries(tries: int) -> int:
+    """Return `tries` if it is a possible limit.
+
+    Raises:
+        BadRequest: `tries` is negative, or is no integer.
+    """
+    if type(tries) is not int or tries < 0:
+        raise BadRequest(f"tries={tries!r}", hint="expected a whole number; 0 means no limit")
+    return tries
+
+
+def describe_set_aside(name: str, value: bytes, reason: str, refusal: Error | None = None) -> str:
+    """The log line for an item that is set aside, or that the dead-letter queue has refused."""
+    item = f"queue {name!r}: an item of {len(value)} bytes {reason}"
+    if refusal is not None:
+        return f"{item}. It is skipped, because queue {failed_queue(name)!r} refuses it: {refusal.message}"
+    return f"{item}. It is set aside in queue {failed_queue(name)!r}; `fdn queue retry {name}` puts it back"
