@@ -327,7 +327,7 @@ class Assembly:
         self._data.handlers[Kind.END] = self._on_item
         self._data.on_stream_credit = self._on_stream_credit
         self._data.links.on_peer_lost = self._on_peer_lost
-        self._data.links.on_rerouted = self._on_rerouted
+        self._data.links.on_rerouted = self._caller.attempts.on_rerouted
         self._data.on_caller_gone = self._dispatcher.on_caller_gone
         self._data.links.on_refused = self._caller.on_refused
 
@@ -472,10 +472,6 @@ class Assembly:
             self._streams.on_credit(origin, envelope)
         else:
             self._dispatcher.on_credit(origin, envelope)
-
-    def _on_rerouted(self, node: str) -> None:
-        self._caller.forget_link(node)
-        self._events.publisher.forget_link(node)
 
     def _on_peer_lost(self, node: str, reason: str) -> None:
         self._caller.fail_peer(node, reason)

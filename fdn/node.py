@@ -26,6 +26,7 @@ from fdn.handlers.services import Service
 from fdn.lifespans import Lifespans
 from fdn.messages.interceptors import Interceptor
 from fdn.messages.payloads import PLAIN
+from fdn.runtime.address_watch import AddressWatch
 from fdn.runtime.binding import advertised, bind_all
 from fdn.runtime.facts import DrainStageEnded
 from fdn.runtime.fork import detach_loop
@@ -151,9 +152,9 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
                 await self._add_declared()
             self._open_requests()
             self._open_events()
-            self._endpoints = advertised(
-                await bind_all(self.settings, self._host, self._control, self._data), self.settings
-            )
+            bound = await bind_all(self.settings, self._host, self._control, self._data)
+            self._endpoints = advertised(bound, self.settings)
+            self._closers.append(AddressWatch((*bound.values(), *self._endpoints.values()), self._loop).close)
             await self._open()
             await self._begin_work()
         except BaseException as error:

@@ -412,10 +412,6 @@ class Caller:
             node, Unreachable(f"node {node} was lost in the middle of a stream: {reason}", hint="begin it again")
         )
 
-    def forget_link(self, node: str) -> None:
-        """Messages to `node` take another way from now on; what is in flight is answered all the same."""
-        self.attempts.on_rerouted(node)
-
     def stats(self) -> CallerStats:
         return CallerStats(
             calls=self._n_calls,

@@ -189,11 +189,6 @@ class Publisher:
             await self._wait_and_send(errand, event, deadline_at)
         return any(not subscription.closed for subscription in errand.here)
 
-    def forget_link(self, node: str) -> None:
-        """Events to `node` take another way from now on."""
-        self._links.pop(node, None)
-        self._failing.pop(node, None)
-
     def on_view(self, view: View) -> None:
         """The cluster has changed."""
         self._direct_max = self._direct_max_of_few if view.few_links else sys.maxsize

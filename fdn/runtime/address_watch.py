@@ -29,7 +29,7 @@ class AddressWatch:
         self._loop = loop
         self._timer = loop.call_later(_INTERVAL_S, self._look) if self._present else None
 
-    def close(self) -> None:
+    async def close(self) -> None:
         """Stop watching. Idempotent."""
         if self._timer is not None:
             self._timer.cancel()

@@ -42,7 +42,9 @@ class Hosts:
         }
         command = self.network.on(name, sys.executable, Path(__file__).with_name("host.py"), json.dumps(settings))
         with open(self._folder / f"{name}.jsonl", "a") as out, open(self._folder / f"{name}.log", "a") as log:
-            process = subprocess.Popen(command, cwd=self._folder, stdin=subprocess.PIPE, stdout=out, stderr=log)
+            process = subprocess.Popen(
+                command, cwd=self._folder, stdin=subprocess.PIPE, stdout=out, stderr=log, start_new_session=True
+            )
         self._processes[name] = process
 
     def kill(self, name):
@@ -98,11 +100,11 @@ class Hosts:
         """Wait until all hosts vote, talk directly, receive every kind of message, and hold their lock and session."""
         moment = time.monotonic()
         whole = (dict.fromkeys(NAMES, "alive"), [], len(NAMES))
-        wanted = {(name, what) for name in NAMES for what in (*ORDERED, "session", name)}
+        wanted = {(name, what) for name in NAMES for what in (*ORDERED, "session", "kept", name)}
 
         def lacking():
             seen = {(it.host, it.how) for it in self.since(moment, "received")}
-            seen |= {(it.host, it.lock) for it in self.since(moment, "holds")}
+            seen |= {(it.host, it.lock.partition("-")[0]) for it in self.since(moment, "holds")}
             seen |= {(it.host, it.kind) for it in self.since(moment, "session") if not it.error}
             return sorted(wanted - seen) or [
                 it

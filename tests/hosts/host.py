@@ -57,7 +57,7 @@ class Load:
         for how in ("event", "keyed"):
             await node.subscribe(f"{how}.{node.name}", _receiver(how))
         steps = [self.calls, self.register, self.number, self.session, self.own_lock, self.next_lock, self.shared_lock]
-        for step in (*steps, *(functools.partial(self.send, how) for how in ORDERED)):
+        for step in (*steps, self.kept_lock, *(functools.partial(self.send, how) for how in ORDERED)):
             self._group.create_task(_repeat(step, _PAUSE_S))
         await _repeat(self.view, 0.05)
 
@@ -127,6 +127,10 @@ class Load:
         """Hold a lock until it is lost, so that every fault hits a holder."""
         await self._hold(self._node.name, sys.maxsize)
 
+    async def kept_lock(self):
+        """Hold a lock with the default lease, which no other process wants."""
+        await self._hold(f"kept-{os.getpid()}", sys.maxsize, ttl=None)
+
     async def next_lock(self):
         """Take the next host's lock as soon as that host loses it."""
         await self._hold(self._next, 2)
@@ -134,9 +138,9 @@ class Load:
     async def shared_lock(self):
         await self._hold("shared", 2)
 
-    async def _hold(self, name, looks):
+    async def _hold(self, name, looks, ttl=LOCK_TTL_S):
         with contextlib.suppress(fdn.Error):
-            async with self._node.lock(name, ttl=LOCK_TTL_S, timeout=30) as hold:
+            async with self._node.lock(name, ttl=ttl, timeout=30) as hold:
                 for _ in range(looks):
                     at = time.monotonic()  # before the look: the lock was held then, however late the look is
                     if hold.state == "expired":
@@ -170,6 +174,8 @@ def _stamp(line):
 async def main(settings):
     logging.basicConfig(level=logging.INFO, format="%(monotonic).3f %(levelname)s %(message)s")
     logging.root.handlers[0].addFilter(_stamp)
+    with contextlib.suppress(PermissionError):
+        os.nice(-5)  # a real host does not wait for a processor behind other tests
     asyncio.get_running_loop().add_reader(sys.stdin, os._exit, 0)
     relay = RelaySettings(enabled=not os.environ.get("HOSTS_WITHOUT_RELAYS"))
     async with fdn.Node(**settings, relay=relay) as node, asyncio.TaskGroup() as group:

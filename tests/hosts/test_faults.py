@@ -144,7 +144,7 @@ def test_a_follower_that_is_cut_from_the_leader_keeps_kv_lock_and_session(hosts,
 
     def held():
         own = [it for it in hosts.records if it.host == follower and not it.error]
-        token = [it.token for it in own if it.kind == "holds" and it.lock == follower][-1]
+        token = [it.token for it in own if it.kind == "holds" and it.lock.startswith("kept")][-1]
         return token, [it.output for it in own if it.kind == "session"][-1]
 
     before = held()

@@ -15,7 +15,7 @@ async def test_each_loss_and_return_of_an_own_address_is_logged_once(monkeypatch
     for change, host in ((local.remove, "10.0.0.5"), (local.add, "10.0.0.5"), (local.remove, "fd00::5")):
         change(host)
         await asyncio.sleep(10)
-    watch.close()
+    await watch.close()
     local.clear()
     await asyncio.sleep(10)
     logged = [(line.address, "is gone" in line.message) for line in caplog.records]
