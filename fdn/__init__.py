@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from fdn.messages.blob import Blob
     from fdn.messages.interceptors import Incoming, Interceptor, Outgoing
     from fdn.node import Node
+    from fdn.runtime.ask_all import ClusterAnswers, MissingAnswer
     from fdn.services.registry.check import Check
     from fdn.services.registry.instance import Health, Instance
     from fdn.settings.node import Settings
@@ -53,6 +54,7 @@ __all__ = (
     "Cancelled",
     "Check",
     "Client",
+    "ClusterAnswers",
     "ConfigError",
     "Conflict",
     "Context",
@@ -66,6 +68,7 @@ __all__ = (
     "Incoming",
     "Instance",
     "Interceptor",
+    "MissingAnswer",
     "NoQuorum",
     "Node",
     "NotFound",
@@ -93,6 +96,7 @@ _HOMES: Final = {
     "Blob": "fdn.messages.blob",
     "Check": "fdn.services.registry.check",
     "Client": "fdn.client.client",
+    "ClusterAnswers": "fdn.runtime.ask_all",
     "Context": "fdn.context",
     "Event": "fdn.events.subscriptions",
     "Gap": "fdn.events.queue",
@@ -100,6 +104,7 @@ _HOMES: Final = {
     "Instance": "fdn.services.registry.instance",
     "Incoming": "fdn.messages.interceptors",
     "Interceptor": "fdn.messages.interceptors",
+    "MissingAnswer": "fdn.runtime.ask_all",
     "Node": "fdn.node",
     "Outgoing": "fdn.messages.interceptors",
     "Policy": "fdn.settings.policy",

@@ -296,6 +296,11 @@ class ControlPlane:
         return self._make_view()
 
     @property
+    def last_view(self) -> View:
+        """The newest view that was made. Any thread may read it."""
+        return self._view
+
+    @property
     def node(self) -> str:
         """Our node id."""
         return self._identity.node

@@ -29,7 +29,7 @@ from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.wire.envelope import Envelope, Kind
 
-__all__ = ("Answer", "ControlRequests", "asking")
+__all__ = ("Answer", "ControlRequests", "asking", "decode_answer")
 
 Answer = Callable[[Any], Any | Awaitable[Any]]
 asking: contextvars.ContextVar[bytes | str] = contextvars.ContextVar("asking", default="")
@@ -52,6 +52,7 @@ class ControlRequests:
 
     Attributes:
         answers: What is answered, by name.
+        is_closed: Whether `close` was called.
         object_to: Why a session may not ask this with that payload, None if it may. Without it everybody may.
         object_to_answer: Why it may not be told the answer, for which it may have waited for long.
     """
@@ -66,6 +67,7 @@ class ControlRequests:
         self._pending: dict[int, tuple[str, asyncio.Future[Any]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._of_owner: collections.Counter[bytes | str] = collections.Counter()  # of those, by `Session.owner`
+        self.is_closed = False
         self.answers: dict[str, Answer] = {}
         self.object_to: Callable[[Session, str, Any], Denied | None] | None = None
         self.object_to_answer: Callable[[Session, str, Any], Denied | None] = lambda session, request, payload: None
@@ -80,12 +82,22 @@ class ControlRequests:
             DeadlineExceeded: No answer in time, or none to come: the node is gone. It may have done it.
             Error: As the node answered.
         """
+        return decode_answer(
+            await self.request_encoded(node, target, msgspec.Raw(_encode(payload)), timeout_s, channel)
+        )
+
+    async def request_encoded(
+        self, node: str, target: str, body: msgspec.Raw, timeout_s: float, channel: Channel = Channel.COORDINATION
+    ) -> msgspec.Raw:
+        """Ask any member, this node included, and return the encoded answer. Raises the errors of `request`."""
         self._next_id = (self._next_id + 1) & 0xFFFF_FFFF_FFFF_FFFF
         call_id = self._next_id
-        future: asyncio.Future[Any] = self._loop.create_future()
-        self._pending[call_id] = (node, future)
+        future: asyncio.Future[msgspec.Raw] = self._loop.create_future()
         try:
-            body = msgspec.Raw(_encode(payload))
+            if node == self._node:
+                async with asyncio.timeout(timeout_s):
+                    return await self._answer_as_peer(target, body)
+            self._pending[call_id] = (node, future)
             if not self._send(node, Envelope(Kind.CALL, target, call_id, int(timeout_s * 1000), None, body), channel):
                 raise Unreachable(f"there is no {channel} link to node {node}", hint="`fdn members` shows its state")
             async with asyncio.timeout(timeout_s):
@@ -95,7 +107,7 @@ class ControlRequests:
         except TimeoutError as error:
             raise DeadlineExceeded(f"node {node} did not answer {target} within {timeout_s:g} s") from error
         finally:
-            del self._pending[call_id]
+            self._pending.pop(call_id, None)
 
     def on_gone(self, node: str) -> None:
         """A member is dead or has left: once its last words have had time to arrive, nobody waits for its answers."""
@@ -129,6 +141,7 @@ class ControlRequests:
 
     async def close(self) -> None:
         """Give up what is being answered, and fail who waits for an answer: nobody is left to hear it."""
+        self.is_closed = True
         for node, future in self._pending.values():
             if not future.done():
                 future.set_exception(
@@ -138,16 +151,21 @@ class ControlRequests:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def _settle(self, future: asyncio.Future[Any], envelope: Envelope) -> None:
+    async def _answer_as_peer(self, target: str, body: msgspec.Raw) -> msgspec.Raw:
+        """Answer this node's own request with the bytes or the error that a peer would get."""
         try:
-            value = _decode(envelope.body)
-        except (ValueError, RecursionError) as error:
-            future.set_exception(Error(f"the answer cannot be read: {error}"))
-            return
+            return msgspec.Raw(_encode(await self.answer_here(target, _decode(body))))
+        except Exception as error:
+            raise from_wire(to_wire(error, node=self._node)) from error
+
+    def _settle(self, future: asyncio.Future[Any], envelope: Envelope) -> None:
         if envelope.kind == Kind.REPLY:
-            future.set_result(value)
-        else:
-            future.set_exception(from_wire(value))
+            future.set_result(envelope.body.copy())
+            return
+        try:
+            future.set_exception(from_wire(decode_answer(envelope.body)))
+        except Error as error:
+            future.set_exception(error)
 
     def _on_call(self, session: Session, envelope: Envelope) -> None:
         answer = self.answers.get(envelope.to)
@@ -223,6 +241,18 @@ class ControlRequests:
         session.answer(
             Envelope(Kind.ERROR, "", call_id, 0, None, msgspec.Raw(_encode(to_wire(error, node=self._node))))
         )
+
+
+def decode_answer(body: msgspec.Raw) -> Any:
+    """Decode the answer to a system request.
+
+    Raises:
+        Error: The answer is not valid MessagePack.
+    """
+    try:
+        return _decode(body)
+    except (ValueError, RecursionError) as error:
+        raise Error(f"the answer cannot be read: {error}") from error
 
 
 def _give_up(node: str, waiting: Iterable[asyncio.Future[Any]]) -> None:

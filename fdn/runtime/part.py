@@ -9,6 +9,7 @@ if TYPE_CHECKING:
 
     from fdn.kernel import Kernel
     from fdn.parts import PartOf
+    from fdn.runtime.ask_all import ClusterAnswers
     from fdn.runtime.view import View
 
 __all__ = ("Part",)
@@ -70,6 +71,13 @@ class Part:
         return 0
 
     # -- for subclasses, on either loop
+
+    async def ask_all(self, request: str, payload: Any = None, **options: Any) -> "ClusterAnswers":
+        """Send a system request to every member, with this node's key. `options` are those of `AskAll`."""
+        from fdn.runtime.ask_all import AskAll
+
+        kernel = self.kernel
+        return await AskAll(kernel.control, kernel.host, kernel.settings.calls, request, payload, **options).run()
 
     def publish_record(self, data: bytes) -> None:
         """Gossip `data` as this part's bytes in the node's record. Empty bytes withdraw them.

@@ -151,6 +151,12 @@ class CallSettings:
     # A policy (`services.NAME`) says it for one service, and also repeats what is marked as idempotent.
     retries: int = within(0, 0, 16)
 
+    # Encoded bytes of all answers that one `ask_all` accepts. An answer that does not fit is reported as `too_large`.
+    ask_all_bytes_max: int = within(16 * _MIB, 1 * _KIB, 1 * _GIB)
+
+    # Members that one `ask_all` asks at once. Higher finishes sooner in a large cluster, and makes larger bursts.
+    ask_all_concurrency: int = within(64, 1, 1024)
+
     def __post_init__(self) -> None:
         check_section(self, self.KEY)
 

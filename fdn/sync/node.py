@@ -36,6 +36,8 @@ from fdn.verbs.options import T, WhenFull
 if TYPE_CHECKING:
     import numpy
 
+    from fdn.runtime.ask_all import ClusterAnswers, MemberSelection, Merge
+
 __all__ = ("Node",)
 
 _log = logging.getLogger(__name__)
@@ -407,6 +409,24 @@ class Node(BlockingAgreement):
     def ask(self, node: str, request: str, payload: Any = None, *, timeout: Duration | None = None) -> Any:
         """Ask a member's control plane a system request. See `fdn.Node.ask`."""
         return self._do(lambda: self._node.ask(node, request, payload, timeout=timeout))
+
+    def ask_all(
+        self,
+        request: str,
+        payload: Any = None,
+        *,
+        members: "MemberSelection" = None,
+        merge: "Merge | None" = None,
+        initial: Any = None,
+        timeout: Duration | None = None,
+        bytes_max: int | None = None,
+    ) -> "ClusterAnswers":
+        """Send one system request to every member. `merge` runs on the node's thread. See `fdn.Node.ask_all`."""
+        return self._do(
+            lambda: self._node.ask_all(
+                request, payload, members=members, merge=merge, initial=initial, timeout=timeout, bytes_max=bytes_max
+            )
+        )
 
     def stats(self) -> NodeStats:
         """Counters of every component."""

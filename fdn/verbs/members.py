@@ -3,7 +3,7 @@
 import dataclasses
 import functools
 from collections.abc import AsyncIterator, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fdn.assembly import Assembly
 from fdn.blobs.blobs import BlobsStats
@@ -24,6 +24,9 @@ from fdn.services.resilience.service import ServicesStats
 from fdn.services.system.topology import Topology
 from fdn.transports.channel import Channel
 from fdn.transports.shm.pool import PoolStats
+
+if TYPE_CHECKING:
+    from fdn.runtime.ask_all import ClusterAnswers, MemberSelection, Merge
 
 __all__ = ("MemberVerbs", "NodeStats")
 
@@ -148,6 +151,50 @@ class MemberVerbs(Assembly):
             raise NotFound(f"no member is named {node!r}", hint="`fdn members` lists them")
         timeout_s = self.settings.calls.timeout_s if timeout is None else to_seconds("timeout", timeout)
         return await self._host.run(self._control.ask(member.node, request, payload, timeout_s))
+
+    async def ask_all(
+        self,
+        request: str,
+        payload: Any = None,
+        *,
+        members: "MemberSelection" = None,
+        merge: "Merge | None" = None,
+        initial: Any = None,
+        timeout: Duration | None = None,
+        bytes_max: int | None = None,
+    ) -> "ClusterAnswers":
+        """Send one system request to every member, this node included, and account for each of them.
+
+        Args:
+            request: A system request, such as `fdn.node.info`.
+            payload: The request's payload.
+            members: Names or node ids, or a function that selects from `members()`. None selects every member.
+            merge: Called as `merge(merged, member, answer)` when an answer arrives; returns the new merged value.
+            initial: The merged value before the first answer.
+            timeout: Time for all answers together. None takes `calls.timeout_s`.
+            bytes_max: Encoded bytes of all accepted answers together. None takes `calls.ask_all_bytes_max`.
+
+        Returns:
+            The answers, and the reason for each member that gave none. A member's failure raises nothing.
+
+        Raises:
+            BadRequest: An argument is invalid.
+        """
+        from fdn.runtime.ask_all import AskAll
+
+        self._check_running()
+        return await AskAll(
+            self._control,
+            self._host,
+            self.settings.calls,
+            request,
+            payload,
+            members=members,
+            merge=merge,
+            initial=initial,
+            timeout_s=to_seconds("timeout", timeout),
+            bytes_max=bytes_max,
+        ).run()
 
     async def stats(self) -> NodeStats:
         """Counters of every component."""

@@ -24,6 +24,8 @@ PUBLIC_API = {
     "Event": "fdn.events.subscriptions",
     "Gap": "fdn.events.queue",
     "Health": "fdn.services.registry.instance",
+    "ClusterAnswers": "fdn.runtime.ask_all",
+    "MissingAnswer": "fdn.runtime.ask_all",
     "Incoming": "fdn.messages.interceptors",
     "Instance": "fdn.services.registry.instance",
     "Interceptor": "fdn.messages.interceptors",
