@@ -87,11 +87,11 @@ def member_client(client: "Client", member: dict[str, Any]) -> contextlib.Abstra
     if not endpoint:
         raise Unreachable(f"node {member['name']} has told no address", hint="try again in a second")
     # Behind forwarded ports, the address in use reaches the node and its advertised address does not.
-    return _dialled(client, client.endpoint if member.get("me") else endpoint, member["name"])
+    return _dialled(client, client.endpoint if member.get("me") else endpoint, member)
 
 
 @contextlib.contextmanager
-def _dialled(via: "Client", endpoint: str, name: str) -> Iterator["Client"]:
+def _dialled(via: "Client", endpoint: str, member: dict[str, Any]) -> Iterator["Client"]:
     from fdn.client.connection import advertised
     from fdn.sync import Client
 
@@ -99,8 +99,11 @@ def _dialled(via: "Client", endpoint: str, name: str) -> Iterator["Client"]:
     try:
         client.connect()
     except Unreachable as error:
-        raise advertised(error, via.endpoint, f"member {name}") from None
+        raise advertised(error, via.endpoint, f"member {member['name']}") from None
     with client:
+        if client.node["name"] != member["name"]:
+            other = Unreachable(f"node {client.node['name']} answers at {endpoint}")
+            raise advertised(other, via.endpoint, f"member {member['name']}")
         yield client
 
 

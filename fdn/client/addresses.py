@@ -30,6 +30,10 @@ class Addresses:
         """Members that the last node told of."""
         return self._remembered
 
+    def is_seed(self, endpoint: str) -> bool:
+        """Whether the user gave this endpoint. Every other endpoint came from a node."""
+        return endpoint in self._seeds
+
     def beside(self, endpoint: str) -> bool:
         """Whether there is another than this one."""
         return any(each != endpoint for each in (*self._remembered, *self._seeds))

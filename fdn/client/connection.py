@@ -216,6 +216,7 @@ class Connection:
         self._channel_failure: Error | None = None  # outlives a reconnect to the same node
         self._resumes_at = 0.0
         self._ready_at = 0.0
+        self._welcomed_at = ""  # endpoint of the last node that accepted this client
         self._leaves_at = 0.0
         self._why = ""
         self._sweeps = False
@@ -244,7 +245,8 @@ class Connection:
         kinds = {type(each) for each in self._failures}
         reasons = "; ".join(each.message for each in self._failures)  # each names its address
         return (kinds.pop() if len(kinds) == 1 else Unreachable)(
-            f"{len(self._failures)} nodes were tried: {reasons}", hint="are they running, and the addresses right?"
+            f"{len(self._failures)} nodes were tried: {reasons}",
+            hint=self._channel_failure.hint if self._channel_failure else "are they running, and the addresses right?",
         )
 
     def hang_up(self) -> None:
@@ -406,9 +408,11 @@ class Connection:
         return _silence(self.endpoint) if link is None else self._explained(link, _timed_out(link))
 
     def _explained(self, link: Link, error: Error) -> Error:
-        if link.name == "coordination" or not isinstance(error, Unreachable):
+        if not isinstance(error, Unreachable) or self.addresses.is_seed(link.endpoint):
             return error
-        return advertised(error, self.endpoint, f"its {link.name} channel")
+        return advertised(
+            error, self._welcomed_at, "a member" if link.name == "coordination" else f"its {link.name} channel"
+        )
 
     # -- the handshake
 
@@ -424,6 +428,8 @@ class Connection:
                 ),
                 now,
             )
+        elif link.name != "coordination" and (_identity(body) or self.node).get("node") != self.node.get("node"):
+            self._attempt_failed(link, Unreachable(f"another node answers at {where}"), now)
         elif link.name != "coordination":
             self._channel_failure = None
             link.on_welcome(pair_of(body.get("credit")) or (0, 0))
@@ -435,7 +441,7 @@ class Connection:
             self.node = identity
             self.phase = Phase.READY
             self.connected += 1
-            self._ready_at = now
+            self._ready_at, self._welcomed_at = now, where
             self._failures = []
             link.on_welcome(pair_of(body.get("credit")) or (0, 0))
             self.addresses.on_connected()

@@ -15,6 +15,7 @@ from typing import Any, Final
 import msgspec
 
 from fdn.consensus.identity import NodeId
+from fdn.consensus.machine import TxnResult
 from fdn.consensus.raft import Changed, Configuration, RaftSettings, Role
 from fdn.consensus.storage import Opened, StorageError, Write
 from fdn.coordination.autopilot_driver import CHANGE_S, AutopilotDriver
@@ -580,6 +581,8 @@ class ConsensusMember:
             f"too much for one answer: {misfit.size} bytes of {misfit.limit}",
             hint="read less at once, as with `limit`; what was to be changed is changed",
         )
+        if isinstance(answer.result, TxnResult):
+            error.facts = {"revision": answer.result.revision, "count": sum(answer.result.totals)}
         self._send_answers(asker, [Answer(answer.id, error=to_wire(error, node=self._me))])
 
     def _has_data(self, node: str) -> bool:

@@ -72,6 +72,7 @@ def make_view(
             neighbour=not is_me and is_live and (neighbours is None or node in neighbours),
             via=routes.get(node, ()),
             standing=said.standing,
+            pid=said.pid,
         )
         before = former.members.get(node)
         members[node] = before if before is not None and before == member else member

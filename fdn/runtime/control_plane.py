@@ -340,6 +340,12 @@ class ControlPlane:
         """Which code holds the user's loop right now, for people."""
         return self._data_side.where()
 
+    def gone_s(self) -> dict[str, float]:
+        """Seconds since each remembered member died or left, by node id."""
+        assert self._swim is not None
+        claims = self._swim.members(self._loop.time())
+        return {node: claim.age_s for node, claim in claims.items() if not _is_live(claim)}
+
     def why(self, node: str) -> list[tuple[float, swim.Statement]]:
         """What led to what we believe of another member, oldest first, each with its age in seconds."""
         assert self._swim is not None

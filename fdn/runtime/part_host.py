@@ -18,6 +18,7 @@ from fdn.runtime.control_requests import Answer
 from fdn.runtime.part import Part
 from fdn.runtime.view import View
 from fdn.topologies.errors import RemoteProtocolError
+from fdn.transports.offload import offload
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
@@ -196,7 +197,7 @@ class PartHost:
         if kind is None:
             # A thread imports, so that heartbeats go on. Two threads at once could get half-initialised modules.
             async with self._importing:
-                kind = await kernel.host.loop.run_in_executor(None, resolve, declared.module)
+                kind = await offload(resolve, declared.module)
         part = self._to_close[name] = kind(kernel, declared)
         if kind.start is not Part.start:  # otherwise a request need not wait for the user's loop
             await self._run(declared.plane, part.start())

@@ -60,6 +60,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         offers: What it serves, encoded; messaging knows what is in there.
         standing: Its part in consensus; None from a version that knows none.
         parts: The bytes that its parts gossip, by part name.
+        pid: Process id of the node on its host.
     """
 
     state: NodeState = NodeState.SERVING
@@ -67,6 +68,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     offers: msgspec.Raw = msgspec.Raw(b"\xc0")
     standing: Standing | None = None
     parts: dict[str, bytes] = {}
+    pid: int | None = None
 
 
 class Member(msgspec.Struct, frozen=True):
@@ -89,6 +91,7 @@ class Member(msgspec.Struct, frozen=True):
         neighbour: Whether this node holds links to it; in a full mesh, to all that live.
         via: Node ids of the relays that messages to it go over, in order; empty: directly.
         standing: Its part in consensus, if its record has come and tells.
+        pid: Process id of the member on its host; None until its record has come, and for older versions.
     """
 
     node: str
@@ -106,6 +109,7 @@ class Member(msgspec.Struct, frozen=True):
     neighbour: bool = False
     via: tuple[str, ...] = ()
     standing: Standing | None = None
+    pid: int | None = None
 
 
 class View(msgspec.Struct, frozen=True):

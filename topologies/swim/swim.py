@@ -147,9 +147,9 @@ class Swim:
         """What we say of ourselves."""
         return self._membership.me
 
-    def members(self) -> Mapping[NodeId, Claim]:
-        """Everything we believe, ourselves included, as a new map."""
-        return {claim.subject: claim for claim in self._membership.claims(self._last_now or 0.0)}
+    def members(self, now: float | None = None) -> Mapping[NodeId, Claim]:
+        """All claims, ours included, as a new map. Ages count up to `now`, or up to the last input."""
+        return {claim.subject: claim for claim in self._membership.claims(now or self._last_now or 0.0)}
 
     def held(self, peer: NodeId) -> Claim | None:
         """What we believe of one other member."""

@@ -10,6 +10,8 @@ import sys
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import msgspec
+
 from fdn.errors import BadRequest, ConfigError
 from fdn.runtime.control_plane import ControlPlane
 from fdn.runtime.control_requests import Answer
@@ -57,13 +59,21 @@ def answers(
     return {
         "fdn.node.ping": lambda payload: None,
         "fdn.node.info": info,
-        "fdn.node.members": lambda payload: list(control.view().members.values()),
+        "fdn.node.members": lambda payload: _members(control),
         "fdn.node.ways": lambda payload: control.explain_ways(),
         "fdn.node.stats": lambda payload: dataclasses.asdict(control.stats()),
         "fdn.node.why": why,
         "fdn.node.join": join,
         "fdn.node.leave": lambda payload: stop(),
     }
+
+
+def _members(control: ControlPlane) -> list[Any]:
+    gone_s = control.gone_s()
+    return [
+        msgspec.structs.asdict(member) | {"gone_s": round(gone_s[node])} if node in gone_s else member
+        for node, member in control.view().members.items()
+    ]
 
 
 def _describe(view: View, settings: Settings, version: str, endpoints: Mapping[str, str]) -> dict[str, Any]:

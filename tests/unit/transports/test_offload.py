@@ -1,5 +1,7 @@
 import asyncio
+import re
 import threading
+from pathlib import Path
 
 import pytest
 
@@ -25,3 +27,12 @@ def test_jobs_beyond_the_limit_wait_and_no_thread_stays():
     thread = last.result(30)
     thread.join(30)
     assert (first.result(), thread.is_alive(), ran) == (thread, False, [])
+
+
+def test_no_library_module_uses_the_default_executor():
+    root = Path(__file__).parents[3]
+    use = re.compile(r"^[^`#\n]*(to_thread\(|run_in_executor\(\s*None|loop(\(\))?\.get(addr|name)info)", re.MULTILINE)
+    files = [path for folder in ("fdn", "transports") for path in (root / folder).rglob("*.py")]
+    assert files
+    # Benchmarks are programs: they own their loops.
+    assert [path for path in files if path.parent.name != "bench" and use.search(path.read_text())] == []

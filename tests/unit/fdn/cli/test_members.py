@@ -1,8 +1,11 @@
+import asyncio
 import json
+import os
 
 import pytest
 
 from fdn.cli.root import run
+from fdn.testing import Cluster, virtual
 from tests.unit.fdn.cli.fakes import FakeCluster
 
 
@@ -56,3 +59,19 @@ def test_long_gone_members_are_hidden_and_counted(world, options, shown, capsys)
     out, err = capsys.readouterr()
     assert [line.split()[0] for line in out.splitlines()[1:]] == shown.split()
     assert ("1 long-gone" in err) == ("n3" not in shown)
+
+
+def test_the_wide_table_shows_process_ids(agreed, capsys):
+    assert run(["members", "-o", "wide"]) == 0
+    assert f" {os.getpid()} " in capsys.readouterr().out
+
+
+@virtual
+async def test_a_node_tells_how_long_a_member_is_gone():
+    async with Cluster(2) as cluster:
+        first, second = cluster.nodes
+        await second.stop()
+        await asyncio.sleep(100)
+        living, gone = first._control.requests.answers["fdn.node.members"](None)
+        assert living.me
+        assert gone["gone_s"] == pytest.approx(100, abs=5)

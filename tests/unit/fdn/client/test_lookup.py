@@ -8,7 +8,7 @@ import fdn
 import fdn.sync
 from fdn.client.wires import Wires
 from tests.unit.fdn.client.fake_node import FakeNode
-from tests.unit.fdn.client.virtual import World
+from tests.unit.fdn.client.virtual import World, welcome
 
 
 def test_both_clients_find_the_node_at_the_second_address(monkeypatch):
@@ -54,13 +54,25 @@ def test_addresses_share_the_timeout_and_a_refusal_outranks_silence():
     assert isinstance(connecting.go().error, fdn.ConfigError)
 
 
-@pytest.mark.parametrize("refused", [True, False])
-def test_an_unreachable_channel_names_the_node_that_gave_its_address(refused):
+@pytest.mark.parametrize("fault", ["refused", "silent", "another node"])
+def test_an_unreachable_channel_names_the_node_that_gave_its_address(fault):
     world = World("tcp://tunnel:1")
     world.connect()
     call = world.run(world.verbs.ping("data", 1))
-    if refused:
+    if fault == "another node":
+        world.hear("data", welcome(node="n2-1"))
+    elif fault == "refused":
         world.lose("data")
     world.pass_time(1)
     for part in ("tcp://n1:3", "the node at tcp://tunnel:1 gave that address", "advertise"):
         assert part in str(call.go().error)
+
+
+def test_an_unreachable_member_names_the_node_that_gave_its_address():
+    world = World("tcp://tunnel:1")
+    world.connect()
+    member = {"endpoints": {"coordination": "tcp://n2:1"}, "reachable": True, "state": "serving"}
+    world.core.connection.addresses.on_members([member])
+    world.pass_time(2)
+    world.lose("coordination")
+    assert "tcp://n2:1; the node at tcp://tunnel:1 gave that address" in str(world.core.connection.failure())
