@@ -26,7 +26,7 @@ from fdn.calls.gateway import Gateway
 from fdn.calls.retry import Retry
 from fdn.calls.stream_calls import StreamCaller
 from fdn.coordination.lazy_consensus import LazyConsensus
-from fdn.errors import Error, Overloaded
+from fdn.errors import Error
 from fdn.events.delivery.courier import Courier
 from fdn.events.delivery.frames import HANDLED
 from fdn.events.gateway import EventGateway
@@ -35,9 +35,9 @@ from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.stream_flow import REQUEST_STREAM
 from fdn.kernel import Kernel
 from fdn.messages.interceptors import Interceptor
-from fdn.messages.offers import Offers, encode_offers
+from fdn.messages.offers import Offer
 from fdn.messages.payloads import PLAIN, decoder_for
-from fdn.messages.record_acks import KNOWS, OFFERS_BYTES_MAX, RecordAcks
+from fdn.messages.record_acks import KNOWS, RecordAcks
 from fdn.parts import PARTS
 from fdn.runtime.control_plane import ControlPlane, features
 from fdn.runtime.data_plane import DATA_FEATURES, DataPlane, Handler, Origin, Ticket
@@ -53,6 +53,7 @@ from fdn.runtime.sessions import Session
 from fdn.runtime.sharing import SHM, Sharing
 from fdn.runtime.view import EMPTY_VIEW, View
 from fdn.services.balancing.service import Balancing
+from fdn.services.registry.announcer import Announcer
 from fdn.services.registry.answers import registry_answers
 from fdn.services.registry.directory import RegistryDirectory
 from fdn.services.registry.own_services import OwnServices
@@ -126,8 +127,13 @@ class Assembly:
         self._identity: NodeIdentity | None = None
         self._endpoints: dict[str, str] = {}
         self._draining = False
-        self._offering = False
-        self._own_offers = encode_offers(Offers())
+        self._announcer = Announcer(
+            compose=lambda: self._own_services.compose(self._dispatcher.offers().services),
+            compose_one=lambda service: self._own_services.compose_one(service),
+            interests=lambda: self._events.interests(),
+            send=self._send_offers,
+            apply_here=lambda *change: self._balancing.on_changes(self._directory.put_unpublished(self.id, *change)),
+        )
         self._parts = PartHost(PARTS)
         self._closers: list[Callable[[], Awaitable[object]]] = []  # in the order of opening
 
@@ -358,7 +364,7 @@ class Assembly:
             self.settings,
             self._loop,
             self._interceptors,
-            self._announce,
+            functools.partial(self._announce, only_interests=True),
         )
         self._closers.append(self._events.close)
         self._events.balance_groups(self._balancing.balance_group)
@@ -399,10 +405,12 @@ class Assembly:
             self._rng,
             call=lambda target, timeout_s: self._caller.call(f"{target}@{kept.node}", None, timeout_s, PLAIN, Retry(0)),
             loads=self._dispatcher.loads,
-            announce=self._publish_offers,
+            announce=self._announcer.publish,
+            announce_one=self._announcer.service_changed,
+            declared=self._declared,
             counts_cpu=not self._inline,
         )
-        self._closers.append(self._own_services.close)
+        self._closers += (self._announcer.close, self._own_services.close)
         self._registry = registry = Registry(self._directory, self._own_services, self._check_running)
         self._control.requests.answers |= registry_answers(self._control, registry, self._own_services, self._loop)
 
@@ -431,8 +439,8 @@ class Assembly:
                 view=lambda: self._view,
                 is_ready=self._is_ready,
                 publish_fact=self._facts.publish,
-                publish_offers=self._publish_offers,
-                offer_bytes_left=lambda: OFFERS_BYTES_MAX - len(self._encoded_offers()),
+                publish_offers=self._announcer.publish,
+                offer_bytes_left=self._announcer.bytes_left,
             )
         )
         self._control.requests.answers |= self._place.answers() | parts.answers()
@@ -496,30 +504,17 @@ class Assembly:
 
     # -- what this node offers
 
-    def _publish_offers(self) -> None:
-        """Tell the cluster what this node offers and wants now.
-
-        Raises:
-            Overloaded: It is more than members accept: they keep what they were told before.
-        """
-        offers = self._encoded_offers()
-        if len(offers) > OFFERS_BYTES_MAX:
-            raise Overloaded(
-                f"what this node offers and wants takes {len(offers)} bytes; members accept {OFFERS_BYTES_MAX}",
-                hint="prefer few subscriptions with wide patterns, and services with few labels",
-            )
-        self._own_offers = offers
-        self._host.post(self._control.offer, offers, self._draining)
+    def _send_offers(self) -> None:
+        self._host.post(self._control.offer, self._announcer.encoded, self._draining)
+        self._directory.forget_unpublished(self.id)
         self._on_view(self._view)
 
-    def _encoded_offers(self) -> bytes:
-        if not self._offering:
-            return encode_offers(Offers())
-        own = self._own_services.compose(self._dispatcher.offers().services)
-        return encode_offers(msgspec.structs.replace(own, interests=self._events.interests()))
+    def _declared(self, name: str) -> Offer | None:
+        service = self._dispatcher.service(name)
+        return None if service is None or service.system else service.offer
 
-    async def _announce(self, timeout_s: float | None) -> tuple[str, ...]:
-        self._publish_offers()
+    async def _announce(self, timeout_s: float | None, *, only_interests: bool = False) -> tuple[str, ...]:
+        self._announcer.publish(only_interests=only_interests)
         return () if timeout_s is None else await self._host.run(self._record_acks.wait_told(timeout_s))
 
     async def _caught_up(self) -> None:
@@ -538,8 +533,8 @@ class Assembly:
     def _on_view(self, view: View) -> None:
         if self._state == "stopped":
             return
-        if view.offers.get(self.id) != self._own_offers:  # ours are known here before the control plane has them
-            view = msgspec.structs.replace(view, offers={**view.offers, self.id: self._own_offers})
+        if view.offers.get(self.id) != self._announcer.encoded:  # ours are known here before the control plane has them
+            view = msgspec.structs.replace(view, offers={**view.offers, self.id: self._announcer.encoded})
         self._view = view
         self._balancing.on_view(view)
         self._balancing.on_changes(self._directory.on_view(view))

@@ -260,7 +260,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         can = tuple(capabilities)
         self._add_service(name, target, version, can, concurrency, mailbox_max, threads, description, looking, retries)
         try:
-            self._publish_offers()
+            self._announcer.service_changed(name)
         except Overloaded:
             self._own_services.end(name)
             ending = self._loop.create_task(self._dispatcher.remove(name))  # it is not served from now on
@@ -278,7 +278,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         ending = self._dispatcher.remove(name)
         self._own_services.end(name)
         await ending
-        self._publish_offers()
+        self._announcer.service_changed(name)
 
     # -- the start
 
@@ -290,7 +290,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         await self._parts.start("data")
         self._data.start()
         self._sharing.start()
-        offers = self._encoded_offers()
+        offers = self._announcer.encoded
         duplicates = self._control.duplicates
         duplicates.on_conflict = self._on_duplicate
         await self._host.call(lambda: self._start_control(identity, offers))
@@ -317,9 +317,9 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
                 await self._lifespans.enter()
                 await self._add_declared()
             await self._own_services.start(_SETTLE_S)
-            self._offering = True
+            self._announcer.is_offering = True
             if self._apps:
-                self._publish_offers()
+                self._announcer.publish()
                 await self._host.run(self._record_acks.wait_told(_SETTLE_S))
                 self._on_view(await self._host.call(self._control.view))
         except BaseException:

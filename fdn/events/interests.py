@@ -10,7 +10,7 @@ from typing import Final
 
 from fdn.errors import Error
 from fdn.messages.directory import Balance
-from fdn.messages.offers import Interest, decode_interests
+from fdn.messages.offers import Interest, decode_interests, sections
 from fdn.messages.subjects import Patterns, is_pattern
 from fdn.runtime.view import Member, NodeState, View
 
@@ -83,8 +83,9 @@ class Interests:
         self._own = own
         self.balance: Callable[[str, Sequence[str]], Balance | None] = lambda group, nodes: None
         self.restrict: Callable[[str], Callable[[str, str], Error | None] | None] = lambda node: None
-        self._decoded: dict[bytes, tuple[Interest, ...]] = {}
-        self._wants: dict[str, tuple[tuple[Interest, ...], bool]] = {}  # node -> its interests, and whether it is well
+        self._sections: dict[bytes, bytes] = {}  # the encoded interests of each record
+        self._decoded: dict[bytes, tuple[Interest, ...]] = {}  # filled when this node publishes
+        self._wants: dict[str, tuple[bytes, bool]] = {}  # node -> its interests, and whether it is well
         self._own_drains = False
         self._patterns: Patterns[tuple[str, str]] | None = None  # (node, group) by pattern; None: to be made
         self._groups: dict[tuple[str, tuple[str, ...]], Group] = {}
@@ -93,11 +94,11 @@ class Interests:
 
     def on_view(self, view: View) -> None:
         """The cluster has changed."""
-        former, self._decoded = self._decoded, {}
-        wants: dict[str, tuple[tuple[Interest, ...], bool]] = {}
+        former, self._sections = self._sections, {}
+        wants: dict[str, tuple[bytes, bool]] = {}
         for node, encoded in sorted(view.offers.items()):
-            interests = former[encoded] if encoded in former else _readable(decode_interests(encoded))
-            self._decoded[encoded] = interests
+            interests = former[encoded] if encoded in former else sections(encoded)[1]
+            self._sections[encoded] = interests
             member = view.members.get(node)
             if interests and member is not None and node != self._me and _takes_events(member):
                 wants[node] = interests, _is_well(member)
@@ -154,7 +155,9 @@ class Interests:
     def _all(self) -> Iterator[tuple[str, str, str]]:
         for interest in self._own():
             yield interest.pattern, self._me, interest.queue
-        for node, (interests, _) in self._wants.items():
+        former, self._decoded = self._decoded, {}
+        for node, (encoded, _) in self._wants.items():
+            interests = self._decoded[encoded] = former.get(encoded) or _readable(decode_interests(encoded))
             object_to = self.restrict(node)
             for interest in interests:
                 if object_to is None or not object_to("subscribe", interest.pattern):

@@ -1,5 +1,6 @@
 """The subscriptions of this node: which of them get an event, and what the cluster is told that is wanted here."""
 
+import bisect
 import collections
 import itertools
 from collections.abc import Iterator, Sequence
@@ -59,6 +60,7 @@ class LocalSubscriptions:
     def __init__(self) -> None:
         self._all: dict[Subscription[Any], None] = {}
         self._wanted: collections.Counter[tuple[str, str]] = collections.Counter()  # by pattern and queue group
+        self._interests: list[Interest] = []  # the keys of `_wanted`, sorted
         self._withdrawn: set[Subscription[Any]] = set()
         self._patterns: Patterns[Subscription[Any]] = Patterns()
         self._turns: dict[tuple[Subscription[Any], ...], Turns] = {}
@@ -107,7 +109,7 @@ class LocalSubscriptions:
 
     def interests(self) -> tuple[Interest, ...]:
         """What the cluster is told, sorted."""
-        return tuple(Interest(pattern, queue) for pattern, queue in sorted(self._wanted))
+        return tuple(self._interests)
 
     def of(self, subject: str) -> Local:
         """Who gets the events of a subject."""
@@ -139,10 +141,14 @@ class LocalSubscriptions:
     def _count(self, subscription: Subscription[Any], change: int) -> bool:
         key = (subscription.pattern, subscription.queue)
         self._wanted[key] += change
+        place = bisect.bisect_left(self._interests, key, key=lambda each: (each.pattern, each.queue))
         if not self._wanted[key]:
-            del self._wanted[key]
+            del self._wanted[key], self._interests[place]
             return True
-        return change > 0 and self._wanted[key] == 1
+        is_new = change > 0 and self._wanted[key] == 1
+        if is_new:
+            self._interests.insert(place, Interest(*key))
+        return is_new
 
     def _forget(self) -> None:
         self._changes += 1

@@ -14,6 +14,7 @@ __all__ = (
     "decode_offer",
     "decode_offers",
     "encode_offers",
+    "sections",
     "split_offers",
 )
 
@@ -105,10 +106,12 @@ class Offers(msgspec.Struct, frozen=True, omit_defaults=True):
     aside: tuple[Offer, ...] = ()
 
 
-class _Wishes(msgspec.Struct):
-    """The record without its services, which are most of it."""
+class _Sections(msgspec.Struct):
+    """The record with each list still encoded."""
 
-    interests: tuple[Interest, ...] = ()
+    services: msgspec.Raw = msgspec.Raw()
+    interests: msgspec.Raw = msgspec.Raw()
+    aside: msgspec.Raw = msgspec.Raw()
 
 
 class _Apart(msgspec.Struct):
@@ -120,7 +123,8 @@ class _Apart(msgspec.Struct):
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Offers)
-_wishes_decoder = msgspec.msgpack.Decoder(_Wishes)
+_sections_decoder = msgspec.msgpack.Decoder(_Sections)
+_interests_decoder = msgspec.msgpack.Decoder(tuple[Interest, ...])
 _apart_decoder = msgspec.msgpack.Decoder(_Apart)
 _offer_decoder = msgspec.msgpack.Decoder(Offer)
 _NOTHING = Offers()
@@ -141,10 +145,20 @@ def decode_offers(encoded: bytes) -> Offers:
         return _NOTHING
 
 
-def decode_interests(encoded: bytes) -> tuple[Interest, ...]:
-    """Only the interests in a record, which is quicker; none that cannot be read."""
+@functools.lru_cache(16)  # the registry and events both ask, for a record and for its predecessor
+def sections(encoded: bytes) -> tuple[bytes, bytes]:
+    """The services and the interests of a record, still encoded, to see cheaply which of the two changed."""
     try:
-        return _wishes_decoder.decode(encoded).interests
+        found = _sections_decoder.decode(encoded)
+    except (ValueError, RecursionError):
+        return b"", b""
+    return bytes(found.services) + bytes(found.aside), bytes(found.interests)
+
+
+def decode_interests(encoded: bytes) -> tuple[Interest, ...]:
+    """The interests in the second result of `sections`; none if they cannot be read."""
+    try:
+        return _interests_decoder.decode(encoded)
     except (ValueError, RecursionError):
         return ()
 

@@ -6,9 +6,11 @@ A change of one member costs what it says of itself, and the routes that lead to
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
+import msgspec
+
 from fdn.errors import BadRequest, Error, NotFound, Unreachable
 from fdn.messages.directory import Balance, Route
-from fdn.messages.offers import Offer, decode_offer, decode_offers, split_offers
+from fdn.messages.offers import Offer, decode_offer, decode_offers, sections, split_offers
 from fdn.runtime.view import EMPTY_VIEW, Member, View
 from fdn.services.registry.index import Change, Index
 from fdn.services.registry.instance import Instance, instance_of, targets_of, why_not
@@ -45,6 +47,7 @@ class RegistryDirectory:
         self._matching: dict[str, dict[str, Route]] = {}  # by target and match
         self._n_matching = 0
         self._changes = 0
+        self._unpublished: dict[str, dict[str, Offer | None]] = {}  # by node id and service: see `put_unpublished`
 
     def on_view(self, view: View) -> list[Change]:
         """The cluster has changed; returns what that changes of the instances."""
@@ -55,13 +58,29 @@ class RegistryDirectory:
             if member is before and encoded is told:
                 continue  # nearly all of them, each time
             stands_the_same = before is not None and _standing(before) == _standing(member)
-            if not stands_the_same or encoded != told:
+            if not stands_the_same or (encoded and sections(encoded)[0]) != (told and sections(told)[0]):
                 self._forget_ways_to(member)
                 changes += self.index.put(node, self._instances(member, encoded, stands_the_same))
         for node in former.members.keys() - view.members.keys():
             self._known.pop(node, None)
             self._forget_ways_to(former.members[node])
             changes += self.index.put(node, ())
+        return self._spread(changes)
+
+    def put_unpublished(self, node: str, service: str, offer: Offer | None) -> list[Change]:
+        """Apply a change of this node's own that its record does not have yet. None removes the service."""
+        member = self._view.members[node]
+        self._unpublished.setdefault(node, {})[service] = offer
+        self._forget_ways_to(member)
+        return self._spread(self.index.put_one(node, service, offer and instance_of(member, offer)))
+
+    def forget_unpublished(self, node: str) -> None:
+        """Have the next view replace all that `put_unpublished` applied, even if the record has not changed."""
+        if self._unpublished.pop(node, None):
+            others = {each: encoded for each, encoded in self._view.offers.items() if each != node}
+            self._view = msgspec.structs.replace(self._view, offers=others)
+
+    def _spread(self, changes: list[Change]) -> list[Change]:
         if changes:
             self._changes += 1
             touched: dict[str, bool] = {}  # targets, and whether it matters to those who ask for no match
@@ -119,7 +138,11 @@ class RegistryDirectory:
 
     def offers(self) -> Mapping[str, tuple[Offer, ...]]:
         """What may be called on each living member, by node id."""
-        return {node: decode_offers(encoded).services for node, encoded in self._view.offers.items()}
+        offers = {node: decode_offers(encoded).services for node, encoded in self._view.offers.items()}
+        for node, newer in self._unpublished.items():
+            merged = sorted(({offer.name: offer for offer in offers[node]} | newer).items())
+            offers[node] = tuple(offer for _, offer in merged if offer and offer.ready and not offer.external)
+        return offers
 
     def _instances(self, member: Member, encoded: bytes | None, stands_the_same: bool) -> Collection[Instance]:
         """What a member has. Of a service of which it says what it said before nothing is made anew."""
@@ -134,6 +157,9 @@ class RegistryDirectory:
                         continue  # of another version; its other services are still good
                     instance = instance_of(member, offer)
                 now[part] = instance
+            if newer := self._unpublished.get(member.node):
+                kept = [instance for instance in now.values() if instance.service not in newer]
+                return kept + [instance_of(member, each) for each in newer.values() if each]
         return now.values()
 
     def _renew(self, target: str, matters: bool) -> None:

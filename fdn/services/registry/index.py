@@ -66,6 +66,17 @@ class Index:
             self._by_node[node] = now
         else:
             self._by_node.pop(node, None)
+        return self._apply(changes)
+
+    def put_one(self, node: str, service: str, instance: Instance | None) -> list[Change]:
+        """Replace one instance of a node, or remove it with None. Returns the change, if there is one."""
+        held = self._by_node.setdefault(node, {})
+        before = held.pop(service, None)
+        if instance is not None:
+            held[service] = instance
+        return self._apply([] if before == instance else [Change(before, instance)])
+
+    def _apply(self, changes: list[Change]) -> list[Change]:
         for change in changes:
             self._take_in(change)
         if changes:

@@ -86,14 +86,8 @@ class OwnInstances:
         told, self._told = self._told, {}
         changes = self._changes
         for offer in (*declared, *self._external.values()):
-            if offer.name in self._told:
-                continue
-            now = self._in_full(offer)
-            before = told.get(offer.name)
-            if before is None or msgspec.structs.replace(before, revision=0) != now:
-                self._changes = changes + 1
-                before = msgspec.structs.replace(now, revision=self._changes)
-            self._told[offer.name] = before
+            if offer.name not in self._told:
+                self._revise(offer, told.get(offer.name), changes + 1)
         for kept in (self.conditions, self._described):
             for ended in kept.keys() - self._told.keys():
                 del kept[ended]
@@ -102,6 +96,23 @@ class OwnInstances:
             services=tuple([offer for offer in every if offer.ready and not offer.external]),
             aside=tuple([offer for offer in every if not offer.ready or offer.external]),
         )
+
+    def compose_one(self, service: str, declared: Offer | None) -> Offer | None:
+        """The offer that `compose` would make for one service; None if it is neither declared nor registered."""
+        offer = declared or self._external.get(service)
+        if offer is not None:
+            return self._revise(offer, self._told.get(service), self._changes + 1)
+        for kept in (self._told, self.conditions, self._described):
+            kept.pop(service, None)
+        return None
+
+    def _revise(self, offer: Offer, told: Offer | None, revision: int) -> Offer:
+        now = self._in_full(offer)
+        if told is None or msgspec.structs.replace(told, revision=0) != now:
+            self._changes = revision
+            told = msgspec.structs.replace(now, revision=revision)
+        self._told[offer.name] = told
+        return told
 
     def _in_full(self, offer: Offer) -> Offer:
         said = self._described.get(offer.name, _PLAIN)

@@ -37,6 +37,8 @@ class OwnServices:
         call: Calls a target on this node, with its patience in seconds.
         loads: How busy each service of this node is: 0 idle, 1 all its workers have something to do.
         announce: Tells the cluster what this node offers now; raises `Overloaded` if that is too much.
+        announce_one: Tells the cluster that one service has changed; raises as `announce` does.
+        declared: Returns the offer of a service that this node serves, or None.
         counts_cpu: Whether the time that this thread spends computing counts as load.
 
     Attributes:
@@ -52,6 +54,8 @@ class OwnServices:
         call: Callable[[str, float], Awaitable[Any]],
         loads: Callable[[], Mapping[str, float]],
         announce: Callable[[], None],
+        announce_one: Callable[[str], None],
+        declared: Callable[[str], Offer | None],
         counts_cpu: bool,
     ) -> None:
         self._settings = settings
@@ -62,6 +66,8 @@ class OwnServices:
         self._cpu = time.thread_time if counts_cpu else lambda: 0.0
         self._cpu_s = self._measured_at = 0.0
         self._announce = announce
+        self._announce_one = announce_one
+        self._declared = declared
         self._paid_until = 0.0  # each change that is told takes `change_interval_s` of the time
         self._announcing: asyncio.TimerHandle | None = None
         self._measuring: asyncio.TimerHandle | None = None
@@ -90,6 +96,10 @@ class OwnServices:
         """What this node says of its services, now that these are declared."""
         return self._own.compose(declared)
 
+    def compose_one(self, service: str) -> Offer | None:
+        """The current offer of one service; None if the service has ended."""
+        return self._own.compose_one(service, self._declared(service))
+
     def register(self, offer: Offer, description: Description, checks: Sequence[Check]) -> None:
         """Tell of a service that is not ours, and look after it.
 
@@ -100,14 +110,15 @@ class OwnServices:
         """
         service = offer.name
         if not self._own.is_external(service):
-            if service in self._loads():
+            if self._declared(service):
                 raise Conflict(f"service {service!r} is served by this node", hint="register it by another name")
             if self._own.external_count >= self._settings.external_max:
                 raise BadRequest(f"{self._settings.external_max} services are registered here", hint="deregister some")
         self._own.register(offer, description)
         self._set_standing(service, self.checking.watch_over(service, checks, description.endpoint))
+        self._cancel_announcing()  # the record that has this service has all other changes too
         try:
-            self._announce_now()
+            self._announce_one(service)
         except Overloaded:
             self.deregister(service)
             raise
@@ -128,7 +139,7 @@ class OwnServices:
         Raises:
             NotFound: This node has no such service.
         """
-        if service not in self._loads() and not self._own.is_external(service):
+        if not self._declared(service) and not self._own.is_external(service):
             raise NotFound(f"this node has no service {service!r}", hint="`fdn service ls` shows who has")
         self._own.condition(service).is_held = held
         self._announce_soon()
@@ -166,17 +177,17 @@ class OwnServices:
             self._announcing = self._loop.call_at(due_at, self._announce_if_accepted)
 
     def _announce_if_accepted(self) -> None:
+        self._cancel_announcing()
+        self._paid_until = max(self._paid_until, self._loop.time()) + self._settings.change_interval_s
         try:
-            self._announce_now()
+            self._announce()
         except Overloaded as error:  # by a few words, since each service was accepted when it came
             _log.warning("others do not hear how the services of this node are: %s", error)
 
-    def _announce_now(self) -> None:
+    def _cancel_announcing(self) -> None:
         if self._announcing is not None:
             self._announcing.cancel()
             self._announcing = None
-        self._paid_until = max(self._paid_until, self._loop.time()) + self._settings.change_interval_s
-        self._announce()
 
     def _measure_later(self) -> None:
         self._cpu_s, self._measured_at = self._cpu(), self._loop.time()

@@ -9,6 +9,7 @@ from fdn.messages.offers import (
     decode_offer,
     decode_offers,
     encode_offers,
+    sections,
     split_offers,
 )
 
@@ -50,13 +51,13 @@ def test_each_service_by_itself():
     offers = Offers((Offer("math", ("add",)), Offer("who")), (Interest("a"),), (Offer("db", external=True),))
     encoded = encode_offers(offers)
     assert [decode_offer(part) for part in split_offers(encoded)] == [*offers.services, *offers.aside]
-    assert decode_interests(encoded) == offers.interests
+    assert decode_interests(sections(encoded)[1]) == offers.interests
 
 
 @pytest.mark.parametrize("encoded", NONSENSE, ids=lambda encoded: encoded[:12].hex())
 def test_nonsense_has_no_parts(encoded: bytes):
     assert [decode_offer(part) for part in split_offers(encoded)] in ([], [None])
-    assert decode_interests(encoded) == ()
+    assert decode_interests(sections(encoded)[1]) == ()
     assert decode_offer(encoded) is None
 
 

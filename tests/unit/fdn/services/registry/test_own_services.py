@@ -29,6 +29,8 @@ class House:
             call=self._call,
             loads=lambda: self.loads,
             announce=lambda: self.told.append(self.loop.time()),
+            announce_one=lambda service: self.told.append(self.loop.time()),
+            declared={"math": MATH}.get,
             counts_cpu=False,
         )
 
