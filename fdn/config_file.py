@@ -33,7 +33,9 @@ DEFAULT_FILES: Final = (Path("fdn.toml"), Path("/etc/fdn/fdn.toml"))
 # What a context file holds beside settings: who made it.
 CONTEXT_KEYS: Final = frozenset({"pid"})
 # Variables that the command line reads itself.
-OTHER_VARIABLES: Final = frozenset({"FDN_CONTEXT"})
+OTHER_VARIABLES: Final = frozenset(
+    {"FDN_CONTEXT", "FDN_ITEM", "FDN_ITEM_ATTEMPT", "FDN_ITEM_FILE", "FDN_LOCK_KIND", "FDN_LOCK_NAME", "FDN_LOCK_TOKEN"}
+)
 
 _ALIASES: Final = {"FDN_NODE_NAME": "name", "FDN_LOG_LEVEL": "log.level", "FDN_LOG_FORMAT": "log.format"}
 _FIELDS: Final = dict(setting_fields())
