@@ -57,7 +57,7 @@ class Access:
         path, name = settings.key_file, settings.name
         self._loop = loop
         self._publish = publish
-        self.keyring = Keyring(path, self._on_stranger, wall)
+        self.keyring = Keyring(path, self._on_stranger, wall, settings.data_dir)
         if name not in ("", self.keyring.name):
             raise ConfigError(
                 f'key_file = "{path}" is the key of {self.keyring.name!r}, and this node is {name!r}',

@@ -60,7 +60,7 @@ spec:
       terminationGracePeriodSeconds: 40  # drain_timeout_s, stop_timeout_s, and a little
       securityContext: {runAsNonRoot: true, runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001}
       initContainers:
-        - name: keys  # each node gets its own, which others may not read; it rewrites who is authorised
+        - name: keys  # each node gets its own, which others may not read; pushed changes persist in /var/lib/fdn
           image: $image
           command: ["sh", "-c", "install -m 600 /keys/$$POD.key /keys/authorized /etc/fdn/"]
           env:
@@ -127,6 +127,7 @@ User=fdn
 ExecStart=$command
 Environment=FDN_ENVIRONMENT=prod FDN_CLUSTER=$name FDN_DATA_DIR=/var/lib/fdn
 StateDirectory=fdn
+StateDirectoryMode=0700
 Restart=on-failure
 RestartSec=1
 # drain_timeout_s, stop_timeout_s, and a little
@@ -134,6 +135,8 @@ TimeoutStopSec=40
 LimitNOFILE=65536
 NoNewPrivileges=yes
 ProtectSystem=full
+# The node updates `authorized` here, and keeps a copy in its state directory.
+ReadWritePaths=-/etc/fdn/keys
 ProtectHome=yes
 
 [Install]

@@ -230,6 +230,11 @@ class Raft:
         """Whether the log is still below `Durable.floor`."""
         return self._state.is_impaired
 
+    @property
+    def disk_silent_since(self) -> float:
+        """Since when the disk has finished none of its pending writes; infinity while none is pending."""
+        return self._state.disk_silent_since
+
     def acknowledged(self) -> dict[NodeId, tuple[Term, LogIndex]]:
         """For each member, the last committed entry that it acknowledged during our latest leadership."""
         return self._acknowledged if self._leadership is None else self._leadership.acknowledged()

@@ -213,6 +213,7 @@ class Connection:
         self._untried: list[str] = []
         self._attempt_s = timeout_s
         self._failures: list[Error] = []
+        self._denial: Error | None = None  # of the previous round; it explains a round that has no outcome yet
         self._channel_failure: Error | None = None  # outlives a reconnect to the same node
         self._resumes_at = 0.0
         self._ready_at = 0.0
@@ -240,10 +241,12 @@ class Connection:
     def failure(self) -> Error:
         """Why the last round failed; a new instance each time, for it is raised in many places."""
         if len(self._failures) <= 1:
-            only = self._failures[0] if self._failures else self._channel_failure or self._unanswered()
+            only = self._failures[0] if self._failures else self._denial or self._channel_failure or self._unanswered()
             return type(only)(only.message, hint=only.hint)
         kinds = {type(each) for each in self._failures}
         reasons = "; ".join(each.message for each in self._failures)  # each names its address
+        if kinds == {Denied}:
+            return Denied(f"{len(self._failures)} nodes were tried: {reasons}", hint=self._failures[0].hint)
         return (kinds.pop() if len(kinds) == 1 else Unreachable)(
             f"{len(self._failures)} nodes were tried: {reasons}",
             hint=self._channel_failure.hint if self._channel_failure else "are they running, and the addresses right?",
@@ -273,7 +276,7 @@ class Connection:
             if not link.ready:
                 self._on_greeting(link, received, now)
             elif received.kind == Kind.BYE:
-                self._on_bye(link, now)
+                self._on_bye(link, received.body, now)
             elif received.kind == Kind.CREDIT and not received.to:
                 link.credit.on_credit(received.body)
             else:
@@ -338,6 +341,7 @@ class Connection:
     # -- rounds
 
     def _begin_round(self, now: float) -> None:
+        self._denial = next((each for each in self._failures if isinstance(each, Denied)), None)
         self.phase = Phase.DIALLING
         self._untried = self.addresses.round()
         self._failures = []
@@ -441,6 +445,7 @@ class Connection:
             self.node = identity
             self.phase = Phase.READY
             self.connected += 1
+            self._denial = None
             self._ready_at, self._welcomed_at = now, where
             self._failures = []
             link.on_welcome(pair_of(body.get("credit")) or (0, 0))
@@ -455,9 +460,13 @@ class Connection:
 
     # -- the loss
 
-    def _on_bye(self, link: Link, now: float) -> None:
+    def _on_bye(self, link: Link, body: Any, now: float) -> None:
+        reason = str(body.get("reason", ""))[:300] if isinstance(body, dict) else ""
+        if reason and body.get("code") == "denied":
+            reason = f"the key is revoked or has expired ({reason})"
+        what = "is stopping" if reason in ("", "stopping") else f"ended the session: {reason}"
         waits = link.name != "data" and self.links["data"].ready and self._owner.awaits_answers()
-        self._leave(f"the node at {self.endpoint} is stopping", now + _GOODBYE_S if waits else now)
+        self._leave(f"the node at {self.endpoint} {what}", now + _GOODBYE_S if waits else now)
 
     def _leave(self, why: str, at: float) -> None:
         if self.phase is Phase.LEAVING:

@@ -364,7 +364,10 @@ def _tell(effect: Tell) -> None:
 def _explain(wire: _Wire, how: int) -> Error | None:
     """Why a connection ended in its handshake, where keys may have to do with it."""
     if how == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
-        return Denied(f"{wire.endpoint} does not let our key in", hint="`fdn keys ls` shows who is authorised")
+        return Denied(
+            f"{wire.endpoint} does not let our key in: it is revoked, expired or unknown",
+            hint="`fdn keys ls` shows who is authorised",
+        )
     if how != zmq.EVENT_DISCONNECTED:
         return None
     if wire.key is None:

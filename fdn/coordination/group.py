@@ -397,6 +397,11 @@ class Group:
         return self._raft.is_impaired
 
     @property
+    def disk_silent_s(self) -> float:
+        """Seconds for which the disk has finished none of its pending writes."""
+        return max(0.0, self._loop.time() - self._raft.disk_silent_since)
+
+    @property
     def last_entry(self) -> tuple[int, int]:
         """The term and index at which the log ends."""
         return self._raft.log.last_term, self._raft.log.last_index

@@ -2,17 +2,22 @@
 
 from typing import Final
 
-from fdn.consensus.raft import Cause, Changed
+from fdn.consensus.raft import Cause
+from fdn.coordination.group import Group
 from fdn.runtime.view import Member
 
-__all__ = ("OLD_LOG", "STORAGE", "old_log", "problem_of", "stopped", "storage_failed")
+__all__ = ("OLD_LOG", "STORAGE", "old_log", "problem_of", "storage_failed", "storage_problem")
 
 STORAGE: Final = "storage"  # the member takes no part in Raft; the autopilot replaces it
 OLD_LOG: Final = "old_log"  # the member follows the leader and does not vote
+_HANG_S: Final = 10.0
 
 
-def stopped(change: Changed) -> str:
-    """The problem of a member whose Raft core has stopped."""
+def storage_problem(group: Group) -> str:
+    """The problem of a member whose disk hangs or whose Raft core has stopped; otherwise an empty string."""
+    if not group.is_stopped:
+        return f"the disk has finished no write for {_HANG_S:g} s; check it" if group.disk_silent_s >= _HANG_S else ""
+    change = group.status().history[-1]
     if change.cause is Cause.STORAGE_FAILED:
         return storage_failed(change.detail)
     return f"the log of consensus is unusable: {change.cause.value}; stop the node, delete its data_dir, and start it"

@@ -30,7 +30,7 @@ from fdn.coordination.kv_requests import KvRequests
 from fdn.coordination.lazy_consensus import RAFT, LazyConsensus
 from fdn.coordination.lease_keeper import LeaseKeeper
 from fdn.coordination.log_opening import open_log
-from fdn.coordination.log_problems import OLD_LOG, STORAGE, old_log, problem_of, stopped, storage_failed
+from fdn.coordination.log_problems import OLD_LOG, STORAGE, old_log, problem_of, storage_failed, storage_problem
 from fdn.coordination.messages import (
     PROTOCOL,
     Answer,
@@ -394,7 +394,6 @@ class ConsensusMember:
         cluster_id = new_cluster_id(time.time()) if founding.voters else ""
         thread, opened, state = await open_log(self._identity, founding, cluster_id, self._on_storage_failed)
         self._thread, self._loss = thread, opened.loss
-        self._place.report(STORAGE, "")
         self.group = group = Group(
             self._me,
             opened,
@@ -464,7 +463,6 @@ class ConsensusMember:
         if self._closed or self.group is None:
             return
         if self.group.is_stopped:
-            self._place.report(STORAGE, stopped(self.group.status().history[-1]))
             self.asker.on_lost(self._me)  # watches that wait here move to another holder
         self._stand()
         self.asker.on_leader()
@@ -476,7 +474,7 @@ class ConsensusMember:
     def _stand(self) -> None:
         """Tell the cluster where we stand, if that is new."""
         role, term, voters = "", 0, tuple[str, ...]()
-        self._report_old_log()
+        self._report_problems()
         if self._is_stopped():
             self._control.pin(())
         elif self._is_witness():
@@ -498,9 +496,10 @@ class ConsensusMember:
             self._said = said
             self._place.stand(role, term, voters, self._copy.is_kept)
 
-    def _report_old_log(self) -> None:
+    def _report_problems(self) -> None:
         if self.group is None or self._rollback is None:
             return
+        self._place.report(STORAGE, storage_problem(self.group))
         evidence = (self._loss or "its end is missing") if self.group.is_impaired else self._rollback.evidence
         is_replaced = self._leader and self.group.known_leader is None and self._me not in self._voters
         self._place.report(OLD_LOG, old_log(evidence) if evidence and not is_replaced else "")
@@ -510,7 +509,7 @@ class ConsensusMember:
 
     def _may_steer(self) -> bool:
         """Those who founded with us are to vote first."""
-        self._report_old_log()
+        self._report_problems()  # a hanging disk causes no event, so it is checked at each decision
         if self.group is not None and self.group.status().role is Role.LEADER:
             self._stand()
             return self._is_announced

@@ -80,7 +80,7 @@ def read_authorized(folder: Path) -> Authorized:
         raise ConfigError(f"{path}: {error}", hint="`fdn keys` writes it as it has to be", key="key") from None
 
 
-def write_authorized(folder: Path, authorized: Authorized) -> None:
+def write_authorized(folder: Path, authorized: Authorized, mode: int = 0o644) -> None:
     """Replace the authorised set, and keep the comments in its file.
 
     Raises:
@@ -91,7 +91,7 @@ def write_authorized(folder: Path, authorized: Authorized) -> None:
         text = authorized.written_over(decode(path.read_bytes()))
     except (FileNotFoundError, PermissionError):
         text = str(authorized)
-    _write(path, text, 0o644)
+    _write(path, text, mode)
 
 
 class KeyFolder:

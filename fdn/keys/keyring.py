@@ -5,16 +5,19 @@ whether its file has changed, and says so when it has.
 """
 
 import asyncio
+import contextlib
 import logging
 import os
 import re
 import threading
 import time
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Final
 
 from fdn.errors import ConfigError
 from fdn.keys.authorized import Authorized, Entry
+from fdn.keys.failed_handshakes import FailedHandshakes
 from fdn.keys.files import AUTHORIZED, read_authorized, read_key, write_authorized
 from fdn.keys.repetitions import Repetitions
 from fdn.transports.keys import OTHER_KEY
@@ -35,6 +38,7 @@ class Keyring:
         path: The node's key file; the authorised set lies beside it.
         tell: Called with (who, reason) for each peer that was refused, but for repetitions.
         wall: Seconds since 1970.
+        data_dir: Holds a second copy of the agreed set, because the key folder may be read-only or reset at each start.
 
     Attributes:
         name: Whose keys they are.
@@ -44,7 +48,9 @@ class Keyring:
         ConfigError: A file cannot be used, or the key is no node's that is authorised.
     """
 
-    def __init__(self, path: str, tell: Callable[[str, str], None], wall: Callable[[], float] = time.time) -> None:
+    def __init__(
+        self, path: str, tell: Callable[[str, str], None], wall: Callable[[], float] = time.time, data_dir: str = ""
+    ) -> None:
         own = read_key(path)
         self.public, self.secret, self.name = own.entry.key, own.secret, own.entry.name
         self._folder = own.folder
@@ -53,14 +59,20 @@ class Keyring:
         self._told = Repetitions()
         self.on_changed: Callable[[str], None] = lambda difference: None
         self._mark = self._look()
-        self._authorized = self._agreed = self._kept = self._read()
+        self._data_dir = Path(data_dir) if data_dir and Path(data_dir).resolve() != own.folder.resolve() else None
+        self._failed = FailedHandshakes()
+        self._kept = self._read()
+        self._authorized = self._agreed = self._newest(self._kept)
+        self._stored: Authorized | None = None  # in `data_dir`
         self._keeping = threading.Lock()
         self._ended = self._count_ended()
         held = self._authorized.owner(self.public)
         if held is None or (held.role, held.name) != ("node", self.name) or held.ended(wall()):
             raise ConfigError(
                 f"{path} is not the key of an authorised node",
-                hint=f"`fdn keys ls` shows whose keys {own.folder / AUTHORIZED} lets in",
+                hint=f"`fdn keys ls` shows whose keys {own.folder / AUTHORIZED} lets in"
+                if self._authorized is self._kept
+                else f"the newer set in {Path(data_dir, AUTHORIZED)} lacks it; issue a new key and push it",
                 key="key",
             )
 
@@ -71,6 +83,8 @@ class Keyring:
         entry = self._authorized.owner(key)
         if entry is None:
             return f"key {key.hex()[:16]}... is not authorised"
+        if self.is_member(entry):
+            self._failed.admitted()
         return f"key {key.hex()[:16]}... was authorised until {entry.until}" if entry.ended(self._wall()) else ""
 
     def listeners(self, peer: str) -> Sequence[bytes]:
@@ -81,6 +95,18 @@ class Keyring:
 
     def on_refused(self, endpoint: str, who: str, reason: str) -> None:
         """See `Keys.on_refused`. The same of the same peer is told once a minute: a stranger must not fill the log."""
+        if not who and len(self._authorized.nodes(self._wall())) > 1:
+            self._failed.failed(endpoint, reason)
+        else:
+            self._report(endpoint, who, reason)
+
+    def report_strangers(self, *, is_last: bool = False) -> None:
+        """Report the anonymous failures that no node of the cluster explains. `is_last` waits for none of them."""
+        node_keys = len(self._authorized.nodes(self._wall())) if self._failed else 0
+        for endpoint, reason in self._failed.tick(node_keys, is_last=is_last):
+            self._report(endpoint, "", reason)
+
+    def _report(self, endpoint: str, who: str, reason: str) -> None:
         said = (who or endpoint, reason)
         if not self._told.is_new(*said):
             return
@@ -142,20 +168,22 @@ class Keyring:
     def keep(self) -> None:
         """Write what was agreed on last. It waits for the disk; any thread may call it, and the newest set stays."""
         with self._keeping:
+            is_stored = self._store()
             after = self._agreed
             if after is self._kept:
                 return
             try:
                 write_authorized(self._folder, after)
             except OSError as error:
-                _log.error("%s keeps an old set: %s", self._folder / AUTHORIZED, error.strerror or error)
+                level = logging.INFO if is_stored else logging.ERROR
+                _log.log(level, "%s keeps an old set: %s", self._folder / AUTHORIZED, error.strerror or error)
             self._kept = after
             self._mark = self._look()
 
     @property
     def is_kept(self) -> bool:
         """Whether there is nothing for `keep` to write."""
-        return self._agreed is self._kept
+        return self._agreed is self._kept and (self._data_dir is None or self._stored is self._authorized)
 
     def take_over(self) -> bool:
         """Read the file again if it has changed; whether somebody else is authorised now."""
@@ -171,10 +199,50 @@ class Keyring:
             return False
         if after.revision < self._authorized.revision:
             now, old = self._authorized.revision, after.revision
-            _log.error("%s has revision %d, and %d is in force: it stays so", self._folder / AUTHORIZED, old, now)
+            _log.error(
+                "%s has revision %d, and %d is in force: it stays so; run `fdn keys pull`",
+                self._folder / AUTHORIZED,
+                old,
+                now,
+            )
             self._agreed, self._kept = self._authorized, after
             return False
         return self._replace(after)
+
+    def _newest(self, beside_key: Authorized) -> Authorized:
+        """The set in `data_dir`, if it is a later revision of the set beside the key."""
+        if self._data_dir is None or not os.path.exists(file := self._data_dir / AUTHORIZED):
+            return beside_key
+        with contextlib.suppress(OSError):
+            file.chmod(0o600)  # Kubernetes adds group permissions whenever it mounts the volume
+        try:
+            stored = read_authorized(self._data_dir)
+            if not stored.revision:
+                raise ConfigError(f"{file} is damaged: it has no revision")
+        except ConfigError as error:
+            hint = f"update {self._folder / AUTHORIZED} with `fdn keys pull`, then delete {file}"
+            raise ConfigError(error.message, hint=hint, key="data_dir") from None
+        is_related = any(stored.owner(entry.key) for entry in beside_key.entries)  # else all keys were made anew
+        if stored.revision <= beside_key.revision or not is_related:
+            return beside_key
+        _log.warning(
+            "%s is outdated: revision %d from %s is in force", self._folder / AUTHORIZED, stored.revision, file
+        )
+        return stored
+
+    def _store(self) -> bool:
+        """Write the set in force to `data_dir`, if it stems from an agreed one. Returns whether it was written."""
+        if self._data_dir is None or self._stored is self._authorized:
+            return False
+        self._stored = stored = self._authorized
+        if not stored.revision:
+            return False
+        try:
+            write_authorized(self._data_dir, stored, mode=0o600)
+        except OSError as error:
+            _log.error("%s keeps an old set: %s", self._data_dir / AUTHORIZED, error.strerror or error)
+            return False
+        return True
 
     def _read(self) -> Authorized:
         authorized = read_authorized(self._folder)
@@ -225,12 +293,14 @@ class KeyWatch:
     def close(self) -> None:
         """Look no more."""
         self._timer.cancel()
+        self._keyring.report_strangers(is_last=True)
 
     def _look(self) -> None:
         self._timer = self._loop.call_later(_LOOK_S, self._look)
+        self._keyring.report_strangers()
         if self._keyring.take_over():
             self._on_changed()
-        if not self._keyring.is_kept:  # somebody has put an old set there
+        if not self._keyring.is_kept:
             offload(self._keyring.keep)
 
 

@@ -61,7 +61,7 @@ class Joining:
             case ConnectionEvent(kind, _, detail):
                 self._heard[endpoint] = f"{kind.value}{f' ({detail})' if detail else ''}"
                 if kind is EventKind.FAILED and not self._has_key:
-                    self._heard[endpoint] += ": it probably wants a key, and this node has no key_file"
+                    self._heard[endpoint] = f"it probably wants a key, and this node has no key_file ({detail})"
                 if kind is EventKind.REFUSED:
                     self._nobody_else.add(endpoint)
                     self._look_for_company()

@@ -197,7 +197,7 @@ class Sessions:
         vouch = self._greeter.vouch
         for session in self.open_sessions():
             if vouch is not None and (why := vouch(session.key, session.peer, session.hello.role, "")):
-                self.give_up(session, why)
+                self.give_up(session, why, RefusedCode.DENIED)
 
     def identity_of(self, peer: str) -> Identity | None:
         """What a node last said of itself on any channel, if a session of it is open."""
@@ -215,11 +215,11 @@ class Sessions:
     def stats(self) -> SessionsStats:
         return SessionsStats(len(self._by_source), self._admitted, self._refused, self._unintroduced, self._evicted)
 
-    def give_up(self, session: Session, reason: str) -> None:
+    def give_up(self, session: Session, reason: str, code: str = "") -> None:
         """End one session and say so to its peer, now or when it is heard again."""
         # A ROUTER cannot close one connection. A peer that was only paused would go on sending on it, unheard, and
         # never say HELLO again; the goodbye makes it dial anew.
-        if not session.listener.send(session.source, _reply(Kind.BYE, Bye(reason))):
+        if not session.listener.send(session.source, _reply(Kind.BYE, Bye(reason, code))):
             self._owed[session.channel, session.source] = None  # its queue is full: told when it is heard again
             if len(self._owed) > _OWED_MAX:
                 self._owed.popitem(last=False)

@@ -153,6 +153,7 @@ class Bye(msgspec.Struct, frozen=True, omit_defaults=True):
     """A goodbye: the sender closes this connection on purpose, so its end is no evidence of a failure."""
 
     reason: str = ""
+    code: str = ""  # `RefusedCode.DENIED` if the peer's key is revoked or has expired
 
 
 def common_version(theirs: tuple[int, int], ours: tuple[int, int] = PROTOCOL_VERSIONS) -> int | None:

@@ -76,3 +76,17 @@ def test_whoever_does_not_belong_is_refused_and_written_down(
     capsys.readouterr()
     assert run(["audit", "verify", audit, "--json"]) == 9
     assert json.loads(capsys.readouterr().out)["damaged_line"] == 2
+
+
+def test_a_revoked_client_and_a_node_without_a_key_hear_the_cause(tmp_path, caplog):
+    keys = Keys(tmp_path / "keys")
+
+    async def scenario():
+        async with watched(keys.of("n1")) as one:
+            async with fdn.Client(one.node.endpoint, key_file=keys.of("shop"), timeout=HARD_TIMEOUT_S):
+                keys.revoke("shop")
+                await until(lambda: "ended the session: the key is revoked" in caplog.text, "the client is told")
+            with pytest.raises(Unreachable, match="wants a key"):
+                await fdn.Node(join=[one.node.endpoint], join_timeout_s=3.0).start()
+
+    asyncio.run(scenario())

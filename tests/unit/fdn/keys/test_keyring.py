@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from fdn.errors import ConfigError
-from fdn.keys.authorized import Entry, utc
+from fdn.keys.authorized import Authorized, Entry, utc
 from fdn.keys.files import AUTHORIZED, KeyFolder
 from fdn.keys.keyring import Keyring, KeyWatch
 from fdn.transports.keys import OTHER_KEY
@@ -125,6 +125,7 @@ def test_a_stranger_cannot_fill_the_log(rig: Rig, caplog: pytest.LogCaptureFixtu
     assert len(caplog.records) == 2
     caplog.set_level(logging.INFO)
     rig.ring.on_refused("tcp://here:1", "", OTHER_KEY)
+    rig.ring.report_strangers(is_last=True)
     assert caplog.records[-1].levelno == logging.INFO  # it happens whenever somebody has only an address
 
 
@@ -139,3 +140,24 @@ def test_the_watch_tells_of_changes(rig: Rig):
         assert rig.ring.refusal(TWO)
 
     asyncio.run(scenario())
+
+
+def test_a_revocation_survives_a_restart_that_resets_the_key_folder(rig, tmp_path):
+    def restart(key_file=rig.path):
+        return Keyring(key_file, lambda who, reason: None, data_dir=str(tmp_path))
+
+    file = rig.folder.path / "authorized"
+    deployed, ring = file.read_text(), restart()
+    ring.agree(Authorized([it for it in ring.authorized.entries if it.name != "shop"], 1))
+    ring.keep()
+    file.write_text(deployed)
+    (tmp_path / "authorized").chmod(0o660)
+    assert restart().refusal(SHOP)
+    file.write_text(f"# revision 1\n{deployed}")  # an operator authorises it again, on top of the agreed set
+    assert not restart().refusal(SHOP)
+    anew = KeyFolder(tmp_path / "anew")
+    anew.init()
+    assert restart(str(anew.issue(Entry("node", "n1", b"n" * 32), b"s" * 32))).refusal(TWO)
+    (tmp_path / "authorized").write_text("")
+    with pytest.raises(ConfigError, match="is damaged"):
+        restart()

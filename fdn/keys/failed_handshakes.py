@@ -1,0 +1,64 @@
+"""Tells the failed handshakes of strangers from those of the cluster's own nodes.
+
+A node that knows only an address tries each node key in turn, and drops a dial that another one has overtaken. The
+listener sees both as failures without a key or an address. Such a failure is held for a few ticks, and is reported
+only if no node has proved its key around that time.
+"""
+
+import collections
+import dataclasses
+from typing import Final
+
+from fdn.transports.keys import OTHER_KEY
+
+__all__ = ("FailedHandshakes",)
+
+_HELD_TICKS: Final = 4
+_HELD_MAX: Final = 1024  # further failures repeat these: there are only a few listeners and reasons
+
+
+@dataclasses.dataclass(slots=True)
+class _Admission:
+    tick: int
+    explained: int = 0
+
+
+class FailedHandshakes:
+    """Holds anonymous failures. Any thread may add to it; one thread calls `tick`."""
+
+    def __init__(self) -> None:
+        self._tick = 0
+        self._failures: collections.deque[tuple[int, str, str]] = collections.deque()
+        self._admissions: collections.deque[_Admission] = collections.deque(maxlen=_HELD_MAX)
+
+    def __bool__(self) -> bool:
+        return bool(self._failures)
+
+    def failed(self, endpoint: str, reason: str) -> None:
+        """Hold a failure at this listener."""
+        if len(self._failures) < _HELD_MAX:
+            self._failures.append((self._tick, endpoint, reason))
+
+    def admitted(self) -> None:
+        """Note that a node has proved its key."""
+        self._admissions.append(_Admission(self._tick))
+
+    def tick(self, node_keys: int, *, is_last: bool = False) -> list[tuple[str, str]]:
+        """Return endpoint and reason of the failures that are due and unexplained.
+
+        Args:
+            node_keys: The number of node keys. One admission explains at most that many failures.
+            is_last: Whether all failures are due.
+        """
+        self._tick += 1
+        unexplained = []
+        admissions = [it for it in tuple(self._admissions) if it.tick >= self._tick - 2 * _HELD_TICKS] if self else []
+        while self._failures and (is_last or self._failures[0][0] + _HELD_TICKS <= self._tick):
+            tick, endpoint, reason = self._failures.popleft()
+            earliest = tick if reason == OTHER_KEY else tick - 1  # an overtaken dial ends after the admission
+            found = next((it for it in admissions if it.tick >= earliest and it.explained < node_keys), None)
+            if found is None:
+                unexplained.append((endpoint, reason))
+            else:
+                found.explained += 1
+        return unexplained
