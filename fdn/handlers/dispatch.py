@@ -38,6 +38,7 @@ from fdn.messages.outcome import Outcome
 from fdn.messages.payloads import MISFITS, decode, does_not_fit
 from fdn.messages.receipt import Receipt
 from fdn.runtime.data_plane import Handler, NoTicket, Origin, Ticket
+from fdn.runtime.send_options import reply_ms_of
 from fdn.transports.parcel import Parcel
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import split_run
@@ -49,6 +50,7 @@ _log = logging.getLogger("fdn.messaging.dispatch")
 _CALL = int(Kind.CALL)
 _CAST = int(Kind.CAST)
 _REPLY = int(Kind.REPLY)
+_OPEN_ENDED_MS = 86_400_000  # a longer deadline marks the call of a stream
 _LONG = 32  # jobs that wait, past which one with less left than _BEGIN_S is not begun
 _BEGIN_S = 0.02
 _NO_TICKET = NoTicket()
@@ -469,6 +471,8 @@ class Dispatcher:
                 if misuse is not None:
                     self._answer_error(origin, envelope.id, misuse)
                     return
+            elif envelope.deadline_ms > _OPEN_ENDED_MS and (reply_ms := reply_ms_of(envelope.meta)):
+                job.deadline_at = min(deadline_at, self._now() + reply_ms / 1000)
             if self._calls.setdefault((origin.peer, envelope.id), job) is not job:
                 under_way = BadRequest(f"call {envelope.id} is under way", hint="give each call an id of its own")
                 self._answer_error(origin, envelope.id, under_way)

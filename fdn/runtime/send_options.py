@@ -1,6 +1,6 @@
 """What a caller may say of one message beside its payload: a key, a priority, a name that supersedes, and patience.
 
-They travel as meta 2, 3 and 23 of docs/spec/0001-wire.md. A message without any of them never meets this module.
+They travel as meta 2, 3, 23 and 24 of docs/spec/0001-wire.md. A message without any of them never meets this module.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -21,12 +21,14 @@ __all__ = (
     "node_of_key",
     "options_from_wire",
     "rank_by",
+    "reply_ms_of",
 )
 
 Key: TypeAlias = str | bytes
 KEY_BYTES_MAX: Final = 256
 PRIORITIES: Final = range(-4, 5)
 _CLUSTERS_MAX: Final = 16
+_PASSED_ON: Final = frozenset({MetaKey.PARTITION_KEY, MetaKey.PRIORITY, MetaKey.CLUSTERS, MetaKey.REPLY_MS})
 
 
 class SendOptions:
@@ -40,12 +42,13 @@ class SendOptions:
         refuse: Raise `Overloaded` where it would have to wait for room.
         match: What an instance must be like to be asked, such as `gpu & version>=1.2`.
         clusters: Names of the clusters that it has come through, the first of them first.
+        reply_ms: The deadline of a stream call if its handler returns a single reply; 0 for none.
 
     Raises:
         BadRequest: One of them is not possible.
     """
 
-    __slots__ = ("clusters", "key", "latest", "match", "priority", "refuse")
+    __slots__ = ("clusters", "key", "latest", "match", "priority", "refuse", "reply_ms")
 
     def __init__(
         self,
@@ -55,6 +58,7 @@ class SendOptions:
         refuse: bool = False,
         match: str = "",
         clusters: tuple[str, ...] = (),
+        reply_ms: int = 0,
     ) -> None:
         # Users' values: types are no promise here.
         if key is not None and not _is_key(key):
@@ -74,16 +78,17 @@ class SendOptions:
         self.refuse = refuse
         self.match = match
         self.clusters = clusters
+        self.reply_ms = reply_ms
 
     def without_match(self) -> "SendOptions":
         """The same for an instance that was chosen already."""
         if not self.match:
             return self
-        return SendOptions(self.key, self.priority, self.latest, self.refuse, clusters=self.clusters)
+        return SendOptions(self.key, self.priority, self.latest, self.refuse, "", self.clusters, self.reply_ms)
 
     def add_to(self, meta: dict[int, Any] | None) -> dict[int, Any] | None:
         """`meta` with what of this the receiver is told."""
-        if self.key is None and not self.priority and not self.clusters:
+        if self.key is None and not self.priority and not self.clusters and not self.reply_ms:
             return meta
         meta = {} if meta is None else meta
         if self.key is not None:
@@ -92,17 +97,30 @@ class SendOptions:
             meta[int(MetaKey.PRIORITY)] = self.priority
         if self.clusters:
             meta[int(MetaKey.CLUSTERS)] = self.clusters
+        if self.reply_ms:
+            meta[int(MetaKey.REPLY_MS)] = self.reply_ms
         return meta
 
 
 def options_from_wire(meta: dict[int, Any] | None) -> SendOptions | None:
     """What the sender of a message that is passed on has said; None if nothing, or nothing that can be read."""
-    if not meta or not (MetaKey.PARTITION_KEY in meta or MetaKey.PRIORITY in meta or MetaKey.CLUSTERS in meta):
+    if not meta or _PASSED_ON.isdisjoint(meta):
         return None
     try:
-        return SendOptions(meta.get(MetaKey.PARTITION_KEY), meta.get(MetaKey.PRIORITY, 0), clusters=clusters_of(meta))
+        return SendOptions(
+            meta.get(MetaKey.PARTITION_KEY),
+            meta.get(MetaKey.PRIORITY, 0),
+            clusters=clusters_of(meta),
+            reply_ms=reply_ms_of(meta),
+        )
     except BadRequest:
         return None
+
+
+def reply_ms_of(meta: Mapping[int, Any] | None) -> int:
+    """Milliseconds that the caller of a stream waits for a single reply; 0 if `meta` holds no valid value."""
+    value = None if meta is None else meta.get(MetaKey.REPLY_MS)
+    return value if type(value) is int and value > 0 else 0
 
 
 def clusters_of(meta: Mapping[int, Any] | None) -> tuple[str, ...]:

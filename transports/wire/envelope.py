@@ -66,6 +66,7 @@ class MetaKey(enum.IntEnum):
     PATH = 21
     SHARED = 22
     CLUSTERS = 23
+    REPLY_MS = 24
 
 
 class Envelope(msgspec.Struct, array_like=True, gc=False):
