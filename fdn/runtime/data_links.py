@@ -217,7 +217,7 @@ class DataLinks:
             self.choose_way(node, () if member is None else member.via)
         for node in self._routes.failing():
             self._try_direct(node)
-        return self._routes.report(self.every())
+        return self._routes.report(link for link in self.every() if self.is_member(link.peer))
 
     def queued(self) -> int:
         """Messages that wait to leave on any link, whether it is open yet or not."""
@@ -386,7 +386,7 @@ class DataLinks:
             return  # it was a trial, or says nothing of the member whose name it goes by
         self._publish(LinkDown(self._loop.time(), link.peer, link.channel.value, link.endpoint, reason, dropped))
         if link.peer not in self._routes:
-            if link.channel is Channel.DATA and not was_open:
+            if link.channel is Channel.DATA and not was_open and self.is_member(link.peer):
                 self._routes.attempted(link.peer, False)
             self.relaying.on_hop_lost(link.peer, link.channel)
         if link.channel is not Channel.DATA:  # calls and their answers travel on `data`

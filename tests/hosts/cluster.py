@@ -10,7 +10,7 @@ from pathlib import Path
 from tests.hosts.host import NAMES, ORDERED
 
 _PATIENCE_S = 90.0
-_POLL_S = 0.2
+_POLL_S = 0.25
 _MAKE_KEYS = """
 import sys
 from fdn.cli.root import run
@@ -96,9 +96,8 @@ class Hosts:
         self.wait(lacking)
         return max(first[pair] for pair in wanted)
 
-    def wait_whole(self):
-        """Wait until all hosts vote, talk directly, receive every kind of message, and hold their lock and session."""
-        moment = time.monotonic()
+    def wait_whole(self, moment):
+        """Wait until all hosts vote and talk directly, and have had messages, locks and a session after `moment`."""
         whole = (dict.fromkeys(NAMES, "alive"), [], len(NAMES))
         wanted = {(name, what) for name in NAMES for what in (*ORDERED, "session", "kept", name)}
 

@@ -15,12 +15,13 @@ import time
 
 import fdn
 from fdn.settings import RelaySettings
+from fdn.transports.zmq import retransmission
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")
 ORDERED = ("cast", "event", "keyed")
 TIMEOUT_S = 3.0
 LOCK_TTL_S = 8.0
-_PAUSE_S = 0.25
+_PAUSE_S = 0.5
 
 
 def record(kind, **fields):
@@ -59,7 +60,7 @@ class Load:
         steps = [self.calls, self.register, self.number, self.session, self.own_lock, self.next_lock, self.shared_lock]
         for step in (*steps, self.kept_lock, *(functools.partial(self.send, how) for how in ORDERED)):
             self._group.create_task(_repeat(step, _PAUSE_S))
-        await _repeat(self.view, 0.05)
+        await _repeat(self.view, 0.1)
 
     async def view(self):
         members = self._node.members()
@@ -121,7 +122,7 @@ class Load:
         with operation("session") as it:
             row = await kv.get(key, timeout=TIMEOUT_S)
             it["output"] = row.modified if row else await kv.put(key, "", ephemeral=True, timeout=TIMEOUT_S)
-        await asyncio.sleep(_PAUSE_S)
+        await asyncio.sleep(2 * _PAUSE_S)
 
     async def own_lock(self):
         """Hold a lock until it is lost, so that every fault hits a holder."""
@@ -177,6 +178,8 @@ async def main(settings):
     with contextlib.suppress(PermissionError):
         os.nice(-5)  # a real host does not wait for a processor behind other tests
     asyncio.get_running_loop().add_reader(sys.stdin, os._exit, 0)
+    if os.environ.get("HOSTS_OLD_KERNEL"):
+        retransmission._RTO_MAX_MS = 9999  # an unknown option, as before Linux 6.15
     relay = RelaySettings(enabled=not os.environ.get("HOSTS_WITHOUT_RELAYS"))
     async with fdn.Node(**settings, relay=relay) as node, asyncio.TaskGroup() as group:
         await Load(node, group).run()

@@ -34,7 +34,7 @@ def hosts(tmp_path_factory):
 
 @pytest.fixture
 def fault(hosts, request):
-    hosts.wait_whole()
+    hosts.wait_whole(hosts.started_at)
     yield Fault(hosts, request.node.user_properties)
     hosts.network.heal()
 
@@ -80,7 +80,7 @@ class Fault:
         healed = time.monotonic()
         working = hosts.wait_working(healed)
         hosts.run_until(working + TIMEOUT_S)  # an operation that hung until then has failed by now
-        hosts.wait_whole()
+        hosts.wait_whole(healed)
         recovered = max([working, *(it.began for it in hosts.since(healed, "call", "retried", *WRITES) if it.error)])
         counts = []
         for kinds in (["call"], ["retried"], WRITES):
@@ -156,7 +156,7 @@ def test_a_follower_that_is_cut_from_the_leader_keeps_kv_lock_and_session(hosts,
     assert held() == before
 
 
-@pytest.mark.parametrize(("percent", "seconds"), [(5, 5), (20, 12)])
+@pytest.mark.parametrize(("percent", "seconds"), [(5, 5), (20, 10)])
 def test_every_host_works_under_packet_loss(hosts, fault, percent, seconds):
     hosts.network.drop(NAMES, NAMES, percent)
     hosts.wait_working(time.monotonic())

@@ -154,6 +154,7 @@ class _Target:
         self.route = _DIRECT
         self.since: float | None = None  # for so long another way has been better
         self.down_since: float | None = None
+        self.relays_from = 0.0  # when it may serve as our relay again, after our link to it was down
         self.why = "nothing speaks against it"
 
 
@@ -236,9 +237,11 @@ class RelayRoutes:
         for node, target in self._targets.items():
             if (node in peers) != (node in former) or self._is_cut(node) != (node in cut):
                 target.direct.forget()
+                if node in cut:  # a network that heals brings the other links back, too
+                    target.relays_from = now + self._settings.hold_s
                 self._look(node, target, now)
             for gone in target.offers.keys() - peers:
-                del target.offers[gone]
+                target.offers.pop(gone, None)
                 self._decide(node, target, now)
 
     def _on_in_use(self, targets: Mapping[NodeId, bool], now: float) -> None:
@@ -315,7 +318,7 @@ class RelayRoutes:
         if not target.used:
             # As many as ask already cannot be on the path; nobody reads a question that names more.
             target.ttl, target.avoid = min(ask.ttl - 1, RELAYS_MAX - len(ask.avoid)), (*ask.avoid, sender)
-        if not self._is_down(node, target):
+        if not (target.route or self._is_down(node, target)):
             self._send(sender, Path(ask.seq, node, True, (), _us(target.direct.worst_s)))
         elif target.route and len(target.route) < ask.ttl and avoid.isdisjoint(target.route):
             offer = target.offers.get(target.route[0])
@@ -419,6 +422,7 @@ class RelayRoutes:
         return 0 < len(relays) <= ttl and len({self._me, node, *relays}) == len(relays) + 2
 
     def _decide(self, node: NodeId, target: _Target, now: float) -> None:
+        target.offers = {via: offer for via, offer in target.offers.items() if self._may_relay(via, now)}
         best = min(target.offers.values(), key=_rank, default=None)
         down = self._is_down(node, target)
         if not down:
@@ -436,6 +440,11 @@ class RelayRoutes:
             self._take(node, target, best.relays, self._complaint(node, target), now)
         else:
             self._weigh(node, target, current, best, down, now)
+
+    def _may_relay(self, neighbour: NodeId, now: float) -> bool:
+        """Whether a path may begin at this neighbour: only a direct link carries relayed connections."""
+        known = self._targets.get(neighbour)
+        return known is None or (not known.route and now >= known.relays_from)
 
     def _has_waited_for(self, target: _Target, offer: _Offer, now: float) -> bool:
         """Whether the direct route has been down for long enough to take this path.
@@ -488,6 +497,9 @@ class RelayRoutes:
         before, target.route, target.why = target.route, route, why
         self._n_changes += 1
         self._out.append(RouteChanged(node, before, route, why))
+        for other, behind in self._targets.items():
+            if route and behind.route[:1] == (node,):
+                self._decide(other, behind, now)
 
     def _send(self, peer: NodeId, message: RelayMessage) -> None:
         self._out.append(RelaySend(peer, message))

@@ -188,3 +188,13 @@ async def test_a_connection_in_long_backoff_is_replaced_when_its_member_returns(
     rig.show(msgspec.structs.replace(member(peer.who), reachable=True))
     await link.wait_open()
     assert (link.opened_count, len(rig.of(LinkDown))) == (connections, connections - 1)
+
+
+@pytest.mark.parametrize(("status", "in_use"), [("alive", {"gone-id": False}), ("dead", None)])
+@virtual
+async def test_no_relay_is_sought_for_a_dead_member(status, in_use):
+    rig = Rig(MemoryNetwork())
+    rig.show(msgspec.structs.replace(member(identity("gone", DATA)), status=status))
+    with pytest.raises(Unreachable):
+        await rig.plane.links.link("gone-id", DATA).wait_open()
+    assert rig.plane.links.in_use() == in_use

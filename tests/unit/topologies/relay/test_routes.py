@@ -202,6 +202,25 @@ def test_a_relay_reports_its_worst_recent_round_trip():
     assert node.feed(Received(B, Ask(1, C, 1, ()))) == [RelaySend(B, Path(1, C, True, (), 250_000))]
 
 
+def test_a_member_that_is_reached_over_a_relay_is_no_relay_and_no_direct_neighbour():
+    node = meshed()
+    node.feed(LinksUp(frozenset((B, D))))
+    node.run(1.0)
+    assert node.routes == {C: (B,)}
+    node.feed(Adopt(B, (D,)))
+    assert node.routes == {B: (D,), C: (D,)}
+    assert node.feed(Received(E, Ask(1, B, 3, ()))) == [RelaySend(E, Path(1, B, True, (D,)))]
+
+
+def test_links_that_return_one_after_another_cause_no_relaying():
+    node = meshed()
+    node.feed(InUse({B: True, C: True, D: True}))
+    for up in ((), (B,), (B, D), (B, C, D)):
+        node.feed(LinksUp(frozenset(up)))
+        node.run(0.9)
+    assert node.changes == []
+
+
 def test_one_slow_moment_changes_nothing():
     node = meshed()
     for _ in range(10):
