@@ -1,6 +1,8 @@
 """Our own suite uses what users get: the fixture `cluster`, from `fdn.testing`."""
 
+import gc
 import os
+import shutil
 from pathlib import Path
 
 import hypothesis
@@ -20,12 +22,23 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite", action="store_true", help="write what scripts in testdata/ do now; read the diff")
 
 
+@pytest.hookimpl(tryfirst=True)  # xdist reads the marks in its own hook
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Tests that start processes run one after another; beside them those of the house and its documents, and those of
-    single modules, a file at a time.
-    """
+    """The tests of one file run on one worker, and files run beside each other. `hosts/` counts as one file."""
     here = Path(__file__).parent
     for item in items:
-        room = item.path.relative_to(here).parts[0]
-        group = {"unit": str(item.path), "docs": "house", "house": "house", "hosts": "hosts"}.get(room, "processes")
-        item.add_marker(pytest.mark.xdist_group(group))
+        path = item.path.relative_to(here)
+        item.add_marker(pytest.mark.xdist_group("hosts" if path.parts[0] == "hosts" else str(path)))
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()  # or each full garbage collection walks all collected tests, and stalls the nodes under test
+
+
+@pytest.fixture(scope="session")
+def mypy_options(tmp_path_factory, pytestconfig):
+    """The project's strict settings, and a copy of the cache that `tools check` has filled."""
+    root, cache = pytestconfig.rootpath, tmp_path_factory.mktemp("mypy")
+    if (root / ".mypy_cache").is_dir():
+        shutil.copytree(root / ".mypy_cache", cache, dirs_exist_ok=True)
+    return [f"--config-file={root / 'pyproject.toml'}", f"--cache-dir={cache}"]

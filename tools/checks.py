@@ -23,8 +23,9 @@ CHECKS: Final = {
     ),
 }
 
-# All tests: on as many cores as there are, up to four. tests/conftest.py says which may run beside each other.
-_IN_PARALLEL: Final = ("--numprocesses", "logical", "--maxprocesses", "4", "--dist", "loadgroup")
+# Four workers fill two cores, because many tests wait for processes. Files go out in path order, so short unit tests
+# come last and no worker ends alone.
+_IN_PARALLEL: Final = ("--numprocesses", "4", "--dist", "loadgroup", "--no-loadscope-reorder")
 
 
 def check(root: Path, arguments: Sequence[str] = ()) -> int:

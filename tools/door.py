@@ -181,6 +181,8 @@ def main(arguments: Sequence[str]) -> int:
             f"usage: python3 -m tools {name} [ARGUMENTS]\n\n{verb.summary.removesuffix('; --help')}\n{options}", end=""
         )
         return 0
+    # Container images often set this. Each of the many processes would then compile fdn again, about 1 s each.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     signal.signal(signal.SIGTERM, _end)  # for the installation only: `exec` puts the default back
     try:
         python = environment.ensure(ROOT, verb.extras)

@@ -27,7 +27,7 @@ WITH_PROGRAMS = [document for document in DOCUMENTS if "spec" not in document.pa
 
 
 @pytest.fixture(scope="module")
-def complaints(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
+def complaints(tmp_path_factory: pytest.TempPathFactory, mypy_options) -> list[str]:
     """All lines that mypy prints. Documents without a file name in common are looked at together: to start it anew for
     each would be most of the work.
     """
@@ -40,16 +40,15 @@ def complaints(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
             together.append(mine)
         else:
             others.update(mine)
-    cache = tmp_path_factory.mktemp("cache")
-    return [line for each in together for line in _mypy(each, tmp_path_factory.mktemp("programs"), cache)]
+    return [line for each in together for line in _mypy(each, tmp_path_factory.mktemp("programs"), mypy_options)]
 
 
-def _mypy(files: Programs, folder: Path, cache: Path) -> list[str]:
+def _mypy(files: Programs, folder: Path, options: list[str]) -> list[str]:
     for name, text in files.items():
         (folder / name).write_text(text, encoding="utf-8")
-    mypy = [sys.executable, "-m", "mypy", "--strict", "--follow-imports", "silent", "--cache-dir", str(cache)]
+    mypy = [sys.executable, "-m", "mypy", *options]
     done = subprocess.run(
-        [*mypy, "--no-error-summary", "--config-file", str(ROOT / "pyproject.toml"), *files],
+        [*mypy, "--no-error-summary", *files],
         cwd=folder,
         env=os.environ | {"MYPYPATH": f"{ROOT}"},
         capture_output=True,
@@ -65,6 +64,11 @@ def _mypy(files: Programs, folder: Path, cache: Path) -> list[str]:
 def test_programs_are_well_typed(document: Path, complaints: list[str]):
     texts = programs(document)
     assert not [line for line in complaints if line.partition(":")[0] in texts]
+
+
+def test_verbs_return_the_types_that_callers_ask_for(tmp_path, mypy_options):
+    files = {"typed_verbs.py": (ROOT / "tests/docs/typed_verbs.py").read_text()}
+    assert _mypy(files, tmp_path, mypy_options) == []
 
 
 def test_nothing_else_is_complained_of(complaints: list[str]):

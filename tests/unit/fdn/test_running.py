@@ -170,8 +170,7 @@ def test_an_app_ends_with_its_terminal_unless_nohup_is_asked_for(nohup: bool) ->
 
     def settle() -> None:
         fcntl.ioctl(0, termios.TIOCSCTTY, 0)
-        if nohup:
-            signal.signal(signal.SIGHUP, signal.SIG_IGN)
+        signal.signal(signal.SIGHUP, signal.SIG_IGN if nohup else signal.SIG_DFL)  # pytest itself may run under nohup
 
     process = subprocess.Popen(
         [sys.executable, "-c", APP.format(then=ready, settings="{}")],

@@ -27,15 +27,9 @@ def python(folder: Path, *arguments: str) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.fixture(scope="module")
-def cache(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """What mypy knows of fdn."""
-    return tmp_path_factory.mktemp("mypy")
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["shop", "my-shop"])
-def test_what_is_made_is_sound(name: str, tmp_path: Path, cache: Path):
+def test_what_is_made_is_sound(name: str, tmp_path: Path, mypy_options):
     package = name.replace("-", "_")
     made = new_app(name, tmp_path)
     assert {str(path) for path in made} == {
@@ -48,7 +42,7 @@ def test_what_is_made_is_sound(name: str, tmp_path: Path, cache: Path):
     new_service("a", folder)
     new_service("z", folder)
     python(folder, "pytest", "-q", "-p", "no:cacheprovider")
-    python(folder, "mypy", "--strict", f"--cache-dir={cache}", ".")
+    python(folder, "mypy", *mypy_options, ".")
     python(folder, "ruff", "check", "--no-cache", ".")
     python(folder, "ruff", "format", "--no-cache", "--check", ".")
 

@@ -254,12 +254,12 @@ async def use(node: fdn.Node) -> None:
 
 
 @pytest.mark.slow
-def test_it_is_typed(tmp_path: Path):
+def test_it_is_typed(tmp_path: Path, mypy_options):
     snippet = tmp_path / "snippet.py"
     snippet.write_text(textwrap.dedent(TYPED))
     root = Path(fdn.__file__).parents[1]
     done = subprocess.run(
-        [sys.executable, "-m", "mypy", "--strict", f"--cache-dir={tmp_path / 'cache'}", str(snippet)],
+        [sys.executable, "-m", "mypy", *mypy_options, str(snippet)],
         env={"MYPYPATH": str(root), "PATH": ""},
         capture_output=True,
         text=True,

@@ -1,17 +1,7 @@
-from typing import Any, assert_type
-
 import pytest
 
 import fdn
 from tests.unit.fdn.harness import World, virtual
-
-
-async def types_of_subscriptions(node: fdn.Node) -> None:
-    """For mypy, which reads it with the rest; it is never run."""
-    assert_type(await node.subscribe("a", payload=int), fdn.Subscription[fdn.Event[int]])
-    assert_type(await node.subscribe("a"), fdn.Subscription[fdn.Event[Any]])
-    dropping = await node.subscribe("a", payload=int, policy="drop_oldest")
-    assert_type(dropping, fdn.Subscription[fdn.Event[int] | fdn.Gap])
 
 
 @virtual

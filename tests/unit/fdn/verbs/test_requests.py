@@ -1,18 +1,10 @@
 from collections.abc import Awaitable, Callable
-from typing import Any, assert_type
+from typing import Any
 
 import pytest
 
 import fdn
 from tests.unit.fdn.harness import World, virtual
-
-
-async def types_of_what_a_node_gives(node: fdn.Node) -> None:
-    """For mypy, which reads it with the rest; it is never run."""
-    assert_type(await node.call("a.b", returns=int), int)
-    assert_type(await node.call("a.b"), Any)
-    assert_type(node.stream("a.b", returns=int), fdn.Stream[int])
-    assert_type(node.stream("a.b"), fdn.Stream[Any])
 
 
 class Seen(fdn.Interceptor):

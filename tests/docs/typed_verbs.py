@@ -1,0 +1,19 @@
+"""The types that verbs return. test_types.py has mypy read this file; it never runs."""
+
+from typing import Any, assert_type
+
+import fdn
+
+
+async def types_of_subscriptions(node: fdn.Node) -> None:
+    assert_type(await node.subscribe("a", payload=int), fdn.Subscription[fdn.Event[int]])
+    assert_type(await node.subscribe("a"), fdn.Subscription[fdn.Event[Any]])
+    dropping = await node.subscribe("a", payload=int, policy="drop_oldest")
+    assert_type(dropping, fdn.Subscription[fdn.Event[int] | fdn.Gap])
+
+
+async def types_of_what_a_node_gives(node: fdn.Node) -> None:
+    assert_type(await node.call("a.b", returns=int), int)
+    assert_type(await node.call("a.b"), Any)
+    assert_type(node.stream("a.b", returns=int), fdn.Stream[int])
+    assert_type(node.stream("a.b"), fdn.Stream[Any])
