@@ -50,6 +50,6 @@ class Kernel(msgspec.Struct, frozen=True, kw_only=True):
     directory: RegistryDirectory
     view: Callable[[], View]
     is_ready: Callable[[], bool]  # whether the node takes new work
-    publish_fact: Callable[[Fact], None]
+    publish_fact: Callable[[Fact], object]
     publish_offers: Callable[[], None]
     offer_bytes_left: Callable[[], int]

@@ -40,7 +40,7 @@ class Part:
         """Begin no new work, and return when the work under way has ended."""
 
     async def leave(self) -> None:
-        """Hand responsibilities over. The node has drained, and its links are still open."""
+        """Hand responsibilities over, with a timeout on each wait. The node has drained; its links are open."""
 
     async def close(self) -> None:
         """Release all resources. The host also calls this after a `start` that failed."""
