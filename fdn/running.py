@@ -21,15 +21,17 @@ import threading
 import time
 import types
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from fdn.declarations import AppContents
 from fdn.errors import Error
 from fdn.exits import run_loop
 from fdn.log_limit import LogLimit
 from fdn.node import Node
 from fdn.own_process import settle_process
 from fdn.stop_signals import StopSignals, ignore_sigterm_at_exit
+
+if TYPE_CHECKING:
+    from fdn.app import App
 
 __all__ = ("INTERRUPTED", "run", "run_node")
 
@@ -61,7 +63,7 @@ def run_node(
     return run_loop(_Process(node, on_ready, on_hangup, say).run())
 
 
-def run(*apps: AppContents, **settings: Any) -> None:
+def run(*apps: "App", **settings: Any) -> None:
     """Run a node with these apps until Ctrl-C or SIGTERM; see `App.run`."""
     _check_place()
     settle_process()
