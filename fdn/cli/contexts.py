@@ -115,11 +115,11 @@ class ContextStore:
     def write(self, name: str, context: ClusterContext) -> None:
         """Make or replace a context."""
         # JSON's strings and lists of strings are TOML's too.
-        lines = [f"join = {json.dumps(list(context.join))}"]
+        lines = [f"join = {json.dumps(list(context.join), ensure_ascii=False)}"]
         if context.cluster:
-            lines.append(f"cluster = {json.dumps(context.cluster)}")
+            lines.append(f"cluster = {json.dumps(context.cluster, ensure_ascii=False)}")
         if context.key_file:
-            lines.append(f"key_file = {json.dumps(context.key_file)}")
+            lines.append(f"key_file = {json.dumps(context.key_file, ensure_ascii=False)}")
         if context.pid:
             lines.append(f"pid = {context.pid}")
         _replace(self.path(name), "\n".join(lines) + "\n")

@@ -41,8 +41,12 @@ def stacks(invocation: Invocation, /, node: str | None) -> None:
     The innermost frame stands last. The node's control plane answers, so also while user code is stuck; only C code
     that keeps the interpreter to itself delays it.
     """
+    from fdn.runtime.inspection import FRAMES_MAX, THREADS_MAX
+
     with node_client(invocation, node) as client:
         rows = ask(client, "fdn.node.stacks")
+    if len(rows) >= THREADS_MAX or any(len(row["frames"]) >= FRAMES_MAX for row in rows):
+        note(f"note: at most {THREADS_MAX} threads are shown, each with its innermost {FRAMES_MAX} frames")
     if invocation.is_json:
         invocation.emit(rows)
         return

@@ -69,5 +69,9 @@ def _policies(known: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
 
 
 def _instances(known: Mapping[str, Any], names: Mapping[str, str]) -> Iterator[dict[str, Any]]:
+    from fdn.services.balancing.pool import SHOWN_MAX
+
+    if len(known["instances"]) >= SHOWN_MAX:
+        note(f"note: a caller reports at most {SHOWN_MAX} instances: the failing ones, then the busiest")
     for node, seen in sorted(known["instances"].items(), key=lambda one: names.get(one[0], one[0])):
         yield {"instance": names.get(node, node), **seen}

@@ -12,10 +12,10 @@ import types
 from collections.abc import Iterator
 from typing import Any, Final
 
-__all__ = ("loop_state", "source_lines", "thread_stacks")
+__all__ = ("FRAMES_MAX", "THREADS_MAX", "loop_state", "source_lines", "thread_stacks")
 
-_THREADS_MAX: Final = 256
-_FRAMES_MAX: Final = 64  # of one thread or task, the innermost
+THREADS_MAX: Final = 256
+FRAMES_MAX: Final = 64  # of one thread or task, the innermost
 _TASKS_MAX: Final = 256
 
 
@@ -25,7 +25,7 @@ def thread_stacks() -> list[dict[str, Any]]:
     """
     threads = {thread.ident: thread for thread in threading.enumerate()}
     stacks = []
-    for ident, frame in sorted(sys._current_frames().items())[:_THREADS_MAX]:
+    for ident, frame in sorted(sys._current_frames().items())[:THREADS_MAX]:
         thread = threads.get(ident)
         stacks.append(
             {
@@ -73,14 +73,14 @@ def _task(task: "asyncio.Task[Any]") -> dict[str, Any]:
     return {
         "name": task.get_name(),
         "coroutine": name,
-        "frames": frames[-_FRAMES_MAX:],
+        "frames": frames[-FRAMES_MAX:],
         "waits_for": "" if awaited is None else type(awaited).__qualname__,
     }
 
 
 def _inward(awaited: Any) -> Iterator[tuple[types.FrameType | None, Any]]:
     """Each frame of a chain of awaits, and what it waits for. `Task.get_stack` shows the outermost alone."""
-    for _ in range(10 * _FRAMES_MAX):
+    for _ in range(10 * FRAMES_MAX):
         if hasattr(awaited, "cr_frame"):
             frame, awaited = awaited.cr_frame, awaited.cr_await
         elif hasattr(awaited, "gi_frame"):
@@ -93,7 +93,7 @@ def _inward(awaited: Any) -> Iterator[tuple[types.FrameType | None, Any]]:
 
 
 def _outward(frame: types.FrameType | None) -> Iterator[tuple[types.FrameType, int | None]]:
-    for _ in range(_FRAMES_MAX):
+    for _ in range(FRAMES_MAX):
         if frame is None:
             return
         yield frame, frame.f_lineno
