@@ -40,12 +40,14 @@ if TYPE_CHECKING:
     from fdn.handlers.services import idempotent
     from fdn.messages.blob import Blob
     from fdn.messages.interceptors import Incoming, Interceptor, Outgoing
+    from fdn.messages.observers import Observer
     from fdn.node import Node
     from fdn.runtime.ask_all import ClusterAnswers, MissingAnswer
     from fdn.services.registry.check import Check
     from fdn.services.registry.instance import Health, Instance
     from fdn.settings.node import Settings
     from fdn.settings.policy import Policy
+    from fdn.tracing import Span, carry, current_span, trace
 
 __all__ = (
     "App",
@@ -73,19 +75,24 @@ __all__ = (
     "Node",
     "NotFound",
     "NotLeader",
+    "Observer",
     "Outgoing",
     "Overloaded",
     "Policy",
     "RemoteError",
     "Retry",
     "Settings",
+    "Span",
     "Stream",
     "Subscription",
     "Unreachable",
     "VersionMismatch",
+    "carry",
+    "current_span",
     "deadline",
     "headers",
     "idempotent",
+    "trace",
 )
 
 # Read by the build too (setup.cfg), so it stays a plain string.
@@ -106,12 +113,17 @@ _HOMES: Final = {
     "Interceptor": "fdn.messages.interceptors",
     "MissingAnswer": "fdn.runtime.ask_all",
     "Node": "fdn.node",
+    "Observer": "fdn.messages.observers",
     "Outgoing": "fdn.messages.interceptors",
     "Policy": "fdn.settings.policy",
     "Retry": "fdn.calls.retry",
     "Settings": "fdn.settings.node",
     "Stream": "fdn.calls.streams",
     "Subscription": "fdn.events.subscriptions",
+    "Span": "fdn.tracing",
+    "carry": "fdn.tracing",
+    "current_span": "fdn.tracing",
+    "trace": "fdn.tracing",
     "deadline": "fdn.context",
     "headers": "fdn.context",
     "idempotent": "fdn.handlers.services",

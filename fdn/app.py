@@ -35,6 +35,7 @@ class App(AppContents):
 
     Args:
         name: For people.
+        observers: See every message of a node with this app begin and end.
         interceptors: Around every send and every handler of a node with this app, the other apps' included; those that
             the node itself is given are further out, and those of the first app next.
     """

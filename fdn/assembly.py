@@ -35,6 +35,7 @@ from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.stream_flow import REQUEST_STREAM
 from fdn.kernel import Kernel
 from fdn.messages.interceptors import Interceptor
+from fdn.messages.observers import Observer
 from fdn.messages.offers import Offer
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.record_acks import KNOWS, RecordAcks
@@ -85,6 +86,7 @@ class Assembly:
     Args:
         settings: All settings.
         interceptors: Around every send and every handler, first one outermost.
+        observer: Sees every message begin and end.
         inline: Whether the control plane runs on the same loop.
         make_transport: Makes each plane's transport; None takes ZeroMQ.
         rng: The source of all chance but identities.
@@ -101,6 +103,7 @@ class Assembly:
         settings: Settings,
         interceptors: tuple[Interceptor, ...],
         *,
+        observer: Observer | None = None,
         inline: bool,
         make_transport: TransportFactory | None,
         rng: random.Random,
@@ -109,6 +112,7 @@ class Assembly:
     ) -> None:
         self.settings = settings
         self._interceptors = interceptors
+        self._observer = observer
         self._inline = inline
         self._make_transport = make_transport or self._zmq_transport
         self._access: Access | None = None
@@ -302,6 +306,7 @@ class Assembly:
             (settings.calls.stream_window_items, settings.calls.stream_window_bytes),
             self._loop,
             self._interceptors,
+            self._observer,
         )
         self._closers.append(self._dispatcher.close)
         self._caller = Caller(
@@ -365,6 +370,7 @@ class Assembly:
             self._loop,
             self._interceptors,
             functools.partial(self._announce, only_interests=True),
+            self._observer,
         )
         self._closers.append(self._events.close)
         self._events.balance_groups(self._balancing.balance_group)

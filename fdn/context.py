@@ -26,24 +26,27 @@ __all__ = (
     "Context",
     "Scope",
     "callees_var",
+    "client_scope",
     "clock_var",
     "current_meta",
     "current_scope",
     "deadline",
+    "forwarded_scope",
     "headers",
     "inherited_meta",
     "loop_time",
     "new_span",
     "new_trace",
-    "pack_trace",
+    "received_scope",
     "scope_var",
     "unpack_headers",
     "unpack_trace",
+    "unpack_tracestate",
 )
 
 DEADLINE_S_MAX = NO_LIMIT_S
 _TRACE_BYTES, _SPAN_BYTES = 16, 8  # W3C Trace Context, section 3.2
-_SAMPLED = 1
+_TRACE, _TRACESTATE, _HEADERS = int(MetaKey.TRACE), int(MetaKey.TRACESTATE), int(MetaKey.HEADERS)
 HEADERS_BYTES_MAX: Final = 8192  # of names and values together, as UTF-8: they travel with every message
 _NONE: Final[Mapping[str, str]] = {}
 _ids = random.Random(random.SystemRandom().getrandbits(128))  # ids need to be unique, not secret
@@ -59,6 +62,9 @@ class Scope(msgspec.Struct, frozen=True):  # made for every call: a frozen datac
         deadline_at: Loop time in seconds, or 0.0 for none.
         headers: None for none; never changed.
         expires_at: Loop time at which at-least-once messages expire, or 0.0. Only `deadline` sets it.
+        parent_id: 8 bytes, the span of the sender; empty at the root.
+        flags: The W3C trace flags.
+        tracestate: The W3C `tracestate` header, or empty.
     """
 
     trace_id: bytes = b""
@@ -66,6 +72,9 @@ class Scope(msgspec.Struct, frozen=True):  # made for every call: a frozen datac
     deadline_at: float = 0.0
     headers: Mapping[str, str] | None = None
     expires_at: float = 0.0
+    parent_id: bytes = b""
+    flags: int = 0
+    tracestate: str = ""
 
 
 scope_var: contextvars.ContextVar[Scope | None] = contextvars.ContextVar("fdn_scope", default=None)
@@ -102,6 +111,7 @@ class Context(msgspec.Struct, frozen=True):
         missed: Events dropped just before this one, because the handler was too slow (a policy that drops).
         redelivered: It was sent before, to this node or another, and somebody may have handled it (`at_least_once`).
         attempt: 1 for the first run; each retransmission, redelivery and retry adds 1.
+        parent_id: The `span_id` of the sender; empty at the root of a trace.
     """
 
     node: str
@@ -114,6 +124,7 @@ class Context(msgspec.Struct, frozen=True):
     missed: int = 0
     redelivered: bool = False
     attempt: int = 1
+    parent_id: str = ""
 
     def remaining_s(self) -> float:
         """Seconds left before the deadline; negative when it has passed, `math.inf` without one. Thread-safe."""
@@ -176,24 +187,58 @@ def headers(added: Mapping[str, str]) -> Iterator[None]:
 
 
 def current_meta() -> dict[int, Any]:
-    """What a call made now carries: its trace, begun here if there is none, and the headers."""
+    """Return the trace and headers of the running code as meta."""
     scope = scope_var.get()
-    meta: dict[int, Any] = {
-        int(MetaKey.TRACE): pack_trace((scope.trace_id if scope is not None else b"") or new_trace(), new_span())
-    }
-    if scope is not None and scope.headers:
-        meta[int(MetaKey.HEADERS)] = scope.headers
-    return meta
+    return (None if scope is None else inherited_meta(scope)) or {}
 
 
 def inherited_meta(scope: Scope) -> dict[int, Any] | None:
-    """What a message that nobody answers carries of the work that sends it."""
+    """Return the meta of a message sent in `scope`, whose span becomes the parent of the receiver's."""
     meta: dict[int, Any] = {}
     if scope.trace_id:
-        meta[int(MetaKey.TRACE)] = pack_trace(scope.trace_id, scope.span_id)
+        meta[_TRACE] = scope.trace_id, scope.span_id, scope.flags
+        if scope.tracestate:
+            meta[_TRACESTATE] = scope.tracestate
     if scope.headers:
-        meta[int(MetaKey.HEADERS)] = scope.headers
+        meta[_HEADERS] = scope.headers
     return meta or None
+
+
+def received_scope(meta: Mapping[int, Any], deadline_at: float, starts_trace: bool = False) -> Scope:
+    """Return the scope of a message's handler: a new span whose parent is the sender's.
+
+    Args:
+        starts_trace: Whether a message without a trace starts one.
+    """
+    baggage = unpack_headers(meta[_HEADERS]) if _HEADERS in meta else None
+    trace_id, parent_id = unpack_trace(meta.get(_TRACE))
+    if trace_id:
+        state = unpack_tracestate(meta[_TRACESTATE]) if _TRACESTATE in meta else ""
+        return Scope(trace_id, new_span(), deadline_at, baggage, 0.0, parent_id, meta[_TRACE][2] & 0xFF, state)
+    if starts_trace:
+        return Scope(new_trace(), new_span(), deadline_at, baggage)
+    return Scope(b"", b"", deadline_at, baggage)
+
+
+def forwarded_scope(meta: Mapping[int, Any] | None, deadline_at: float) -> Scope:
+    """Return the scope of a gateway that forwards a message. The sender's span stays the parent."""
+    scope = received_scope(meta or {}, deadline_at)
+    return msgspec.structs.replace(scope, span_id=scope.parent_id, parent_id=b"")
+
+
+def client_scope(meta: Mapping[int, Any], deadline_at: float) -> Scope:
+    """Return the scope of a client's handler, which shares the span that its node made for the message, if any."""
+    scope, parent_id = received_scope(meta, deadline_at), meta.get(MetaKey.PARENT_SPAN)
+    if type(parent_id) is not bytes:
+        return scope
+    return msgspec.structs.replace(scope, span_id=scope.parent_id, parent_id=parent_id)
+
+
+def unpack_tracestate(packed: object) -> str:
+    """Return `packed` if it is fit for an HTTP header and within the limit, else an empty string."""
+    if not isinstance(packed, str) or len(packed) > HEADERS_BYTES_MAX:
+        return ""
+    return packed if packed.isascii() and packed.replace("\t", " ").isprintable() else ""
 
 
 def unpack_headers(packed: object) -> Mapping[str, str] | None:
@@ -218,11 +263,6 @@ def new_span() -> bytes:
     return _bits(8 * _SPAN_BYTES).to_bytes(_SPAN_BYTES)
 
 
-def pack_trace(trace_id: bytes, span_id: bytes) -> tuple[bytes, bytes, int]:
-    """The value of `MetaKey.TRACE`."""
-    return trace_id, span_id, _SAMPLED
-
-
 def unpack_trace(packed: Any) -> tuple[bytes, bytes]:
     """(trace id, span id) from `MetaKey.TRACE`; empty when it is not what the specification says."""
     if type(packed) not in (list, tuple) or len(packed) != 3:
@@ -236,8 +276,9 @@ def unpack_trace(packed: Any) -> tuple[bytes, bytes]:
     return trace_id, span_id
 
 
-def _reseed() -> None:
-    _ids.seed(random.SystemRandom().getrandbits(128))
+def _after_fork() -> None:
+    _ids.seed(random.SystemRandom().getrandbits(128))  # parent and child must not make the same ids
+    scope_var.set(None)  # a pool's worker outlives the deadline of the call that forked it
 
 
-os.register_at_fork(after_in_child=_reseed)  # parent and child must not make the same ids
+os.register_at_fork(after_in_child=_after_fork)

@@ -7,6 +7,7 @@ from typing import Any
 
 from fdn.events.handlers import OrderedBy
 from fdn.messages.interceptors import Interceptor
+from fdn.messages.observers import Observer
 from fdn.runtime.schedule import Schedule
 from fdn.services.registry.check import Check
 from fdn.services.registry.description import Description
@@ -59,10 +60,13 @@ class DeclaredTimer:
 class AppContents:
     """The services, subscriptions, timers, lifespans and interceptors that an `App` declares."""
 
-    def __init__(self, name: str = "app", *, interceptors: Sequence[Interceptor] = ()) -> None:
+    def __init__(
+        self, name: str = "app", *, interceptors: Sequence[Interceptor] = (), observers: Sequence[Observer] = ()
+    ) -> None:
         self.name = name
         self.services: list[Declared] = []
         self.subscriptions: list[DeclaredSubscription] = []
         self.timers: list[DeclaredTimer] = []
         self.lifespans: list[Callable[[Any], AbstractAsyncContextManager[Any]]] = []
         self.interceptors = list(interceptors)
+        self.observers = list(observers)

@@ -25,6 +25,7 @@ from fdn.handlers.injection import given
 from fdn.handlers.services import Service
 from fdn.lifespans import Lifespans
 from fdn.messages.interceptors import Interceptor
+from fdn.messages.observers import Observer, combined
 from fdn.messages.payloads import PLAIN
 from fdn.runtime.address_watch import AddressWatch
 from fdn.runtime.binding import advertised, bind_all
@@ -34,6 +35,7 @@ from fdn.runtime.identity import establish
 from fdn.services.registry.check import Check, Looking, checks_of
 from fdn.services.registry.description import Description
 from fdn.settings import Settings
+from fdn.tracing import carry_through_executors
 from fdn.transports.wire.handshake import Identity
 from fdn.verbs.agreement import AgreementVerbs
 from fdn.verbs.events import EventVerbs
@@ -69,6 +71,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         *apps: Services, subscriptions, timers and lifespans from the start.
         settings: All settings; None takes the defaults.
         interceptors: Around every send and every handler, first one outermost; those of the apps are inside.
+        observers: See every call, cast, event and stream item begin and end; the observers of the apps are added.
         control: Where the control plane runs: `thread` (its own, so that user code cannot delay it) or `inline` (on
             this loop: for tests and virtual time).
         transport: Makes each plane's transport; None takes ZeroMQ.
@@ -87,6 +90,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         *apps: "App",
         settings: Settings | None = None,
         interceptors: Sequence[Interceptor] = (),
+        observers: Sequence[Observer] = (),
         control: str = "thread",
         transport: TransportFactory | None = None,
         rng: random.Random | None = None,
@@ -101,6 +105,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         super().__init__(
             _override(settings or Settings(), overrides),
             (*interceptors, *(one for app in apps for one in app.interceptors)),
+            observer=combined((*observers, *(one for app in apps for one in app.observers))),
             inline=control == "inline",
             make_transport=transport,
             rng=rng or random.Random(),
@@ -141,6 +146,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         self._state = "starting"
         self._starting = asyncio.current_task()
         self._loop = asyncio.get_running_loop()
+        carry_through_executors(self._loop)
         self._thread = get_ident()
         self._stopped = asyncio.Event()
         token = scope_var.set(None)  # the node must not inherit a trace or deadline from whoever starts it

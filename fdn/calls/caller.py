@@ -10,7 +10,7 @@ import asyncio
 import dataclasses
 import logging
 import random
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -20,13 +20,14 @@ from fdn.calls.connector import Connector, LaneSender, Way
 from fdn.calls.loopback import DirectOutlet, Loopback
 from fdn.calls.open_calls import OpenCalls
 from fdn.calls.retry import Retries, Retry
-from fdn.context import Scope, inherited_meta, new_span, scope_var
+from fdn.context import Scope, inherited_meta, scope_var
 from fdn.errors import BadRequest, DeadlineExceeded, Error, Overloaded, Unreachable, from_wire, may_have_run
 from fdn.handlers.callees import note_callee
 from fdn.handlers.dispatch import PING, Dispatcher
 from fdn.handlers.workers import loop_pass
 from fdn.messages.deadlines import Deadlines
 from fdn.messages.directory import Directory, Route
+from fdn.messages.observers import begin, end, report_fault
 from fdn.messages.payloads import MISFITS, decode, does_not_fit, encode, open_parcel
 from fdn.messages.settled import settled
 from fdn.runtime.data_links import DataLinks
@@ -40,7 +41,7 @@ from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.open_run import CLOSED_RUN
 from fdn.transports.parcel import Body, Parcel
 from fdn.transports.transport import Connection
-from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("Caller", "CallerStats")
 
@@ -51,8 +52,6 @@ _EPSILON_MS = 1  # a deadline written as 0 would mean "the receiver's default"
 # As plain numbers: to look up a member of an enum costs as much as to make an envelope.
 _CALL: Final = int(Kind.CALL)
 _CAST: Final = int(Kind.CAST)
-_TRACE: Final = int(MetaKey.TRACE)
-_HEADERS: Final = int(MetaKey.HEADERS)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -102,6 +101,7 @@ class Caller:
         self._directory = directory
         self._routes = directory.routes
         self._dispatcher = dispatcher
+        self.observer = dispatcher.observer
         self._loop = loop
         self._now = loop.time
         self.rng = rng
@@ -229,92 +229,107 @@ class Caller:
             RemoteError: The handler raised; shows the remote traceback.
             Error: As the handler raised it, or as `cast` raises.
         """
-        started = self._now()
-        deadline_at = started + (self._timeout_s if timeout_s is None else timeout_s)
-        scope = scope_var.get()
-        headers: Mapping[str, str] | None = None
-        trace_id = b""
-        if scope is not None:
-            if scope.deadline_at and scope.deadline_at < deadline_at:
+        observer, node, ran = self.observer, "", False  # `ran`: whether an earlier try may have run
+        if observer is not None:
+            try:
+                token = observer.begin("call.out", target, None)
+            except Exception:
+                token = report_fault(observer)
+        try:
+            started = self._now()
+            deadline_at = started + (self._timeout_s if timeout_s is None else timeout_s)
+            scope = scope_var.get()
+            if scope is not None and 0 < scope.deadline_at < deadline_at:
                 deadline_at = scope.deadline_at
-            trace_id, headers = scope.trace_id, scope.headers
-        body = payload
-        if type(payload) is not bytes or len(payload) > self._large_bytes:
-            body = self.checked_body(target, payload)
-        if deadline_at <= started:
-            self._n_late += 1
-            raise DeadlineExceeded(f"the deadline had passed before {target} was called", hint="nothing was sent")
-        self._n_calls += 1
-        note_callee(target)
-        tried: list[str] = []
-        ran = False  # whether an earlier try may have run
-        while True:
-            try:
+            body = payload
+            if type(payload) is not bytes or len(payload) > self._large_bytes:
+                body = self.checked_body(target, payload)
+            if deadline_at <= started:
+                self._n_late += 1
+                raise DeadlineExceeded(f"the deadline had passed before {target} was called", hint="nothing was sent")
+            self._n_calls += 1
+            note_callee(target)
+            tried: list[str] = []
+            while True:
                 route = (self._routes.get(target) if options is None else None) or self.route(target, options)
-            except Error as error:
-                if ran:
-                    may_have_run(error)
-                raise
-            # A call outside any trace begins one where it arrives: it need not travel.
-            meta: dict[int, Any] | None = {_TRACE: (trace_id, new_span(), 1)} if trace_id else None
-            if headers:
-                meta = meta or {}
-                meta[_HEADERS] = headers
-            node = route.next_but(tried) if tried else route.only or route.next()
-            if options is not None and options.key is not None and not tried:
-                node = route.of_key(options.key)
-            attempt = self.attempts.begin(node, target, options) if retry and len(tried) < retry.attempts else None
-            try:
-                link = self._links.get(node)
-                connection = None if link is None else link.connection
-                if connection is None or options is not None:
-                    node, connection = await self._ways.reach(route, node, tried, deadline_at)
+                # A call outside any trace begins one where it arrives: it need not travel.
+                meta = None if scope is None else inherited_meta(scope)
+                node = route.next_but(tried) if tried else route.only or route.next()
+                if options is not None and options.key is not None and not tried:
+                    node = route.of_key(options.key)
+                attempt = self.attempts.begin(node, target, options) if retry and len(tried) < retry.attempts else None
+                try:
+                    link = self._links.get(node)
+                    connection = None if link is None else link.connection
+                    if connection is None or options is not None:
+                        node, connection = await self._ways.reach(route, node, tried, deadline_at)
+                        if attempt is not None:
+                            attempt.node = node
+                    elif connection.full or connection.bulk_full:
+                        await self._ways.wait_room(connection, node, deadline_at, body)
+                    sender: Connection | LaneSender | None = connection
+                    if options is not None:
+                        meta = options.add_to(meta)
+                        if connection is not None:
+                            _, sender = await self._ways.lane(node, options, body, deadline_at)
+                    # Here and not in a method of its own: one coroutine less for each call.
+                    call_id, future = self._ask(route.to, node, sender, meta, body, deadline_at)
+                    if route.watch is not None:
+                        route.watch(node, future)
+                    try:
+                        answer = await future
+                    except (asyncio.CancelledError, GeneratorExit):
+                        self._on_left(call_id)
+                        raise
+                    try:
+                        result = decoder.decode(answer) if type(answer) is not Parcel else open_parcel(answer, decoder)
+                    except MISFITS as misfit:
+                        raise does_not_fit(misfit) from misfit
+                    break
+                except Error as error:
+                    tried.append(node)
+                    pause = self._pause_after(error, route, tried, retry, deadline_at)
+                    if pause is None:
+                        raise
+                    ran = ran or not error.retryable
+                    failure = error
+                except asyncio.CancelledError as abandoned:
+                    failure: BaseException = abandoned
+                    if attempt is None or not attempt.end():
+                        raise
+                    tried.append(node)
+                    ran, pause = True, 0.0  # outside the retry budget: the abandoned attempt might have succeeded
+                finally:
                     if attempt is not None:
-                        attempt.node = node
-                elif connection.full or connection.bulk_full:
-                    await self._ways.wait_room(connection, node, deadline_at, body)
-                sender: Connection | LaneSender | None = connection
-                if options is not None:
-                    meta = options.add_to(meta)
-                    if connection is not None:
-                        _, sender = await self._ways.lane(node, options, body, deadline_at)
-                # Here and not in a method of its own: one coroutine less for each call.
-                call_id, future = self._ask(route.to, node, sender, meta, body, deadline_at)
-                if route.watch is not None:
-                    route.watch(node, future)
-                try:
-                    answer = await future
-                except (asyncio.CancelledError, GeneratorExit):
-                    self._on_left(call_id)
-                    raise
-                try:
-                    return decoder.decode(answer) if type(answer) is not Parcel else open_parcel(answer, decoder)
-                except MISFITS as misfit:
-                    raise does_not_fit(misfit) from misfit
-            except Error as error:
-                tried.append(node)
-                is_going = error.facts.get("not_begun") and error.node == node
-                if is_going and any(other not in tried for other in route.nodes):
-                    self._n_retried += 1  # it went away just then, and surely has not done it
-                    continue
-                now = self._now()
-                pause = self._retries.pause_before(tried, error, retry, self._n_calls, now, self.rng)
-                if pause is None or now + pause >= deadline_at:
-                    if ran:
-                        may_have_run(error)
-                    raise
-                ran = ran or not error.retryable
-            except asyncio.CancelledError:
-                if attempt is None or not attempt.end():
-                    raise
-                tried.append(node)
-                ran, pause = True, 0.0  # outside the retry budget: the abandoned attempt might have succeeded
-            finally:
-                if attempt is not None:
-                    attempt.end()
-            self._n_retried += 1
-            if pause:
-                await self.pause(pause)
+                        attempt.end()
+                if observer is not None:  # each try is observed on its own
+                    end(observer, token, node, failure)
+                    token, node = begin(observer, "call.out", target), ""
+                self._n_retried += 1
+                if pause:
+                    await self.pause(pause)
+        except BaseException as error:
+            if ran:
+                may_have_run(error)
+            if observer is not None:
+                end(observer, token, node, error)
+            raise
+        if observer is not None:
+            try:
+                observer.end(token, node, None)
+            except Exception:
+                report_fault(observer)
+        return result
+
+    def _pause_after(
+        self, error: Error, route: Route, tried: list[str], retry: Retry | None, deadline_at: float
+    ) -> float | None:
+        """Seconds to wait before the next try, or None to give up."""
+        if error.facts.get("not_begun") and error.node == tried[-1] and any(node not in tried for node in route.nodes):
+            return 0.0  # that node is stopping, and has not run the call
+        now = self._now()
+        pause = self._retries.pause_before(tried, error, retry, self._n_calls, now, self.rng)
+        return None if pause is None or now + pause >= deadline_at else pause
 
     async def way(
         self, target: str, deadline_at: float, tried: Sequence[str] = (), options: SendOptions | None = None

@@ -16,7 +16,7 @@ import msgspec
 from fdn.calls.client_probe import ClientProbe
 from fdn.calls.relay import relay
 from fdn.calls.stream_calls import OpenCall, StreamCaller
-from fdn.context import current_meta
+from fdn.context import current_meta, current_scope
 from fdn.errors import BadRequest, Error, NotFound, Overloaded, Unreachable, to_wire
 from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.jobs import CallJob
@@ -251,6 +251,8 @@ class ClientServices:
     async def _relay(self, served: _Served, job: Any) -> object:
         envelope = job.envelope
         meta = {int(MetaKey.ORIGIN): job.origin.peer}
+        if (scope := current_scope()) is not None and scope.trace_id:
+            meta[int(MetaKey.PARENT_SPAN)] = scope.parent_id
         while True:
             provider = await self._pick(served, envelope.to)
             provider.running += 1

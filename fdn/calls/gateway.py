@@ -19,11 +19,12 @@ from fdn.calls.client_probe import ClientProbe
 from fdn.calls.relay import relay
 from fdn.calls.retry import Retries, Retry
 from fdn.calls.stream_calls import OpenCall, StreamCaller
-from fdn.context import scope_var
+from fdn.context import forwarded_scope, scope_var
 from fdn.errors import BadRequest, Error, Overloaded, Unreachable, to_wire
-from fdn.handlers.jobs import STREAMED, scope_of
+from fdn.handlers.jobs import STREAMED
 from fdn.handlers.request_items import RequestItems, announces_items, receive_items, take_item
 from fdn.handlers.stream_flow import REPLY_STREAM, StreamReceiver, StreamSender, Window, read_window
+from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
 from fdn.runtime.data_plane import Origin, Ticket
 from fdn.runtime.send_options import NO_OPTIONS, SendOptions, options_from_wire
@@ -87,6 +88,8 @@ class Gateway:
         loop: asyncio.AbstractEventLoop,
     ) -> None:
         self._caller = caller
+        self._cast = observed(caller.observer, "cast.out", caller.cast)
+        self._cast_with = observed(caller.observer, "cast.out", caller.cast_with)
         self._streams = streams
         self._probe = probe
         self._node = node
@@ -226,14 +229,14 @@ class Gateway:
         forwarded.release()
         envelope, sender = forwarded.envelope, forwarded.sender
         timeout_s = envelope.deadline_ms / 1000 or self._default_timeout_s
-        scope_var.set(scope_of(envelope, self._loop.time() + timeout_s))
+        scope_var.set(forwarded_scope(envelope.meta, self._loop.time() + timeout_s))
         options = options_from_wire(envelope.meta) or self._no_options
         if sender is None:
             with contextlib.suppress(Error):  # nobody waits to hear of it
                 if options is None:
-                    await self._caller.cast(envelope.to, envelope.body)
+                    await self._cast(envelope.to, envelope.body)
                 else:
-                    await self._caller.cast_with(envelope.to, envelope.body, options)
+                    await self._cast_with(envelope.to, envelope.body, options)
             return
         try:
             answer = await self._call(forwarded, sender, timeout_s, options)

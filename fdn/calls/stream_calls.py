@@ -7,6 +7,7 @@ two cases something is still to be said: CANCEL, so that no generator over there
 """
 
 import asyncio
+import functools
 import inspect
 import logging
 import math
@@ -26,6 +27,7 @@ from fdn.handlers.stream_flow import (
     Window,
     read_window,
 )
+from fdn.messages.observers import begin, end, instant, observed_items
 from fdn.messages.payloads import decode, encode
 from fdn.runtime.data_plane import Origin, Ticket
 from fdn.runtime.outlets import Outlet
@@ -55,6 +57,7 @@ class OpenCall:
         pump: The task that sends it.
         ends_at: Loop time of its deadline.
         first: Done with the first answer, an item or an error, for whoever wants to know; None if nobody does.
+        on_end: Tells the observer that the call has ended, with its error; None without an observer.
     """
 
     __slots__ = (
@@ -63,6 +66,7 @@ class OpenCall:
         "ends_at",
         "first",
         "node",
+        "on_end",
         "pump",
         "received",
         "send_exempt",
@@ -91,6 +95,7 @@ class OpenCall:
         self.sender: StreamSender | None = None
         self.pump: asyncio.Task[None] | None = None
         self.first: asyncio.Future[None] | None = None
+        self.on_end: Callable[[BaseException | None], None] | None = None
         self._cancel = cancel
 
     def close(self) -> None:
@@ -152,14 +157,23 @@ class OpenCall:
             first.set_exception(error)
 
     def late(self, timeout_s: float) -> DeadlineExceeded:
-        """What to raise when nothing came."""
+        """Close the call because nothing came, and return the error to raise."""
         passed = asyncio.get_running_loop().time() >= self.ends_at
         when = "before the deadline" if passed else f"in {timeout_s:g} s"
-        return DeadlineExceeded(
+        late = DeadlineExceeded(
             f"nothing came from {self.to} on node {self.node} {when}",
             hint="it may have been carried out; allow more time, or see `fdn members` for a stalled node",
             node=self.node,
         )
+        self.tell_end(late)
+        self.close()
+        return late
+
+    def tell_end(self, error: BaseException | None) -> None:
+        """Call `on_end`, at most once."""
+        on_end, self.on_end = self.on_end, None
+        if on_end is not None:
+            on_end(error)
 
 
 class StreamCaller:
@@ -171,6 +185,7 @@ class StreamCaller:
 
     def __init__(self, caller: Caller, node: str, settings: Settings, loop: asyncio.AbstractEventLoop) -> None:
         self._caller = caller
+        self._observer = caller.observer
         self._node = node
         self._loop = loop
         self._window: Window = (settings.calls.stream_window_items, settings.calls.stream_window_bytes)
@@ -205,6 +220,29 @@ class StreamCaller:
         Raises:
             As `Caller.cast`.
         """
+        observer = self._observer
+        if observer is None:
+            return await self._send_call(target, payload, items, timeout_s, tried, options)
+        token = begin(observer, "call.out", target)
+        try:
+            call = await self._send_call(target, payload, items, timeout_s, tried, options)
+        except BaseException as error:
+            end(observer, token, "", error)
+            raise
+        call.on_end = functools.partial(end, observer, token, call.node)
+        if call.received.ended:  # this node answered inline
+            call.tell_end(call.received.failure)
+        return call
+
+    async def _send_call(
+        self,
+        target: str,
+        payload: Any,
+        items: Items | None,
+        timeout_s: float,
+        tried: Sequence[str],
+        options: SendOptions | None,
+    ) -> OpenCall:
         body = self._caller.checked_body(target, payload)
         scope = scope_var.get()
         deadline_at = scope.deadline_at if scope is not None and scope.deadline_at else 0.0
@@ -258,6 +296,7 @@ class StreamCaller:
         if begun:
             may_have_run(error)
         call.tell_first(error)
+        call.tell_end(error)
         if self._drop(call):
             call.received.end(error)
             call.send_exempt(Envelope(Kind.CANCEL, "", call.call_id))
@@ -272,6 +311,8 @@ class StreamCaller:
             return
         if call.first is not None:
             call.tell_first(None)
+        if self._observer is not None:
+            instant(self._observer, "item.in", call.to, envelope, call.node)
         if not call.received.put(envelope.body):
             self.overruns += 1
             error = BadRequest(f"{call.to} sent more than it was granted", hint="see the wire specification, 4.6")
@@ -351,7 +392,8 @@ class StreamCaller:
         received = StreamReceiver(self._window, grant, self._loop)
         call = OpenCall(to, node, who, call_id, received, send_exempt, self._cancel)
         if items is not None:
-            call.sender = StreamSender(REQUEST_STREAM, call_id, outlet(), (0, 0), self._loop)
+            items_outlet = observed_items(self._observer, outlet(), to, node)
+            call.sender = StreamSender(REQUEST_STREAM, call_id, items_outlet, (0, 0), self._loop)
             call.pump = self._loop.create_task(self._send_items(call, call.sender, items), name=f"fdn-items-{to}")
         self._open[call_id] = call
         return call
@@ -403,12 +445,15 @@ class StreamCaller:
         if error is not None and call.received.items_came:
             may_have_run(error)
         call.tell_first(error)
+        call.tell_end(error)
         self._drop(call)
         call.received.end(error, at_once)
 
     def _cancel(self, call: OpenCall, error: Exception | None) -> None:
         if call.first is not None:
             call.first.cancel()
+        if call.on_end is not None:
+            call.tell_end(Cancelled(f"{call.to} was given up by its caller"))
         if self._drop(call):
             call.received.end(error, at_once=True)
             call.send_exempt(Envelope(Kind.CANCEL, "", call.call_id))

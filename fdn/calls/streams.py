@@ -132,7 +132,6 @@ class Stream(Generic[T]):
         except TimeoutError as late:
             if isinstance(late, Error):
                 raise
-            call.close()
             raise call.late(self._timeout_s) from None
         except asyncio.CancelledError:
             call.close()

@@ -13,10 +13,10 @@ from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callab
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fdn.client.agreement import AgreeingDriver
-from fdn.client.codec import wishes_of
 from fdn.client.core import Run, Stop
 from fdn.client.inbox import ClientEvent
 from fdn.client.pending import Pending
+from fdn.client.scopes import handling, meta_of, remaining_s, within_deadline
 from fdn.client.serving import Job, Service
 from fdn.client.signals import Wait
 from fdn.client.streams import ClientStream, ClientSubscription, end_task
@@ -174,7 +174,9 @@ class Client(AgreeingDriver["ClientClaim"]):
             Unreachable: The node was lost meanwhile, and no other found in time. Its fact `maybe_carried_out` tells
                 whether the call had been sent.
         """
-        wishes = wishes_of(key, priority)
+        wishes = meta_of(key, priority)
+        if channel == "data":
+            timeout = within_deadline(target, timeout, self._verbs.timeout_s)
         if items is None:
             return await self._do(
                 self._verbs.call(
@@ -228,7 +230,8 @@ class Client(AgreeingDriver["ClientClaim"]):
             headers=headers,
             streams_reply=True,
             streams_request=items is not None,
-            wishes=wishes_of(key, priority),
+            wishes=meta_of(key, priority),
+            whole=remaining_s(target),
         )
         return ClientStream(self, opening, items, timeout)
 
@@ -242,7 +245,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         priority: int = 0,
     ) -> None:
         """Send without waiting for an answer; at most once, in order."""
-        await self._do(self._verbs.cast(target, payload, headers, wishes_of(key, priority)))
+        await self._do(self._verbs.cast(target, payload, headers, meta_of(key, priority)))
 
     async def publish(
         self,
@@ -265,7 +268,7 @@ class Client(AgreeingDriver["ClientClaim"]):
             DeadlineExceeded: The node took nothing in time; with `delivery`: none has said in time that it has it.
             Overloaded: With `delivery`: the node keeps too much already.
         """
-        wishes = wishes_of(key, priority)
+        wishes = meta_of(key, priority)
         if delivery is not None:
             await self._do(self._verbs.publish_surely(subject, payload, headers, wishes, delivery))
             return
@@ -465,12 +468,14 @@ class Client(AgreeingDriver["ClientClaim"]):
         job = effect.job
         handler: Handler = job.service.handler
         if handler.is_async or handler.is_generator:
-            task = self._loop.create_task(self._serve(handler, job), name=f"fdn-client-{job.service.name}")
+            with handling(job.meta, job.deadline_at):
+                task = self._loop.create_task(self._serve(handler, job), name=f"fdn-client-{job.service.name}")
             self._jobs[job] = task
             task.add_done_callback(lambda _: self._on_done(job))
             return
         try:
-            answer = handler.call(job, None)
+            with handling(job.meta, job.deadline_at):
+                answer = handler.call(job, None)
         except BaseException as error:
             self._core.fail(job, self._failure(error), time.monotonic())
         else:

@@ -63,6 +63,7 @@ class Kind:
 class Meta:
     """Keys of section 4.2."""
 
+    TRACE: Final = 1
     PARTITION_KEY: Final = 2
     PRIORITY: Final = 3
     ATTACHMENTS: Final = 6
@@ -74,6 +75,7 @@ class Meta:
     WINDOW: Final = 18
     REQUEST_STREAM: Final = 19
     DELIVERY: Final = 20
+    TRACESTATE: Final = 25
     REPLY_MS: Final = 24
 
 

@@ -42,6 +42,7 @@ class ClientEvent(_EventFields):
     # Attributes beside the tuple, so that an event unpacks into six values.
     attempt = 1
     _number = 0  # for HANDLED; 0 if the node expects no report
+    _traced: Mapping[int, Any] = types.MappingProxyType({})  # the envelope's meta, if it holds a trace
 
     def _changed(self, **fields: Any) -> "ClientEvent":
         event = self._replace(**fields)
@@ -71,6 +72,8 @@ def event_of(received: Received) -> ClientEvent:
         event.attempt += before
     if Meta.SEQUENCE in meta and isinstance(number := meta[Meta.SEQUENCE], int):
         event._number = number
+    if Meta.TRACE in meta:
+        event._traced = meta
     return event
 
 

@@ -28,6 +28,7 @@ class Job:
     Attributes:
         number: The node's id for it; 0 for a CAST.
         payload: The argument, plain values.
+        meta: The envelope's meta, which holds the trace.
         headers: The caller's.
         caller: Node or client id of the caller.
         deadline_at: When nobody waits any more, or 0.0.
@@ -46,6 +47,7 @@ class Job:
         self.number = received.id
         self.epoch = epoch
         self.payload = received.body
+        self.meta = meta
         self.headers: Mapping[str, str] = headers if isinstance(headers, dict) else {}
         self.caller = str(meta.get(Meta.ORIGIN, ""))
         self.deadline_at = now + received.deadline_ms / 1000 if received.deadline_ms else 0.0

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from fdn.client.inbox import ClientEvent, Inbox
 from fdn.client.pending import Pending, ReplyStream
+from fdn.client.scopes import handling
 from fdn.client.verbs import END, FOREVER, Steps
 from fdn.durations import Duration, to_seconds
 from fdn.errors import Error
@@ -177,7 +178,8 @@ class ClientSubscription:
         try:
             async for event in self:
                 try:
-                    await _run_handler(handler, event, self._retries)
+                    with handling(event._traced):
+                        await _run_handler(handler, event, self._retries)
                 except BaseException as error:
                     if ends_task(error):
                         raise

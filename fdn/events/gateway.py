@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from fdn.calls.client_probe import ClientProbe
-from fdn.context import scope_var
+from fdn.context import forwarded_scope, scope_var
 from fdn.errors import BadRequest, Error, Overloaded, to_wire
 from fdn.events.client_receipts import ClientReceipts
 from fdn.events.delivery.classes import Promise
@@ -21,8 +21,8 @@ from fdn.events.delivery.courier import Courier
 from fdn.events.delivery.frames import HANDLED, read_message_id
 from fdn.events.queue import Gap, Policy
 from fdn.events.service import Events
-from fdn.events.subscriptions import Subscription
-from fdn.handlers.jobs import scope_of
+from fdn.events.subscriptions import Subscription, meta_to_forward
+from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
 from fdn.messages.reporting import FailureLog
 from fdn.runtime.data_plane import Origin, Ticket
@@ -65,6 +65,9 @@ class EventGateway:
     ) -> None:
         self._events = events
         self._courier = courier
+        self._publish = observed(events.observer, "event.out", events.publisher.publish)
+        self._publish_with = observed(events.observer, "event.out", events.publisher.publish_with)
+        self._publish_kept = observed(events.observer, "event.out", courier.publish)
         self._probe = probe
         self._delivery = settings.delivery
         self._receipts: dict[tuple[Session, int], ClientReceipts] = {}
@@ -102,15 +105,15 @@ class EventGateway:
             while waiting:
                 envelope, ticket = waiting.popleft()
                 timeout_s = envelope.deadline_ms / 1000 or self._default_timeout_s
-                scope_var.set(scope_of(envelope, self._loop.time() + timeout_s))
+                scope_var.set(forwarded_scope(envelope.meta, self._loop.time() + timeout_s))
                 try:
                     options = options_from_wire(envelope.meta) or self._no_options
                     if envelope.id and envelope.meta is not None and MetaKey.DELIVERY in envelope.meta:
                         await self._publish_surely(session, envelope, envelope.meta, options or NO_OPTIONS)
                     elif options is None:
-                        await self._events.publisher.publish(envelope.to, envelope.body)
+                        await self._publish(envelope.to, envelope.body)
                     else:
-                        await self._events.publisher.publish_with(envelope.to, envelope.body, options)
+                        await self._publish_with(envelope.to, envelope.body, options)
                 except Error as error:  # nobody waits to hear of it
                     self._lost.report(session.peer, error)
                 finally:
@@ -124,13 +127,13 @@ class EventGateway:
         """Take it over: from then on it is ours to see to, and the client is told so."""
         # How long the client waits for that is its own affair; only if it says so is there an end to the event.
         expires_at = envelope.deadline_ms and self._loop.time() + envelope.deadline_ms / 1000
-        scope_var.set(msgspec.structs.replace(scope_of(envelope, expires_at), expires_at=expires_at))
+        scope_var.set(msgspec.structs.replace(forwarded_scope(envelope.meta, expires_at), expires_at=expires_at))
         identity = read_message_id(meta)
         if identity is not None and identity.origin != session.peer:
             identity = None  # a client's word for another's counts for nothing
         asked = Promise(key=options.key or "", priority=options.priority)
         try:
-            await self._courier.publish(envelope.to, envelope.body, asked, identity)
+            await self._publish_kept(envelope.to, envelope.body, asked, identity)
         except Error as error:
             self._fail(session, envelope.id, error)
         else:
@@ -235,9 +238,7 @@ class EventGateway:
             if isinstance(event, Gap):
                 missed += event.count
                 continue
-            meta: dict[int, Any] = {int(MetaKey.ORIGIN): event.origin}
-            if event.headers:
-                meta[int(MetaKey.HEADERS)] = event.headers
+            meta: dict[int, Any] = {int(MetaKey.ORIGIN): event.origin, **meta_to_forward(event)}
             if event.redelivered:
                 meta[int(MetaKey.ATTEMPT)] = event.attempt - 1
             if reports and (receipt := subscription._take_receipt()) is not None:

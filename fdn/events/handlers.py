@@ -8,7 +8,7 @@ them waits in the subscription's bounded queue.
 import asyncio
 import contextvars
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Mapping
-from typing import Any
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -18,10 +18,12 @@ from fdn.events.key_order import KeyOrder
 from fdn.events.queue import Delivery, Gap, Policy
 from fdn.events.subscriptions import Subscription, wake
 from fdn.exits import from_signal
+from fdn.handlers.inline_runs import run_observed
 from fdn.handlers.jobs import scope_of
 from fdn.handlers.reruns import run_with_retries
 from fdn.handlers.workers import Workers
 from fdn.messages.interceptors import Dispatch, Incoming
+from fdn.messages.observers import Activity, Observer, instant
 from fdn.messages.payloads import MISFITS, PLAIN, Signature, does_not_fit, signature_of
 from fdn.messages.receipt import attempt_of
 from fdn.runtime.data_plane import Ticket
@@ -49,6 +51,9 @@ class _Turn(msgspec.Struct, eq=False):  # made for every event: a plain class co
     missed: int = 0
     arguments: tuple[Any, ...] | None = None
     key: Hashable = None
+    envelope: Envelope | None = None  # with `peer`, set only for an observer
+    peer: str = ""
+    activity: ClassVar[Activity] = "event.in"
 
     def handed_on(self) -> "_Turn":
         """Another one with this one's event."""
@@ -86,6 +91,7 @@ class HandledSubscription(Subscription[Any]):
         loop: asyncio.AbstractEventLoop,
         detach: Callable[[Subscription[Any]], None],
         withdraw: Callable[[Subscription[Any]], Awaitable[None]],
+        observer: Observer | None = None,
     ) -> None:
         super().__init__(
             pattern,
@@ -115,7 +121,8 @@ class HandledSubscription(Subscription[Any]):
         self._order: KeyOrder[_Turn] | None = None
         if self._key_of is not None and concurrency > 1:
             self._order = KeyOrder(events_max)
-        self._workers = Workers(self._begin, self._end, concurrency, _UNLIMITED, loop, pattern)
+        self._workers = Workers(self._begin, self._end, concurrency, _UNLIMITED, loop, pattern, observer=observer)
+        self._observer = observer
         self._turns = 0
         self._missed = 0  # dropped since the last event was taken
         self._unfinished = 0  # taken from the queue
@@ -192,6 +199,18 @@ class HandledSubscription(Subscription[Any]):
                 _copy_context().run(self._run_in_scope, delivery)
                 delivery.handled()
                 return
+            if self._observer is not None:
+                run = _copy_context().run
+                run(
+                    run_observed,
+                    self._observer,
+                    "event.in",
+                    envelope,
+                    delivery.origin,
+                    self._function,
+                    self._fast_decode,
+                )
+                return
             try:
                 argument = self._fast_decode(envelope.body)
             except MISFITS as misfit:
@@ -204,10 +223,18 @@ class HandledSubscription(Subscription[Any]):
                 raise
             delivery.handled()
 
-    def _run_in_scope(self, delivery: Delivery) -> Any:
+    def _run_in_scope(self, delivery: Delivery) -> None:
         scope = scope_of(delivery.envelope, delivery.deadline_at)
         scope_var.set(scope)
-        return self._function(*self._signature.arguments(delivery.envelope.body), **self._keywords(delivery, scope, 0))
+        keywords, decode = self._keywords(delivery, scope, 0), self._signature.arguments
+        if self._observer is None:
+            self._function(*decode(delivery.envelope.body), **keywords)
+            return
+
+        def handle(arguments: tuple[Any, ...]) -> None:
+            self._function(*arguments, **keywords)
+
+        run_observed(self._observer, "event.in", delivery.envelope, delivery.origin, handle, decode)
 
     # -- on the workers
 
@@ -230,6 +257,8 @@ class HandledSubscription(Subscription[Any]):
         coroutine: Coroutine[Any, Any, Any] | None = None
         if delivery is not None:
             envelope = delivery.envelope
+            if self._observer is not None:
+                turn.envelope, turn.peer = envelope, delivery.origin
             try:
                 if delivery.receipt is not None and not delivery.receipt.begin():
                     pass  # another member has it
@@ -242,13 +271,15 @@ class HandledSubscription(Subscription[Any]):
                         coroutine = self._function(*turn.arguments)
                 else:
                     turn.deadline_at = delivery.deadline_at
-                    coroutine = self._retried(turn, delivery) if self._retries else self._coroutine(turn, delivery)
+                    scope = scope_of(envelope, delivery.deadline_at)
+                    scope_var.set(scope)
+                    coroutine = (self._retried if self._retries else self._coroutine)(turn, delivery, scope)
             except MISFITS as misfit:
-                self._fail(envelope.to, does_not_fit(misfit))
+                self._fail_unbegun(delivery, does_not_fit(misfit))
             except BaseException as error:
                 if from_signal(error):
                     raise
-                self._fail(envelope.to, error)
+                self._fail_unbegun(delivery, error)
             if coroutine is None:
                 delivery.handled()
                 self._finish(turn)
@@ -285,7 +316,7 @@ class HandledSubscription(Subscription[Any]):
             except BaseException as error:  # it does not fit, or has no key
                 if from_signal(error):
                     raise
-                self._fail(envelope.to, error)
+                self._fail_unbegun(turn.delivery, error)
                 self._unfinished -= 1
                 turn.delivery.handled()
             turn.delivery = None
@@ -300,16 +331,14 @@ class HandledSubscription(Subscription[Any]):
             self._workers.put(following)  # after `refuse` there is none
         self._on_more()
 
-    def _retried(self, turn: _Turn, delivery: Delivery) -> Coroutine[Any, Any, Any]:
+    def _retried(self, turn: _Turn, delivery: Delivery, scope: Scope) -> Coroutine[Any, Any, Any]:
         def begin(envelope: Envelope) -> Coroutine[Any, Any, Any]:
-            return self._coroutine(turn, msgspec.structs.replace(delivery, envelope=envelope))
+            return self._coroutine(turn, msgspec.structs.replace(delivery, envelope=envelope), scope)
 
         turn.arguments = None  # each run decodes a fresh payload
         return run_with_retries(begin, delivery.envelope, self._retries)
 
-    def _coroutine(self, turn: _Turn, delivery: Delivery) -> Coroutine[Any, Any, Any]:
-        scope = scope_of(delivery.envelope, delivery.deadline_at)
-        scope_var.set(scope)
+    def _coroutine(self, turn: _Turn, delivery: Delivery, scope: Scope) -> Coroutine[Any, Any, Any]:
         arguments = turn.arguments if turn.arguments is not None else self._signature.arguments(delivery.envelope.body)
         keywords = self._keywords(delivery, scope, turn.missed)
         if self._intercept is None:
@@ -357,12 +386,19 @@ class HandledSubscription(Subscription[Any]):
             target=delivery.envelope.to,
             trace_id=scope.trace_id.hex(),
             span_id=scope.span_id.hex(),
+            parent_id=scope.parent_id.hex(),
             deadline_at=scope.deadline_at,
             headers=scope.headers or {},
             missed=missed,
             redelivered=attempt > 1,
             attempt=attempt,
         )
+
+    def _fail_unbegun(self, delivery: Delivery, error: BaseException) -> None:
+        envelope = delivery.envelope
+        self._fail(envelope.to, error)
+        if self._observer is not None:
+            _copy_context().run(instant, self._observer, "event.in", envelope.to, envelope, delivery.origin, error)
 
     def _fail(self, subject: str, error: BaseException) -> None:
         self.failed += 1

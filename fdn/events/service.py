@@ -29,6 +29,7 @@ from fdn.events.trees import EventTrees, EventTreesStats, Spread
 from fdn.handlers.workers import loop_pass
 from fdn.messages.directory import Balance
 from fdn.messages.interceptors import Incoming, Interceptor, compose_dispatch
+from fdn.messages.observers import Observer
 from fdn.messages.offers import Interest
 from fdn.messages.outcome import Outcome
 from fdn.messages.receipt import Receipt
@@ -95,7 +96,9 @@ class Events:
         loop: asyncio.AbstractEventLoop,
         interceptors: Sequence[Interceptor],
         announce: Callable[[float | None], Awaitable[tuple[str, ...]]],
+        observer: Observer | None = None,
     ) -> None:
+        self.observer = observer
         self._node = node
         self._node_name = node_name
         self._loop = loop
@@ -152,6 +155,7 @@ class Events:
             "events_max": self._settings.queue_max if queue_max is None else queue_max,
             "bytes_max": self._settings.queue_bytes_max,
             "loop": self._loop,
+            "observer": self.observer,
             "detach": self._detach,
             "withdraw": self._withdraw,
         }

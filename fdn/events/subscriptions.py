@@ -11,25 +11,28 @@ from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
-from fdn.context import unpack_headers, unpack_trace
+from fdn.context import Scope, inherited_meta, unpack_headers, unpack_trace, unpack_tracestate
 from fdn.errors import BadRequest, ConfigError
 from fdn.events.queue import Delivery, Dropped, EventQueue, Gap, Policy
 from fdn.handlers.workers import loop_pass
+from fdn.messages.observers import Observer, instant
 from fdn.messages.payloads import MISFITS, decode, open_parcel
 from fdn.messages.receipt import Receipt, attempt_of
 from fdn.messages.reporting import FailureLog
 from fdn.messages.subjects import valid_pattern, valid_queue
 from fdn.runtime.data_plane import Ticket
 from fdn.runtime.send_options import clusters_of
+from fdn.tracing import parse_trace, traceparent_of
 from fdn.transports.parcel import Parcel
 from fdn.transports.wire.envelope import MetaKey
 
-__all__ = ("Event", "Subscription", "policy_of", "wake")
+__all__ = ("Event", "Subscription", "meta_to_forward", "policy_of", "wake")
 
 T = TypeVar("T")
 I_co = TypeVar("I_co", covariant=True)  # what iterating gives: `Event[T]`, or `Event[T] | Gap`
 _NO_HEADERS: Final[Mapping[str, str]] = types.MappingProxyType({})
 _CLUSTERS: Final = int(MetaKey.CLUSTERS)
+_TRACE, _TRACESTATE, _HEADERS = int(MetaKey.TRACE), int(MetaKey.TRACESTATE), int(MetaKey.HEADERS)
 _EVENTS_PER_PASS_MAX: Final = 256  # read without waiting before the loop gets its turn
 # The task that last read an at-least-once event. A task that it starts, as `asyncio.wait_for` does, reads for it.
 _reader_var: "contextvars.ContextVar[asyncio.Task[Any] | None]" = contextvars.ContextVar("fdn_reader", default=None)
@@ -47,6 +50,9 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
         redelivered: It was sent before, to this node or another, and somebody may have handled it (`at_least_once`).
         clusters: Names of the other clusters that it has come through, the first of them first.
         attempt: 1 for the first run; each retransmission, redelivery and retry adds 1.
+        parent_id: The span that published it, 16 hex digits, or empty.
+        trace_flags: The W3C trace flags of the publisher.
+        tracestate: The W3C `tracestate` header of the publisher, or empty.
     """
 
     subject: str
@@ -57,6 +63,22 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
     redelivered: bool = False
     clusters: tuple[str, ...] = ()
     attempt: int = 1
+    parent_id: str = ""
+    trace_flags: int = 0
+    tracestate: str = ""
+
+    @property
+    def traceparent(self) -> str:
+        """The W3C header of the publisher's span, or empty. Pass it to `fdn.trace` to continue that trace."""
+        return self.trace_id and traceparent_of(self.trace_id, self.parent_id, self.trace_flags)
+
+
+def meta_to_forward(event: Event[Any]) -> dict[int, Any]:
+    """Return the trace and headers of `event` as meta, for a gateway that forwards it."""
+    if not event.trace_id and not event.headers:
+        return {}
+    scope = parse_trace(event.traceparent, event.tracestate) or Scope()
+    return inherited_meta(msgspec.structs.replace(scope, headers=event.headers)) or {}
 
 
 class Subscription(Generic[I_co]):
@@ -97,6 +119,7 @@ class Subscription(Generic[I_co]):
         loop: asyncio.AbstractEventLoop,
         detach: "Callable[[Subscription[Any]], None]",
         withdraw: "Callable[[Subscription[Any]], Awaitable[None]]",
+        observer: Observer | None = None,
     ) -> None:
         self.pattern = valid_pattern(pattern)
         self.queue = valid_queue(queue)
@@ -119,6 +142,9 @@ class Subscription(Generic[I_co]):
         self._reads = 0
         self._unhandled: dict[asyncio.Task[Any] | None, Receipt] = {}  # of the last event of each reading task
         self.deliver: Callable[[Delivery, Ticket], None] = self._queue.put
+        self._observer = observer
+        if observer is not None:
+            self.deliver = self._put_observed
 
     async def __aenter__(self) -> "Subscription[I_co]":
         return self
@@ -264,11 +290,30 @@ class Subscription(Generic[I_co]):
             _reader_var.set(reader)
         if envelope.meta is None:
             return Event(envelope.to, payload, delivery.origin)
-        trace_id, _ = unpack_trace(envelope.meta.get(MetaKey.TRACE))
-        headers = unpack_headers(envelope.meta.get(MetaKey.HEADERS)) or _NO_HEADERS
+        trace_id, parent_id = unpack_trace(envelope.meta.get(_TRACE))
+        flags = envelope.meta[_TRACE][2] & 0xFF if trace_id else 0
+        state = unpack_tracestate(envelope.meta[_TRACESTATE]) if _TRACESTATE in envelope.meta else ""
+        headers = unpack_headers(envelope.meta.get(_HEADERS)) or _NO_HEADERS
         attempt = attempt_of(envelope.meta)
         clusters = clusters_of(envelope.meta) if _CLUSTERS in envelope.meta else ()
-        return Event(envelope.to, payload, delivery.origin, trace_id.hex(), headers, attempt > 1, clusters, attempt)
+        return Event(
+            envelope.to,
+            payload,
+            delivery.origin,
+            trace_id.hex(),
+            headers,
+            attempt > 1,
+            clusters,
+            attempt,
+            parent_id.hex(),
+            flags,
+            state,
+        )
+
+    def _put_observed(self, delivery: Delivery, ticket: Ticket) -> None:
+        assert self._observer is not None
+        instant(self._observer, "event.in", delivery.envelope.to, delivery.envelope, delivery.origin)
+        self._queue.put(delivery, ticket)
 
     def _report_misfit(self, delivery: Delivery) -> None:
         self.failed += 1

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Protocol
 
-from fdn.context import Scope, scope_var
+from fdn.context import scope_var
 from fdn.errors import (
     BadRequest,
     Cancelled,
@@ -24,7 +24,7 @@ from fdn.errors import (
     may_have_run,
 )
 from fdn.exits import from_signal
-from fdn.handlers.inline_runs import run_inline
+from fdn.handlers.inline_runs import run_inline, run_observed
 from fdn.handlers.jobs import STREAMED, CallJob, Job, scope_of
 from fdn.handlers.request_items import announces_items, receive_items, take_item
 from fdn.handlers.results import Results
@@ -33,9 +33,10 @@ from fdn.handlers.services import Method, Service
 from fdn.handlers.stream_flow import REPLY_STREAM, StreamSender, Window, read_window
 from fdn.handlers.workers import Run, Workers
 from fdn.messages.interceptors import Interceptor
+from fdn.messages.observers import Observer, begin, ending, instant, observed_items
 from fdn.messages.offers import Offers
 from fdn.messages.outcome import Outcome
-from fdn.messages.payloads import MISFITS, decode, does_not_fit
+from fdn.messages.payloads import MISFITS, does_not_fit
 from fdn.messages.receipt import Receipt
 from fdn.runtime.data_plane import Handler, NoTicket, Origin, Ticket
 from fdn.runtime.send_options import reply_ms_of
@@ -95,6 +96,7 @@ class Dispatcher:
         body_bytes_max: A result that is larger cannot be sent.
         stream_window: Items and bytes of a request stream that may wait here.
         interceptors: Around every handler.
+        observer: Sees every handler run, refusal and stream item.
 
     Attributes:
         results: What becomes of what handlers return or raise.
@@ -109,6 +111,7 @@ class Dispatcher:
         stream_window: Window,
         loop: asyncio.AbstractEventLoop,
         interceptors: Sequence[Interceptor] = (),
+        observer: Observer | None = None,
     ) -> None:
         self._node_name = node_name
         self._default_timeout_s = default_timeout_s
@@ -121,7 +124,8 @@ class Dispatcher:
         self._yielding: set[asyncio.Task[None]] = set()  # services that end in favour of another
         self._calls: dict[tuple[str, int], CallJob] = {}  # (caller, id) of calls that are queued or running
         self.results = Results(node, body_bytes_max, loop)
-        self._runner = Runner(node_name, self.results, interceptors, loop)
+        self._runner = Runner(node_name, self.results, interceptors, loop, observer)
+        self.observer = observer
         self._intercepts = bool(interceptors)
         self._accepting = True
         self.object_to: Callable[[str], Error | None] | None = None  # why this node may not serve a name
@@ -164,10 +168,13 @@ class Dispatcher:
             self._loop,
             service.name,
             service.callees,
+            self.observer,
         )
         self._workers[service.name] = workers
         for method in service.methods.values():
             method.workers = workers
+            if self._intercepts:  # interceptors are coroutines, and need the arguments
+                method.inline, method.fast_decode, method.decode_run = False, None, None
 
     def remove(self, name: str) -> Coroutine[Any, Any, None]:
         """Stop serving, at once. Await what this returns: what runs is cancelled, what waits is refused.
@@ -210,7 +217,7 @@ class Dispatcher:
             self.for_clients.forward(origin, envelope, ticket)
         elif method is None or not self._accepting:
             self._answer_error(origin, envelope.id, self._no_method(envelope.to))
-        elif method.inline and not self._intercepts and (envelope.meta is None or not announces_items(envelope)):
+        elif method.inline and (envelope.meta is None or not announces_items(envelope)):
             self._call_inline(method, origin, envelope)
         else:
             self._enqueue(method, origin, envelope, ticket)
@@ -226,11 +233,23 @@ class Dispatcher:
             self.for_clients.forward(origin, envelope, ticket)
         elif method is None or not self._accepting:
             self._n_not_found += 1
-        elif method.inline and not self._intercepts:
+        elif method.inline:
             if method.fast_decode is None or envelope.meta is not None:
                 self._cast_inline(method, origin, envelope)
                 return
             try:  # the hot path, in no method of its own
+                if self.observer is not None:
+                    run = method.fresh_context().run
+                    run(
+                        run_observed,
+                        self.observer,
+                        "cast.in",
+                        envelope,
+                        origin.peer,
+                        method.function,
+                        method.fast_decode,
+                    )
+                    return
                 try:
                     argument = method.fast_decode(envelope.body)
                 except MISFITS as misfit:
@@ -256,7 +275,7 @@ class Dispatcher:
     def on_run(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """A RUN came in: CASTs to one method that were sent one behind the other."""
         method = self._methods.get(envelope.to)
-        if method is not None and method.decode_run is not None and not self._intercepts and self._accepting:
+        if method is not None and method.decode_run is not None and self._accepting:
             try:
                 arguments = method.decode_run(envelope.body)
             except BaseException as error:  # a payload's `__post_init__` may raise anything
@@ -279,6 +298,8 @@ class Dispatcher:
                 self._methods,
                 self.results.report_failed_cast,
                 method.fresh_context,
+                self.observer,
+                origin.peer,
             )
             self._n_not_found += len(arguments) - begun
             return True
@@ -291,9 +312,14 @@ class Dispatcher:
             self._finish_one()
             ticket.release()
 
-        messages = iter(arguments)
+        def observed(argument: Any) -> Coroutine[Any, Any, Any]:
+            assert self.observer is not None
+            token = begin(self.observer, "cast.in", method.target)
+            return ending(self.observer, token, origin.peer, method.function(argument))
+
+        messages, function = iter(arguments), method.function if self.observer is None else observed
         assert method.workers is not None
-        if not method.workers.put_run(Run(messages, map(method.function, messages), job, spent)):
+        if not method.workers.put_run(Run(messages, map(function, messages), job, spent)):
             return False
         ticket.held += 1
         self._unfinished += 1
@@ -305,7 +331,7 @@ class Dispatcher:
         if method is None or not self._accepting:
             self._n_not_found += 1
             return Outcome.REFUSED
-        inline = method.inline and not self._intercepts
+        inline = method.inline
         if not inline and method.workers is not None and method.workers.full:
             return Outcome.FULL
         self._n_casts += 1
@@ -338,6 +364,8 @@ class Dispatcher:
         job = self._calls.get((origin.peer, envelope.id))
         if job is None or job.incoming is None:
             return  # it has been answered already
+        if self.observer is not None and envelope.kind == Kind.ITEM:
+            instant(self.observer, "item.in", job.envelope.to, envelope, origin.peer)
         if not take_item(job.incoming, envelope):
             self._n_overruns += 1
             overrun = BadRequest(f"{envelope.to} was sent more than it granted", hint="keep to CREDIT")
@@ -425,38 +453,24 @@ class Dispatcher:
     def _call_inline(self, method: Method, origin: Origin, envelope: Envelope) -> None:
         deadline_at = self._now() + (envelope.deadline_ms / 1000 or self._default_timeout_s)
         scope = scope_of(envelope, deadline_at)
-        decode_alone, body = method.fast_decode, envelope.body
         try:
-            if decode_alone is None or type(body) is Parcel:
-                result = method.fresh_context().run(self._run_inline, method, origin, envelope, scope)
-            else:
-                result = method.fresh_context().run(_run_alone, method.function, decode_alone, body, scope)
-            answer = Envelope(_REPLY, "", envelope.id, 0, None, self.results.body_of(result))
+            body = method.fresh_context().run(self._runner.run_inline, method, origin.peer, envelope, scope, "call.in")
         except BaseException as error:
             self._answer_error(origin, envelope.id, method.failure(error))
             if from_signal(error):
                 raise
             return
-        origin.answer(answer)
+        origin.answer(Envelope(_REPLY, "", envelope.id, 0, None, body))
 
     def _cast_inline(self, method: Method, origin: Origin, envelope: Envelope) -> None:
         deadline_at = self._now() + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0
         scope = scope_of(envelope, deadline_at)
         try:
-            method.fresh_context().run(self._run_inline, method, origin, envelope, scope)
+            method.fresh_context().run(self._runner.run_inline, method, origin.peer, envelope, scope, "cast.in")
         except BaseException as error:
             self.results.report_failed_cast(envelope.to, error)
             if from_signal(error):
                 raise
-
-    def _run_inline(self, method: Method, origin: Origin, envelope: Envelope, scope: Scope) -> Any:
-        scope_var.set(scope)
-        single = method.signature.single
-        arguments = method.signature.arguments(envelope.body) if single is None else (decode(envelope.body, single),)
-        name = method.signature.context_name
-        if name is None:
-            return method.function(*arguments)
-        return method.function(*arguments, **{name: self._runner.context(origin.peer, envelope, scope)})
 
     def _enqueue(
         self, method: Method, origin: Origin, envelope: Envelope, ticket: Ticket, receipt: Receipt | None = None
@@ -489,6 +503,8 @@ class Dispatcher:
 
     def _refuse(self, job: Job) -> None:
         """The mailbox is full."""
+        if self.observer is not None:
+            job.report_unbegun(self.observer, self._overloaded(job.method))
         self._n_overloaded += 1
         if job.is_call:
             del self._calls[job.origin.peer, job.envelope.id]
@@ -508,7 +524,8 @@ class Dispatcher:
         try:
             if method.is_stream or method.relay is not None:
                 window = read_window((envelope.meta or {}).get(MetaKey.WINDOW))
-                job.sender = StreamSender(REPLY_STREAM, envelope.id, origin.outlet(), window, self._loop)
+                outlet = observed_items(self.observer, origin.outlet(), envelope.to, origin.peer)
+                job.sender = StreamSender(REPLY_STREAM, envelope.id, outlet, window, self._loop)
         except Unreachable as gone:
             return gone
         if sends:
@@ -519,7 +536,9 @@ class Dispatcher:
         """The coroutine that does the job, to be run in the context that this is called in; None if the job is void."""
         job.ticket.release()
         method, envelope = job.method, job.envelope
-        fast_decode = method.fast_decode if not self._intercepts else None
+        fast_decode = method.fast_decode
+        if self.observer is not None:
+            job.peer = job.origin.peer
         if fast_decode is not None and not job.deadline_at and envelope.meta is None:
             try:
                 cast: Coroutine[Any, Any, Any] = method.function(fast_decode(envelope.body))
@@ -536,6 +555,8 @@ class Dispatcher:
                 self._n_expired += 1
                 if job.receipt is not None:
                     job.receipt.handled()
+                if self.observer is not None:
+                    job.report_unbegun(self.observer, DeadlineExceeded(f"{envelope.to} expired in the mailbox"))
                 self._finish(job)  # the caller's own timer has told it already, or will
                 return None
         scope = scope_of(envelope, job.deadline_at)
@@ -642,13 +663,3 @@ class Dispatcher:
 async def _raise(error: BaseException) -> None:
     """Stand in for a handler whose arguments could not be decoded."""
     raise error
-
-
-def _run_alone(function: Callable[[Any], Any], decode_alone: Callable[[Any], Any], body: Any, scope: Scope) -> Any:
-    """Run a plain handler that takes one argument and nothing else."""
-    scope_var.set(scope)
-    try:
-        argument = decode_alone(body)
-    except MISFITS as misfit:
-        raise does_not_fit(misfit) from misfit
-    return function(argument)

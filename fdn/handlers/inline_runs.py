@@ -10,8 +10,11 @@ from collections.abc import Callable, Container, Sequence
 from typing import Any
 
 from fdn.exits import from_signal
+from fdn.messages.observers import Activity, Observer, end, report_fault
+from fdn.messages.payloads import MISFITS, does_not_fit
+from fdn.transports.wire.envelope import Envelope
 
-__all__ = ("run_inline",)
+__all__ = ("run_inline", "run_observed")
 
 
 def run_inline(
@@ -21,12 +24,15 @@ def run_inline(
     served: Container[str],
     failed: Callable[[str, BaseException], None],
     fresh_context: Callable[[], contextvars.Context] = contextvars.copy_context,
+    observer: Observer | None = None,
+    peer: str = "",
 ) -> int:
     """Call `function` with one argument after the other, as long as `target` is `served`: one may end the service.
 
     Args:
         failed: Called with the target and what a handler raised. An exception from a signal is also raised.
         fresh_context: Makes the one that they run in.
+        observer: Sees each cast, as sent by `peer`.
 
     Returns:
         How many were begun.
@@ -37,8 +43,22 @@ def run_inline(
         for argument in itertools.islice(arguments, begun, None):
             begun += 1
             try:
-                function(argument)
+                if observer is None:
+                    function(argument)
+                else:
+                    token = None
+                    try:
+                        token = observer.begin("cast.in", target, None)
+                    except Exception:
+                        report_fault(observer)
+                    function(argument)
+                    try:
+                        observer.end(token, peer, None)
+                    except Exception:
+                        report_fault(observer)
             except BaseException as error:
+                if observer is not None:
+                    end(observer, token, peer, error)
                 failed(target, error)
                 if from_signal(error):
                     raise
@@ -54,3 +74,31 @@ def run_inline(
         context = fresh_context()
         begun = context.run(run_from, begun)
     return begun
+
+
+def run_observed(
+    observer: Observer,
+    activity: Activity,
+    envelope: Envelope,
+    peer: str,
+    function: Callable[[Any], Any],
+    decode: Callable[[Any], Any],
+) -> None:
+    """Run a plain handler of one argument for a single cast or event, between the two calls of `observer`."""
+    try:
+        token = observer.begin(activity, envelope.to, envelope)
+    except Exception:
+        token = report_fault(observer)
+    try:
+        try:
+            argument = decode(envelope.body)
+        except MISFITS as misfit:
+            raise does_not_fit(misfit) from misfit
+        function(argument)
+    except BaseException as error:
+        end(observer, token, peer, error)
+        raise
+    try:
+        observer.end(token, peer, None)
+    except Exception:
+        report_fault(observer)

@@ -4,19 +4,18 @@ from typing import Any, ClassVar, Final
 
 import msgspec
 
-from fdn.context import Scope, new_span, new_trace, unpack_headers, unpack_trace
+from fdn.context import Scope, new_span, new_trace, received_scope, scope_var
 from fdn.handlers.services import Method
 from fdn.handlers.stream_flow import StreamReceiver, StreamSender
+from fdn.messages.observers import Activity, Observer, instant
 from fdn.messages.receipt import Receipt
 from fdn.runtime.data_plane import Origin, Ticket
-from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("STREAMED", "CallJob", "Job", "scope_of")
 
 STREAMED: Final[Any] = object()  # the result of a job that has sent its answer itself
 _CALL: Final = int(Kind.CALL)  # to look up a member of an enum costs as much as to make an envelope
-_TRACE: Final = int(MetaKey.TRACE)
-_HEADERS: Final = int(MetaKey.HEADERS)
 _NO_CONTEXT: Final = Scope()
 
 
@@ -24,6 +23,7 @@ class Job(msgspec.Struct, eq=False):  # made for every message: a plain class co
     """One CAST."""
 
     is_call: ClassVar[bool] = False
+    activity: ClassVar[Activity] = "cast.in"
 
     method: Method
     origin: Origin
@@ -32,6 +32,13 @@ class Job(msgspec.Struct, eq=False):  # made for every message: a plain class co
     deadline_at: float
     cancelled: bool = False  # of a call only: nobody waits for a cast, so nobody cancels one
     receipt: Receipt | None = None  # of an at-least-once cast
+    peer: str = ""  # set only for an observer
+
+    def report_unbegun(self, observer: Observer, error: Exception) -> None:
+        """Tell `observer`, in this job's span, why its handler will not run."""
+        context = self.method.fresh_context()
+        context.run(scope_var.set, scope_of(self.envelope, self.deadline_at))
+        context.run(instant, observer, self.activity, self.envelope.to, self.envelope, self.origin.peer, error)
 
 
 class CallJob(Job, eq=False):
@@ -43,6 +50,7 @@ class CallJob(Job, eq=False):
     """
 
     is_call: ClassVar[bool] = True
+    activity: ClassVar[Activity] = "call.in"
 
     sender: StreamSender | None = None
     incoming: StreamReceiver | None = None
@@ -58,8 +66,4 @@ def scope_of(envelope: Envelope, deadline_at: float) -> Scope:
         if envelope.kind == _CALL:
             return Scope(new_trace(), new_span(), deadline_at)
         return Scope(b"", b"", deadline_at) if deadline_at else _NO_CONTEXT
-    trace_id, _parent = unpack_trace(meta.get(_TRACE))
-    if not trace_id and envelope.kind == _CALL:
-        trace_id = new_trace()
-    headers = unpack_headers(meta[_HEADERS]) if _HEADERS in meta else None
-    return Scope(trace_id, new_span() if trace_id else b"", deadline_at, headers)
+    return received_scope(meta, deadline_at, envelope.kind == _CALL)

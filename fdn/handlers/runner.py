@@ -1,4 +1,4 @@
-"""The coroutine of a job whose handler wants more than arguments: a context, streams, interceptors, a thread."""
+"""Run one handler: inline, or as a coroutine with its context, streams, interceptors and thread."""
 
 import asyncio
 import contextlib
@@ -6,25 +6,27 @@ import contextvars
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
-from fdn.context import Context, Scope
+from fdn.context import Context, Scope, scope_var
 from fdn.errors import may_have_run
 from fdn.exits import ends_task
 from fdn.handlers.jobs import STREAMED, CallJob, Job
 from fdn.handlers.request_items import RequestItems
 from fdn.handlers.reruns import run_with_retries
 from fdn.handlers.results import Results
-from fdn.handlers.services import Relay
+from fdn.handlers.services import Method, Relay
 from fdn.handlers.stream_flow import StreamSender
 from fdn.messages.interceptors import Dispatch, Incoming, Interceptor, compose_dispatch
-from fdn.messages.payloads import encode
+from fdn.messages.observers import Activity, Observer, end, report_fault
+from fdn.messages.payloads import MISFITS, decode, does_not_fit, encode
 from fdn.messages.receipt import attempt_of
+from fdn.transports.parcel import Parcel
 from fdn.transports.wire.envelope import Envelope
 
 __all__ = ("Runner",)
 
 
 class Runner:
-    """See the module.
+    """Runs the handlers of one node's services.
 
     Args:
         node_name: For contexts.
@@ -32,8 +34,14 @@ class Runner:
     """
 
     def __init__(
-        self, node_name: str, results: Results, interceptors: Sequence[Interceptor], loop: asyncio.AbstractEventLoop
+        self,
+        node_name: str,
+        results: Results,
+        interceptors: Sequence[Interceptor],
+        loop: asyncio.AbstractEventLoop,
+        observer: Observer | None = None,
     ) -> None:
+        self._observer = observer
         self._node_name = node_name
         self._results = results
         self._loop = loop
@@ -69,6 +77,41 @@ class Runner:
                 return self._run_stream(job, job.sender, arguments, keywords, about)
         return self._run_job(job, arguments, keywords, about)
 
+    def run_inline(self, method: Method, peer: str, envelope: Envelope, scope: Scope, activity: Activity) -> Any:
+        """Run a plain handler in the current context, which must be a fresh one. Returns the body of a call's reply."""
+        scope_var.set(scope)
+        observer, body = self._observer, envelope.body
+        if observer is not None:
+            try:
+                token = observer.begin(activity, envelope.to, envelope)
+            except Exception:
+                token = report_fault(observer)
+        try:
+            if method.fast_decode is not None and type(body) is not Parcel:
+                try:
+                    argument = method.fast_decode(body)
+                except MISFITS as misfit:
+                    raise does_not_fit(misfit) from misfit
+                result = method.function(argument)
+            else:
+                single, name = method.signature.single, method.signature.context_name
+                arguments = method.signature.arguments(body) if single is None else (decode(body, single),)
+                if name is None:
+                    result = method.function(*arguments)
+                else:
+                    result = method.function(*arguments, **{name: self.context(peer, envelope, scope)})
+            reply = self._results.body_of(result) if activity == "call.in" else None
+        except BaseException as error:
+            if observer is not None:
+                end(observer, token, peer, error)
+            raise
+        if observer is not None:
+            try:
+                observer.end(token, peer, None)
+            except Exception:
+                report_fault(observer)
+        return reply
+
     def context(self, caller: str, envelope: Envelope, scope: Scope) -> Context:
         """What a handler is told about its message."""
         attempt = attempt_of(envelope.meta)
@@ -78,6 +121,7 @@ class Runner:
             target=envelope.to,
             trace_id=scope.trace_id.hex(),
             span_id=scope.span_id.hex(),
+            parent_id=scope.parent_id.hex(),
             deadline_at=scope.deadline_at,
             headers=scope.headers or {},
             redelivered=attempt > 1,
@@ -136,8 +180,9 @@ class Runner:
             if not sender.items or job.cancelled or ends_task(error):
                 raise
             await sender.end(self._results.error_body(may_have_run(error)))  # behind the items, which are good
-        else:
-            await sender.end()
+            job.cancelled = True  # the caller has its answer, so only the observer still sees the error
+            raise
+        await sender.end()
         return STREAMED
 
 

@@ -25,7 +25,9 @@ from typing import Any, Protocol
 from fdn.context import scope_var
 from fdn.exits import from_signal
 from fdn.handlers.callees import callees_var
+from fdn.messages import observers
 from fdn.messages.deadlines import TICK_S, Deadlines
+from fdn.messages.observers import Observer, report_fault
 
 __all__ = ("Job", "Run", "Workers", "loop_pass")
 
@@ -105,6 +107,7 @@ class Workers:
         loop: Where they run.
         name: For the tasks' names.
         callees: Where is noted what the jobs call; None for nowhere.
+        observer: Sees each job outside a run. After `begin`, a job must then have `activity`, `envelope` and `peer`.
     """
 
     def __init__(
@@ -116,7 +119,9 @@ class Workers:
         loop: asyncio.AbstractEventLoop,
         name: str,
         callees: set[str] | None = None,
+        observer: Observer | None = None,
     ) -> None:
+        self._observer = observer
         self._begin = begin
         self._end = end
         self._concurrency = concurrency
@@ -277,9 +282,9 @@ class Workers:
         The hot path: nothing here is made, entered or raised for a job that does not need it.
         """
         jobs, begin, end, context, scope = self._jobs, self._begin, self._end, series.context, scope_var.get
-        left = series.left
+        left, observer = series.left, self._observer
         while jobs and left:
-            job = jobs[0]
+            job: Any = jobs[0]
             if type(job) is Run:
                 series.left, series.job = left, job
                 if not await self._take_from(job, series):
@@ -291,15 +296,27 @@ class Workers:
             coroutine = begin(job)
             if coroutine is not None:
                 before = context.copy()
+                if observer is not None:
+                    try:
+                        token = observer.begin(job.activity, job.envelope.to, job.envelope)
+                    except Exception:
+                        token = report_fault(observer)
                 try:
                     result = await coroutine
                 except BaseException as error:
+                    if observer is not None:
+                        observers.end(observer, token, job.peer, error)
                     if series.waited:
                         raise
                     end(job, None, error, False)
                     if from_signal(error):
                         raise
                 else:
+                    if observer is not None:
+                        try:
+                            observer.end(token, job.peer, None)
+                        except Exception:
+                            report_fault(observer)
                     if series.waited:
                         return result
                     end(job, result, None, False)

@@ -1,7 +1,7 @@
 """Interceptors: one ordered chain around every send and every dispatch.
 
-Access rules, tracing, breakers and retries attach here, so that none of them edits the hot path. The chain is composed
-once; an empty one costs nothing.
+An interceptor may wait, change a message or refuse it, so it turns the inline path off. An empty chain costs nothing.
+Code that only watches belongs in `fdn.messages.observers`.
 """
 
 import dataclasses
@@ -44,7 +44,11 @@ Dispatch = Callable[[Incoming], Awaitable[Any]]
 
 
 class Interceptor:
-    """Override either or both; call `proceed` once to go on, or raise an `fdn.Error` to refuse."""
+    """Override either or both; call `proceed` once to go on, or raise an `fdn.Error` to refuse.
+
+    `proceed` takes the `Outgoing` or `Incoming` that the method received, changed or not. Await it and return its
+    result.
+    """
 
     async def on_send(self, outgoing: Outgoing, proceed: Send) -> Any:
         """Around a call (returns its result), a cast (None) or an event (a number), on the sending node."""

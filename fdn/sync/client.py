@@ -14,10 +14,10 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from fdn.client.agreement import AgreeingDriver
-from fdn.client.codec import wishes_of
 from fdn.client.core import Run, Stop
 from fdn.client.inbox import ClientEvent
 from fdn.client.pending import Pending, ReplyStream
+from fdn.client.scopes import handling, meta_of, remaining_s, within_deadline
 from fdn.client.serving import Job, Service
 from fdn.client.signals import Wait
 from fdn.client.verbs import END, FOREVER, Steps
@@ -160,7 +160,9 @@ class Client(AgreeingDriver["ClientClaim"]):
             Unreachable: The node was lost meanwhile, and no other found in time. Its fact `maybe_carried_out` tells
                 whether the call had been sent.
         """
-        wishes = wishes_of(key, priority)
+        wishes = meta_of(key, priority)
+        if channel == "data":
+            timeout = within_deadline(target, timeout, self._verbs.timeout_s)
         if items is None:
             return self._do(
                 self._verbs.call(
@@ -213,7 +215,8 @@ class Client(AgreeingDriver["ClientClaim"]):
             headers=headers,
             streams_reply=True,
             streams_request=items is not None,
-            wishes=wishes_of(key, priority),
+            wishes=meta_of(key, priority),
+            whole=remaining_s(target),
         )
         return ClientStream(self, opening, items, timeout)
 
@@ -227,7 +230,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         priority: int = 0,
     ) -> None:
         """Send without waiting for an answer; at most once, in order."""
-        self._do(self._verbs.cast(target, payload, headers, wishes_of(key, priority)))
+        self._do(self._verbs.cast(target, payload, headers, meta_of(key, priority)))
 
     def publish(
         self,
@@ -250,7 +253,7 @@ class Client(AgreeingDriver["ClientClaim"]):
             DeadlineExceeded: The node took nothing in time; with `delivery`: none has said in time that it has it.
             Overloaded: With `delivery`: the node keeps too much already.
         """
-        wishes = wishes_of(key, priority)
+        wishes = meta_of(key, priority)
         if delivery is not None:
             self._do(self._verbs.publish_surely(subject, payload, headers, wishes, delivery))
             return
@@ -469,7 +472,12 @@ class Client(AgreeingDriver["ClientClaim"]):
     def _run(self, effect: Run) -> None:
         if self._workers is None:
             self._workers = Workers(f"fdn-{self.id}")
-        self._workers.submit(lambda: self._serve(effect.job))
+
+        def serve() -> None:
+            with handling(effect.job.meta, effect.job.deadline_at):
+                self._serve(effect.job)
+
+        self._workers.submit(serve)
 
     def _serve(self, job: Job) -> None:
         handler = job.service.handler

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from fdn.client.inbox import ClientEvent, Inbox
 from fdn.client.pending import Pending, ReplyStream
+from fdn.client.scopes import handling
 from fdn.client.verbs import END, FOREVER, Steps
 from fdn.durations import Duration, to_seconds
 from fdn.errors import Error
@@ -153,7 +154,8 @@ class ClientSubscription:
         try:
             for event in self:
                 try:
-                    call_with_retries(handler, event, self._retries, ClientEvent._retried)
+                    with handling(event._traced):
+                        call_with_retries(handler, event, self._retries, ClientEvent._retried)
                 except BaseException:  # `sys.exit()` would end this thread, and the subscription with it
                     log.exception("the handler of %s failed", self.pattern)
         except Error as error:

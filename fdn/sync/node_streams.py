@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 import msgspec
 
 from fdn.calls.streams import Stream
+from fdn.client.scopes import handling
 from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, Error
 from fdn.events.queue import Gap
-from fdn.events.subscriptions import Event, Subscription
+from fdn.events.subscriptions import Event, Subscription, meta_to_forward
 from fdn.messages.receipt import Receipt
 from fdn.sync.reruns import call_with_retries
 from fdn.sync.workers import Workers
@@ -180,7 +181,8 @@ class NodeSubscription(Generic[T]):
         try:
             for event in self:
                 try:
-                    call_with_retries(handler, event, self._retries, _retried)
+                    with handling({} if isinstance(event, Gap) else meta_to_forward(event)):
+                        call_with_retries(handler, event, self._retries, _retried)
                 except BaseException:  # `sys.exit()` would end this thread, and the subscription with it
                     _log.exception("the handler of %s failed", self.pattern)
         except Error as error:

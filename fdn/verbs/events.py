@@ -12,6 +12,7 @@ from fdn.events.handlers import OrderedBy
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription
 from fdn.messages.interceptors import Outgoing, compose_send
+from fdn.messages.observers import observed, observed_eagerly
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.runtime.send_options import NO_OPTIONS, Key, SendOptions
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options
@@ -193,7 +194,9 @@ class EventVerbs(Assembly):
 
     def _open_events(self) -> None:
         """Bind `publish` to the shortest way that the settings and interceptors leave it."""
-        publish, publish_with = self._events.publisher.publish, self._events.publisher.publish_with
+        publish = observed_eagerly(self._observer, "event.out", self._events.publisher.publish)
+        publish_with = observed(self._observer, "event.out", self._events.publisher.publish_with)
+        self._publish_kept = observed(self._observer, "event.out", self._courier.publish)
         self._publish, self._publish_with = publish, publish_with
         if self.settings.events.parallelism > 1:
             self._publish = lambda subject, payload: publish_with(subject, payload, NO_OPTIONS)
@@ -236,8 +239,8 @@ class EventVerbs(Assembly):
     async def _publish_surely(self, subject: str, payload: Any, asked: Promise) -> int:
         self._check_running()
         if not self._interceptors:
-            return await self._courier.publish(subject, payload, asked)
-        send = compose_send(self._interceptors, lambda out: self._courier.publish(out.target, out.payload, asked))
+            return await self._publish_kept(subject, payload, asked)
+        send = compose_send(self._interceptors, lambda out: self._publish_kept(out.target, out.payload, asked))
         sent: int = await send(Outgoing(subject, payload, is_call=False, timeout_s=None, is_event=True))
         return sent
 

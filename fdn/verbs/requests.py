@@ -18,6 +18,7 @@ from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest
 from fdn.events.delivery.classes import DeliveryClass, Promise, promise
 from fdn.messages.interceptors import Outgoing, compose_send
+from fdn.messages.observers import observed, observed_eagerly
 from fdn.messages.payloads import PLAIN, decode, decoder_for
 from fdn.runtime.send_options import NO_OPTIONS, Key, SendOptions
 from fdn.services.registry.matching import match_of
@@ -251,7 +252,9 @@ class RequestVerbs(Assembly):
 
     def _open_requests(self) -> None:
         """Bind each verb to the shortest way that the settings and interceptors leave it."""
-        cast, cast_with = self._caller.cast, self._caller.cast_with
+        cast = observed_eagerly(self._observer, "cast.out", self._caller.cast)
+        cast_with = observed(self._observer, "cast.out", self._caller.cast_with)
+        self._cast_kept = observed(self._observer, "cast.out", self._courier.cast)
         self._last_call = self._resilience.call if self.settings.services else self._caller.call
         self._call, self._cast, self._cast_with = self._last_call, cast, cast_with
         if self.settings.data.parallelism > 1:
@@ -300,9 +303,9 @@ class RequestVerbs(Assembly):
     async def _cast_surely(self, target: str, payload: Any, asked: Promise) -> None:
         self._check_running()
         if not self._interceptors:
-            await self._courier.cast(target, payload, asked)
+            await self._cast_kept(target, payload, asked)
             return
-        send = compose_send(self._interceptors, lambda out: self._courier.cast(out.target, out.payload, asked))
+        send = compose_send(self._interceptors, lambda out: self._cast_kept(out.target, out.payload, asked))
         await send(Outgoing(target, payload, is_call=False, timeout_s=None))
 
     async def _send_cast(self, target: str, payload: Any, options: SendOptions | None = None) -> None:

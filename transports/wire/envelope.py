@@ -67,6 +67,8 @@ class MetaKey(enum.IntEnum):
     SHARED = 22
     CLUSTERS = 23
     REPLY_MS = 24
+    TRACESTATE = 25
+    PARENT_SPAN = 26
 
 
 class Envelope(msgspec.Struct, array_like=True, gc=False):

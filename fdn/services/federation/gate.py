@@ -15,14 +15,12 @@ from typing import Any, Final, Protocol
 from fdn.calls.caller import Caller
 from fdn.calls.retry import Retry
 from fdn.calls.stream_calls import OpenCall, StreamCaller
-from fdn.context import scope_var
+from fdn.context import forwarded_scope, scope_var
 from fdn.errors import Denied, Error, NotFound, Unreachable, may_have_run
-from fdn.handlers.jobs import scope_of
 from fdn.messages.payloads import PLAIN, decode
 from fdn.runtime.send_options import SendOptions, clusters_of
 from fdn.services.federation.summary import EXPORTS, GATES, Filter, Summary
 from fdn.settings.federation import FederationSettings
-from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("Gate", "Here", "WayBack", "gate_of")
 
@@ -98,7 +96,7 @@ class Gate:
                 f"{target[:200]!r} is not exported to this cluster", hint="`fdn federation export` changes that"
             )
         known = meta if isinstance(meta, dict) else {}
-        scope_var.set(scope_of(Envelope(Kind.CALL, target, meta=known), self._here.loop.time() + left_s))
+        scope_var.set(forwarded_scope(known, self._here.loop.time() + left_s))
         came_through = clusters_of(known)
         if self._cluster not in came_through:  # whatever is said: it comes from there
             came_through += (self._cluster,)

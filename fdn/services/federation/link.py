@@ -17,7 +17,7 @@ import msgspec
 from fdn.context import current_meta
 from fdn.errors import DeadlineExceeded, Error, Unreachable, to_wire
 from fdn.events.queue import Gap
-from fdn.events.subscriptions import Event, Subscription
+from fdn.events.subscriptions import Event, Subscription, meta_to_forward
 from fdn.handlers.jobs import STREAMED, CallJob
 from fdn.handlers.request_items import RequestItems
 from fdn.messages.offers import Offer
@@ -389,10 +389,7 @@ class Link:
         if not isinstance(crossing, Crossing):
             raise self._is_cut(event.subject)
         meta: dict[int, Any] = {int(MetaKey.CLUSTERS): [*event.clusters, self._host.cluster]}
-        if event.trace_id:
-            meta[int(MetaKey.TRACE)] = (bytes.fromhex(event.trace_id), self._host.rng.randbytes(8), 1)
-        if event.headers:
-            meta[int(MetaKey.HEADERS)] = dict(event.headers)
+        meta |= meta_to_forward(event)
         await crossing.announce(event.subject, event.payload, meta)
         self.events += 1
 

@@ -18,6 +18,7 @@ from fdn.calls.retry import Retry, was_not_begun
 from fdn.context import scope_var
 from fdn.errors import DeadlineExceeded, Error, may_have_run
 from fdn.messages.directory import Route
+from fdn.messages.observers import instant
 from fdn.runtime.facts import BreakerChanged, Fact
 from fdn.runtime.send_options import SendOptions
 from fdn.runtime.view import EMPTY_VIEW, View
@@ -203,6 +204,8 @@ class Resilience:
                 safeguard.leave()
         except Error as error:
             safeguard.n_failed += 1
+            if not call.asked and self._caller.observer is not None:  # the policy refused it before any try
+                instant(self._caller.observer, "call.out", call.target, None, "", error)
             if call.may_have_run:
                 may_have_run(error)
             raise

@@ -13,9 +13,9 @@ from fdn.context import (
     current_scope,
     deadline,
     headers,
+    inherited_meta,
     new_span,
     new_trace,
-    pack_trace,
     scope_var,
     unpack_headers,
     unpack_trace,
@@ -76,7 +76,7 @@ def test_ids_are_unique_and_as_long_as_w3c_says():
 
 def test_a_trace_crosses_the_wire():
     trace, span = new_trace(), new_span()
-    crossed = msgspec.msgpack.decode(msgspec.msgpack.encode(pack_trace(trace, span)))
+    crossed = msgspec.msgpack.decode(msgspec.msgpack.encode(inherited_meta(Scope(trace, span, flags=1))[MetaKey.TRACE]))
     assert crossed == [trace, span, 1]
     assert unpack_trace(crossed) == (trace, span)
 

@@ -52,7 +52,9 @@ async def test_events_as_they_were_published():
     ours = subscription()
     deliver(ours, {"a": [1]}, {MetaKey.TRACE: [b"t" * 16, b"s" * 8, 1]})
     deliver(ours, None)
-    assert await anext(ours) == fdn.Event("orders.eu", {"a": [1]}, "n1-id", (b"t" * 16).hex())
+    assert await anext(ours) == fdn.Event(
+        "orders.eu", {"a": [1]}, "n1-id", (b"t" * 16).hex(), parent_id=(b"s" * 8).hex(), trace_flags=1
+    )
     assert await anext(ours) == fdn.Event("orders.eu", None, "n1-id")
 
 

@@ -1,0 +1,80 @@
+"""The trace and deadline of the running code, for both drivers of the thin client.
+
+A script that never imported `fdn.context` has neither, so a client that only sends does not import that module.
+"""
+
+import contextlib
+import sys
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+from fdn.client.codec import Meta, wishes_of
+from fdn.durations import Duration, to_seconds
+from fdn.errors import DeadlineExceeded
+
+if TYPE_CHECKING:
+    from fdn.context import Scope
+
+__all__ = ("handling", "meta_of", "remaining_s", "within_deadline")
+
+_UNSCOPED = contextlib.nullcontext()
+
+
+def meta_of(key: str | bytes | None, priority: int) -> dict[int, Any]:
+    """Return the meta of a message sent now: key, priority and trace.
+
+    Headers are not inherited, because a client may talk to another cluster.
+    """
+    meta, scope = wishes_of(key, priority), _scope()
+    if scope is not None and scope.trace_id:
+        meta[Meta.TRACE] = scope.trace_id, scope.span_id, scope.flags
+        if scope.tracestate:
+            meta[Meta.TRACESTATE] = scope.tracestate
+    return meta
+
+
+def remaining_s(target: str) -> float | None:
+    """Return the seconds left before the deadline of the running code, or None without a deadline.
+
+    Raises:
+        DeadlineExceeded: The deadline has passed.
+    """
+    scope = _scope()
+    if scope is None or not scope.deadline_at:
+        return None
+    from fdn.context import loop_time
+
+    left_s = scope.deadline_at - loop_time()
+    if left_s <= 0:
+        raise DeadlineExceeded(f"the deadline had passed before {target} was called", hint="nothing was sent")
+    return left_s
+
+
+def within_deadline(target: str, timeout: Duration | None, default_s: float) -> Duration | None:
+    """Shorten `timeout` to the deadline of the running code."""
+    left_s = remaining_s(target)
+    if left_s is None:
+        return timeout
+    return min(left_s, default_s if timeout is None else to_seconds("timeout", timeout))
+
+
+def handling(meta: Mapping[int, Any], deadline_at: float = 0.0) -> contextlib.AbstractContextManager[None]:
+    """Run a handler in the trace and under the deadline of its message."""
+    return _entered(meta, deadline_at) if deadline_at or Meta.TRACE in meta or _scope() else _UNSCOPED
+
+
+@contextlib.contextmanager
+def _entered(meta: Mapping[int, Any], deadline_at: float) -> Iterator[None]:
+    from fdn.context import client_scope, scope_var
+
+    outer = scope_var.get()
+    scope_var.set(client_scope(meta, deadline_at))
+    try:
+        yield
+    finally:
+        scope_var.set(outer)
+
+
+def _scope() -> "Scope | None":
+    variable = getattr(sys.modules.get("fdn.context"), "scope_var", None)
+    return None if variable is None else variable.get()

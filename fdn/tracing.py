@@ -1,0 +1,137 @@
+"""Read the current span, join a W3C trace, and carry trace and deadline to threads and worker processes.
+
+Each run of a handler or timer is one span, and is the parent of whatever it sends. The text forms are those of W3C
+Trace Context. `fdn.context` holds the values and their wire format.
+"""
+
+import asyncio
+import concurrent.futures
+import contextlib
+import functools
+import re
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
+
+import msgspec
+
+from fdn.context import Scope, new_span, new_trace, scope_var, unpack_tracestate
+
+__all__ = ("Span", "carry", "carry_through_executors", "current_span", "parse_trace", "trace", "traceparent_of")
+
+P = ParamSpec("P")
+T = TypeVar("T")
+_TRACEPARENT: Final = r"(?!ff)([0-9a-f]{2})-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(-.*)?"
+
+
+class Span(NamedTuple):
+    """The place of the running code in its trace.
+
+    Attributes:
+        trace_id: 32 hex digits.
+        span_id: 16 hex digits.
+        parent_id: The `span_id` of the sender; empty at the root of a trace.
+        flags: The W3C trace flags; bit 0 means sampled.
+        tracestate: The W3C `tracestate` header, or empty.
+    """
+
+    trace_id: str
+    span_id: str
+    parent_id: str
+    flags: int
+    tracestate: str
+
+    @property
+    def traceparent(self) -> str:
+        """The W3C `traceparent` header for a request that this span makes."""
+        return traceparent_of(self.trace_id, self.span_id, self.flags)
+
+
+def current_span() -> Span | None:
+    """Return the span of the running code, or None outside any trace."""
+    scope = scope_var.get()
+    return _span_of(scope) if scope is not None and scope.trace_id else None
+
+
+@contextlib.contextmanager
+def trace(traceparent: str | None = None, tracestate: str | None = None) -> Iterator[Span]:
+    """Make everything sent inside the block part of one trace. The deadline and headers stay unchanged.
+
+    Args:
+        traceparent: The W3C header of a span that becomes the parent. A missing or invalid header starts a new trace.
+        tracestate: The W3C header that came with `traceparent`.
+    """
+    outer = scope_var.get() or Scope()
+    joined = parse_trace(traceparent, tracestate) or Scope(new_trace(), new_span())
+    token = scope_var.set(msgspec.structs.replace(outer, **{name: getattr(joined, name) for name in Span._fields}))
+    try:
+        yield _span_of(joined)
+    finally:
+        scope_var.reset(token)
+
+
+def traceparent_of(trace_id: str, span_id: str, flags: int) -> str:
+    """Format a W3C `traceparent` header."""
+    return f"00-{trace_id}-{span_id}-{flags:02x}"
+
+
+def parse_trace(traceparent: str | None, tracestate: str | None) -> Scope | None:
+    """Return the scope that two W3C headers describe, or None if `traceparent` is missing or invalid."""
+    found = re.fullmatch(_TRACEPARENT, traceparent.strip()) if traceparent else None
+    if found is None or (found[1] == "00" and found[5]):  # only later versions may append fields
+        return None
+    trace_id, span_id, flags = map(bytes.fromhex, found.group(2, 3, 4))
+    return Scope(trace_id, span_id, flags=flags[0], tracestate=unpack_tracestate(tracestate))
+
+
+def carry(function: Callable[P, T]) -> Callable[P, T]:
+    """Bind the current trace, deadline and headers to `function`, for a thread or a process on this machine.
+
+    Use it with `threading.Thread`, `Executor.submit` and `multiprocessing`. The result can be pickled if `function`
+    can. `loop.run_in_executor` and `asyncio.to_thread` do not need it.
+    """
+    return functools.partial(_run_in, scope_var.get(), function)
+
+
+def carry_through_executors(loop: asyncio.AbstractEventLoop) -> None:
+    """Make `loop.run_in_executor` apply `carry` for the standard thread and process pools. Idempotent.
+
+    A default executor of our own would not cover the pools that a program passes explicitly.
+    """
+    submit = loop.run_in_executor
+    if getattr(submit, "__module__", "") == __name__:
+        return
+
+    def run_in_executor(executor: Any, func: Callable[..., T], *args: Any) -> "asyncio.Future[T]":
+        if scope_var.get() is not None and _is_local(executor):
+            return submit(executor, _run_for_future, carry(func), *args)
+        return submit(executor, func, *args)
+
+    with contextlib.suppress(AttributeError):  # a loop written in C may take no attributes
+        loop.run_in_executor = run_in_executor  # type: ignore[method-assign]
+
+
+def _is_local(executor: object) -> bool:
+    """Other executors may run on another machine, where a deadline's clock means nothing."""
+    if executor is None or isinstance(executor, concurrent.futures.ThreadPoolExecutor):
+        return True
+    return "concurrent.futures.process" in sys.modules and isinstance(executor, concurrent.futures.ProcessPoolExecutor)
+
+
+def _run_in(scope: Scope | None, function: Callable[..., T], /, *arguments: Any, **keywords: Any) -> T:
+    token = scope_var.set(scope)
+    try:
+        return function(*arguments, **keywords)
+    finally:
+        scope_var.reset(token)
+
+
+def _run_for_future(function: Callable[..., T], *arguments: Any) -> T:
+    try:
+        return function(*arguments)
+    except StopIteration as error:  # on Python 3.11 the future would never complete
+        raise RuntimeError("function raised StopIteration") from error
+
+
+def _span_of(scope: Scope) -> Span:
+    return Span(scope.trace_id.hex(), scope.span_id.hex(), scope.parent_id.hex(), scope.flags, scope.tracestate)
