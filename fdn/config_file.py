@@ -152,7 +152,9 @@ def _from_file(path: Path, source: str, also: frozenset[str] = frozenset()) -> I
 
 def _from_env(env: Mapping[str, str], ignored: list[str]) -> Iterator[_Found]:
     for variable, written in sorted(env.items()):
-        raw = written if is_path(variable.lower()) and unquote(written) else unquote(written)  # see `user_path`
+        raw = unquote(re.sub(r"""\s#\s[^"']*$""", "", written))  # an env file of Docker or systemd keeps comments
+        if raw and is_path(variable.lower()):
+            raw = written  # `user_path` prefers a path that exists exactly as written
         if not variable.startswith("FDN_") or variable in OTHER_VARIABLES or not raw:
             continue
         key = _ALIASES.get(variable) or variable.removeprefix("FDN_").lower().replace("__", ".")
@@ -274,6 +276,8 @@ def _converted(found: _Found, kind: object) -> object:
         return float(raw)
     if not isinstance(raw, str):
         return raw
+    if kind is int and found.typed and raw.isdigit() and "bytes" not in found.key:
+        raise ValueError("expected a whole number, without quotes")
     if kind is int and not found.typed and re.fullmatch(r"[+-]?[0-9]{1,18}", raw.strip()):
         return int(raw)
     if kind is bool and not found.typed:

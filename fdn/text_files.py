@@ -27,10 +27,12 @@ def user_path(written: str | os.PathLike[str]) -> str:
     path = os.path.expanduser(("~" if first in ("$HOME", "${HOME}") else first) + slash + rest)
     if path.startswith(("~", "$")):
         raise ValueError(f"{first} cannot be expanded; write the full path")
+    if " # " in path:
+        raise ValueError("a comment cannot follow a path; put it on a line of its own")
     if path.startswith(("'", '"')) or path.endswith('"'):
-        raise ValueError("the quotes do not enclose the whole path; remove them, and any comment behind the path")
+        raise ValueError("the quotes do not enclose the whole path; remove them")
     if any(character < " " for character in path):
-        raise ValueError(f"{path!r} has a control character; write folders with /, not with a backslash")
+        raise ValueError(f"{path!r} has a control character; check the line ends, and write folders with /")
     return path
 
 

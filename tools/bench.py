@@ -1,4 +1,4 @@
-"""`bench`: this checkout beside others in the same run. It reports; nothing fails for a figure."""
+"""`bench`: this checkout beside others in the same run. Only `growth` fails for a figure."""
 
 import argparse
 import json
@@ -25,13 +25,15 @@ def bench(root: Path, arguments: Sequence[str]) -> int:
         description="With --peers: all that concerns messages, fdn beside these, in one run, and a table of what was "
         "promised; the peers are installed into .venv/peers (and from Debian, for root), or left out by name. "
         "Otherwise cast, call and stream run `fdn bench`; events puts nats-py with nats-server beside fdn, and writes "
-        "events.json and events.txt into a folder.",
+        "events.json and events.txt into a folder. growth measures operations among 10, 100 and 1,000 names.",
     )
-    parser.add_argument("kinds", nargs="*", metavar="KIND", help=f"{', '.join(_KINDS)}; by default cast and call")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the numbers there (not those of events)")
+    parser.add_argument("kinds", nargs="*", metavar="KIND", help=f"{', '.join(_KINDS)} (default: cast call), or growth")
+    parser.add_argument(
+        "--json", type=Path, metavar="FILE", help="write the numbers there (not events); growth takes -"
+    )
     parser.add_argument("--peers", type=_peers, metavar="NAME,NAME", help=f"{', '.join(_PEERS)}: measure beside these")
     parser.add_argument("--grid", action="store_true", help="round trips, payloads and senders, beside Erlang")
-    parser.add_argument("--quick", action="store_true", help="with --peers, --grid or --against: rough figures")
+    parser.add_argument("--quick", action="store_true", help="with growth, --peers, --grid or --against: rough figures")
     parser.add_argument("--parts", type=_parts, metavar="NAME,NAME", help=f"with --peers: only {', '.join(_PARTS)}")
     parser.add_argument("--out", type=Path, default=_RESULTS, metavar="FOLDER", help="for events (build/bench)")
     parser.add_argument("--subscribers", type=_numbers, default="1,5,50", metavar="N,N", help="for events (1,5,50)")
@@ -42,6 +44,10 @@ def bench(root: Path, arguments: Sequence[str]) -> int:
         from tools import against  # here, because it imports fdn, which is only in .venv
 
         return against.run(root, options.against, 1 if options.quick else 7, options.json)
+    if options.kinds == ["growth"]:
+        from tools import growth
+
+        return growth.report(growth.measure(1 if options.quick else 7), options.json)
     kinds = options.kinds or _DEFAULT_KINDS
     if unknown := [kind for kind in kinds if kind not in _KINDS]:
         parser.error(f"{unknown[0]!r} is none of {', '.join(_KINDS)}")

@@ -35,7 +35,8 @@ class RaftSettings:
         inflight_bytes_max: The same, in bytes.
         uncommitted_bytes_max: Entries of a leader that are not yet committed, or not yet on its own disk. Past it
             proposals are refused; the one that crosses it is taken.
-        proposal_bytes_max: One proposal. Larger ones are refused.
+        proposal_bytes_max: One proposal. Larger ones are refused. The default, 2 MiB and 64 KiB, fits a
+            compare-and-swap of one 1 MiB value for another.
         apply_bytes_max: Committed entries handed over at once. Raising it makes a node that starts again ready a little
             sooner, and deaf for longer at a time until then.
         reads_max: Reads that wait for their confirmation, on one node. Past it reads are refused.
@@ -62,7 +63,7 @@ class RaftSettings:
     inflight_messages_max: int = 64
     inflight_bytes_max: int = 4_194_304
     uncommitted_bytes_max: int = 16_777_216
-    proposal_bytes_max: int = 1_048_576
+    proposal_bytes_max: int = 2_162_688
     apply_bytes_max: int = 16_384
     reads_max: int = 16_384
     snapshot_after_bytes: int = 67_108_864

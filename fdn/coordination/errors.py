@@ -35,6 +35,12 @@ def error_of(answer: RequestResult) -> Error:
             return NoQuorum(f"consensus: {answer.refusal.value}{detail}", hint="are the voters running, and reachable?")
         case Refusal.CHANGE_UNDER_WAY | Refusal.TRANSFERRING | Refusal.SUPERSEDED:
             return Conflict(f"consensus: {answer.refusal.value}{detail}", hint="ask again when that is done")
+        case Refusal.TOO_LARGE:
+            return BadRequest(
+                "the write is too large: a value may have 1 MiB, and a whole transaction 2 MiB",
+                hint="split it, or keep large data in a blob",
+                detail=answer.detail,
+            )
         case Refusal.STOPPED:
             return ended()
     reason = "refused" if answer.refusal is None else answer.refusal.value

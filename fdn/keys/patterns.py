@@ -12,6 +12,7 @@ _NAMED: Final = ("call", "serve", "admin")  # acts whose names have only letters
 _KERNEL_REQUESTS: Final = {
     "keys": "get put",
     "node": "channels checks deregister hold join leave loop register resume rtt services stacks stats ways why work",
+    "raft": "aside",
     "topology": "history plan set show",
 }
 

@@ -5,14 +5,13 @@ when names are sorted, or when they are sorted by their reversed spelling.
 """
 
 import bisect
-import functools
 import itertools
 from typing import Final
 
 __all__ = ("NameHints",)
 
 _NEIGHBOURS: Final = 3  # compared on each side, in each order
-_SIMILARITY_MIN: Final = 0.55
+_SIMILARITY_MIN: Final = 0.39
 _CHARACTERS_MAX: Final = 256  # of an unknown name, which a peer chooses
 
 
@@ -20,16 +19,19 @@ class NameHints:
     """A set of names that finds the closest one."""
 
     def __init__(self) -> None:
+        self._features: dict[str, int] = {}
         self._forwards: list[str] = []
         self._backwards: list[str] = []
 
     def add(self, name: str) -> None:
         """Add a name that is not in the set."""
+        self._features[name] = _features(name)
         bisect.insort(self._forwards, name)
         bisect.insort(self._backwards, name[::-1])
 
     def remove(self, name: str) -> None:
         """Remove a name that is in the set."""
+        del self._features[name]
         del self._forwards[bisect.bisect_left(self._forwards, name)]
         del self._backwards[bisect.bisect_left(self._backwards, name[::-1])]
 
@@ -37,11 +39,13 @@ class NameHints:
         """The most similar name; empty if none is similar."""
         name = name[:_CHARACTERS_MAX]
         same_end = [each[::-1] for each in _around(self._backwards, name[::-1])]
-        best, wanted = (_SIMILARITY_MIN, ""), _features(name)
-        for candidate in {*_around(self._forwards, name), *same_end}:
-            features = _features(candidate[:_CHARACTERS_MAX])
-            best = max(best, (2 * len(wanted & features) / (len(wanted) + len(features)), candidate))  # Dice
-        return best[1]
+        best, most, wanted = "", _SIMILARITY_MIN, _features(name)
+        for candidate in (*_around(self._forwards, name), *same_end):
+            features = self._features[candidate]
+            similarity = (wanted & features).bit_count() / (wanted | features).bit_count()  # Jaccard
+            if similarity > most:
+                best, most = candidate, similarity
+        return best
 
     def starting_with(self, prefix: str, count: int) -> list[str]:
         """The first `count` names that begin with `prefix`."""
@@ -54,8 +58,9 @@ def _around(names: list[str], name: str) -> list[str]:
     return names[max(0, place - _NEIGHBOURS) : place + _NEIGHBOURS]
 
 
-@functools.lru_cache(128)
-def _features(name: str) -> frozenset[str]:
-    """The letters of a name, and its pairs of adjacent letters."""
-    name = name.lower()
-    return frozenset((*name, *map("".join, itertools.pairwise(f" {name} "))))
+def _features(name: str) -> int:
+    """A bit for each letter of a name, and for each pair of adjacent letters."""
+    bits = 0
+    for first, second in itertools.pairwise(map(ord, f" {name[:_CHARACTERS_MAX].lower()} ")):
+        bits |= 1 << first % 128 | 1 << 128 + (first * 37 + second) % 887
+    return bits & ~(1 << ord(" "))

@@ -249,6 +249,7 @@ def test_no_text_makes_the_line_scan_fail(text: str) -> None:
         ("cluster", "'shop'\r", "shop"),
         ("insecure", '"True"', True),
         ("expect", '"3" ', 3),
+        ("tags", "zone=eu  # checked", ("zone=eu",)),
         ("log.level", "DEBUG", "debug"),
         ("calls.timeout_s", "1,5 s", 1.5),
         ("join_timeout_s", "inf", 86400),

@@ -40,7 +40,7 @@ class Proxied:
 ARGUMENTS = {
     "target": "echo", "stream.target": "items", "node": "n1", "request": "fdn.node.ping", "pattern": "news",
     "key": "k", "value": "v", "wanted": lambda row: True, "permits": 1, "parties": 1, "count": 1,
-    "replicas": ["n1"], "kind": "lock", "work": echo, "protocol": Proxied, "set.name": "full-mesh",
+    "replicas": ["n1"], "kind": "lock", "work": echo, "protocol": Proxied,
 }  # fmt: skip
 
 
@@ -68,6 +68,8 @@ async def use(root, owner, name, **given):
     """Call a method after arranging that it need not wait, and use what it returns."""
     if name == "next":
         await result_of(root.publish("news"))
+    if name == "set":
+        given["name"] = "hyparview" if (await owner.show())["topology"] == "full-mesh" else "full-mesh"
     if name == "cas":
         await result_of(owner.delete("k"))
         given["revision"] = 0

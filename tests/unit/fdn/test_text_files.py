@@ -24,7 +24,13 @@ def test_a_folder_that_exists_as_written_keeps_its_data():
 
 @pytest.mark.parametrize(
     ("written", "cause"),
-    [("~no-such-user/a", "expanded"), ("$STATE/a", "expanded"), ('"/a" # b', "quotes"), ("C:\new", "control")],
+    [
+        ("~no-such-user/a", "expanded"),
+        ("$STATE/a", "expanded"),
+        ('"/a', "quotes"),
+        ("/a  # b", "comment"),
+        ("C:\new", "control"),
+    ],
 )
 def test_a_path_that_would_make_a_stray_folder_is_refused(written, cause):
     with pytest.raises(ValueError, match=cause):

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+import fdn
 from fdn.consensus.machine import Compare, Get, KeyChange, Operator, Property, Put
 from fdn.coordination.kv import Compacted, Kv
 from fdn.coordination.messages import Answer
@@ -160,3 +161,21 @@ async def test_a_watch_that_is_refused_asks_again_after_a_pause(monkeypatch: pyt
             async with asyncio.timeout(10.0):
                 await anext(kv.watch("k"))
         assert 2 < asked < 100
+
+
+@virtual
+async def test_the_documented_sizes_of_key_and_value_are_the_limits():
+    key, value, other = "k" * 1024, b"x" * 2**20, b"y" * 2**20
+    async with Cluster(2) as cluster:
+        node = cluster[1]
+        await node.kv.put(key, value)
+        await node.kv.cas(key, other, expected=value)
+        assert (await node.kv.get(key)).value == other
+        await node.queue("q").put(value)
+        for arguments, limit in [
+            ((key + "k", ""), "1024"),
+            ((key, value + b"x"), "1048576"),
+            ((key, value * 3), "1 MiB"),
+        ]:
+            with pytest.raises(fdn.BadRequest, match=limit):
+                await node.kv.put(*arguments)
