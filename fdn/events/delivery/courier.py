@@ -28,11 +28,11 @@ from fdn.events.delivery.frames import (
     read_query,
 )
 from fdn.events.delivery.intake import Intake
+from fdn.events.delivery.local import LocalDelivery
 from fdn.events.delivery.pump import DeliveryPump
 from fdn.events.delivery.receiver import Outcome, Receiver, ReceiverStats
 from fdn.events.delivery.redelivery import Redelivery, RedeliveryStats
 from fdn.events.delivery.sender import (
-    Consignment,
     Message,
     Sender,
     SenderStats,
@@ -44,9 +44,9 @@ from fdn.events.service import Events
 from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.workers import loop_pass
 from fdn.messages.directory import Directory
-from fdn.messages.payloads import arrive, encode
+from fdn.messages.payloads import encode
 from fdn.runtime.data_links import DataLinks
-from fdn.runtime.data_plane import NoTicket, Origin, Ticket
+from fdn.runtime.data_plane import Origin, Ticket
 from fdn.runtime.facts import Fact
 from fdn.runtime.pausing import pause
 from fdn.runtime.send_options import node_of_key
@@ -64,7 +64,6 @@ _EVENTS, _DATA = Channel.EVENTS.value, Channel.DATA.value
 _SEQUENCE_BITS: Final = 62
 _HAND_OVER_S: Final = 1.0  # for the ACKs of the messages that a draining node passes on
 _LIVING: Final = ("alive", "suspect")
-_NO_TICKET: Final = NoTicket()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -78,18 +77,6 @@ class CourierStats:
     causal_past: int  # messages that what is sent now would name as its past, over all labels
     causal_forgotten: int  # of those, dropped because of a bound
     redelivery: RedeliveryStats
-
-
-class _Kept:
-    """The ticket of a message that is kept whatever waits already: the retransmit buffer was its bound."""
-
-    __slots__ = ("held",)
-
-    def __init__(self) -> None:
-        self.held = 0
-
-    def release(self) -> None:
-        """Nobody granted anything for it."""
 
 
 class Courier:
@@ -120,11 +107,9 @@ class Courier:
         bounds = settings.delivery
         self._node = node
         self._directory = directory
-        self._dispatcher = dispatcher
         self._events = events
         self._loop = loop
         self._receivers_max = bounds.receivers_max
-        self._here = here
         self._timeout_s = settings.calls.timeout_s
         self._body_bytes_max = settings.data.body_bytes_max
         self._sends_per_pass_max = min(settings.data.sends_per_pass_max, bounds.buffer_max)
@@ -160,7 +145,7 @@ class Courier:
             bounds,
             loop,
             members=self._members,
-            take_here=self._take_here,
+            take_here=lambda copy: self._local.take(copy),
             publish_fact=publish_fact,
             on_change=self._on_change,
         )
@@ -168,6 +153,7 @@ class Courier:
             self._receiver, self._past, dispatcher, events, loop, self._set_clock, self._redelivery.adopt, bounds
         )
         self._ledger = self.intake.ledger
+        self._local: LocalDelivery = LocalDelivery(here, self._receiver, self._ledger, dispatcher, events, loop)
         self._room: list[asyncio.Future[None]] = []
         self._idle: list[asyncio.Future[None]] = []
         self._n_malformed = 0  # ACKs
@@ -214,8 +200,8 @@ class Courier:
             self._sends = 0
             await loop_pass()
         members = len(copies) + plain_here + len(groups_here)
-        plain_here = plain_here and self._is_new_here(message, "")
-        groups_here = [group for group in groups_here if self._is_new_here(message, group.name)]
+        plain_here = plain_here and self._local.is_new(message, "")
+        groups_here = [group for group in groups_here if self._local.is_new(message, group.name)]
         if plain_here:
             await self._events.publisher.send_here(_event(message), True, (), message.deadline_at)
         passed_on = [await self._give_group_here(message, group, asked) for group in groups_here]
@@ -553,40 +539,10 @@ class Courier:
                 return copy
         return None
 
-    def _is_new_here(self, message: Message, group: str) -> bool:
-        """Whether this node has not accepted it before. From now on it has."""
-        return message.identity is None or self._receiver.accept_here(message.identity._replace(group=group))
-
-    def _take_here(self, consignment: Consignment) -> Outcome:
-        """A copy whose node is gone was for a group that has a member here."""
-        message = consignment.message
-        meta = {**message.meta, int(MetaKey.ATTEMPT): consignment.sends} if consignment.sends else message.meta
-        if message.kind == Kind.CAST:
-            return self._take_cast(message, consignment.group, meta)
-        if not self._is_new_here(message, consignment.group):
-            return Outcome.ACCEPTED
-        event = Envelope(Kind.EVENT, message.to, 0, 0, {**meta, int(MetaKey.GROUPS): [consignment.group]}, message.body)
-        arrive(event)
-        receipt = self._ledger.issue_local(event, consignment.group, message.deadline_at)
-        outcome = self._events.take(event, self._node, _Kept(), message.deadline_at, receipt)
-        if outcome is not Outcome.ACCEPTED:
-            self._ledger.discard(receipt)
-        return outcome
-
-    def _take_cast(self, message: Message, target: str, meta: dict[int, Any]) -> Outcome:
-        left_ms = max(1, int((message.deadline_at - self._loop.time()) * 1000)) if message.deadline_at else 0
-        envelope = Envelope(Kind.CAST, message.to, 0, left_ms, meta, message.body)  # a meta avoids the fast path
-        arrive(envelope)
-        receipt = self._ledger.issue_local(envelope, target, message.deadline_at)
-        outcome = self._dispatcher.take(self._here, envelope, _NO_TICKET, receipt)
-        if outcome is not Outcome.ACCEPTED:
-            self._ledger.discard(receipt)
-        return outcome
-
     async def _cast_here(self, message: Message, target: str, asked: Promise, ends_at: float) -> bool:
         """Hand it to the service on this node, when that has room. False: it does not serve it any more."""
         tries = 0
-        while (outcome := self._take_cast(message, target, message.meta)) is Outcome.FULL:
+        while (outcome := self._local.take_cast(message, target, message.meta)) is Outcome.FULL:
             pause_s = self._backoff.pause(tries := tries + 1)
             if asked.refuse or self._loop.time() + pause_s >= ends_at:
                 raise Overloaded(

@@ -174,6 +174,8 @@ class Redelivery:
         self._astray.clear()
         self.carry_out(effects)
         self._log_dropped()
+        if kept := self._copies.count:
+            _log.info("%d unhandled message(s) remain with their receivers alone", kept, extra={"unhandled": kept})
 
     def stats(self) -> RedeliveryStats:
         copies = self._copies

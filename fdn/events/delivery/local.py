@@ -1,0 +1,83 @@
+"""Acknowledged delivery from a node to itself: no stream and no ACK, but deduplication and a receipt."""
+
+import asyncio
+from typing import Any, Final
+
+from fdn.events.delivery.ledger import HandlingLedger
+from fdn.events.delivery.receiver import Outcome, Receiver
+from fdn.events.delivery.sender import (
+    Consignment,
+    Message,
+)
+from fdn.events.service import Events
+from fdn.handlers.dispatch import Dispatcher
+from fdn.messages.payloads import arrive
+from fdn.runtime.data_plane import NoTicket, Origin
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+
+__all__ = ("LocalDelivery",)
+
+_NO_TICKET: Final = NoTicket()
+
+
+class _Kept:
+    """The ticket of a message that is kept whatever waits already: the retransmit buffer was its bound."""
+
+    __slots__ = ("held",)
+
+    def __init__(self) -> None:
+        self.held = 0
+
+    def release(self) -> None:
+        """Nobody granted anything for it."""
+
+
+class LocalDelivery:
+    """Hands messages to this node's subscriptions and services. `here` is this node as their origin."""
+
+    def __init__(
+        self,
+        here: Origin,
+        receiver: Receiver,
+        ledger: HandlingLedger,
+        dispatcher: Dispatcher,
+        events: Events,
+        loop: asyncio.AbstractEventLoop,
+    ) -> None:
+        self._here = here
+        self._receiver = receiver
+        self._ledger = ledger
+        self._dispatcher = dispatcher
+        self._events = events
+        self._loop = loop
+
+    def is_new(self, message: Message, group: str) -> bool:
+        """Whether this node has not accepted it before. From now on it has."""
+        return message.identity is None or self._receiver.accept_here(message.identity._replace(group=group))
+
+    def take(self, consignment: Consignment) -> Outcome:
+        """Queue a copy that lost its receiver."""
+        message = consignment.message
+        meta = {**message.meta, int(MetaKey.ATTEMPT): consignment.sends} if consignment.sends else message.meta
+        if message.kind == Kind.CAST:
+            return self.take_cast(message, consignment.group, meta)
+        if not self.is_new(message, consignment.group):
+            return Outcome.ACCEPTED
+        event = Envelope(Kind.EVENT, message.to, 0, 0, {**meta, int(MetaKey.GROUPS): [consignment.group]}, message.body)
+        arrive(event)
+        receipt = self._ledger.issue_local(event, consignment.group, message.deadline_at)
+        outcome = self._events.take(event, self._here.peer, _Kept(), message.deadline_at, receipt)
+        if outcome is not Outcome.ACCEPTED:
+            self._ledger.discard(receipt)
+        return outcome
+
+    def take_cast(self, message: Message, target: str, meta: dict[int, Any]) -> Outcome:
+        """Put a cast into the mailbox of its service."""
+        left_ms = max(1, int((message.deadline_at - self._loop.time()) * 1000)) if message.deadline_at else 0
+        envelope = Envelope(Kind.CAST, message.to, 0, left_ms, meta, message.body)  # a meta avoids the fast path
+        arrive(envelope)
+        receipt = self._ledger.issue_local(envelope, target, message.deadline_at)
+        outcome = self._dispatcher.take(self._here, envelope, _NO_TICKET, receipt)
+        if outcome is not Outcome.ACCEPTED:
+            self._ledger.discard(receipt)
+        return outcome
