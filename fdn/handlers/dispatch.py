@@ -6,7 +6,6 @@ deadline has passed, or that was cancelled while it waited, is dropped before it
 
 import asyncio
 import dataclasses
-import difflib
 import logging
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Protocol
@@ -33,6 +32,7 @@ from fdn.handlers.services import Method, Service
 from fdn.handlers.stream_flow import REPLY_STREAM, StreamSender, Window, read_window
 from fdn.handlers.workers import Run, Workers
 from fdn.messages.interceptors import Interceptor
+from fdn.messages.name_hints import NameHints
 from fdn.messages.observers import Observer, begin, ending, instant, observed_items
 from fdn.messages.offers import Offers
 from fdn.messages.outcome import Outcome
@@ -120,6 +120,7 @@ class Dispatcher:
         self._now = loop.time
         self._services: dict[str, Service] = {}
         self._methods: dict[str, Method] = {}
+        self._hints = NameHints()
         self._workers: dict[str, Workers] = {}
         self._yielding: set[asyncio.Task[None]] = set()  # services that end in favour of another
         self._calls: dict[tuple[str, int], CallJob] = {}  # (caller, id) of calls that are queued or running
@@ -173,6 +174,7 @@ class Dispatcher:
         self._workers[service.name] = workers
         for method in service.methods.values():
             method.workers = workers
+            self._hints.add(method.target)
             if self._intercepts:  # interceptors are coroutines, and need the arguments
                 method.inline, method.fast_decode, method.decode_run = False, None, None
 
@@ -187,6 +189,7 @@ class Dispatcher:
             raise NotFound(f"this node does not serve {name!r}")
         for target in service.methods:
             del self._methods[target]
+            self._hints.remove(target)
         return self._close_service(service, self._workers.pop(name))
 
     def service(self, name: str) -> Service | None:
@@ -645,10 +648,10 @@ class Dispatcher:
         self._n_not_found += 1
         if not self._accepting:
             return Unreachable(f"node {self._node_name!r} is stopping", hint="call another node", not_begun=True)
-        close = difflib.get_close_matches(target, self._methods, n=1)
+        close = self._hints.closest(target)
         return NotFound(
             f"node {self._node_name!r} does not serve {target[:200]!r}",
-            hint=f"did you mean {close[0]!r}?" if close else "`fdn service ls` shows what is offered",
+            hint=f"did you mean {close!r}?" if close else "`fdn service ls` shows what is offered",
         )
 
     def _overloaded(self, method: Method) -> Overloaded:

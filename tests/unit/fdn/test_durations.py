@@ -56,7 +56,7 @@ async def result_of(value):
     return await value if inspect.isawaitable(value) else value
 
 
-async def invoke(owner, name, **given):
+async def invoke(owner, name, /, **given):
     method = getattr(owner, name)
     for each in inspect.signature(method).parameters.values():
         if each.default is each.empty and each.kind not in (each.VAR_KEYWORD, each.VAR_POSITIONAL):
