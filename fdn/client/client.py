@@ -441,7 +441,7 @@ class Client(AgreeingDriver["ClientClaim"]):
             context = self._wires.release()
             if context is not None:  # nobody was reached, or the node is gone for good: keep nothing
                 _terminate(self._loop, context)
-        deadline = self._wires.next_deadline()
+        deadline = self._core.next_deadline()
         if deadline != self._timer_at:
             if self._timer is not None:
                 self._timer.cancel()

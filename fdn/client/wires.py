@@ -3,7 +3,6 @@
 A ZeroMQ socket's descriptor is edge-triggered, so the socket's state is read again after every drain and every send.
 """
 
-import contextlib
 import os
 import struct
 from collections.abc import Callable
@@ -32,9 +31,8 @@ _LOST: Final = zmq.EVENT_CLOSED | zmq.EVENT_DISCONNECTED
 _HEAD: Final = struct.Struct("=Hi")  # of a monitor's word: the event, and a number
 _HEARTBEAT_MS: Final = 1000
 _SILENCE_MS: Final = 5000
-# For `data` and `events`: as patient as a member's 30 s, in steps of one check.
-_PAYLOAD_SILENCE_S: Final = 20.0
-_CHECK_INTERVAL_S: Final = 5.0
+_KEEPALIVE_S: Final = 5
+_UNACKNOWLEDGED_S: Final = 20  # after which the kernel ends a `data` or `events` connection
 
 
 class _Wire:
@@ -48,18 +46,16 @@ class _Wire:
         self.socket.reconnect_ivl = _NEVER_MS  # a lost connection is news, not a silent wait
         # libzmq (4.3.5) aborts the process when a connection breaks whose queue here is full, and a ping is due on it
         # or lies in it. So where there are pings no queue is full, and where a slow reader may fill one there are no
-        # pings: TCP keep-alive and `is_silent` watch those connections.
+        # pings: the kernel watches those connections, with keep-alive probes and a limit on retransmission.
         if channel == "coordination":
             self.socket.rcvhwm = 0
             self.socket.heartbeat_ivl = _HEARTBEAT_MS
             self.socket.heartbeat_timeout = _SILENCE_MS
         else:
             self.socket.tcp_keepalive = 1
-            self.socket.tcp_keepalive_idle = self.socket.tcp_keepalive_intvl = 5
-            self.socket.tcp_keepalive_cnt = 5
-            self.socket.tcp_maxrt = 30_000
-        self.tcp_descriptor: int | None = None  # known from the first message on
-        self.was_read = False  # since the last `is_silent`
+            self.socket.tcp_keepalive_idle = self.socket.tcp_keepalive_intvl = _KEEPALIVE_S
+            self.socket.tcp_keepalive_cnt = _UNACKNOWLEDGED_S // _KEEPALIVE_S - 1
+            self.socket.tcp_maxrt = _UNACKNOWLEDGED_S * 1000
         self.socket.ipv6 = "[" in endpoint
         self.monitor = self.socket.get_monitor_socket(_LOST | zmq.EVENT_HANDSHAKE_FAILED_AUTH)
         self.endpoint = endpoint
@@ -81,27 +77,6 @@ class _Wire:
             self.key = self.other_keys.pop(0)
             self.socket.curve_serverkey = self.key
         self.socket.connect(self.endpoint)
-
-    def receive(self) -> list[bytes]:
-        """Read one message, or raise `zmq.Again`."""
-        if self.tcp_descriptor is None:
-            first = self.socket.recv_multipart(zmq.NOBLOCK, copy=False)
-            self.tcp_descriptor = -1
-            with contextlib.suppress(zmq.ZMQError):
-                self.tcp_descriptor = int(first[0].get(zmq.SRCFD))
-            return [frame.bytes for frame in first]
-        frames = self.socket.recv_multipart(zmq.NOBLOCK)
-        self.was_read = True
-        return frames
-
-    def is_silent(self) -> bool:
-        """Whether the node's pings have stopped. A full receive queue stops them too, and does not count."""
-        from fdn.client.silence import silence_s
-
-        was_read, self.was_read = self.was_read, False
-        if was_read or self.tcp_descriptor is None or _events(self.socket) & zmq.POLLIN:
-            return False
-        return silence_s(self.tcp_descriptor) >= _PAYLOAD_SILENCE_S
 
     def lost_how(self) -> int:
         """The event with which the connection ended."""
@@ -148,7 +123,6 @@ class Wires:
         self._context: zmq.Context[zmq.Socket[bytes]] | None = None
         self._open: dict[str, _Wire] = {}
         self._lookups: dict[str, NameLookup] = {}
-        self._check_at = 0.0
         self._pid = os.getpid()
 
     def __del__(self) -> None:
@@ -161,8 +135,6 @@ class Wires:
         more = False
         if self._lookups:
             self._finish_lookups()
-        if self._clock() >= self._check_at:
-            self._check_silence()
         for name, wire in tuple(self._open.items()):
             more = self._pump_one(wire, self._core.connection.links[name]) or more
         return self.push() or more
@@ -183,13 +155,6 @@ class Wires:
             core.tick(self._clock())
             self._obey()
         return more
-
-    def next_deadline(self) -> float | None:
-        """When to call `pump` at the latest."""
-        deadline = self._core.next_deadline()
-        if len(self._open) > 1 and (deadline is None or self._check_at < deadline):
-            return self._check_at
-        return deadline
 
     @property
     def is_idle(self) -> bool:
@@ -218,7 +183,7 @@ class Wires:
             self._send_all(wire, link, now)
             try:
                 while budget > 0:
-                    frames = wire.receive()
+                    frames = socket.recv_multipart(zmq.NOBLOCK)
                     budget -= 1
                     core.on_frame(link.name, frames[0], now, frames[1:])
                     if core.has_effects:
@@ -272,13 +237,6 @@ class Wires:
                 self._obey()
         except zmq.Again:
             pass  # that was all
-
-    def _check_silence(self) -> None:
-        now = self._clock()
-        self._check_at = now + _CHECK_INTERVAL_S
-        for name, wire in self._open.items():
-            if name != "coordination" and wire.is_silent():
-                self._core.connection.on_lost(name, now)
 
     def _finish_lookups(self) -> None:
         self._obey()  # a lookup may have been abandoned meanwhile

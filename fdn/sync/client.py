@@ -416,7 +416,7 @@ class Client(AgreeingDriver["ClientClaim"]):
             self._waiter = Waiter(self)
             _open.add(self)
         more = self._wires.push()
-        deadline = self._wires.next_deadline()
+        deadline = self._core.next_deadline()
         is_sooner = deadline is not None and deadline < self._waiter.until
         if more or is_sooner or self._waiter.watch_changes != self._watch_changes:
             self._waiter.wake()

@@ -60,7 +60,7 @@ class Waiter:
                         return
                     self._watch(poll, frozenset(client._watched))
                     self.watch_changes = client._watch_changes
-                    deadline = client._wires.next_deadline()
+                    deadline = client._core.next_deadline()
                     self.until = FOREVER if deadline is None else deadline
                 if not more:
                     self._sleep(poll)

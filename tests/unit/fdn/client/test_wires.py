@@ -2,9 +2,11 @@
 
 import random
 import select
+import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
 
+import psutil
 import pytest
 
 from fdn.client.codec import encode
@@ -160,3 +162,14 @@ def test_a_flood_leaves_a_turn_to_others(hand: Hand, node: FakeNode):
             select.select(hand.watched, [], [], 1.0)
         most = max(most, len(heard) - before)
     assert most <= 256
+
+
+@pytest.mark.parametrize("channel", ["data", "events"])
+def test_the_kernel_watches_a_channel_without_pings(hand: Hand, channel: str):
+    hand.connect(channel)
+    port = int(hand.core.connection.links[channel].endpoint.rpartition(":")[2])
+    [descriptor] = [it.fd for it in psutil.Process().net_connections("tcp") if it.raddr and it.raddr.port == port]
+    with socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as connection:
+        assert connection.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+        assert connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 5
+        assert connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 20_000
