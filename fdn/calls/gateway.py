@@ -269,7 +269,10 @@ class Gateway:
                 call = await self._streams.open(envelope.to, envelope.body, items, timeout_s, tried, options)
                 if incoming is not None:
                     incoming.open()
-                return await relay(call, sender, timeout_s, lambda error: encode(to_wire(error, node=self._node)))
+                has_retry = incoming is None and (envelope.meta or {}).get(MetaKey.RETRIES)
+                begin = self._caller.attempts.begin
+                with begin(call.node, envelope.to, options) if has_retry else contextlib.nullcontext():
+                    return await relay(call, sender, timeout_s, lambda error: encode(to_wire(error, node=self._node)))
             except Error as error:
                 tried.append("" if call is None else call.node)
                 if error.facts.get("not_begun") and incoming is None and len(tried) < _TRIES_MAX:

@@ -77,6 +77,7 @@ class Meta:
     DELIVERY: Final = 20
     TRACESTATE: Final = 25
     REPLY_MS: Final = 24
+    RETRIES: Final = 27
 
 
 class Received(NamedTuple):

@@ -81,7 +81,7 @@ class Verbs:
                 link = yield from self._linked(channel, deadline_at)
                 pending = Pending(target, link.name, self.core.new_number(), deadline_at)
                 with self._asking(pending):
-                    self.core.call(pending, body, headers=headers, wishes=wishes)
+                    self.core.call(pending, body, headers=headers, wishes=tries.announced(wishes))
                     return (yield from self.answer(pending))
             except Error as error:
                 pause_s = tries.pause_after(error)
@@ -440,6 +440,10 @@ class _Tries:
         self._chance = chance
         self._made = 0
         self._may_have_run = False
+
+    def announced(self, meta: Mapping[int, Any] | None) -> Mapping[int, Any] | None:
+        """`meta` with the number of retries left, so that the node may abandon an attempt that hangs."""
+        return {**(meta or {}), Meta.RETRIES: self._left - self._made} if self._made < self._left else meta
 
     def pause_after(self, error: Error) -> float | None:
         """Seconds before the next try, or None to give up. Marks `error` if an earlier try may have run."""

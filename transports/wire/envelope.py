@@ -69,6 +69,7 @@ class MetaKey(enum.IntEnum):
     REPLY_MS = 24
     TRACESTATE = 25
     PARENT_SPAN = 26
+    RETRIES = 27
 
 
 class Envelope(msgspec.Struct, array_like=True, gc=False):

@@ -4,7 +4,9 @@ import pytest
 
 import fdn
 from fdn.calls.attempts import OpenAttempts
-from tests.unit.fdn.harness import World, until, virtual
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+from tests.unit.fdn.calls.test_gateway import FrameClient
+from tests.unit.fdn.harness import World, body, until, virtual
 
 app = fdn.App("attempts")
 
@@ -84,3 +86,15 @@ async def test_abandoning_swallows_no_cancellation(cancelled, raised):
     with pytest.raises(raised):
         await task
     assert task.cancelling() == cancelled
+
+
+@pytest.mark.parametrize(("meta", "failed_when"), [({int(MetaKey.RETRIES): 1}, "suspect"), (None, "dead")])
+@virtual
+async def test_a_client_with_a_retry_left_hears_of_a_suspect_node(meta, failed_when):
+    async with World() as world:
+        n1, n3 = await vanish(world)
+        client = await FrameClient(world).connect(n1)
+        for number in (1, 2, 3):
+            client.line.connection.send(Envelope(Kind.CALL, "who.name", number, 9000, meta, body(None)))
+        assert [(await client.answer(number)).kind for number in (1, 2, 3)].count(Kind.ERROR) == 1
+        assert status(n1, n3) == failed_when

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.client.codec import Kind, Received
+from fdn.client.codec import Kind, Meta, Received
 from fdn.client.core import Run
 from fdn.client.pending import ReplyStream
 from fdn.client.verbs import END
@@ -116,6 +116,17 @@ def test_a_lost_call_is_made_again_where_that_was_asked_for(world: World, retry:
     assert call.waits
     answer(world, only(world.sent("data")), 5)
     assert call.value() == 5
+
+
+def test_a_call_tells_its_node_how_many_retries_are_left(world: World):
+    call = begin_call(world, retry=2)
+    for left in (2, 1, None):
+        assert call.waits
+        sent = world.sent("data")[-1]
+        assert sent.meta.get(Meta.RETRIES) == left
+        answer(world, sent, {"code": "overloaded", "message": "later"}, Kind.ERROR)
+        call.go()
+        world.pass_time(0.1)
 
 
 def test_errors_that_do_not_pass_and_tries_that_are_used_up(world: World):
