@@ -71,7 +71,7 @@ class RequestVerbs(Assembly):
             target: As for `call`.
             payload: As for `call`.
             delivery: As for `publish`: with `at_least_once` one of the nodes that offer `target` gets it, and another
-                one when that dies or leaves before it has acknowledged.
+                one when that dies or leaves before it has handled it.
             confirm: As for `publish`.
             key: Messages of one key go to the same node, as long as the nodes that offer `target` stay the same, and
                 arrive there in the order of sending.
