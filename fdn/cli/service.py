@@ -14,7 +14,7 @@ from fdn.cli.dependencies import deps
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, output_options, target_options
-from fdn.cli.output import Column
+from fdn.cli.output import Column, note, printable
 from fdn.cli.service_health import tending
 from fdn.cli.service_policy import command as policy_command
 from fdn.cli.watching import watch_option, watch_rows
@@ -155,10 +155,10 @@ def _ping_one(client: Any, member: dict[str, Any], service: str) -> dict[str, An
 @click.argument("name", required=False, shell_complete=complete_services)
 @click.pass_obj
 def stats(invocation: Invocation, /, name: str | None) -> int:
-    """Count what the nodes that offer service NAME, or any, have been asked.
+    """Count the calls and casts of service NAME on each node that offers it.
 
-    The counters are of a whole node, all of its services together, since its start. Exit status 9 when a node did not
-    answer, or the loop of its user code does not turn.
+    Without NAME the counters cover all services of a node. Exit status 9 when a node did not answer, or the loop of its
+    user code does not turn.
     """
     with connected(invocation) as client:
         offers = _offers(client, name) if name else ask(client, "fdn.node.services")
@@ -166,7 +166,7 @@ def stats(invocation: Invocation, /, name: str | None) -> int:
             node: sorted(o["service"] for o in offers if o["node"] == node) for node in {o["node"] for o in offers}
         }
         rows = [
-            _stats_of(client, member, sorted(services[member["name"]]))
+            _stats_of(client, member, sorted(services[member["name"]]), name)
             for member in _living(client)
             if member["name"] in services
         ]
@@ -180,7 +180,7 @@ def stats(invocation: Invocation, /, name: str | None) -> int:
     return ExitCode.DEGRADED if any(row["error"] for row in rows) else ExitCode.OK
 
 
-def _stats_of(client: Any, member: dict[str, Any], services: Sequence[str]) -> dict[str, Any]:
+def _stats_of(client: Any, member: dict[str, Any], services: Sequence[str], name: str | None) -> dict[str, Any]:
     row = {"node": member["node"], "name": member["name"], "services": services}
     nothing = dict.fromkeys(_COUNTERS)
     try:
@@ -190,7 +190,12 @@ def _stats_of(client: Any, member: dict[str, Any], services: Sequence[str]) -> d
         return {**row, **nothing, "error": error.message}
     if work is None:
         return {**row, **nothing, "error": "the loop of its user code does not turn"}
-    return {**row, **{key: work["dispatch"][key] for key in _COUNTERS}, "error": ""}
+    counts = work["dispatch"]
+    if name and "services" in counts:
+        counts = counts["services"].get(name, nothing)  # an external service has no counters
+    elif name:
+        note(printable(f"note: {member['name']} runs an older version, and counts all its services together"))
+    return {**row, **{key: counts[key] for key in _COUNTERS}, "error": ""}
 
 
 @examples(

@@ -22,7 +22,7 @@ class Pager:
     """
 
     def __init__(self, start: str = "", limit: int = 0) -> None:
-        if not isinstance(limit, int) or limit < 0:
+        if type(limit) is not int or limit < 0:
             raise BadRequest(f"limit={limit!r}", hint="expected a number of rows, or 0 for all")
         self._left = limit or 2**63
         self.start = start

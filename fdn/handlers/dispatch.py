@@ -5,6 +5,7 @@ deadline has passed, or that was cancelled while it waited, is dropped before it
 """
 
 import asyncio
+import collections
 import dataclasses
 import logging
 from collections.abc import Callable, Coroutine, Sequence
@@ -29,6 +30,7 @@ from fdn.handlers.request_items import announces_items, receive_items, take_item
 from fdn.handlers.results import Results
 from fdn.handlers.runner import Runner
 from fdn.handlers.services import Method, Service
+from fdn.handlers.stats import DispatchStats
 from fdn.handlers.stream_flow import REPLY_STREAM, StreamSender, Window, read_window
 from fdn.handlers.workers import Run, Workers
 from fdn.messages.interceptors import Interceptor
@@ -70,22 +72,6 @@ class ClientForwarder(Protocol):
     def on_credit(self, origin: Origin, envelope: Envelope) -> None: ...
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class DispatchStats:
-    """Counters since the start."""
-
-    calls: int  # CALLs that came in
-    casts: int
-    failed: int  # handlers that raised something that is not an `fdn.Error`
-    expired: int  # dropped at dispatch, or cancelled, because the deadline had passed
-    cancelled: int  # by the caller, or because the caller's node is gone
-    overloaded: int  # refused (calls) or dropped (casts) at a full mailbox
-    not_found: int
-    queued: int  # waiting in mailboxes now
-    running: int  # calls taken in and not answered yet
-    overruns: int  # items of request streams past what was granted
-
-
 class Dispatcher:
     """All services of one node.
 
@@ -124,7 +110,7 @@ class Dispatcher:
         self._workers: dict[str, Workers] = {}
         self._yielding: set[asyncio.Task[None]] = set()  # services that end in favour of another
         self._calls: dict[tuple[str, int], CallJob] = {}  # (caller, id) of calls that are queued or running
-        self.results = Results(node, body_bytes_max, loop)
+        self.results = Results(node, body_bytes_max, loop, self._methods)
         self._runner = Runner(node_name, self.results, interceptors, loop, observer)
         self.observer = observer
         self._intercepts = bool(interceptors)
@@ -134,7 +120,8 @@ class Dispatcher:
         self.on_numbered: Handler | None = None  # takes CASTs that want an ACK
         self._unfinished = 0  # jobs queued or running, and runs that have not been taken up
         self._quiet_waiters: list[asyncio.Future[None]] = []
-        self._n_calls = self._n_casts = self._n_expired = 0
+        self._n_calls = self._n_casts = 0  # beside those that the present services count
+        self._n_expired = 0
         self._n_cancelled = self._n_overloaded = self._n_not_found = self._n_overruns = 0
 
     # -- services
@@ -190,6 +177,8 @@ class Dispatcher:
         for target in service.methods:
             del self._methods[target]
             self._hints.remove(target)
+        self._n_calls += service.counts.calls
+        self._n_casts += service.counts.casts
         return self._close_service(service, self._workers.pop(name))
 
     def service(self, name: str) -> Service | None:
@@ -212,8 +201,11 @@ class Dispatcher:
 
     def on_call(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """A CALL came in."""
-        self._n_calls += 1
         method = self._methods.get(envelope.to)
+        if method is None or origin.is_client:  # a client's call is counted by the service that it is forwarded to
+            self._n_calls += 1
+        else:
+            method.counts.calls += 1
         if method is None and envelope.to == PING:
             origin.answer(Envelope(_REPLY, "", envelope.id))
         elif origin.is_client and self.for_clients is not None:
@@ -230,8 +222,11 @@ class Dispatcher:
         if envelope.id and self.on_numbered is not None and not origin.is_client:
             self.on_numbered(origin, envelope, ticket)
             return
-        self._n_casts += 1
         method = self._methods.get(envelope.to)
+        if method is None or origin.is_client:
+            self._n_casts += 1
+        else:
+            method.counts.casts += 1
         if origin.is_client and self.for_clients is not None:
             self.for_clients.forward(origin, envelope, ticket)
         elif method is None or not self._accepting:
@@ -286,7 +281,6 @@ class Dispatcher:
                     raise
                 arguments = []  # perhaps it is but one of them
             if arguments and not origin.is_client and self._take_run(method, arguments, origin, ticket):
-                self._n_casts += len(arguments)
                 return
         for cast in split_run(envelope):
             self.on_cast(origin, cast, ticket)
@@ -294,6 +288,7 @@ class Dispatcher:
     def _take_run(self, method: Method, arguments: list[Any], origin: Origin, ticket: Ticket) -> bool:
         """Hand over what is in a run. False: there is no room for all of it, and nothing was done."""
         if method.inline:
+            method.counts.casts += len(arguments)
             begun = run_inline(
                 method.function,
                 arguments,
@@ -324,6 +319,7 @@ class Dispatcher:
         assert method.workers is not None
         if not method.workers.put_run(Run(messages, map(function, messages), job, spent)):
             return False
+        method.counts.casts += len(arguments)
         ticket.held += 1
         self._unfinished += 1
         return True
@@ -337,7 +333,7 @@ class Dispatcher:
         inline = method.inline
         if not inline and method.workers is not None and method.workers.full:
             return Outcome.FULL
-        self._n_casts += 1
+        method.counts.casts += 1
         if inline:
             self._cast_inline(method, origin, envelope)
         elif method.has_streams:
@@ -420,9 +416,16 @@ class Dispatcher:
         return self._unfinished
 
     def stats(self) -> DispatchStats:
+        running = collections.Counter(job.method.service for job in self._calls.values())
+        services = self._services.values()
         return DispatchStats(
-            calls=self._n_calls,
-            casts=self._n_casts,
+            services={
+                it.name: dataclasses.replace(it.counts, queued=self._workers[it.name].queued, running=running[it])
+                for it in services
+                if not it.system
+            },
+            calls=self._n_calls + sum(service.counts.calls for service in services),
+            casts=self._n_casts + sum(service.counts.casts for service in services),
             failed=self.results.failed,
             expired=self._n_expired,
             cancelled=self._n_cancelled,
@@ -459,7 +462,7 @@ class Dispatcher:
         try:
             body = method.fresh_context().run(self._runner.run_inline, method, origin.peer, envelope, scope, "call.in")
         except BaseException as error:
-            self._answer_error(origin, envelope.id, method.failure(error))
+            self._answer_error(origin, envelope.id, method.failure(error), envelope.to)
             if from_signal(error):
                 raise
             return
@@ -509,6 +512,7 @@ class Dispatcher:
         if self.observer is not None:
             job.report_unbegun(self.observer, self._overloaded(job.method))
         self._n_overloaded += 1
+        job.method.counts.overloaded += 1
         if job.is_call:
             del self._calls[job.origin.peer, job.envelope.id]
             self._answer_error(job.origin, job.envelope.id, self._overloaded(job.method))
@@ -556,6 +560,7 @@ class Dispatcher:
             # Of those that wait in a long queue the first is always nearly too late: what is begun must come in time.
             if left_s <= 0 or (left_s < _BEGIN_S and method.workers is not None and method.workers.queued > _LONG):
                 self._n_expired += 1
+                job.method.counts.expired += 1
                 if job.receipt is not None:
                     job.receipt.handled()
                 if self.observer is not None:
@@ -596,6 +601,7 @@ class Dispatcher:
                     job.origin.answer(Envelope(_REPLY, "", job.envelope.id, 0, None, body))
         elif expired:
             self._n_expired += 1
+            job.method.counts.expired += 1
             late = DeadlineExceeded(
                 f"{job.envelope.to} did not end before the caller's deadline", hint="give it more time"
             )
@@ -603,12 +609,13 @@ class Dispatcher:
                 self._answer_error(job.origin, job.envelope.id, late)
         elif isinstance(error, asyncio.CancelledError):
             self._n_cancelled += 1
+            job.method.counts.cancelled += 1
             if is_call:
                 self._answer_error(
                     job.origin, job.envelope.id, Cancelled(f"{job.envelope.to} was cancelled on {self._node_name}")
                 )
         elif is_call:
-            self._answer_error(job.origin, job.envelope.id, job.method.failure(error))
+            self._answer_error(job.origin, job.envelope.id, job.method.failure(error), job.envelope.to)
         else:
             self.results.report_failed_cast(job.envelope.to, error)
 
@@ -632,6 +639,7 @@ class Dispatcher:
             return  # once is enough: a second time would hit the handler in its cleanup
         job.cancelled = True
         self._n_cancelled += 1
+        job.method.counts.cancelled += 1
         if job.sender is not None:  # which finds a generator that does not wait, too
             job.sender.fail(Cancelled(f"{job.envelope.to} was given up by its caller"))
         if job.incoming is not None:
@@ -641,8 +649,8 @@ class Dispatcher:
 
     # -- answers
 
-    def _answer_error(self, origin: Origin, call_id: int, error: BaseException) -> None:
-        origin.answer(Envelope(Kind.ERROR, "", call_id, 0, None, self.results.error_body(error)))
+    def _answer_error(self, origin: Origin, call_id: int, error: BaseException, target: str = "") -> None:
+        origin.answer(Envelope(Kind.ERROR, "", call_id, 0, None, self.results.error_body(error, target)))
 
     def _no_method(self, target: str) -> Error:
         self._n_not_found += 1

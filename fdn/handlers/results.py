@@ -1,9 +1,11 @@
 """What becomes of what a handler returned or raised: the body of an answer, or a line in the log."""
 
 import asyncio
+from collections.abc import Mapping
 from typing import Any
 
 from fdn.errors import BadRequest, Error, Overloaded, to_wire
+from fdn.handlers.services import Method
 from fdn.messages.payloads import encode
 from fdn.messages.reporting import FailureLog
 
@@ -16,12 +18,16 @@ class Results:
     Args:
         node: Our own node id, which errors name.
         body_bytes_max: A result that is larger cannot be sent.
+        methods: The served methods by target, whose services' failures are counted.
 
     Attributes:
         failed: Handlers that raised something that is not an `fdn.Error`, and casts that failed.
     """
 
-    def __init__(self, node: str, body_bytes_max: int, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(
+        self, node: str, body_bytes_max: int, loop: asyncio.AbstractEventLoop, methods: Mapping[str, Method]
+    ) -> None:
+        self._methods = methods
         self.failed = 0
         self._node = node
         self._body_bytes_max = body_bytes_max
@@ -41,10 +47,10 @@ class Results:
             )
         return body
 
-    def error_body(self, error: BaseException) -> Any:
-        """The body of an ERROR."""
+    def error_body(self, error: BaseException, target: str = "") -> Any:
+        """The body of an ERROR. `target` names the method that raised it."""
         if not isinstance(error, Error):
-            self.failed += 1
+            self._count(target)
         try:
             return encode(to_wire(error, node=self._node))
         except Exception as broken:  # a user's own error class; the caller must be answered all the same
@@ -53,5 +59,10 @@ class Results:
     def report_failed_cast(self, target: str, error: BaseException) -> None:
         """Nobody waits for a cast, so the log is where its failure shows."""
         if not isinstance(error, Overloaded):
-            self.failed += 1
+            self._count(target)
         self._log.report(target, error)
+
+    def _count(self, target: str) -> None:
+        self.failed += 1
+        if target in self._methods:
+            self._methods[target].counts.failed += 1

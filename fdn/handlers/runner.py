@@ -179,7 +179,7 @@ class Runner:
         except BaseException as error:
             if not sender.items or job.cancelled or ends_task(error):
                 raise
-            await sender.end(self._results.error_body(may_have_run(error)))  # behind the items, which are good
+            await sender.end(self._results.error_body(may_have_run(error), job.envelope.to))  # behind the good items
             job.cancelled = True  # the caller has its answer, so only the observer still sees the error
             raise
         await sender.end()

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from fdn.context import scope_var
 from fdn.errors import ConfigError, raised_by_handler
 from fdn.handlers.callees import callees_var
+from fdn.handlers.stats import ServiceCounts
 from fdn.handlers.workers import Workers
 from fdn.messages.offers import Offer
 from fdn.messages.payloads import Signature, decoder_of, signature_of
@@ -83,6 +84,7 @@ class Method:
     """
 
     __slots__ = (
+        "counts",
         "decode_run",
         "fast_decode",
         "fresh_context",
@@ -130,6 +132,7 @@ class Method:
         if self.fast_decode is not None and single is not None:
             self.decode_run = decoder_of(list[single.type]).decode  # type: ignore[name-defined]  # known at run time only
         self.service = service
+        self.counts: ServiceCounts = service.counts
         self.fresh_context = service.fresh_context
         self.has_streams = self.is_stream or takes_stream
         self.relay = relay
@@ -177,6 +180,7 @@ class Service:
     ) -> None:
         self.name = name if system else valid_name(name)
         self.system = system
+        self.counts = ServiceCounts()
         self.yields = yields
         self.retries = valid_retries(retries, target)
         self.version = version

@@ -3,6 +3,7 @@ from pathlib import Path
 
 import pytest
 
+import fdn.sync
 from fdn.cli.root import run
 from fdn.errors import DeadlineExceeded, RemoteError, Unreachable
 from tests.unit.fdn.cli.fakes import FakeCluster
@@ -144,3 +145,15 @@ def test_errors_have_their_status_and_traceback(serving: FakeCluster, capsys: py
     assert run(["service", "call", "late"]) == 5
     assert run(["service", "call", "nobody.knows"]) == 4
     assert run(["service", "call"]) == 2
+
+
+def test_stats_of_a_name_count_each_call_of_that_service_once(capsys):
+    app = fdn.App()
+    for name in ("one", "two"):
+        app.service(name)(lambda: None)
+    with fdn.sync.Node(app) as node:
+        for name in ("one", "two", "two"):
+            assert run(["call", name, "-j", node.endpoint]) == 0
+        capsys.readouterr()
+        assert run(["service", "stats", "two", "--json", "-j", node.endpoint]) == 0
+    assert [row["calls"] for row in json.loads(capsys.readouterr().out)] == [2]

@@ -1,0 +1,36 @@
+"""Counters of handled messages, for a node and for each of its services."""
+
+import dataclasses
+
+__all__ = ("DispatchStats", "ServiceCounts")
+
+
+@dataclasses.dataclass(slots=True)
+class ServiceCounts:
+    """Counters of one service since this node began to serve it."""
+
+    calls: int = 0
+    casts: int = 0
+    failed: int = 0  # failed casts, and calls whose handler raised something that is not an `fdn.Error`
+    expired: int = 0  # dropped or cancelled at their deadline
+    cancelled: int = 0  # by the caller, or because the caller's node is gone
+    overloaded: int = 0  # refused or dropped at a full mailbox
+    queued: int = 0  # waiting in the mailbox
+    running: int = 0  # calls accepted and not answered yet
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class DispatchStats:
+    """Counters since the start."""
+
+    calls: int  # CALLs that came in
+    casts: int
+    failed: int  # handlers that raised something that is not an `fdn.Error`
+    expired: int  # dropped at dispatch, or cancelled, because the deadline had passed
+    cancelled: int  # by the caller, or because the caller's node is gone
+    overloaded: int  # refused (calls) or dropped (casts) at a full mailbox
+    not_found: int
+    queued: int  # waiting in mailboxes now
+    running: int  # calls taken in and not answered yet
+    overruns: int  # items of request streams past what was granted
+    services: dict[str, ServiceCounts] = dataclasses.field(default_factory=dict, hash=False)  # by service name
