@@ -131,6 +131,7 @@ class RollbackGuard:
         message = msgspec.msgpack.decode(body, type=_Exchange)
         self._sample()
         self._merge(message.reached)
+        self._save_soon()
         if message.wants_answer:
             self._tell(sender, wants_answer=False)
         if message.is_rolled_back and self._group.known_leader == self._me:
@@ -217,7 +218,8 @@ class RollbackGuard:
         intact = {node for node in others if not self._answers[node].is_rolled_back}
         if all(2 * len(intact.intersection(half)) > len(half) for half in configuration.halves):
             return ()
-        ends = {self._me: self._group.last_entry, **{node: self._answers[node].last_entry for node in others}}
+        ends: dict[str, tuple[int, int]] = {node: self._answers[node].last_entry for node in others}
+        ends[self._me] = self._group.last_entry
         return tuple(node for node, end in ends.items() if end == max(ends.values()))
 
     def _admit(self) -> None:

@@ -149,6 +149,13 @@ class ControlLinks:
         self.release(node, goodbye)
         self._sessions.drop_peer(node)
 
+    def moved(self, node: str, endpoints: Mapping[str, str]) -> None:
+        """Drop the links and sessions of a node's former address. Its new sessions stay: they carry its join."""
+        self.release(node, "")
+        for session in self._sessions.open_sessions():
+            if session.peer == node and session.hello.identity.endpoints != endpoints:
+                self._sessions.give_up(session, "this node id is in use at another address")
+
     def release(self, node: str, goodbye: str) -> None:
         """Drop the links to this node, which may still have links to us."""
         self._wanted.pop(node, None)

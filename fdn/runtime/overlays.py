@@ -203,7 +203,7 @@ class Overlays:
         if after is not None and after.status in (Status.ALIVE, Status.SUSPECT):
             self.members[peer] = after
             if before is not None and before.endpoints != after.endpoints:
-                self._links.disconnect(peer)  # its former life's connections mean nothing any more
+                self._links.moved(peer, after.endpoints)
         elif self.members.pop(peer, None) is not None:
             self._links.disconnect(peer)
         self._driven.feed_now(change)

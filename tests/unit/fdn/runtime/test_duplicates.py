@@ -50,10 +50,10 @@ async def test_a_clone_that_cannot_reach_the_original_is_refused_too(tmp_path):
             await clone_of_n2(cluster, tmp_path, ["n1", "clone"]).start()
 
 
-@pytest.mark.parametrize("preset", ["local", "lan", "wan"])
+@pytest.mark.parametrize("settings", [{}, {"preset": "wan"}, {"topology": "hyparview"}], ids=str)
 @virtual
-async def test_a_node_moves_away_from_a_silent_host_and_one_process_stops_when_that_returns(tmp_path, preset):
-    async with Cluster(3, preset=preset) as cluster:
+async def test_a_node_moves_away_from_a_silent_host_and_one_process_stops_when_that_returns(tmp_path, settings):
+    async with Cluster(3, **settings) as cluster:
         original = cluster["n2"]
         cluster.partition([original])
         cluster.network.cut(ORIGINAL, CLONE)
