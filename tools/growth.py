@@ -1,14 +1,14 @@
 """`bench growth`: whether the cost of one operation stays the same among 10, 100 and 1,000 names.
 
 Two nodes run in this process and talk over loopback. The cost is the processor time of all threads of both nodes, up to
-the moment at which the second node knows the result. Sizes take turns, and the median of the rounds counts.
+the moment at which the second node knows the result. Sizes take turns, and the cheapest round counts,
+because other work on the machine only adds time.
 """
 
 import asyncio
 import contextlib
 import gc
 import json
-import statistics
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
@@ -27,10 +27,7 @@ def measure(rounds: int, sizes: Sequence[int] = _SIZES) -> dict[str, Any]:
     """The result of `summarise` for every operation."""
     asyncio.run(_round(sizes[0]))  # imports and caches would flatter the ratios
     runs = [[asyncio.run(_round(size)) for size in sizes] for _ in range(rounds)]
-    costs = {
-        name: [statistics.median(run[place][name] for run in runs) for place in range(len(sizes))]
-        for name in runs[0][0]
-    }
+    costs = {name: [min(run[place][name] for run in runs) for place in range(len(sizes))] for name in runs[0][0]}
     return summarise(sizes, costs)
 
 

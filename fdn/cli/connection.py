@@ -27,6 +27,7 @@ def connected(invocation: Invocation, *, reconnect: bool = False) -> Iterator["C
         Unreachable: None does. Names every target, and why.
         ConfigError: Those that do belong to another cluster.
     """
+    from fdn.client.connection import ATTEMPT_S_MAX
     from fdn.sync import Client
 
     settings = invocation.load().settings
@@ -36,6 +37,8 @@ def connected(invocation: Invocation, *, reconnect: bool = False) -> Iterator["C
     for index, target in enumerate(targets):
         # One that is silent must leave time for those behind it.
         share_s = (give_up_at - time.monotonic()) / (len(targets) - index)
+        if index < len(targets) - 1:
+            share_s = min(share_s, ATTEMPT_S_MAX)
         client = Client(
             target,
             cluster=settings.cluster,

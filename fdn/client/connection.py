@@ -26,11 +26,24 @@ from fdn.client.parts import FEATURE
 from fdn.client.signals import Signal
 from fdn.errors import ConfigError, Denied, Error, Unreachable, VersionMismatch
 
-__all__ = ("CHANNELS", "Connection", "Dial", "Hang", "Link", "Owner", "Phase", "Sweep", "Tell", "advertised")
+__all__ = (
+    "ATTEMPT_S_MAX",
+    "CHANNELS",
+    "Connection",
+    "Dial",
+    "Hang",
+    "Link",
+    "Owner",
+    "Phase",
+    "Sweep",
+    "Tell",
+    "advertised",
+)
 
 CHANNELS: Final = ("coordination", "data", "events")
 _VERSIONS: Final = (1, 1)
 _ATTEMPT_S_LEAST: Final = 0.5
+ATTEMPT_S_MAX: Final = 30.0  # even without a time limit, a silent address yields to the next one
 _ADDRESS_S_LEAST: Final = 0.25
 _FAREWELL: Final = batch([envelope(Kind.BYE, "", 0, 0, None, encode({"reason": "closed"}))])
 _GOODBYE_S: Final = 0.25  # between a BYE and the end of what is under way
@@ -348,6 +361,8 @@ class Connection:
         # One that is silent must leave time for those behind it.
         least_s = min(self.timeout_s, _ATTEMPT_S_LEAST)
         self._attempt_s = max(self.timeout_s / max(1, len(self._untried)), least_s)
+        if len(self._untried) > 1:
+            self._attempt_s = min(self._attempt_s, ATTEMPT_S_MAX)
         self._try_next(now)
 
     def _try_next(self, now: float) -> None:

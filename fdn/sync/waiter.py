@@ -78,7 +78,7 @@ class Waiter:
 
     def _sleep(self, poll: "select.poll") -> None:
         left_ms = None if self.until == FOREVER else max(0.0, self.until - time.monotonic()) * 1000 + 1
-        poll.poll(left_ms)
+        poll.poll(left_ms and min(left_ms, 2**31 - 1))  # poll() takes a C int
         try:
             os.read(self._reads, 4096)
         except BlockingIOError:

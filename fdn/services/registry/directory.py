@@ -72,7 +72,7 @@ class RegistryDirectory:
         member = self._view.members[node]
         self._unpublished.setdefault(node, {})[service] = offer
         self._forget_ways_to(member)
-        return self._spread(self.index.put_one(node, service, offer and instance_of(member, offer)))
+        return self._spread(self.index.put_one(node, service, instance_of(member, offer) if offer else None))
 
     def forget_unpublished(self, node: str) -> None:
         """Have the next view replace all that `put_unpublished` applied, even if the record has not changed."""
