@@ -217,7 +217,7 @@ class Assembly:
             agreed,
             credit,
             features=(*DATA_FEATURES, HANDLED),
-            probe=self._sharing.probe,
+            probe=self._sharing.checked_probe,
             sees=self._sharing.sees,
             bulk=settings.data.bulk_window_bytes,
             vouch=vouch,

@@ -63,7 +63,7 @@ class Greeter:
         credit: tuple[int, int] = (0, 0),
         object_to: Callable[[Hello], Refused | None] | None = None,
         features: tuple[str, ...] = (),
-        probe: str = "",
+        probe: Callable[[], str] = lambda: "",
         sees: Callable[[str], bool] = lambda probe: False,
         bulk: int = 0,
         vouch: Vouch | None = None,
@@ -98,7 +98,7 @@ class Greeter:
             fingerprint=self.fingerprint,
             features=self._features,
             lane=lane,
-            probe=self._probe,
+            probe=self._probe(),
         )
 
     def answer(self, hello: Hello, channel: Channel, key: bytes | None = None) -> Welcome | Refused:

@@ -59,6 +59,15 @@ class Sharing:
     def probe(self) -> str:
         return "" if self._probe is None else self._probe.name
 
+    def checked_probe(self) -> str:
+        """Return `probe` for a handshake, after restoring its file if that was removed."""
+        if self._probe is not None and self._probe.restore():
+            _log.warning(
+                "another program removed this node's files in /dev/shm, so existing shared arrays travel as copies; "
+                "systemd does that at logout (RemoveIPC), unless the user is a system user or has lingering enabled"
+            )
+        return self.probe
+
     def start(self) -> None:
         """Remove what killed processes have left behind, now and from time to time."""
         if self.probe:
@@ -157,6 +166,7 @@ class Sharing:
 
     def _begin_sweep(self) -> None:
         self._sweep = self._loop.call_later(self._settings.sweep_interval_s, self._begin_sweep)
+        self.checked_probe()
         self._pool.tidy()
         self._sweeping = offload(self._pool.sweep)
 

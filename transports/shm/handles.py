@@ -71,7 +71,7 @@ def as_handles(attachments: Sequence[Any]) -> tuple[list[Any], list[int]]:
     places: list[int] = []
     for place, part in enumerate(attachments):
         segment = segment_of(part)
-        if segment is not None:
+        if segment is not None and not segment.is_lost:  # logind's RemoveIPC unlinks files that are in use
             parts.append(Handle(segment, _offset(segment, part), len(part)))
             places.append(place)
         else:

@@ -32,14 +32,14 @@ def new_name() -> str:
     return f"{_PREFIX}{os.urandom(16).hex()}"
 
 
-def create(folder: str) -> tuple[int, str]:
-    """A new empty file, mode 0600, locked as used by this process: its descriptor and name.
+def create(folder: str, wanted: str = "") -> tuple[int, str]:
+    """A new empty file, mode 0600, locked as used by this process: its descriptor and name, which is `wanted` if given.
 
     Raises:
         OSError: There is no such folder, or it cannot be written.
     """
     for _ in range(_TRIES):
-        name = new_name()
+        name = wanted or new_name()
         path = os.path.join(folder, name)
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
         try:

@@ -4,6 +4,7 @@ A host's name would not: containers share one and not their memory, or the other
 is told only to the peer in question.
 """
 
+import contextlib
 import os
 
 from fdn.transports.shm.names import FOLDER, create, is_name, open_shared, remove_unused
@@ -27,6 +28,15 @@ class Probe:
             self._fd, self.name = create(folder)
         except OSError:
             pass  # none: then nothing is shared
+
+    def restore(self) -> bool:
+        """Create the file again if another program has removed it. Return whether it was restored."""
+        if self._fd >= 0 and not os.fstat(self._fd).st_nlink:
+            with contextlib.suppress(OSError):  # until a later call succeeds, new connections use frames
+                removed, self._fd = self._fd, create(self._folder, self.name)[0]
+                os.close(removed)
+                return True
+        return False
 
     def close(self) -> None:
         """Remove it. Idempotent; in a forked child, only the descriptor is closed."""

@@ -17,6 +17,7 @@ from fdn.settings import SharedSettings
 from fdn.transports.errors import SegmentUnavailable
 from fdn.transports.parcel import EXT_BUFFER
 from fdn.transports.shm.names import FOLDER, is_name
+from fdn.transports.shm.probe import Probe
 from fdn.transports.shm.segment import segment_of
 from fdn.transports.wire.batch import encode_batch
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
@@ -276,3 +277,22 @@ async def test_impossible_arrays_are_refused(shape: Any, dtype: Any):
         assert one.shared_array((0, 5)).shape == (0, 5)
         assert one.shared_array(()).shape == ()
         assert len(one.shared_buffer(0)) == 0
+
+
+@virtual
+async def test_arrays_arrive_after_a_logout_has_removed_their_files(caplog, monkeypatch):
+    probes = []
+    monkeypatch.setattr("fdn.runtime.sharing.Probe", lambda: probes.append(Probe()) or probes[-1])
+    async with World() as world:
+        (_, two), _ = await cluster(world)
+        old = two.shared_array((1000, 1000), "int32")
+        old[:] = 1
+        for name in (segment_of(old).name, probes[1].name):
+            os.unlink(os.path.join(FOLDER, name))
+        assert await two.call("sink.total", old) == 1_000_000
+        assert await two.call("sink.total", old[:20]) == 20_000
+        assert (await shared(two)).passed == 0
+        del old
+        await two.call("sink.total", two.shared_array((1000, 1000), "int32"))
+        assert (await shared(two)).passed == 1
+        assert caplog.text.count("RemoveIPC") == 1
