@@ -84,7 +84,8 @@ class Catalog:
         self._seen: dict[str, tuple[Instance, ...]] = {}
         self._made: dict[str, dict[str, tuple[Instance, Entry | None]]] = {}  # service -> node -> from what, and what
         self._entries: dict[str, tuple[Entry, ...]] = {}
-        self._indexes: dict[str, int] = {}
+        self._spellings: dict[str, set[str]] = {}  # by name in lower case
+        self._indexes: dict[str, int] = {}  # by name in lower case
         self._index = first
         self._names_index = self._gone_index = first
 
@@ -114,8 +115,8 @@ class Catalog:
         return self._entries
 
     def entries(self, service: str) -> tuple[Entry, ...]:
-        """Those of one service, by node id."""
-        return self._entries.get(service, ())
+        """The entries of one service, by node id. DNS and Consul ignore the letter case of its name."""
+        return sum((self._entries[name] for name in sorted(self._spellings.get(service.lower(), ()))), ())
 
     @property
     def index(self) -> int:
@@ -129,7 +130,7 @@ class Catalog:
 
     def index_of(self, service: str) -> int:
         """Of one service, there or not."""
-        return self._indexes.get(service, self._gone_index)
+        return self._indexes.get(service.lower(), self._gone_index)
 
     def _put(self, service: str, entries: tuple[Entry, ...]) -> None:
         former = self._entries.get(service, ())
@@ -138,8 +139,15 @@ class Catalog:
         self._index += 1
         if not (former and entries) or {entry.tags for entry in former} != {entry.tags for entry in entries}:
             self._names_index = self._index
+        folded = service.lower()
+        self._indexes[folded] = self._index
+        spellings = self._spellings.setdefault(folded, set())
         if entries:
-            self._entries[service], self._indexes[service] = entries, self._index
+            self._entries[service] = entries
+            spellings.add(service)
         else:
-            del self._entries[service], self._indexes[service]
+            del self._entries[service]
+            spellings.remove(service)
+        if not spellings:
+            del self._spellings[folded], self._indexes[folded]
             self._gone_index = self._index

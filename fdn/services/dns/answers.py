@@ -15,7 +15,7 @@ By UDP as many records come as fit; if there are more, the answer is marked as c
 
 import ipaddress
 import random
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import dns.exception
@@ -35,7 +35,7 @@ import dns.rrset
 from fdn.services.catalog import Catalog, Entry
 from fdn.services.registry.instance import Health
 
-__all__ = ("UDP_BYTES_MAX", "DnsZone", "Unintelligible")
+__all__ = ("UDP_BYTES_MAX", "DnsZone", "Unintelligible", "UnresolvedHosts")
 
 UDP_BYTES_MAX: Final = 1232  # fits every path without fragments, as resolvers have agreed on
 _UDP_BYTES_LEAST: Final = 512
@@ -46,11 +46,20 @@ _TTL_S: Final = 1
 _ZONE: Final = dns.name.from_text("fdn.")
 _ADDRESSES: Final = {4: dns.rdatatype.A, 6: dns.rdatatype.AAAA}
 _Address = ipaddress.IPv4Address | ipaddress.IPv6Address
+_Resolved = Mapping[str, Sequence[str]] | None
 _Records = tuple[dns.rdatatype.RdataType, Iterable[dns.rdata.Rdata]]
 
 
 class Unintelligible(Exception):
     """This is no question."""
+
+
+class UnresolvedHosts(Exception):
+    """The answer is a CNAME and needs the addresses of one of `hosts`: a forwarder does not follow it."""
+
+    def __init__(self, hosts: Sequence[str]) -> None:
+        super().__init__(hosts)
+        self.hosts = hosts
 
 
 class DnsZone:
@@ -64,15 +73,20 @@ class DnsZone:
     def __init__(self, catalog: Catalog, rng: random.Random) -> None:
         self._catalog = catalog
         self._rng = rng
-        self._names: dict[str, str] = {}  # as they are asked for -> as they are
         self._parts: frozenset[str] = frozenset()  # of which at least one name is the end
         self._known_at = -1
 
-    def answer(self, question: bytes, *, udp: bool) -> bytes:
+    def answer(self, question: bytes, *, udp: bool, resolved: _Resolved = None) -> bytes:
         """The answer to what came by UDP, where a large one is cut and marked, or by TCP.
+
+        Args:
+            question: The query in wire format.
+            udp: Whether the query came by UDP.
+            resolved: IP addresses by host name, or None before any lookup.
 
         Raises:
             Unintelligible: It is no question, so it gets no answer.
+            UnresolvedHosts: Call again with `resolved`.
         """
         try:
             query = dns.message.from_wire(question)
@@ -82,10 +96,10 @@ class DnsZone:
             raise Unintelligible("an answer")
         response = dns.message.make_response(query, our_payload=UDP_BYTES_MAX)
         size = min(max(query.payload, _UDP_BYTES_LEAST), UDP_BYTES_MAX) if udp else _TCP_BYTES_MAX
-        response.set_rcode(self._fill(response, size))
+        response.set_rcode(self._fill(response, size, resolved))
         return response.to_wire(max_size=size, prefer_truncation=True)
 
-    def _fill(self, response: dns.message.Message, size: int) -> dns.rcode.Rcode:
+    def _fill(self, response: dns.message.Message, size: int, resolved: _Resolved) -> dns.rcode.Rcode:
         if response.opcode() != dns.opcode.QUERY:
             return dns.rcode.NOTIMP
         if len(response.question) != 1:
@@ -96,7 +110,7 @@ class DnsZone:
         self._learn_names()
         response.flags |= dns.flags.AA
         labels = [label.decode("latin-1").lower() for label in asked.name.relativize(_ZONE).labels]
-        found = self._records(labels, asked.rdtype)
+        found = self._records(labels, asked.rdtype, resolved)
         if found is None:
             response.authority.append(dns.rrset.from_rdata(_ZONE, _TTL_S, self._soa()))
             return dns.rcode.NOERROR if self._exists(labels) else dns.rcode.NXDOMAIN
@@ -107,9 +121,11 @@ class DnsZone:
         response.answer.append(dns.rrset.from_rdata_list(asked.name, _TTL_S, fitting))
         if kind == dns.rdatatype.SRV:
             response.additional.extend(_glue(fitting))
+        elif kind == dns.rdatatype.CNAME:
+            response.answer.extend(_followed(fitting[0].to_text(), asked.rdtype, resolved or {}))
         return dns.rcode.NOERROR
 
-    def _records(self, labels: Sequence[str], kind: dns.rdatatype.RdataType) -> _Records | None:
+    def _records(self, labels: Sequence[str], kind: dns.rdatatype.RdataType, resolved: _Resolved) -> _Records | None:
         """The records that a name has of one kind, if any, the best first; each is made when it is its turn."""
         match [*labels]:
             case [] if kind == dns.rdatatype.SOA:
@@ -124,12 +140,12 @@ class DnsZone:
                 entries = self._entries(name)
                 if kind == dns.rdatatype.SRV:
                     return (kind, map(_srv, entries)) if entries else None
-                return _hosts(entries, kind) if kind in _ADDRESSES.values() else None
+                return _hosts(entries, kind, resolved) if kind in _ADDRESSES.values() else None
         return None
 
     def _entries(self, name: Sequence[str]) -> list[Entry]:
         """Those of a service that take work, the best first, and equals in any order."""
-        service = self._names.get(_service(name), "")
+        service = _service(name)
         known = [entry for entry in self._catalog.entries(service) if entry.health is not Health.CRITICAL]
         chosen = self._rng.sample(known, min(len(known), _RECORDS_MAX))
         return sorted(chosen, key=lambda entry: entry.health is not Health.PASSING)
@@ -139,9 +155,8 @@ class DnsZone:
         if self._catalog.names_index == self._known_at:
             return
         self._known_at = self._catalog.names_index
-        self._names = {name.lower(): name for name in self._catalog.services()}
         parts = {""}
-        for name in self._names:
+        for name in map(str.lower, self._catalog.services()):
             while name not in parts:
                 parts.add(name)
                 name = name.partition(".")[2]
@@ -182,15 +197,29 @@ def _fitting(records: Iterable[dns.rdata.Rdata], room: int) -> tuple[list[dns.rd
     return fitting, False
 
 
-def _hosts(entries: Sequence[Entry], kind: dns.rdatatype.RdataType) -> _Records | None:
+def _hosts(entries: Sequence[Entry], kind: dns.rdatatype.RdataType, resolved: _Resolved) -> _Records | None:
     """The addresses of the best; a name instead if none of them has an address at all."""
     best = [entry for entry in entries if entry.health is entries[0].health]
     addresses = [address for address in (_parsed(entry.host) for entry in best) if address is not None]
     if best and not addresses:
-        name = _absolute(best[0].host)
+        hosts = [*dict.fromkeys(entry.host for entry in best)]
+        if resolved is None:
+            raise UnresolvedHosts(hosts)
+        name = _absolute(next((host for host in hosts if host in resolved), hosts[0]))
         return dns.rdatatype.CNAME, [dns.rdata.from_text(dns.rdataclass.IN, dns.rdatatype.CNAME, name)]
     fitting = dict.fromkeys(address for address in addresses if _ADDRESSES[address.version] == kind)
     return (kind, map(_host, fitting)) if fitting else None
+
+
+def _followed(
+    target: str, kind: dns.rdatatype.RdataType, resolved: Mapping[str, Sequence[str]]
+) -> list[dns.rrset.RRset]:
+    """The address records of a CNAME's target."""
+    found = (
+        _parsed(text.partition("%")[0]) for host in resolved if _absolute(host) == target for text in resolved[host]
+    )
+    records = [_host(address) for address in found if address is not None and _ADDRESSES[address.version] == kind]
+    return [dns.rrset.from_rdata_list(target, _TTL_S, records)] if records else []
 
 
 def _host(address: _Address) -> dns.rdata.Rdata:

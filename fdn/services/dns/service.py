@@ -1,15 +1,16 @@
-"""DnsZone DNS on one address, by UDP and TCP. What cannot be understood is counted and dropped."""
+"""Answers DNS on one address, by UDP and TCP. What cannot be understood is counted and dropped."""
 
 import asyncio
 import contextlib
 import dataclasses
 import logging
 import struct
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from fdn.errors import Conflict
 from fdn.services.catalog import Catalog
-from fdn.services.dns.answers import DnsZone, Unintelligible
+from fdn.services.dns.answers import DnsZone, Unintelligible, UnresolvedHosts
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.resolver import addresses_of
 
@@ -17,6 +18,9 @@ __all__ = ("DnsService",)
 
 _log = logging.getLogger(__name__)
 _CONNECTIONS_MAX: Final = 128
+_LOOKUPS_MAX: Final = 1024  # UDP questions that wait for the system resolver
+_LOOKUP_S: Final = 3.0  # below the 5 s that a stub resolver waits
+_HOSTS_TRIED_MAX: Final = 4
 _IDLE_S: Final = 10.0
 _ATTEMPTS: Final = 16  # to find a port that is free for both, where any will do
 _LENGTH: Final = struct.Struct("!H")
@@ -33,7 +37,7 @@ class DnsService(asyncio.DatagramProtocol):
     Attributes:
         address: Where it listens, as HOST:PORT.
         answered: Questions that got an answer, if only that there is none.
-        dropped: What was no question, and connections past the limit.
+        dropped: What was no question, and connections or lookups past their limits.
     """
 
     def __init__(self, catalog: Catalog, answers: DnsZone, loop: asyncio.AbstractEventLoop) -> None:
@@ -43,6 +47,7 @@ class DnsService(asyncio.DatagramProtocol):
         self._datagrams: asyncio.DatagramTransport | None = None
         self._server: asyncio.Server | None = None
         self._connections: set[asyncio.Task[None]] = set()
+        self._lookups: set[asyncio.Task[None]] = set()
         self.address = ""
         self.answered = self.dropped = 0
 
@@ -78,9 +83,10 @@ class DnsService(asyncio.DatagramProtocol):
             self._datagrams = None
         if self._server is not None:
             self._server.close()
-            for connection in self._connections:
-                connection.cancel()
-            await asyncio.gather(*self._connections, return_exceptions=True)
+            tasks = self._connections | self._lookups
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
             await self._server.wait_closed()
             self._server = None
 
@@ -88,7 +94,20 @@ class DnsService(asyncio.DatagramProtocol):
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
         """One question."""
-        answer = self._answer(data, udp=True)
+        try:
+            self._send(self._answer(data, udp=True), addr)
+        except UnresolvedHosts as needed:
+            if len(self._lookups) >= _LOOKUPS_MAX:
+                self.dropped += 1
+                return
+            lookup = self._loop.create_task(self._send_resolved(data, needed.hosts, addr))
+            self._lookups.add(lookup)
+            lookup.add_done_callback(self._lookups.discard)
+
+    async def _send_resolved(self, question: bytes, hosts: Sequence[str], addr: tuple[str, int]) -> None:
+        self._send(self._answer(question, udp=True, resolved=await _resolve_one(hosts)), addr)
+
+    def _send(self, answer: bytes, addr: tuple[str, int]) -> None:
         if answer and self._datagrams is not None:
             self._datagrams.sendto(answer, addr)
 
@@ -109,7 +128,11 @@ class DnsService(asyncio.DatagramProtocol):
                 while True:  # several questions may come over one connection, RFC 7766
                     async with asyncio.timeout(_IDLE_S):
                         (size,) = _LENGTH.unpack(await reader.readexactly(_LENGTH.size))
-                        answer = self._answer(await reader.readexactly(size), udp=False)
+                        question = await reader.readexactly(size)
+                        try:
+                            answer = self._answer(question, udp=False)
+                        except UnresolvedHosts as needed:
+                            answer = self._answer(question, udp=False, resolved=await _resolve_one(needed.hosts))
                         if not answer:
                             break
                         writer.write(_LENGTH.pack(len(answer)) + answer)
@@ -118,13 +141,23 @@ class DnsService(asyncio.DatagramProtocol):
             self._connections.discard(task)
             writer.close()
 
-    def _answer(self, question: bytes, *, udp: bool) -> bytes:
+    def _answer(self, question: bytes, *, udp: bool, resolved: Mapping[str, Sequence[str]] | None = None) -> bytes:
         self._catalog.refresh()
         try:
-            answer = self._answers.answer(question, udp=udp)
+            answer = self._answers.answer(question, udp=udp, resolved=resolved)
         except Unintelligible as error:
             self.dropped += 1
             _log.debug("dropped %d bytes that are no question of DNS: %s", len(question), error)
             return b""
         self.answered += 1
         return answer
+
+
+async def _resolve_one(hosts: Sequence[str]) -> dict[str, Sequence[str]]:
+    """The first host that resolves in time, with its addresses."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(_LOOKUP_S):
+            for host in hosts[:_HOSTS_TRIED_MAX]:
+                with contextlib.suppress(OSError):
+                    return {host: await addresses_of(host)}
+    return {}

@@ -83,7 +83,7 @@ class Consul:
             if any(query.get(name, ())):
                 raise Refused(400, f"fdn does not filter by {name}; tag= and passing are understood")
         for datacenter in query.get("dc", ()):
-            if datacenter not in ("", self._datacenter):
+            if datacenter.lower() not in ("", self._datacenter.lower()):
                 raise Refused(500, f"No path to datacenter: this is {self._datacenter}")
 
     # -- what can be asked
@@ -190,11 +190,11 @@ class Consul:
             yield from entries
 
     def _chosen(self, service: str, query: Mapping[str, Sequence[str]]) -> Iterator[Entry]:
-        tags = {*query.get("tag", ())}
+        tags = {tag.lower() for tag in query.get("tag", ())}
         # `?passing`, `?passing=1` and `?passing=true` are all written.
-        only_passing = any(value not in ("0", "false") for value in query.get("passing", ()))
+        only_passing = any(value.lower() not in ("0", "f", "false") for value in query.get("passing", ()))
         for entry in self._catalog.entries(service):
-            if tags <= {*entry.tags} and not (only_passing and entry.health is not Health.PASSING):
+            if tags <= {*map(str.lower, entry.tags)} and not (only_passing and entry.health is not Health.PASSING):
                 yield entry
 
     def _node_of(self, entry: Entry) -> dict[str, Any]:

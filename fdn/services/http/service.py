@@ -51,8 +51,9 @@ _GATHER_S: Final = 0.05  # changes that come together are told together,
 _SHARE: Final = 20  # and so seldom that telling them takes a twentieth of the loop's time at most
 _STATUS: Final = {"bad_request": 400, "denied": 403, "not_found": 404, "conflict": 409, "overloaded": 429}
 _ANSWERS_KEPT: Final = 32  # for several who ask the same
-_DURATION: Final = re.compile(r"([0-9]+(?:\.[0-9]+)?)(ms|s|m|h)?")
-_SECONDS: Final[Mapping[str | None, float]] = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, None: 1.0}
+_SECONDS: Final = {"ns": 1e-9, "us": 1e-6, "\u00b5s": 1e-6, "\u03bcs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3600}
+_DURATION_PART: Final = re.compile(rf"([0-9]+(?:\.[0-9]*)?|\.[0-9]+)({'|'.join(_SECONDS)})")
+_DURATION: Final = re.compile(rf"[-+ ]?(?:{_DURATION_PART.pattern})+")  # a + in a query arrives as a blank
 
 
 class HttpService:
@@ -108,7 +109,9 @@ class HttpService:
         if self._runner.server is None:
             await self._runner.setup()
         try:
-            hosts: Any = await addresses_of(at.host)  # aiohttp passes them to asyncio, which binds each
+            # asyncio binds each host, and skips a family that the kernel lacks. Port 0 would differ between families.
+            wildcards = ("0.0.0.0", "::") if at.port else ("0.0.0.0",)
+            hosts: Any = wildcards if at.host == "*" else await addresses_of(at.host)
             await web.TCPSite(self._runner, hosts, at.port).start()
         except OSError as error:
             for site in self._runner.sites:
@@ -184,7 +187,7 @@ class HttpService:
 
     async def _answer_consul(self, question: Question, path: str, query: "MultiMapping[str]") -> web.Response:
         self._catalog.refresh()
-        known = _whole(query.get("index", "0"))
+        known = _whole(query.get("index") or "0")
         if known and question.index():
             await self._wait(lambda: question.index() != known, _seconds(query.get("wait", "")))
         index = question.index()
@@ -265,9 +268,10 @@ def _whole(written: str) -> int:
 
 
 def _seconds(written: str) -> float:
-    if not written:
-        return _WAIT_S
-    match = _DURATION.fullmatch(written)
-    if match is None:
+    """Read `wait` as Consul does: a Go duration, with the default for zero or less. A bare number is in seconds."""
+    if not written.strip("0123456789.+- "):
+        written = f"{written or 0}s"
+    if not _DURATION.fullmatch(written):
         raise Refused(400, "Invalid wait time")
-    return min(float(match[1]) * _SECONDS[match[2]], _WAIT_MAX_S)
+    seconds = sum(float(number) * _SECONDS[unit] for number, unit in _DURATION_PART.findall(written))
+    return min(seconds, _WAIT_MAX_S) if seconds and not written.startswith("-") else _WAIT_S

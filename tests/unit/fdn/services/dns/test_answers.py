@@ -20,7 +20,7 @@ OTHER = instance(node="n2", endpoint="[fd00::2]:81")
 
 def ask(name: str, kind: str, *instances: Instance, udp: bool = True, **options: Any) -> dns.message.Message:
     query = dns.message.make_query(name, kind, **options)
-    wire = DnsZone(catalog(*instances), random.Random(1)).answer(query.to_wire(), udp=udp)
+    wire = DnsZone(catalog(*instances), random.Random(1)).answer(query.to_wire(), udp=udp, resolved={})
     response = dns.message.from_wire(wire)
     assert query.is_response(response)
     return response

@@ -86,3 +86,35 @@ def test_a_port_that_is_taken_is_named() -> None:
                 await other.open(Endpoint("tcp", "127.0.0.1", port))
 
     run(main)
+
+
+def test_host_names_are_resolved_without_holding_up_other_questions(monkeypatch):
+    async def addresses_of(host):
+        if host == "silent.test":
+            await asyncio.Event().wait()
+        if host == "gone.test":
+            raise OSError(host)
+        return ("10.0.0.7", "fd00::7") if host == "db.test" else (host,)
+
+    async def main():
+        monkeypatch.setattr(service_module, "addresses_of", addresses_of)
+        hosts = {"gone": "web", "db": "web", "silent": "slow"}
+        held = catalog(*(instance(name, node=host, endpoint=f"{host}.test:80") for host, name in hosts.items()))
+        service = DnsService(held, DnsZone(held, random.Random(1)), asyncio.get_running_loop())
+        await service.open(Endpoint("tcp", "127.0.0.1", 0))
+
+        async def ask(name, kind):
+            query = dns.message.make_query(f"{name}.service.fdn", kind)
+            response = await dns.asyncquery.udp(query, "127.0.0.1", port=int(service.address.rpartition(":")[2]))
+            return [record.to_text() for records in response.answer for record in records]
+
+        monkeypatch.setattr(service_module, "_LOOKUP_S", 0)
+        assert await ask("slow", "A") == ["silent.test."]
+        monkeypatch.setattr(service_module, "_LOOKUP_S", 600)
+        waiting = asyncio.create_task(ask("slow", "A"))
+        for kind, address in 3 * [("A", "10.0.0.7"), ("AAAA", "fd00::7")]:
+            assert await ask("web", kind) == ["db.test.", address]
+        await service.close()
+        assert waiting.cancel()
+
+    run(main)

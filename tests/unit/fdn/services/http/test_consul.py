@@ -51,6 +51,7 @@ def test_one_service() -> None:
         ({"passing": [""]}, ["n1"]),
         ({"passing": ["1"]}, ["n1"]),
         ({"passing": ["false"]}, ["n1", "n2", "n3"]),
+        ({"passing": ["False"], "dc": ["Shop"]}, ["n1", "n2", "n3"]),
         ({"tag": ["zone=eu"]}, ["n1"]),
         ({"tag": ["zone=eu", "gpu"]}, []),
         ({"dc": ["shop"], "stale": [""]}, ["n1", "n2", "n3"]),
@@ -107,3 +108,9 @@ def test_what_cannot_be_answered_is_refused_and_not_ignored() -> None:
             ask("/v1/health/service/web", **query)
         assert caught.value.status == status
     assert ask("/v1/kv/a") is None
+
+
+@pytest.mark.parametrize("path", ["health/service", "catalog/service", "health/checks"])
+def test_names_and_tags_match_in_any_letter_case(path):
+    both = instance("Web", labels={"Zone": "eu"}), instance("web", node="n2", labels={"zone": "eu"})
+    assert len(ask(f"/v1/{path}/WEB", *both, tag=["zone=EU"])) == 2
