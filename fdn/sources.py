@@ -34,7 +34,7 @@ _PORT_MAX: Final = 65532
 _SERVICE: Final = re.compile(r"[A-Za-z0-9_.-]{1,128}")
 # What an address may leave out. The group is one within an organisation, RFC 2365.
 _DEFAULTS: Final = {"gossip": ("239.192.74.0", 7399), "consul": ("", 8500), "etcd": ("", 2379)}
-_NAME: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,62}\.?)+")
+_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]*")
 _NAME_CHARACTERS_MAX: Final = 253
 
 
@@ -159,9 +159,9 @@ _FORMS: Final[Mapping[str, _Form]] = {
         {"resolver": _is_address},
     ),
     "srv": _Form(
-        "srv://NAME without a port, as srv://_fdn._tcp.example.org, or srv://NAME?resolver=ADDRESS:53",
+        "srv://NAME without a port, as srv://_fdn._tcp.example.org; also resolver=ADDRESS:53, port=PORT and port=auto",
         lambda it: _is_name(it.host) and not it.port and not it.path,
-        {"resolver": _is_address},
+        {"resolver": _is_address, "port": lambda text: text == "auto" or _is_port(text)},
     ),
     "k8s": _Form(
         "k8s://NAMESPACE?selector=LABELS, as k8s://shop?selector=app=fdn; also port=, of=pods, api= and account=FOLDER",

@@ -4,23 +4,23 @@ Each holds its key by a session that it renews, so that the key vanishes some se
 a minute at most, Consul says), and at once with one that stops. Whoever only looks writes nothing.
 """
 
-import asyncio
 import base64
 import contextlib
-import logging
+import dataclasses
+import re
 from typing import Any, ClassVar, Final
 
 import msgspec
 
 from fdn.addresses import parse_join
 from fdn.discovery.consul_agent import ConsulAgent
+from fdn.discovery.self_registration import SelfRegistration
 from fdn.discovery.strategy import Found, LookFailed, Surroundings
 from fdn.discovery.web import HttpResponse
 from fdn.sources import Source
 
 __all__ = ("ConsulSessions",)
 
-_log = logging.getLogger(__name__)
 _TTL_S: Final = 15  # Consul takes 10 s at least
 _KEEP_S: Final = _TTL_S / 3
 
@@ -28,6 +28,7 @@ _KEEP_S: Final = _TTL_S / 3
 class _Pair(msgspec.Struct, frozen=True, rename="pascal"):
     key: str
     value: str | None = None
+    session: str | None = None
 
 
 class _Session(msgspec.Struct, frozen=True):
@@ -35,7 +36,7 @@ class _Session(msgspec.Struct, frozen=True):
 
 
 class ConsulSessions:
-    """See the module."""
+    """Registers this node under a key prefix, and follows the keys there."""
 
     waits: ClassVar[bool] = True
 
@@ -44,22 +45,20 @@ class ConsulSessions:
         self._prefix = source.path.rstrip("/") + "/"
         self._endpoint = around.endpoint
         self._session = ""
-        self._is_down = False  # written down
-        self._keeping: asyncio.Task[None] | None = None
+        # Consul 1.21.5 refuses keys with colons or brackets. Readers take the address from the value.
+        self._key = self._prefix + re.sub(r"[^A-Za-z0-9.-]", "_", self._endpoint.partition("://")[2])
+        self._registration = SelfRegistration(self._register, _KEEP_S)
 
     async def look(self) -> Found:
         """See `fdn.discovery.strategy.Strategy`."""
-        if self._endpoint and self._keeping is None:
-            await self._write_down()
-            self._keeping = asyncio.create_task(self._keep())
-        return await self._agent.follow(f"/v1/kv/{self._prefix}", {"recurse": ""}, self._understand)
+        path, query = f"/v1/kv/{self._prefix}", {"recurse": ""}
+        if self._endpoint and (fault := await self._registration.start()):
+            return dataclasses.replace(self._understand(await self._agent.ask(path, query=query)), fault=fault)
+        return await self._agent.follow(path, query, self._understand)
 
     async def close(self) -> None:
         """See `fdn.discovery.strategy.Strategy`."""
-        if self._keeping is not None:
-            self._keeping.cancel()
-            await asyncio.gather(self._keeping, return_exceptions=True)
-            self._keeping = None
+        await self._registration.stop()
         if self._session:
             session, self._session = self._session, ""
             with contextlib.suppress(LookFailed):  # it ends by itself
@@ -71,7 +70,7 @@ class ConsulSessions:
     def _understand(self, answer: HttpResponse) -> Found:
         nodes: dict[str, str] = {}
         notes: list[str] = []
-        for pair in [] if answer.status == 404 else self._decoded(answer, list[_Pair]):
+        for pair in self._pairs(answer):
             try:
                 written = base64.b64decode(pair.value or "").decode(errors="replace")
                 nodes[parse_join(written)] = pair.key
@@ -81,29 +80,27 @@ class ConsulSessions:
 
     # -- that we are there
 
-    async def _write_down(self) -> None:
+    async def _register(self) -> None:
+        if self._session:
+            renewed = await self._put(f"/v1/session/renew/{self._session}")
+            if renewed.status == 404:  # it has expired
+                self._session = ""
+            else:
+                self._decoded(renewed, msgspec.Raw)
+                own = _Pair(self._key, base64.b64encode(self._endpoint.encode()).decode(), self._session)
+                if own in self._pairs(await self._agent.ask(f"/v1/kv/{self._key}")):
+                    return
         if not self._session:
             order = {"Name": f"fdn {self._endpoint}", "TTL": f"{_TTL_S}s", "Behavior": "delete", "LockDelay": "0s"}
             answer = await self._put("/v1/session/create", msgspec.json.encode(order))
             self._session = self._decoded(answer, _Session).session
-        key = self._prefix + self._endpoint.partition("://")[2]
-        answer = await self._put(f"/v1/kv/{key}", self._endpoint.encode(), acquire=self._session)
-        # If not, a former life of this node still holds it, with the same address.
-        self._is_down = self._decoded(answer, bool)
-
-    async def _keep(self) -> None:
-        while True:
-            await asyncio.sleep(_KEEP_S)
-            try:
-                renewed = await self._put(f"/v1/session/renew/{self._session}")
-                if renewed.status == 404:  # it ran out while Consul could not be reached
-                    self._session, self._is_down = "", False
-                if not self._is_down:
-                    await self._write_down()
-            except LookFailed as error:
-                _log.debug("the session in Consul is not renewed: %s", error)
+        # The answer is false while the session of a killed predecessor holds the key. The next step tries again.
+        self._decoded(await self._put(f"/v1/kv/{self._key}", self._endpoint.encode(), acquire=self._session), bool)
 
     # -- how
+
+    def _pairs(self, answer: HttpResponse) -> list[_Pair]:
+        return [] if answer.status == 404 else self._decoded(answer, list[_Pair])
 
     async def _put(self, path: str, body: bytes = b"", **query: str) -> HttpResponse:
         return await self._agent.ask(path, query=query, body=body)

@@ -1,15 +1,19 @@
 """`dns://NAME:PORT` and `srv://NAME`: the nodes that a name stands for, looked up again and again.
 
-Both families of addresses are asked for, always. Many resolvers fail on AAAA alone, so one of them is enough; who may
-be behind the other is not missed then. A name that does not exist is an answer, nobody; a resolver that fails is none.
+Every look asks for both address families, and one answer is enough: some servers fail or deny AAAA alone (RFC 4074).
+A name that does not exist is an empty result. A failing resolver is an error.
 """
 
 import asyncio
-from collections.abc import Iterable
+import contextlib
+import dataclasses
+import io
+from pathlib import Path
 from typing import Any, ClassVar, Final
 
 import dns.asyncresolver
 import dns.exception
+import dns.inet
 import dns.resolver
 
 from fdn.discovery.strategy import Found, LookFailed, Surroundings
@@ -20,6 +24,7 @@ __all__ = ("Addresses", "Services")
 
 _TIMEOUT_S: Final = 4.0
 _FAMILIES: Final = ("A", "AAAA")
+_RESOLV_CONF: Final = Path("/etc/resolv.conf")
 
 
 class Addresses:
@@ -28,13 +33,13 @@ class Addresses:
     waits: ClassVar[bool] = False
 
     def __init__(self, source: Source, around: Surroundings) -> None:
-        self._resolver = _resolver(source)
+        self._source = source
         self._name = source.host
         self._port = source.port or DEFAULT_PORT
 
     async def look(self) -> Found:
         """See `fdn.discovery.strategy.Strategy`."""
-        host = await _resolve(self._resolver, self._name)
+        host = await _search(_resolver(self._source), self._name)
         nodes = {_endpoint(address, self._port): f"{family} of {self._name}" for address, family in host.addresses}
         return Found(nodes, host.notes, is_whole=host.is_whole)
 
@@ -48,36 +53,74 @@ class Services:
     waits: ClassVar[bool] = False
 
     def __init__(self, source: Source, around: Surroundings) -> None:
-        self._resolver = _resolver(source)
+        self._source = source
         self._name = source.host
+        self._own_port = Endpoint.parse(around.endpoint).port if around.endpoint else 0
 
     async def look(self) -> Found:
         """See `fdn.discovery.strategy.Strategy`."""
-        try:
-            records = await _ask(self._resolver, self._name, "SRV")
-        except dns.resolver.NXDOMAIN:
+        resolver = _resolver(self._source)
+        records = None
+        for candidate in _candidates(resolver, self._name):
+            with contextlib.suppress(dns.resolver.NXDOMAIN):
+                if records := await _ask(resolver, candidate, "SRV"):
+                    break
+        if records is None:
             return Found({}, (f"{self._name} does not exist",))
-        targets = [(str(record.target).rstrip("."), int(record.port)) for record in records]
-        hosts = await asyncio.gather(*(_try_to_resolve(self._resolver, name) for name, _ in targets))
-        nodes = {
-            _endpoint(address, port): f"SRV of {self._name}: {name}:{port}"
-            for (name, port), host in zip(targets, hosts, strict=True)
-            for address, _ in host.addresses
-        }
-        notes = tuple(note for host in hosts for note in host.notes)
-        return Found(nodes, notes, is_whole=all(host.is_whole for host in hosts))
+        targets: dict[str, set[int]] = {}
+        for record in records:
+            targets.setdefault(str(record.target).rstrip("."), set()).add(int(record.port))
+        notes = [f'{self._name} has the target ".": the service is not available'] if targets.pop("", None) else []
+        hosts = await asyncio.gather(*(_try_to_resolve(resolver, name) for name in targets))
+        nodes = {}
+        for (name, ports), host in zip(targets.items(), hosts, strict=True):
+            notes += host.notes
+            for port in self._base_ports(ports):
+                how = f"SRV of {self._name}: {name}:{port}"
+                if port:
+                    nodes |= {_endpoint(address, port): how for address, _ in host.addresses}
+                else:
+                    notes.append(f"{how} cannot be dialled; add ?port={DEFAULT_PORT}")
+        return Found(nodes, tuple(notes), is_whole=all(host.is_whole for host in hosts))
 
     async def close(self) -> None:
         """See `fdn.discovery.strategy.Strategy`."""
 
+    def _base_ports(self, listed: set[int]) -> list[int]:
+        wanted = self._source.options.get("port")
+        if wanted == "auto":
+            return [self._own_port if self._own_port in listed - {0} else DEFAULT_PORT]
+        return [int(wanted)] if wanted else sorted(listed)
 
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class _Host:
-    """What is known of one name: each address with its family."""
+    """The addresses of one name, each with its record type."""
 
-    def __init__(self, addresses: Iterable[tuple[str, str]] = (), notes: Iterable[str] = (), is_whole: bool = True):
-        self.addresses = tuple(addresses)
-        self.notes = tuple(notes)
-        self.is_whole = is_whole
+    addresses: tuple[tuple[str, str], ...] = ()
+    notes: tuple[str, ...] = ()
+    is_whole: bool = True
+
+
+def _candidates(resolver: dns.asyncresolver.Resolver, name: str) -> list[str]:
+    """The full names that `name` may stand for, in the order of resolv.conf(5)."""
+    if name.endswith("."):
+        return [name]
+    domains = (str(domain).rstrip(".") for domain in resolver.search or [resolver.domain])
+    searched = [f"{name}.{domain}" for domain in domains if domain]
+    dots_min = 1 if resolver.ndots is None else resolver.ndots
+    return [name, *searched] if name.count(".") >= dots_min else [*searched, name]
+
+
+async def _search(resolver: dns.asyncresolver.Resolver, name: str) -> _Host:
+    """Resolve the first candidate that has an address. A search per family could mix the addresses of two names."""
+    empty = {}
+    for candidate in _candidates(resolver, name):
+        host = await _resolve(resolver, candidate)
+        if host.addresses:
+            return host
+        empty[candidate] = host
+    return next((host for host in empty.values() if not host.is_whole), empty[name])
 
 
 async def _try_to_resolve(resolver: dns.asyncresolver.Resolver, name: str) -> _Host:
@@ -88,17 +131,19 @@ async def _try_to_resolve(resolver: dns.asyncresolver.Resolver, name: str) -> _H
 
 
 async def _resolve(resolver: dns.asyncresolver.Resolver, name: str) -> _Host:
-    """Every address of a name.
+    """Every address of a full name.
 
     Raises:
         LookFailed: Neither family has answered.
     """
     answers = await asyncio.gather(*(_ask(resolver, name, family) for family in _FAMILIES), return_exceptions=True)
+    if all(isinstance(answer, dns.resolver.NXDOMAIN) for answer in answers):
+        return _Host(notes=(f"{name} does not exist",))
     addresses: list[tuple[str, str]] = []
     failures: list[LookFailed] = []
     for family, answer in zip(_FAMILIES, answers, strict=True):
         if isinstance(answer, dns.resolver.NXDOMAIN):
-            return _Host(notes=(f"{name} does not exist",))
+            continue
         if isinstance(answer, LookFailed):
             failures.append(answer)
         elif isinstance(answer, BaseException):
@@ -107,7 +152,7 @@ async def _resolve(resolver: dns.asyncresolver.Resolver, name: str) -> _Host:
             addresses += ((str(record.address), family) for record in answer)
     if len(failures) == len(_FAMILIES):
         raise failures[0]
-    return _Host(addresses, map(str, failures), not failures)
+    return _Host(tuple(addresses), tuple(map(str, failures)), not failures)
 
 
 async def _ask(resolver: dns.asyncresolver.Resolver, name: str, kind: str) -> list[Any]:
@@ -118,7 +163,7 @@ async def _ask(resolver: dns.asyncresolver.Resolver, name: str, kind: str) -> li
         LookFailed: There is no answer.
     """
     try:
-        return [*await resolver.resolve(name, kind, search=True)]
+        return [*await resolver.resolve(name, kind, search=False)]
     except dns.resolver.NoAnswer:
         return []
     except dns.resolver.NXDOMAIN:
@@ -131,22 +176,35 @@ async def _ask(resolver: dns.asyncresolver.Resolver, name: str, kind: str) -> li
 
 
 def _resolver(source: Source) -> dns.asyncresolver.Resolver:
-    """The one that the source names, or the system's.
-
-    Raises:
-        LookFailed: The system has none.
-    """
+    """The resolver that the source names, or the system's as it is configured at this moment."""
     named = source.options.get("resolver")
-    try:
-        resolver = dns.asyncresolver.Resolver(configure=named is None)
-    except dns.resolver.NoResolverConfiguration as error:
-        raise LookFailed(f"this machine has no resolver: {error}; name one: {source}?resolver=ADDRESS:53") from error
-    if named is not None:
+    resolver = dns.asyncresolver.Resolver(configure=False)
+    if named is None:
+        _configure(resolver)
+    else:
         at = Endpoint.parse(f"tcp://{named}")
         resolver.nameservers = [at.host]
         resolver.port = at.port
     resolver.lifetime = _TIMEOUT_S
     return resolver
+
+
+def _configure(resolver: dns.asyncresolver.Resolver) -> None:
+    """Apply resolv.conf. Like the C library, skip bad lines and default to the name server of this machine."""
+    try:
+        lines = _RESOLV_CONF.read_text(encoding="utf-8", errors="replace").splitlines()
+    except OSError:
+        lines = []
+    servers = []
+    for line in lines:
+        match line.replace(";", "#").partition("#")[0].split():
+            case ["nameserver", address, *_]:
+                if dns.inet.is_address(address):
+                    servers.append(address)
+            case words:
+                with contextlib.suppress(dns.exception.DNSException):  # it applies the line, then misses a server
+                    resolver.read_resolv_conf(io.StringIO(" ".join(words)))
+    resolver.nameservers = servers or ["127.0.0.1"]
 
 
 def _endpoint(address: str, port: int) -> str:

@@ -7,20 +7,20 @@ one that stops. Whoever only looks writes nothing. A change, seen by a watch, ha
 import asyncio
 import base64
 import contextlib
-import logging
+import dataclasses
 from collections.abc import Mapping
 from typing import Any, ClassVar, Final
 
 import msgspec
 
 from fdn.addresses import parse_join
+from fdn.discovery.self_registration import SelfRegistration
 from fdn.discovery.strategy import Found, LookFailed, Surroundings
 from fdn.discovery.web import Web
 from fdn.sources import Source
 
 __all__ = ("Etcd",)
 
-_log = logging.getLogger(__name__)
 _TTL_S: Final = 15
 _KEEP_S: Final = _TTL_S / 3
 _WATCH_S: Final = 60.0  # a watch is silent while nothing changes, also when its server has vanished
@@ -29,6 +29,7 @@ _WATCH_S: Final = 60.0  # a watch is silent while nothing changes, also when its
 class _Pair(msgspec.Struct, frozen=True):
     key: str = ""
     value: str = ""
+    lease: str = ""
 
 
 class _Header(msgspec.Struct, frozen=True):
@@ -60,7 +61,7 @@ class _Watched(msgspec.Struct, frozen=True):
 
 
 class Etcd:
-    """See the module."""
+    """Registers this node under a key prefix, and watches the keys there."""
 
     waits: ClassVar[bool] = True
 
@@ -71,16 +72,15 @@ class Etcd:
         self._prefix = source.path.rstrip("/") + "/"
         self._endpoint = around.endpoint
         self._lease = ""
-        self._keeping: asyncio.Task[None] | None = None
+        self._registration = SelfRegistration(self._register, _KEEP_S)
         self._revision = 0
         self._told: Found | None = None
 
     async def look(self) -> Found:
         """See `fdn.discovery.strategy.Strategy`."""
         try:
-            if self._endpoint and self._keeping is None:
-                await self._write_down()
-                self._keeping = asyncio.create_task(self._keep())
+            if self._endpoint and (fault := await self._registration.start()):
+                return dataclasses.replace(await self._read(), fault=fault)
             while True:
                 if self._told is not None:
                     await self._change()
@@ -94,10 +94,7 @@ class Etcd:
 
     async def close(self) -> None:
         """See `fdn.discovery.strategy.Strategy`."""
-        if self._keeping is not None:
-            self._keeping.cancel()
-            await asyncio.gather(self._keeping, return_exceptions=True)
-            self._keeping = None
+        await self._registration.stop()
         if self._lease:
             lease, self._lease = self._lease, ""
             with contextlib.suppress(LookFailed):  # it ends by itself
@@ -139,21 +136,14 @@ class Etcd:
 
     # -- that we are there
 
-    async def _write_down(self) -> None:
-        lease = await self._ask("/v3/lease/grant", {"TTL": str(_TTL_S)}, _Lease)
-        self._lease = lease.id
-        entry = {"key": _coded(self._prefix + self._endpoint), "value": _coded(self._endpoint), "lease": lease.id}
-        await self._ask("/v3/kv/put", entry, msgspec.Raw)
-
-    async def _keep(self) -> None:
-        while True:
-            await asyncio.sleep(_KEEP_S)
-            try:
-                kept = await self._ask("/v3/lease/keepalive", {"ID": self._lease}, _KeptAlive)
-                if int(kept.result.ttl) <= 0:  # it ran out while etcd could not be reached
-                    await self._write_down()
-            except LookFailed as error:
-                _log.debug("the lease in etcd is not renewed: %s", error)
+    async def _register(self) -> None:
+        kept = await self._ask("/v3/lease/keepalive", {"ID": self._lease}, _KeptAlive) if self._lease else _KeptAlive()
+        if int(kept.result.ttl) <= 0:  # no lease yet, or it has expired
+            self._lease = (await self._ask("/v3/lease/grant", {"TTL": str(_TTL_S)}, _Lease)).id
+        own = _Pair(_coded(self._prefix + self._endpoint), _coded(self._endpoint), self._lease)
+        # Read first: every write adds a revision and wakes all watchers.
+        if own not in (await self._ask("/v3/kv/range", {"key": own.key}, _Range)).kvs:
+            await self._ask("/v3/kv/put", msgspec.structs.asdict(own), msgspec.Raw)
 
     # -- how
 

@@ -115,6 +115,8 @@ class Finder:
                 why = f"{type(error).__name__}: {error}"
             else:
                 why = found.fault
+                if source in self._silent and found.notes and not (found.nodes or why):
+                    _log.info("%s names no node: %s", source, found.notes[0], extra={"source": source})
                 self._take(source, strategy, found)
             if why and why != said:
                 _log.warning("%s: %s; what it said before stands", source, why, extra={"source": source})

@@ -25,6 +25,7 @@ _FIRST_S: Final = 0.5  # how long the first look waits for answers
 _ANSWER_S: Final = 0.1  # the longest that an answer waits, so that not all come at once
 _HEARD_MAX: Final = 4096
 _SECRET_BYTES_MIN: Final = 16
+_INTERFACE_HINT: Final = "name an interface by an address of this machine: ?interface=ADDRESS"
 
 
 class Gossip(asyncio.DatagramProtocol):
@@ -38,6 +39,7 @@ class Gossip(asyncio.DatagramProtocol):
         self._target = (source.host, source.port)
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.DatagramTransport | None = None
+        self._sender: asyncio.DatagramTransport | None = None
         self._next: asyncio.TimerHandle | None = None
         self._next_asks = False
         self._key = b""
@@ -72,9 +74,10 @@ class Gossip(asyncio.DatagramProtocol):
         """See `fdn.discovery.strategy.Strategy`."""
         if self._next is not None:
             self._next.cancel()
-        if self._transport is not None:
-            self._transport.close()
-            self._transport = None
+        for transport in (self._transport, self._sender):
+            if transport is not None:
+                transport.close()
+        self._transport = self._sender = None
 
     # -- asyncio tells
 
@@ -118,7 +121,7 @@ class Gossip(asyncio.DatagramProtocol):
             return
         if self._around.endpoint or asks:
             said = Announcement(self._around.cluster, self._around.endpoint, asks)
-            self._transport.sendto(sealed(said, self._key), self._target)
+            (self._sender or self._transport).sendto(sealed(said, self._key), self._target)
         self._next = None
         self._say_within(_BEAT_S, least_s=_BEAT_S / 2)
 
@@ -138,6 +141,16 @@ class Gossip(asyncio.DatagramProtocol):
         except BaseException:
             opening.close()
             raise
+        interface = self._source.options.get("interface")
+        if interface and self._source.host == "255.255.255.255":
+            # The source address selects the interface. A socket bound to it hears no broadcasts, so it only sends.
+            try:
+                self._sender, _ = await self._loop.create_datagram_endpoint(
+                    lambda: self, (interface, 0), allow_broadcast=True
+                )
+            except OSError as error:
+                await self.close()
+                raise LookFailed(f"cannot broadcast from {interface}: {error.strerror}; {_INTERFACE_HINT}") from error
 
     def _secret(self) -> bytes:
         written = self._source.options.get("secret", "").encode()  # only in the topologies of libcluster
@@ -184,7 +197,5 @@ def _open_socket(source: Source) -> socket.socket:
             made.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
     except OSError as error:
         made.close()
-        raise LookFailed(
-            f"cannot {doing}: {error.strerror}; name an interface by an address of this machine: ?interface=ADDRESS"
-        ) from error
+        raise LookFailed(f"cannot {doing}: {error.strerror}; {_INTERFACE_HINT}") from error
     return made

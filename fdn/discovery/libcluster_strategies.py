@@ -4,7 +4,9 @@ libcluster 3.5 names nodes, `base@host`, and finds their ports through a name da
 port is needed, it is 7400, the base port of a node that says no other.
 """
 
+import ipaddress
 import math
+import os
 import urllib.parse
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
@@ -112,8 +114,12 @@ def _erlang_hosts(options: Options) -> list[str]:
 def _gossip(options: Options) -> list[str]:
     port = options.take("port", "the port of the source") or 45892
     group = _ipv4(options.take("multicast_addr", "the address of the source") or "233.252.1.32")
-    if str(options.take("broadcast_only", "255.255.255.255 as the address")).lower() in ("true", "yes", "1"):
+    broadcasts = str(options.take("broadcast_only", f"{group} as the address")).lower() in ("true", "yes", "1")
+    if broadcasts and _is_multicast(group):
         group = "255.255.255.255"
+        options.kept["broadcast_only"] = f"{group} as the address"
+        del options.kept["multicast_addr"]
+        options.drop("a multicast group is no broadcast address", "multicast_addr")
     query = {}
     for option in ("if_addr", "multicast_if"):
         address = _ipv4(options.take(option, "interface=") or "0.0.0.0")
@@ -161,13 +167,12 @@ def _kubernetes_dns(options: Options) -> list[str]:
 
 
 def _kubernetes_srv(options: Options) -> list[str]:
-    service = options.need(
-        "service", "the name of the source; the first port of the service has to be a node's base port"
-    )
+    service = options.need("service", "the name of the source; each pod is dialled on one base port")
     namespace = options.need("namespace", "part of the name of the source")
     options.drop(_NO_NAMES, "application_name")
     _resolve(options)
-    return [f"srv://{service}.{namespace}.svc.cluster.local"] if service and namespace else []
+    domain = trim(os.environ.get("CLUSTER_DOMAIN", "")) or "cluster.local."
+    return [f"srv://{service}.{namespace}.svc.{domain}?port=auto"] if service and namespace else []
 
 
 def _dns_poll(options: Options) -> list[str]:
@@ -211,6 +216,13 @@ def _address(host: str, port: int) -> str:
 
 def _ipv4(value: Any) -> str:
     return ".".join(map(str, value)) if isinstance(value, tuple | list) else str(value)
+
+
+def _is_multicast(address: str) -> bool:
+    try:
+        return ipaddress.ip_address(address).is_multicast
+    except ValueError:
+        return False  # the source's parser reports it
 
 
 def _source(kind: str, where: str, query: Mapping[str, str]) -> str:

@@ -144,9 +144,13 @@ class Web:
         if not self.base.startswith("https:"):
             return True
         try:
-            return ssl.create_default_context(cafile=self._ca or None)
+            context = ssl.create_default_context(cafile=self._ca or None)
         except OSError as error:
             raise LookFailed(f"the certificates {self._ca} cannot be used: {error}") from error
+        if self._ca:
+            # Python 3.13 demands extensions that the CAs of many clusters lack. Chain, dates and name stay checked.
+            context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        return context
 
 
 @contextlib.contextmanager

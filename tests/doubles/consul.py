@@ -62,17 +62,20 @@ class ConsulAgent:
         index: Of the last change.
         token: The only one that is good; empty lets everybody in.
         trouble: A status that every request gets, if it is not 0.
+        keys: The stored pairs, by key.
+        may_write_keys: Whether the token has the policy `key:write`.
         asked: The query of each request for the health of a service, or for keys.
         sessions: The names of those that live, by their ids.
     """
 
     def __init__(self) -> None:
         self._instances: list[dict[str, Any]] = []
-        self._keys: dict[str, dict[str, Any]] = {}
+        self.keys: dict[str, dict[str, Any]] = {}
         self._news = asyncio.Condition()
         self.index = 7
         self.token = ""
         self.trouble = 0
+        self.may_write_keys = True
         self.asked: list[dict[str, str]] = []
         self.sessions: dict[str, str] = {}
 
@@ -84,7 +87,7 @@ class ConsulAgent:
     async def end_session(self, session: str) -> None:
         """As when nobody has renewed it in time: its keys go, too."""
         del self.sessions[session]
-        self._keys = {key: pair for key, pair in self._keys.items() if pair["Session"] != session}
+        self.keys = {key: pair for key, pair in self.keys.items() if pair["Session"] != session}
         await self._changed()
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
@@ -122,8 +125,8 @@ class ConsulAgent:
             lambda: [
                 one
                 for one in self._instances
-                if one["Service"]["Service"] == service
-                and {*query.getall("tag", ())} <= {*(one["Service"]["Tags"] or ())}
+                if one["Service"]["Service"].lower() == service.lower()
+                and {*map(str.lower, query.getall("tag", ()))} <= {*map(str.lower, one["Service"]["Tags"] or ())}
                 and not ("passing" in query and one["Checks"])
             ],
         )
@@ -133,7 +136,7 @@ class ConsulAgent:
 
     async def _pairs(self, request: web.BaseRequest, prefix: str) -> web.Response:
         self.asked.append(dict(request.query))
-        return await self._read(request, lambda: [pair for key, pair in self._keys.items() if key.startswith(prefix)])
+        return await self._read(request, lambda: [pair for key, pair in self.keys.items() if key.startswith(prefix)])
 
     async def _read(self, request: web.BaseRequest, read: Callable[[], Any]) -> web.Response:
         query = request.query
@@ -184,13 +187,17 @@ class ConsulAgent:
         return web.json_response(True)
 
     async def _put(self, request: web.BaseRequest, key: str) -> web.Response:
+        if not re.fullmatch(r"[a-zA-Z0-9,_./\-?&=]+", key):  # Consul 1.21.5, hashicorp/consul#22835
+            return web.Response(status=500, text="invalid key name")
+        if not self.may_write_keys:
+            return web.Response(status=403, text="Permission denied")
         session = request.query.get("acquire", "")
         if session not in self.sessions:
             return web.Response(status=500, text=f'rpc error making call: invalid session "{session}"')
-        held = self._keys.get(key, {}).get("Session", session)
+        held = self.keys.get(key, {}).get("Session", session)
         if held == session:
             value = base64.b64encode(await request.read()).decode()
-            self._keys[key] = {"Key": key, "Value": value, "Session": session, "Flags": 0, "LockIndex": 1}
+            self.keys[key] = {"Key": key, "Value": value, "Session": session, "Flags": 0, "LockIndex": 1}
             await self._changed()
         return web.json_response(held == session)
 
@@ -219,5 +226,4 @@ async def _said(request: web.BaseRequest) -> dict[str, Any]:
 
 
 def _seconds(written: str) -> float:
-    match = re.fullmatch(r"([0-9.]+)(ms|s|m)", written)
-    return float(match[1]) * _SECONDS[match[2]] if match else 0.0
+    return sum(float(number) * _SECONDS[unit] for number, unit in re.findall(r"([0-9.]+)(ms|s|m)", written))

@@ -11,7 +11,7 @@ __all__ = ("serving",)
 
 
 @contextlib.asynccontextmanager
-async def serving(handle: Callable[[web.BaseRequest], Any], port: int = 0) -> AsyncIterator[str]:
+async def serving(handle: Callable[[web.BaseRequest], Any], port: int = 0, tls: Any = None) -> AsyncIterator[str]:
     """Have `handle` answer every request; yields the address."""
 
     async def answer(request: web.BaseRequest) -> web.StreamResponse:
@@ -23,10 +23,10 @@ async def serving(handle: Callable[[web.BaseRequest], Any], port: int = 0) -> As
 
     runner = web.ServerRunner(web.Server(answer), shutdown_timeout=0.1)
     await runner.setup()
-    site = web.TCPSite(runner, "127.0.0.1", port)
+    site = web.TCPSite(runner, "127.0.0.1", port, ssl_context=tls)
     await site.start()
     try:
-        yield f"http://127.0.0.1:{runner.addresses[0][1]}"
+        yield f"{'https' if tls else 'http'}://127.0.0.1:{runner.addresses[0][1]}"
     finally:
         await runner.cleanup()
         await asyncio.sleep(0)

@@ -25,9 +25,12 @@ class NameServer:
         folder: For its files.
         services: Its SRV records, as "NAME,HOST,PORT"; they stay as they are.
         listen: Its address.
+        options: Further arguments of dnsmasq.
     """
 
-    def __init__(self, folder: Path, services: Sequence[str] = (), listen: str = "127.0.0.1") -> None:
+    def __init__(
+        self, folder: Path, services: Sequence[str] = (), listen: str = "127.0.0.1", options: Sequence[str] = ()
+    ) -> None:
         missing = components.missing_program("dnsmasq", ROOT)
         if missing:
             pytest.skip(missing)
@@ -49,6 +52,7 @@ class NameServer:
             f"--addn-hosts={self._hosts}",
             "--local=/test/",
             *(f"--srv-host={service}" for service in services),
+            *options,
         ]
         self._process: subprocess.Popen[str] | None = None
 

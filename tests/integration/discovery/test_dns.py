@@ -7,15 +7,19 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import dns.asyncresolver
 import pytest
 
 import fdn
+from fdn.discovery import dns as dns_module
 from fdn.runtime.facts import DiscoveryFailed, Fact, NodesFound
 from fdn.settings import DiscoverySettings
+from fdn.sources import parse_source
 from fdn.transports.endpoint import Endpoint
 from tests.integration.discovery.dnsmasq import NameServer
 from tests.integration.node.test_life import run
 from tests.integration.ports import free_base
+from tests.unit.fdn.discovery.around import AROUND
 
 HOSTS = tuple(f"127.0.1.{number}" for number in range(1, 4))
 
@@ -112,5 +116,38 @@ def test_srv_records_name_ports_of_their_own(tmp_path: Path) -> None:
                 fdn.Node(name="n2", bind=f"tcp://{HOSTS[1]}:{ports[1]}", discovery=discovery),
             ):
                 await seen(first, "n1", "n2")
+
+    run(main)
+
+
+def test_the_search_list_applies_to_the_service_and_not_to_its_targets(tmp_path, monkeypatch):
+    services = ["_fdn._tcp.shop.test,n1.test,7400", "_fdn._tcp.shop.test"]  # the second has the target "."
+    options = ["--address=/wild.test/127.0.1.66", "--host-record=n1.test,127.0.1.1"]
+    (tmp_path / "resolv.conf").write_text("search wild.test shop.test\noptions ndots:5\n")
+    monkeypatch.setattr(dns_module, "_RESOLV_CONF", tmp_path / "resolv.conf")
+    with NameServer(tmp_path, services, options=options) as server:
+
+        def on_its_port(resolver, configure=dns_module._configure):
+            resolver.port = server.port
+            configure(resolver)
+
+        monkeypatch.setattr(dns_module, "_configure", on_its_port)
+        found = asyncio.run(dns_module.Services(parse_source("srv://_fdn._tcp"), AROUND).look())
+    assert [*found.nodes] == ["tcp://127.0.1.1:7400"]
+    assert found.notes == ('_fdn._tcp has the target ".": the service is not available',)
+
+
+def test_a_service_with_a_host_name_resolves_through_a_forwarder(tmp_path):
+    async def main():
+        async with fdn.Node(dns="127.0.0.1:0") as node:
+            node.registry.register("by.name", endpoint="localhost:80")
+            while not node.registry.instances("by.name"):  # noqa: ASYNC110 - bounded by `run`
+                await asyncio.sleep(0.01)
+            with NameServer(tmp_path, options=[f"--server=/fdn/{node.dns.replace(':', '#')}"]) as server:
+                stub = dns.asyncresolver.Resolver(configure=False)
+                stub.port, stub.nameservers = server.port, ["127.0.0.1"]
+                for tcp in (False, True):
+                    answer = await stub.resolve("by.name.service.fdn.", "A", tcp=tcp, lifetime=20)
+                    assert "127.0.0.1" in [record.address for record in answer]
 
     run(main)

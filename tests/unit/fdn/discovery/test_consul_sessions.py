@@ -51,7 +51,7 @@ def test_who_comes_and_who_goes() -> None:
         async with serving(ConsulAgent().handle) as address:
             looks, one, two = make(address), make(address, "tcp://a:1"), make(address, "tcp://b:1")
             assert not (await looks.look()).nodes
-            assert (await one.look()).nodes == {"tcp://a:1": "shop/a:1"}
+            assert (await one.look()).nodes == {"tcp://a:1": "shop/a_1"}
             assert [*(await looks.look()).nodes] == ["tcp://a:1"]
             await two.look()
             assert [*(await looks.look()).nodes] == ["tcp://a:1", "tcp://b:1"]
@@ -117,5 +117,42 @@ def test_nodes_find_each_other() -> None:
             async with fdn.Node(name="n1", discovery=discovery) as first, fdn.Node(name="n2", discovery=discovery):
                 while [member.name for member in first.reachable()] != ["n1", "n2"]:  # noqa: ASYNC110 - bounded by `run`
                     await asyncio.sleep(0.01)
+
+    run(main)
+
+
+def test_a_refused_node_finds_others_and_registers_after_its_session_expired():
+    async def main():
+        agent = ConsulAgent()
+        async with serving(agent.handle) as address:
+            other, late = make(address, "tcp://a:1"), make(address, "tcp://[fd00::1]:7400")
+            await other.look()
+            agent.may_write_keys = False
+            for _ in range(2):
+                found = await late.look()
+                assert ([*found.nodes], "key_prefix" in found.fault) == (["tcp://a:1"], True)
+            _, session = agent.sessions
+            await agent.end_session(session)
+            agent.may_write_keys = True
+            found = await late.look()
+            assert ([*found.nodes], found.fault) == (["tcp://a:1", "tcp://[fd00::1]:7400"], "")
+            await other.close()
+            await late.close()
+
+    run(main)
+
+
+def test_only_a_deleted_key_is_written_again():
+    async def main():
+        agent = ConsulAgent()
+        async with serving(agent.handle) as address:
+            one = make(address, "tcp://a:1")
+            await one.look()
+            index = agent.index
+            await one._register()
+            assert agent.index == index
+            agent.keys.clear()
+            await until_seen(address, "tcp://a:1")
+            await one.close()
 
     run(main)

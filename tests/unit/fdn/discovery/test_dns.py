@@ -7,8 +7,9 @@ import dns.asyncresolver
 import dns.resolver
 import pytest
 
+from fdn.discovery import dns as dns_module
 from fdn.discovery.dns import Addresses, Services
-from fdn.discovery.strategy import Found, LookFailed
+from fdn.discovery.strategy import Found, LookFailed, Surroundings
 from fdn.sources import parse_source
 from tests.unit.fdn.discovery.around import AROUND
 from tests.unit.fdn.harness import virtual
@@ -23,6 +24,7 @@ def answers(monkeypatch: pytest.MonkeyPatch) -> Answers:
     held: Answers = {}
 
     async def resolve(self: object, name: str, kind: str, search: bool) -> Any:
+        assert not search
         answer = held.get((name, kind), dns.resolver.NoAnswer)
         if isinstance(answer, list):
             return answer
@@ -76,3 +78,57 @@ async def test_a_target_without_an_answer_is_not_missed(answers: Answers) -> Non
     found = await Services(parse_source("srv://_fdn._tcp.test?resolver=127.0.0.1:53"), AROUND).look()
     assert found.nodes == {"tcp://10.0.0.1:7401": "SRV of _fdn._tcp.test: n1.test:7401"}
     assert not found.is_whole
+
+
+@pytest.fixture
+def resolv_conf(tmp_path, monkeypatch):
+    path = tmp_path / "resolv.conf"
+    monkeypatch.setattr(dns_module, "_RESOLV_CONF", path)
+    return path
+
+
+@pytest.mark.parametrize(("denied", "left"), [("AAAA", "tcp://10.0.0.1:7400"), ("A", "tcp://[fd00::1]:7400")])
+@virtual
+async def test_nxdomain_for_one_family_leaves_the_other_and_ends_the_search(answers, resolv_conf, denied, left):
+    resolv_conf.write_text("search empty.test test wild.test\n")
+    answers |= {
+        (name, kind): [one] for name in ("fdn.test", "fdn.wild.test") for kind, one in (("A", V4), ("AAAA", V6))
+    }
+    answers["fdn.test", denied] = dns.resolver.NXDOMAIN()
+    found = await Addresses(parse_source("dns://fdn"), AROUND).look()
+    assert ([*found.nodes], found.is_whole) == ([left], True)
+
+
+@virtual
+async def test_nxdomain_beside_a_failure_drops_no_known_node(answers):
+    answers |= {("fdn.test", "A"): dns.resolver.NoNameservers(), ("fdn.test", "AAAA"): dns.resolver.NXDOMAIN()}
+    assert not (await addresses().look()).is_whole
+
+
+@virtual
+async def test_every_look_reads_resolv_conf(answers, resolv_conf):
+    for family in ("A", "AAAA"):
+        answers["fdn.test", family] = dns.resolver.LifetimeTimeout(timeout=4.0, errors=[])
+    strategy = Addresses(parse_source("dns://fdn.test"), AROUND)
+    for content, asked in (
+        (None, "127.0.0.1"),
+        (b"", "127.0.0.1"),
+        (b"nameserver 127.0.0.2\nnameserver ::1 # vpn\n", "127.0.0.2, ::1"),
+        (b"# caf\xe9\nnameserver oops\nsearch a..b\nnameserver\nnameserver 127.0.0.3\r\n", "127.0.0.3"),
+    ):
+        if content is not None:
+            resolv_conf.write_bytes(content)
+        with pytest.raises(LookFailed, match=f"no answer from {asked} within"):
+            await strategy.look()
+
+
+@pytest.mark.parametrize(
+    ("option", "own", "ports"),
+    [("", 1, [80, 7500]), ("?port=9000", 1, [9000]), ("?port=auto", 7500, [7500]), ("?port=auto", 1, [7400])],
+)
+@virtual
+async def test_which_ports_of_a_target_are_dialled(answers, option, own, ports):
+    answers["shop.test", "SRV"] = [SimpleNamespace(target="n1.test.", port=port) for port in (0, 80, 7500)]
+    answers["n1.test", "A"] = [V4]
+    found = await Services(parse_source(f"srv://shop.test{option}"), Surroundings("", f"tcp://a:{own}", None)).look()
+    assert [*found.nodes] == [f"tcp://10.0.0.1:{port}" for port in ports]

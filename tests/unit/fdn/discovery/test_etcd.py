@@ -88,3 +88,21 @@ def test_nodes_find_each_other(port: int) -> None:
                 await asyncio.sleep(0.01)
 
     run(main)
+
+
+@pytest.mark.parametrize("edit", ["deleterange", "put"])
+def test_a_key_that_was_edited_by_hand_is_repaired(port, monkeypatch, edit):
+    async def main():
+        monkeypatch.setattr(etcd_module, "_KEEP_S", 0.05)
+        one = make(port, edit, "tcp://a:1")
+        await one.look()
+        await one._ask(f"/v3/kv/{edit}", {"key": etcd_module._coded(f"{edit}/tcp://a:1")}, dict)
+        while not (await one._read()).nodes:
+            await one._change()
+        revision = one._revision
+        await one._register()
+        await one._read()
+        assert one._revision == revision
+        await one.close()
+
+    run(main)

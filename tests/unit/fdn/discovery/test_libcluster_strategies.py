@@ -1,3 +1,5 @@
+import pytest
+
 from fdn.discovery.elixir import Code
 from fdn.discovery.libcluster_strategies import STRATEGIES, Options
 from fdn.sources import parse_source
@@ -25,3 +27,18 @@ def test_addresses_of_gossip_may_be_tuples() -> None:
     (source,) = STRATEGIES["Cluster.Strategy.Gossip"](options)
     assert parse_source(source).host == "230.1.1.251"
     assert options.secrets == {"gossip.secret": "x" * 16}
+
+
+@pytest.mark.parametrize(
+    ("given", "used"), [("10.2.0.255", "10.2.0.255"), ((10, 2, 0, 255), "10.2.0.255"), ("230.1.1.1", "255.255.255.255")]
+)
+def test_the_broadcast_address_is_kept(given, used):
+    options = Options({"multicast_addr": given, "broadcast_only": True})
+    assert STRATEGIES["Cluster.Strategy.Gossip"](options) == [f"gossip://{used}:45892"]
+    assert ("multicast_addr" in options.kept) == (used == "10.2.0.255")
+
+
+def test_the_cluster_domain_comes_from_the_environment(monkeypatch):
+    monkeypatch.setenv("CLUSTER_DOMAIN", "eu.test.")
+    (source,) = STRATEGIES["Cluster.Strategy.Kubernetes.DNSSRV"](Options({"service": "shop", "namespace": "prod"}))
+    assert parse_source(source).host == "shop.prod.svc.eu.test."

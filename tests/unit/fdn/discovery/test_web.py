@@ -1,4 +1,7 @@
 import asyncio
+import shutil
+import ssl
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -86,3 +89,38 @@ def test_a_secret_is_read_from_its_file(tmp_path: Path) -> None:
     assert read_secret(str(tmp_path / "token")) == "abc"
     with pytest.raises(LookFailed, match="cannot be read"):
         read_secret(str(tmp_path / "none"))
+
+
+@pytest.mark.skipif(not shutil.which("openssl"), reason="not installed: openssl")
+def test_a_cluster_ca_without_key_identifiers_is_trusted_under_the_defaults_of_python_3_13(tmp_path, monkeypatch):
+    (tmp_path / "config").write_text("[req]\ndistinguished_name=dn\n[dn]\n[leaf]\nsubjectAltName=IP:127.0.0.1\n")
+    new = "req -config config -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN={0} -keyout {0}.key -out {0}"
+    for command in (
+        *(new.format(name) + " -x509 -addext basicConstraints=CA:TRUE" for name in ("ca", "stranger")),
+        new.format("api"),
+        "x509 -req -in api -CA ca -CAkey ca.key -set_serial 1 -extfile config -extensions leaf -out api.crt",
+    ):
+        subprocess.run(["openssl", *command.split()], cwd=tmp_path, check=True, capture_output=True, timeout=60)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(tmp_path / "api.crt", tmp_path / "api.key")
+
+    def strict(make=ssl.create_default_context, **options):
+        context = make(**options)
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        return context
+
+    monkeypatch.setattr(ssl, "create_default_context", strict)
+
+    async def ask(host, ca):
+        async with serving(echo, tls=tls) as address:
+            server = Web(address.replace("127.0.0.1", host), str(tmp_path / ca))
+            try:
+                return (await server.ask("/")).status
+            finally:
+                await server.close()
+
+    assert asyncio.run(ask("127.0.0.1", "ca")) == 200
+    with pytest.raises(LookFailed, match="certificate verify failed"):
+        asyncio.run(ask("127.0.0.1", "stranger"))
+    with pytest.raises(LookFailed, match="Hostname mismatch"):
+        asyncio.run(ask("localhost", "ca"))

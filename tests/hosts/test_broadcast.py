@@ -1,0 +1,30 @@
+"""Discovery by broadcast on a host whose routes do not lead to the wanted network."""
+
+import contextlib
+import subprocess
+import sys
+
+import pytest
+
+from tests.hosts.network import Network, missing
+
+MEMBERS = """
+import asyncio, random
+from fdn.discovery.gossip import Gossip
+from fdn.discovery.strategy import Surroundings
+from fdn.sources import parse_source
+async def main():
+    source = parse_source("gossip://255.255.255.255?interface=10.77.0.1")
+    one, two = (Gossip(source, Surroundings("fdn", f"tcp://{name}:1", random.Random())) for name in "ab")
+    await one.look()
+    while "tcp://a:1" not in (await two.look()).nodes:
+        pass
+asyncio.run(main())
+"""
+
+
+def test_a_broadcast_leaves_by_the_named_interface():
+    if reason := missing():
+        pytest.skip(reason)
+    with contextlib.closing(Network(["n1"])) as network:
+        subprocess.run(network.on("n1", sys.executable, "-c", MEMBERS), check=True, timeout=60)
