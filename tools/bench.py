@@ -20,8 +20,13 @@ _PARTS: Final = ("side_by_side", "shared", "blob", "mixed", "overload", "load")
 
 def bench(root: Path, arguments: Sequence[str]) -> int:
     """Run `fdn bench` for casts, calls and streams, and events beside nats-py; print tables."""
+    if arguments and arguments[0] == "parts":
+        from tools import part_costs
+
+        return part_costs.run(root, arguments[1:])
     parser = argparse.ArgumentParser(
         prog="python3 -m tools bench",
+        epilog="`bench parts` measures observers, interceptors and an idle node; see `bench parts --help`.",
         description="With --peers: all that concerns messages, fdn beside these, in one run, and a table of what was "
         "promised; the peers are installed into .venv/peers (and from Debian, for root), or left out by name. "
         "Otherwise cast, call and stream run `fdn bench`; events puts nats-py with nats-server beside fdn, and writes "

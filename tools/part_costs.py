@@ -4,6 +4,7 @@ Each figure comes from a child process that runs this file against one source tr
 """
 
 import argparse
+import asyncio
 import json
 import os
 import statistics
@@ -18,7 +19,8 @@ __all__ = ("run",)
 
 _RELEASED: Final = "30fc6cd"
 _MESSAGES: Final = 50  # in one timed block: short enough that most blocks are not interrupted
-_TURNS: Final = 60
+_TURNS: Final = 25
+_SETS: Final = 5
 _PATHS: Final = tuple((verb, kind) for verb in ("call", "cast", "publish") for kind in ("def", "async"))
 _IDLE: Final = """
 import time
@@ -77,47 +79,61 @@ def _child(tree: Path, *arguments: str) -> dict[str, float]:
 
 
 async def _hook_costs() -> dict[str, float]:
-    """Time nodes that send to themselves. A hook's cost per side is half of what it adds to a message."""
-    import asyncio
+    """Medians over several sets of fresh nodes, because each node's memory layout shifts its speed."""
+    import fdn
 
+    hooks: dict[str, dict[str, Any]] = {"interceptor": {"interceptors": [fdn.Interceptor()]}}
+    if hasattr(fdn, "Observer"):  # both of its empty methods are really called; `noise` has no hook at all
+        hooks = {"observer": {"observers": [fdn.Observer()]}, "noise": {}, **hooks}
+    figures = {}
+    for hook, options in hooks.items():
+        sets = [await _added_ns(options) for _ in range(1 if hook == "interceptor" else _SETS)]
+        figures |= {f"{hook}_{path}_ns": statistics.median(each[path] for each in sets) for path in sets[0]}
+    return {f"{hook}_ns": figures[f"{hook}_call_def_ns"] for hook in hooks} | figures
+
+
+async def _added_ns(options: dict[str, Any]) -> dict[str, float]:
+    """What `options` add per message and side, by path.
+
+    Casts and events cross the in-memory transport. Calls go to the own node: a round trip's noise would hide the cost.
+    """
     import fdn
     from fdn.testing import Cluster
 
+    handled: list[int] = []
+
     def plain(number: int) -> None:
-        pass
+        handled.append(number)
 
     async def coroutine(number: int) -> None:
-        pass
+        handled.append(number)
+
+    async def block_ns(cluster: Cluster, verb: str, target: str) -> float:
+        send = getattr(cluster[0 if verb == "call" else 1], verb)
+        handled.clear()
+        began = time.thread_time_ns()
+        for number in range(_MESSAGES):
+            await send(target, number)
+        while len(handled) < _MESSAGES:  # noqa: ASYNC110 - an event would add work to the timed handlers
+            await asyncio.sleep(0)
+        return (time.thread_time_ns() - began) / _MESSAGES
 
     app = fdn.App()
     for kind, handler in (("def", plain), ("async", coroutine)):
         app.service(kind)(handler)
         app.subscribe(kind)(handler)
-    hooks: dict[str, dict[str, Any]] = {"interceptor": {"interceptors": [fdn.Interceptor()]}}
-    if hasattr(fdn, "Observer"):
-        hooks = {"observer": {"observers": [fdn.Observer()]}, **hooks}  # both empty methods are really called
-
-    async def block_ns(node: fdn.Node, verb: str, target: str) -> float:
-        send = getattr(node, verb)
-        began = time.thread_time_ns()
-        for number in range(_MESSAGES):
-            await send(target, number)
-        await asyncio.sleep(0)  # the workers run
-        return (time.thread_time_ns() - began) / _MESSAGES
-
-    figures = {}
-    async with Cluster(app=app) as cluster:
-        bare = await cluster.start(join=[])
-        for hook, options in hooks.items():
-            hooked = await cluster.start(join=[], **options)
-            for verb, kind in _PATHS:
-                order = (bare, hooked, hooked, bare)
-                turns = [[await block_ns(node, verb, kind) for node in order] for _ in range(_TURNS)]
-                figures[f"{hook}_{verb}_{kind}_ns"] = statistics.median((b + c - a - d) / 4 for a, b, c, d in turns)
-    return {f"{hook}_ns": figures[f"{hook}_call_def_ns"] for hook in hooks} | figures
+    added = {}
+    async with Cluster() as bare, Cluster() as hooked:
+        for cluster, given in ((bare, {}), (hooked, options)):
+            await cluster.start("n1", app, **given)
+            await cluster.start("n2", **given)
+            await cluster.settle()
+        for verb, kind in _PATHS:
+            order = (bare, hooked, hooked, bare)
+            turns = [[await block_ns(cluster, verb, kind) for cluster in order] for _ in range(_TURNS)]
+            added[f"{verb}_{kind}"] = statistics.median((b + c - a - d) / 4 for a, b, c, d in turns)
+    return added
 
 
 if __name__ == "__main__":
-    import asyncio
-
     print(json.dumps(asyncio.run(_hook_costs())))

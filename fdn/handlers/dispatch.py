@@ -35,7 +35,7 @@ from fdn.handlers.stream_flow import REPLY_STREAM, StreamSender, Window, read_wi
 from fdn.handlers.workers import Run, Workers
 from fdn.messages.interceptors import Interceptor
 from fdn.messages.name_hints import NameHints
-from fdn.messages.observers import Observer, begin, ending, instant, observed_items
+from fdn.messages.observers import Observer, instant, observed_handler, observed_items
 from fdn.messages.offers import Offers
 from fdn.messages.outcome import Outcome
 from fdn.messages.payloads import MISFITS, does_not_fit
@@ -310,12 +310,9 @@ class Dispatcher:
             self._finish_one()
             ticket.release()
 
-        def observed(argument: Any) -> Coroutine[Any, Any, Any]:
-            assert self.observer is not None
-            token = begin(self.observer, "cast.in", method.target)
-            return ending(self.observer, token, origin.peer, method.function(argument))
-
-        messages, function = iter(arguments), method.function if self.observer is None else observed
+        messages, function = iter(arguments), method.function
+        if self.observer is not None:
+            function = observed_handler(self.observer, method.target, origin.peer, function)
         assert method.workers is not None
         if not method.workers.put_run(Run(messages, map(function, messages), job, spent)):
             return False

@@ -6,7 +6,7 @@ double its cost: the busiest paths therefore call `begin` and `end` directly, an
 
 import inspect
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Final, Literal, TypeVar
 
 from fdn.errors import ConfigError
@@ -20,10 +20,10 @@ __all__ = (
     "begin",
     "combined",
     "end",
-    "ending",
     "instant",
     "observed",
     "observed_eagerly",
+    "observed_handler",
     "observed_items",
     "report_fault",
 )
@@ -143,7 +143,7 @@ def observed(
         return send
 
     async def send_observed(target: str, *arguments: Any) -> T:
-        return await ending(observer, begin(observer, activity, target), "", send(target, *arguments))
+        return await _ending(observer, begin(observer, activity, target), "", send(target, *arguments))
 
     return send_observed
 
@@ -166,7 +166,7 @@ def observed_eagerly(
             end(observer, token, "", error)
             raise
         if type(sending) is not Settled:
-            return ending(observer, token, "", sending)
+            return _ending(observer, token, "", sending)
         try:
             observer.end(token, "", None)
         except Exception:
@@ -176,18 +176,38 @@ def observed_eagerly(
     return send_observed
 
 
-async def ending(observer: Observer, token: Any, peer: str, work: Awaitable[T]) -> T:
+async def _ending(observer: Observer, token: Any, peer: str, work: Awaitable[T]) -> T:
     """Await `work`, and report its end."""
     try:
         result = await work
     except BaseException as error:
         end(observer, token, peer, error)
         raise
-    try:
-        observer.end(token, peer, None)
-    except Exception:
-        report_fault(observer)
+    end(observer, token, peer, None)
     return result
+
+
+def observed_handler(
+    observer: Observer, target: str, peer: str, function: Callable[[Any], Awaitable[Any]]
+) -> Callable[[Any], Coroutine[Any, Any, None]]:
+    """Wrap an `async def` handler for a batch of casts from `peer`."""
+
+    async def handle(argument: Any) -> None:
+        try:
+            token = observer.begin("cast.in", target, None)
+        except Exception:
+            token = report_fault(observer)
+        try:
+            await function(argument)
+        except BaseException as error:
+            end(observer, token, peer, error)
+            raise
+        try:
+            observer.end(token, peer, None)
+        except Exception:
+            report_fault(observer)
+
+    return handle
 
 
 def observed_items(observer: Observer | None, outlet: Outlet, target: str, peer: str) -> Outlet:
