@@ -3,18 +3,21 @@
 Each is small, complete as it is, and says why where that is not plain. They are printed, to be kept with the app.
 """
 
+import os
 import re
-import shlex
 import string
+from pathlib import Path
 from typing import Final
 
 from fdn.errors import BadRequest
+from fdn.installation import code_folders
 
-__all__ = ("compose", "kubernetes", "name_of", "systemd")
+__all__ = ("compose", "home_folders", "kubernetes", "name_of", "systemd")
 
 _NAME: Final = re.compile(r"[a-z]([a-z0-9-]{0,38}[a-z0-9])?")  # of a service in Kubernetes, with room for a suffix
 _IMAGE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/:@-]{0,254}")
 _APP: Final = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_]\w*")
+_HOMES: Final = ("/home", "/root", "/run/user")  # the folders that ProtectHome= hides
 
 _KUBERNETES: Final = """\
 # $name: $nodes nodes$of. They need keys before the first start, so that nobody else gets in:
@@ -23,45 +26,51 @@ _KUBERNETES: Final = """\
 apiVersion: v1
 kind: Service
 metadata:
-  name: $name
-  labels: {app: $name}
+  name: "$name"
+  labels: {app: "$name"}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true  # nodes meet first, and are ready then
-  selector: {app: $name}
+  selector: {app: "$name"}
   ports:
     - {name: fdn, port: 7400}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: $name
+  name: "$name"
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels: {app: $name}
+    matchLabels: {app: "$name"}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: $name
-  labels: {app: $name}
+  name: "$name"
+  labels: {app: "$name"}
 spec:
-  serviceName: $name
+  serviceName: "$name"
   replicas: $nodes
   podManagementPolicy: Parallel  # they wait for one another
   selector:
-    matchLabels: {app: $name}
+    matchLabels: {app: "$name"}
   template:
     metadata:
-      labels: {app: $name}
+      labels: {app: "$name"}
     spec:
       enableServiceLinks: false  # its variables could be taken for settings
       terminationGracePeriodSeconds: 40  # drain_timeout_s, stop_timeout_s, and a little
-      securityContext: {runAsNonRoot: true, runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001}
+      securityContext:  # with those of the containers, it meets the Pod Security Standard "restricted"
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
       initContainers:
         - name: keys  # each node gets its own, which others may not read; pushed changes persist in /var/lib/fdn
-          image: $image
+          image: "$image"
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           command: ["sh", "-c", "install -m 600 /keys/$$POD.key /keys/authorized /etc/fdn/"]
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
@@ -70,20 +79,21 @@ spec:
             - {name: keys, mountPath: /etc/fdn}
       containers:
         - name: node
-          image: $image
+          image: "$image"
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           command: [$args]
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             - {name: FDN_ENVIRONMENT, value: prod}
-            - {name: FDN_CLUSTER, value: $name}
-            - {name: FDN_BIND, value: "tcp://0.0.0.0:7400"}
+            - {name: FDN_CLUSTER, value: "$name"}
+            - {name: FDN_BIND, value: "tcp://[::]:7400"}  # IPv4 and IPv6
             - {name: FDN_ADVERTISE, value: $$(POD_IP)}
             - {name: FDN_KEY_FILE, value: /etc/fdn/$$(POD).key}
             - {name: FDN_DATA_DIR, value: /var/lib/fdn}
             - {name: FDN_DISCOVERY__SOURCES, value: "dns://$name:7400"}
             - {name: FDN_EXPECT, value: "$nodes"}
-            - {name: FDN_HTTP, value: "0.0.0.0:7480"}
+            - {name: FDN_HTTP, value: "*:7480"}
             - {name: FDN_OPEN_CATALOG, value: "true"}
           ports:
             - {name: fdn, containerPort: 7400}
@@ -121,15 +131,19 @@ _SYSTEMD: Final = """\
 Description=fdn node of $name
 Wants=network-online.target
 After=network-online.target
+# Keep restarting: the address to bind may appear late.
+StartLimitIntervalSec=0
 
 [Service]
 User=fdn
-ExecStart=$command
+${directory}ExecStart=$command
 Environment=FDN_ENVIRONMENT=prod FDN_CLUSTER=$name FDN_DATA_DIR=/var/lib/fdn
 StateDirectory=fdn
 StateDirectoryMode=0700
 Restart=on-failure
 RestartSec=1
+# Only the main process gets SIGTERM, so that it can drain its workers.
+KillMode=mixed
 # drain_timeout_s, stop_timeout_s, and a little
 TimeoutStopSec=40
 LimitNOFILE=65536
@@ -137,7 +151,7 @@ NoNewPrivileges=yes
 ProtectSystem=full
 # The node updates `authorized` here, and keeps a copy in its state directory.
 ReadWritePaths=-/etc/fdn/keys
-ProtectHome=yes
+$home
 
 [Install]
 WantedBy=multi-user.target
@@ -146,13 +160,13 @@ WantedBy=multi-user.target
 _COMPOSE: Final = """\
 # $name: $nodes nodes$of on one machine. They have no keys, and no port is published: only this machine reaches them.
 x-node: &node
-  image: $image
+  image: "$image"
   command: [$args]
   stop_grace_period: 40s  # drain_timeout_s, stop_timeout_s, and a little
   restart: on-failure
 x-settings: &settings
   FDN_ENVIRONMENT: prod
-  FDN_CLUSTER: $name
+  FDN_CLUSTER: "$name"
   FDN_BIND: tcp://0.0.0.0:7400
   FDN_INSECURE: "true"
   FDN_DATA_DIR: /var/lib/fdn
@@ -218,19 +232,36 @@ def compose(app: str, name: str, image: str, nodes: int) -> str:
     )
 
 
-def systemd(app: str, name: str, program: str) -> str:
+def systemd(app: str, name: str, program: str, directory: str = "") -> str:
     """A unit of one node.
 
     Args:
         app: As for `fdn node run`.
         name: Of the cluster, and of the unit.
         program: The path of `fdn`.
+        directory: The working directory, where the node looks for the app; empty for an installed app.
 
     Raises:
         BadRequest: One of them cannot be.
     """
-    command = " ".join(_quoted(word) for word in (program, "node", "run", *filter(None, [app])))
-    return _filled(_SYSTEMD, app, name, "none", 1, command=command)
+    program, directory = os.path.abspath(program), directory and os.path.abspath(directory)
+    command = " ".join((_quoted(program), "node", "run", *filter(None, [app])))
+    binds = "".join(f"\nBindReadOnlyPaths={_quoted(str(folder))}" for folder in home_folders(program, directory))
+    home = (
+        f"# The node sees only its code in the home folders.\nProtectHome=tmpfs{binds}" if binds else "ProtectHome=yes"
+    )
+    directory = directory and f"WorkingDirectory={_escaped(directory)}\n"
+    return _filled(_SYSTEMD, app, name, "none", 1, command=command, directory=directory, home=home)
+
+
+def home_folders(program: str, directory: str) -> list[Path]:
+    """The outermost folders with code that `ProtectHome=` would hide from the unit."""
+    named = [*map(str, code_folders(program)), *filter(None, [directory])]
+    if os.path.exists(program):  # otherwise the unit is for another machine
+        named = [folder for folder in named if os.path.exists(folder)]
+    folders = {Path(path) for folder in named for path in (os.path.abspath(folder), os.path.realpath(folder))}
+    hidden = {folder for folder in folders if any(map(folder.is_relative_to, _HOMES))}
+    return sorted(folder for folder in hidden if hidden.isdisjoint(folder.parents))
 
 
 def _filled(template: str, app: str, name: str, image: str, nodes: int, **more: str) -> str:
@@ -244,6 +275,15 @@ def _filled(template: str, app: str, name: str, image: str, nodes: int, **more: 
     return string.Template(template).substitute(name=name, image=image, nodes=nodes, args=args, of=of, **more)
 
 
-def _quoted(word: str) -> str:
-    """As systemd reads it, which takes % and $ for its own."""
-    return shlex.quote(word.replace("%", "%%").replace("$", "$$"))
+def _quoted(path: str) -> str:
+    """A path as one word of a unit file."""
+    return path if re.fullmatch(r"[\w/.+@-]+", path) else f'"{_escaped(path)}"'
+
+
+def _escaped(path: str) -> str:
+    if not path.isprintable() or re.search(r"""["'\\]| $""", path):
+        raise BadRequest(
+            f"a systemd unit cannot name the path {path!r}",
+            hint="use a path without quotes, backslashes, control characters or a final blank",
+        )
+    return path.replace("%", "%%")

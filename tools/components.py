@@ -61,6 +61,8 @@ PROGRAMS: Final = {
     "prometheus": Program("Debian", "prometheus", is_service=True),
     "ip": Program("Debian", "iproute2"),
     "nft": Program("Debian", "nftables"),
+    "systemd-analyze": Program("Debian", "systemd"),
+    "openssl": Program("Debian", "openssl"),
     "traefik": Program("conda-forge", "traefik"),
     "docker-compose": Program("conda-forge", "docker-compose"),
 }

@@ -1,7 +1,6 @@
 """`fdn deploy`: files that run the nodes of an app elsewhere."""
 
-import shutil
-import sys
+import os
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -9,6 +8,7 @@ import click
 
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options
+from fdn.cli.output import note
 
 __all__ = ("command",)
 
@@ -67,15 +67,26 @@ def compose(invocation: Invocation, /, app: str, name: str, image: str, nodes: i
 @output_options
 @click.option("--name", default="", help="Of the cluster and the unit; by default that of the app's package.")
 @click.option("--program", default="", metavar="PATH", help="The `fdn` to run; by default the one that prints this.")
+@click.option(
+    "--directory",
+    default="",
+    metavar="PATH",
+    help="The working directory; by default the current one, if it holds MODULE.",
+)
 @click.argument("app", metavar="[MODULE:APP]", default="")
 @click.pass_obj
-def systemd(invocation: Invocation, /, app: str, name: str, program: str) -> None:
+def systemd(invocation: Invocation, /, app: str, name: str, program: str, directory: str) -> None:
     """Print a systemd unit: one node of this machine."""
-    from fdn.deployment import name_of
+    from fdn.deployment import home_folders, name_of
     from fdn.deployment import systemd as made
+    from fdn.installation import app_folder, program_path
+    from fdn.text_files import user_path
 
-    program = program or shutil.which(sys.argv[0]) or "/usr/local/bin/fdn"
-    _print(invocation, made(app, name or name_of(app), program))
+    program, directory = program_path(program), user_path(directory) if directory else app_folder(app)
+    _print(invocation, made(app, name or name_of(app), program, directory))
+    for folder in home_folders(program, directory):
+        if os.path.isdir(folder) and folder.stat().st_mode & 0o005 != 0o005:
+            note(f"warning: {folder} is closed to other users; let the user fdn read it, or change User= in the unit")
 
 
 def _print(invocation: Invocation, text: str) -> None:

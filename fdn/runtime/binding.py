@@ -1,5 +1,8 @@
 """Where a node listens: four channels over two planes, on one base port or the next free group."""
 
+import dataclasses
+import errno
+import socket
 from collections.abc import Mapping
 
 from fdn.errors import ConfigError, Conflict
@@ -26,6 +29,8 @@ async def bind_all(settings: Settings, host: PlaneHost, control: ControlPlane, d
         ConfigError: The address cannot be used on this machine.
     """
     bind = settings.bind_address
+    if bind.base.host == "::" and _lacks_ipv6():  # "::" stands for both families
+        bind = dataclasses.replace(bind, base=dataclasses.replace(bind.base, host="0.0.0.0"))
     base = bind.base.port
     groups = min(_GROUPS_TRIED_MAX, (_PORTS - base) // len(Channel)) if bind.search else 1
     for _ in range(groups):
@@ -57,6 +62,14 @@ def advertised(bound: Mapping[str, str], settings: Settings) -> dict[str, str]:
     if isinstance(advertise, str):
         return {channel: f"tcp://{advertise}:{endpoint.rpartition(':')[2]}" for channel, endpoint in bound.items()}
     return {channel.value: endpoint for channel, endpoint in advertise.items()}
+
+
+def _lacks_ipv6() -> bool:
+    try:
+        socket.socket(socket.AF_INET6).close()
+    except OSError as error:
+        return error.errno == errno.EAFNOSUPPORT
+    return False
 
 
 async def _bind_group(

@@ -45,7 +45,7 @@ class Greeter:
         credit: (messages, bytes) that a peer may send per link epoch before our first CREDIT.
         object_to: A further judgement of a HELLO that is otherwise good; None admits.
         features: Optional parts of the protocol that we speak on this plane.
-        probe: Our file in shared memory, or empty.
+        probe: Returns the name of our file in shared memory, or an empty string.
         sees: Whether another's is on this host.
         bulk: Bytes of large messages that a peer may begin per link epoch before our first CREDIT for them.
         vouch: Why a peer with this key may not be that node or client, or be called so; None without keys.

@@ -1,8 +1,6 @@
 """Manifests are what Kubernetes, systemd and Docker Compose take, by what their makers or others check them with."""
 
-import shutil
 import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -66,13 +64,49 @@ def test_docker_compose_takes_it(tmp_path: Path) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_systemd_takes_it(tmp_path: Path) -> None:
-    if shutil.which("systemd-analyze") is None:
-        pytest.skip("not installed: systemd-analyze (Debian: systemd)")
+@pytest.mark.parametrize("folder", ["clone", "my clone: 100% $HOME"])
+def test_systemd_takes_it(tmp_path, monkeypatch, folder):
+    if missing := components.missing_program("systemd-analyze", ROOT):
+        pytest.skip(missing)
+    (tmp_path / folder / ".venv/bin").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / folder)
+    monkeypatch.setattr("fdn.deployment._HOMES", (tmp_path,))
+    Path(".venv/bin/fdn").touch(0o755)
     unit = tmp_path / "shop.service"
-    unit.write_text(systemd(APP, "shop", sys.executable))
-    done = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False)
+    unit.write_text(systemd(APP, "shop", ".venv/bin/fdn", "."))
+    assert unit.read_text().count("BindReadOnlyPaths=") == 1
+    command = [components.program("systemd-analyze", ROOT), "verify", unit]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_a_unit_sees_its_code_in_a_home_folder_and_keeps_restarting():
+    assert {*systemd(APP, "shop", "/home/alice/.venv/bin/fdn", "/home/alice/shop").splitlines()} >= {
+        "ProtectHome=tmpfs",
+        "BindReadOnlyPaths=/home/alice/.venv",
+        "BindReadOnlyPaths=/home/alice/shop",
+        "WorkingDirectory=/home/alice/shop",
+        "StartLimitIntervalSec=0",
+        "KillMode=mixed",
+    }
+    assert "ProtectHome=yes" in systemd(APP, "shop", "/opt/shop/bin/fdn", "/homework")
+
+
+@pytest.mark.parametrize(("name", "image"), [("no", "1.0"), ("null", "true"), ("on", "12:30"), ("off", "2026-01-01")])
+def test_names_stay_text_in_yaml(name, image):
+    for make in (kubernetes, compose):
+        odd, plain = (repr([*yaml.safe_load_all(make("", *each, 1))]) for each in ((name, image), ("shop", "picture")))
+        assert odd == plain.replace("shop", name).replace("picture", image)
+
+
+def test_pods_meet_the_restricted_security_standard():
+    *_, it = yaml.safe_load_all(kubernetes(APP, "shop", "shop:1", 3))
+    pod = it["spec"]["template"]["spec"]
+    assert pod["securityContext"]["runAsNonRoot"] is True
+    assert pod["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
+    assert {kind for volume in pod["volumes"] for kind in volume} <= {"name", "secret", "emptyDir"}
+    for container in pod["initContainers"] + pod["containers"]:
+        assert container["securityContext"] == {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
 
 
 def test_the_name_is_that_of_the_package() -> None:
@@ -86,6 +120,7 @@ def test_the_name_is_that_of_the_package() -> None:
         lambda: kubernetes(APP, "Shop", "shop:1", 3),
         lambda: compose(APP, "shop", "shop\nprivileged: true", 3),
         lambda: systemd("a:b\nExecStartPre=/bin/sh", "shop", "fdn"),
+        lambda: systemd(APP, "shop", "fdn", "/srv\nUser=root"),
     ],
 )
 def test_what_cannot_be_is_refused(make: Callable[[], Any]) -> None:
