@@ -28,6 +28,7 @@ __all__ = ("DATA_CHANNELS", "DataLinks")
 
 DATA_CHANNELS = (Channel.DATA, Channel.EVENTS)
 _HURRY_S = 1.0  # between two looks for idle links while too many are open
+_STALL_CHECK_S = 1.0  # between two looks for connections in a long retransmission back-off
 
 
 class DataLinks:
@@ -82,6 +83,8 @@ class DataLinks:
         self._parallelism = {Channel.DATA: settings.data.parallelism, Channel.EVENTS: settings.events.parallelism}
         self._sent_before: dict[Link, int] = {}  # messages sent at the last sweep, to find idle links
         self._sweep: asyncio.TimerHandle | None = None
+        self._stall_check_at = 0.0
+        self._heartbeat_timeout_s = limits.heartbeat_timeout_s
         self._routes = DataRoutes(loop)
         self._asides: dict[Session, Link] = {}  # to where a member says that it is, while membership knows it elsewhere
         self._trials: dict[str, Link] = {}  # direct attempts, while a member is talked to over others for want of one
@@ -215,6 +218,10 @@ class DataLinks:
         for node in self._routes.unconfirmed():
             member = self.view.members.get(node)
             self.choose_way(node, () if member is None else member.via)
+        if self._loop.time() >= self._stall_check_at:
+            self._stall_check_at = self._loop.time() + _STALL_CHECK_S
+            # A cut of this length would have ended the control links, too: only this connection has lost its packets.
+            self._replace_stalled(self.every(), self._heartbeat_timeout_s)
         for node in self._routes.failing():
             self._try_direct(node)
         return self._routes.report(link for link in self.every() if self.is_member(link.peer))
@@ -305,9 +312,13 @@ class DataLinks:
 
     def on_reachable(self, node: str) -> None:
         """A member answers again. Replace each connection to it that would wait long for TCP's next retransmission."""
-        for link in list(self.to(node)):
-            if link.connection is not None and link.connection.backoff_s > self._settings.links.handshake_timeout_s:
-                link.reconnect("the member answers again, but this connection does not")
+        self._replace_stalled(self.to(node), self._settings.links.handshake_timeout_s)
+
+    def _replace_stalled(self, links: Iterator[Link], backoff_s_max: float) -> None:
+        for link in list(links):
+            member = self.view.members.get(link.peer)
+            if member and member.reachable and link.connection and link.connection.backoff_s > backoff_s_max:
+                link.reconnect("the member answers, but this connection does not")
 
     def _take_way(self, node: str) -> None:
         """Move all links to a member to its current route."""

@@ -7,6 +7,7 @@ from typing import Final
 __all__ = ("Direct",)
 
 _SAMPLES: Final = 5  # a median of five follows a step after three samples, and one outlier does not move it
+_WORST_SAMPLES: Final = 10  # a link that loses a fifth of its packets rarely has ten good round trips in a row
 
 
 class Direct:
@@ -18,13 +19,13 @@ class Direct:
 
     def __init__(self) -> None:
         self.missed = 0
-        self._samples: collections.deque[float] = collections.deque(maxlen=_SAMPLES)
+        self._samples: collections.deque[float] = collections.deque(maxlen=_WORST_SAMPLES)
         self._sent: dict[int, float] = {}
 
     @property
     def rtt_s(self) -> float | None:
         """Median round trip in seconds, None until there was one."""
-        return statistics.median(self._samples) if self._samples else None
+        return statistics.median(list(self._samples)[-_SAMPLES:]) if self._samples else None
 
     @property
     def worst_s(self) -> float | None:

@@ -198,3 +198,15 @@ async def test_no_relay_is_sought_for_a_dead_member(status, in_use):
     with pytest.raises(Unreachable):
         await rig.plane.links.link("gone-id", DATA).wait_open()
     assert rig.plane.links.in_use() == in_use
+
+
+@pytest.mark.parametrize(("reachable", "backoff_s", "losses"), [(True, 3.2, 0), (True, 6.4, 1), (False, 6.4, 0)])
+@virtual
+async def test_a_connection_that_stalls_alone_is_replaced(reachable, backoff_s, losses, monkeypatch):
+    network = MemoryNetwork()
+    rig, peer = Rig(network), Peer(network)
+    rig.show(msgspec.structs.replace(member(peer.who), reachable=reachable))
+    link = rig.plane.links.link(peer.node, DATA)
+    monkeypatch.setattr(type(await link.wait_open()), "backoff_s", backoff_s)
+    rig.plane.links.in_use()
+    assert link.losses == losses
