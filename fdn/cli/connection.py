@@ -95,18 +95,20 @@ def member_client(client: "Client", member: dict[str, Any]) -> contextlib.Abstra
 
 @contextlib.contextmanager
 def _dialled(via: "Client", endpoint: str, member: dict[str, Any]) -> Iterator["Client"]:
-    from fdn.client.connection import advertised
     from fdn.sync import Client
 
     client = Client(endpoint, cluster=via.cluster, timeout=via.timeout, reconnect=False, key_file=via.key_file)
+    hint = (
+        f"the node at {via.endpoint} gave that address for {member['name']}: see `fdn members` for its status; "
+        "behind forwarded ports, set its `advertise` to a host that this machine reaches"
+    )
     try:
         client.connect()
     except Unreachable as error:
-        raise advertised(error, via.endpoint, f"member {member['name']}") from None
+        raise Unreachable(error.message, hint=hint) from None
     with client:
         if client.node["name"] != member["name"]:
-            other = Unreachable(f"node {client.node['name']} answers at {endpoint}")
-            raise advertised(other, via.endpoint, f"member {member['name']}")
+            raise Unreachable(f"node {client.node['name']} answers at {endpoint}, not {member['name']}", hint=hint)
         yield client
 
 

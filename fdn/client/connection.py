@@ -37,7 +37,6 @@ __all__ = (
     "Phase",
     "Sweep",
     "Tell",
-    "advertised",
 )
 
 CHANNELS: Final = ("coordination", "data", "events")
@@ -429,7 +428,7 @@ class Connection:
     def _explained(self, link: Link, error: Error) -> Error:
         if not isinstance(error, Unreachable) or self.addresses.is_seed(link.endpoint):
             return error
-        return advertised(
+        return _advertised(
             error, self._welcomed_at, "a member" if link.name == "coordination" else f"its {link.name} channel"
         )
 
@@ -516,7 +515,7 @@ class Connection:
                 link.end()
 
 
-def advertised(error: Error, by: str, what: str) -> Unreachable:
+def _advertised(error: Error, by: str, what: str) -> Unreachable:
     """Add to a failed dial that the node at `by` gave the address, for `what`."""
     return Unreachable(
         f"{error.message}; the node at {by} gave that address for {what}",

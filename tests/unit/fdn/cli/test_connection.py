@@ -2,6 +2,7 @@ import pytest
 
 from fdn.cli.connection import ask, connected, find_member, member_client, members_of
 from fdn.cli.options import Invocation
+from fdn.cli.root import run
 from fdn.errors import ConfigError, NotFound, Unreachable
 from tests.unit.fdn.cli.fakes import FakeCluster, member
 
@@ -93,3 +94,10 @@ def test_any_member_can_be_reached_through_another(world: FakeCluster) -> None:
         assert ask(other, "fdn.node.info")["name"] == "n2"
         with pytest.raises(Unreachable, match="no address"):
             member_client(client, row | {"endpoints": {}})
+
+
+def test_a_command_for_one_member_never_reaches_another_at_its_address(world, capsys):
+    world.add("n1", 7400)
+    world.add("n2", 7400)
+    assert run(["info", "n2"]) == 3
+    assert "n1 answers at tcp://127.0.0.1:7400, not n2" in capsys.readouterr().err
