@@ -72,7 +72,7 @@ class Services:
             targets.setdefault(str(record.target).rstrip("."), set()).add(int(record.port))
         notes = [f'{self._name} has the target ".": the service is not available'] if targets.pop("", None) else []
         hosts = await asyncio.gather(*(_try_to_resolve(resolver, name) for name in targets))
-        nodes = {}
+        nodes: dict[str, str] = {}
         for (name, ports), host in zip(targets.items(), hosts, strict=True):
             notes += host.notes
             for port in self._base_ports(ports):
