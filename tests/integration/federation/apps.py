@@ -17,6 +17,7 @@ class Stock:
         return {
             "node": context.node,
             "trace": context.trace_id,
+            "w3c": fdn.current_span()[3:],
             "headers": dict(context.headers),
             "left_s": context.remaining_s(),
         }

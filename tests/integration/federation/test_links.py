@@ -9,6 +9,7 @@ import pytest
 
 from fdn.errors import Cancelled, Denied, Error, NotFound, RemoteError, Unreachable
 from fdn.testing import NodeProcess, ProcessCluster, eventually
+from fdn.tracing import trace
 
 APP = "tests.integration.federation.apps:app"
 
@@ -57,9 +58,11 @@ def test_two_clusters_over_a_link_that_is_cut_and_restored(tmp_path: Path) -> No
         wait_offered(caller, "west.stock")
         with caller.client() as client:
             # Everything that a call has goes along, and everything that it gives comes back.
-            told = client.call("west.stock.where", headers={"tenant": "blue"}, timeout=500)
+            with trace(f"00-{'a' * 32}-{'b' * 16}-02", "shop=a"):
+                told = client.call("west.stock.where", headers={"tenant": "blue"}, timeout=500)
             assert told["node"] in ("w1", "w2")
             assert told["headers"] == {"tenant": "blue"}
+            assert (told["trace"], told["w3c"]) == ("a" * 32, [2, "shop=a"])
             assert 400 < told["left_s"] <= 500  # nobody else gives so much
             here, there = client.call("afar")
             assert here == there
@@ -104,8 +107,10 @@ def test_one_side_dials_and_both_use_each_other(tmp_path: Path) -> None:
         (caller,) = west.start(1, names=["w2"])
         wait_offered(caller, "east.stock")
         with caller.client() as client:
-            told = client.call("east.stock.where", headers={"tenant": "blue"}, timeout=500)
+            with trace(f"00-{'a' * 32}-{'b' * 16}-02", "shop=a"):
+                told = client.call("east.stock.where", headers={"tenant": "blue"}, timeout=500)
             assert (told["node"], told["headers"]) == ("e1", {"tenant": "blue"})
+            assert (told["trace"], told["w3c"]) == ("a" * 32, [2, "shop=a"])
             assert 400 < told["left_s"] <= 500
             assert list(client.stream("east.stock.count", 1000)) == list(range(1000))
             assert client.call("east.stock.total", items=range(1000)) == 499500
