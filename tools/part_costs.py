@@ -85,7 +85,7 @@ async def _hook_costs() -> dict[str, float]:
     hooks: dict[str, dict[str, Any]] = {"interceptor": {"interceptors": [fdn.Interceptor()]}}
     if hasattr(fdn, "Observer"):  # both of its empty methods are really called; `noise` has no hook at all
         hooks = {"observer": {"observers": [fdn.Observer()]}, "noise": {}, **hooks}
-    figures = {}
+    figures: dict[str, float] = {}
     for hook, options in hooks.items():
         sets = [await _added_ns(options) for _ in range(1 if hook == "interceptor" else _SETS)]
         figures |= {f"{hook}_{path}_ns": statistics.median(each[path] for each in sets) for path in sets[0]}

@@ -78,7 +78,7 @@ class _Several(Observer):
             end(observer, token.pop(), peer, error)
 
 
-def combined(observers: Sequence[Observer]) -> Observer | None:
+def combined(observers: Sequence[Any]) -> Observer | None:
     """Return one observer that calls each of `observers` once, the first outermost; None if there are none.
 
     Raises:
