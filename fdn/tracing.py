@@ -108,7 +108,7 @@ def carry_through_executors(loop: asyncio.AbstractEventLoop) -> None:
         return submit(executor, func, *args)
 
     with contextlib.suppress(AttributeError):  # a loop written in C may take no attributes
-        loop.run_in_executor = run_in_executor  # type: ignore[method-assign]
+        loop.run_in_executor = run_in_executor  # type: ignore[method-assign,assignment]
 
 
 def _is_local(executor: object) -> bool:

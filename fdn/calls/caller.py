@@ -292,9 +292,9 @@ class Caller:
                     if pause is None:
                         raise
                     ran = ran or not error.retryable
-                    failure = error
+                    failure: BaseException = error
                 except asyncio.CancelledError as abandoned:
-                    failure: BaseException = abandoned
+                    failure = abandoned
                     if attempt is None or not attempt.end():
                         raise
                     tried.append(node)
