@@ -35,10 +35,12 @@ from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.stream_flow import REQUEST_STREAM
 from fdn.kernel import Kernel
 from fdn.messages.interceptors import Interceptor
+from fdn.messages.meters import Recorder
 from fdn.messages.observers import Observer
 from fdn.messages.offers import Offer
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.record_acks import KNOWS, RecordAcks
+from fdn.metrics.interpreter import GC
 from fdn.parts import PARTS
 from fdn.runtime.control_plane import ControlPlane, features
 from fdn.runtime.data_plane import DATA_FEATURES, DataPlane, Handler, Origin, Ticket
@@ -171,6 +173,10 @@ class Assembly:
             self._on_beat,
         )
 
+        self._loop_lag = data_side.lag
+        metrics = settings.section("metrics")
+        self._recorder = Recorder(self._loop, metrics.targets_max if metrics.messages else 0)
+        GC.start()
         vouch, keys = (None, None) if self._access is None else (self._access.vouch, self._access.keyring)
         made: list[ControlPlane] = []  # a start that is given up meanwhile must find it, to close it
 
@@ -305,6 +311,7 @@ class Assembly:
             settings.data.body_bytes_max,
             (settings.calls.stream_window_items, settings.calls.stream_window_bytes),
             self._loop,
+            self._recorder,
             self._interceptors,
             self._observer,
         )
@@ -370,6 +377,7 @@ class Assembly:
             self._loop,
             self._interceptors,
             functools.partial(self._announce, only_interests=True),
+            self._recorder,
             self._observer,
         )
         self._closers.append(self._events.close)
@@ -432,6 +440,9 @@ class Assembly:
                 rng=self._rng,
                 wall=self._wall,
                 boottime=self._loop.time if self._inline else _boottime,
+                started_at=self._loop.time(),
+                recorder=self._recorder,
+                loop_lag=self._loop_lag,
                 load=parts.load,
                 control=self._control,
                 consensus=self._place,

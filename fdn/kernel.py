@@ -12,6 +12,8 @@ from fdn.calls.stream_calls import StreamCaller
 from fdn.coordination.lazy_consensus import LazyConsensus
 from fdn.events.service import Events
 from fdn.handlers.dispatch import Dispatcher
+from fdn.messages.meters import Recorder
+from fdn.metrics.histogram import HistogramMetric
 from fdn.runtime.control_plane import ControlPlane
 from fdn.runtime.facts import Fact
 from fdn.runtime.identity import NodeIdentity
@@ -34,6 +36,9 @@ class Kernel(msgspec.Struct, frozen=True, kw_only=True):
     rng: random.Random
     wall: Callable[[], float]  # seconds since 1970
     boottime: Callable[[], float]  # monotonic seconds that include the time in which the machine slept
+    started_at: float  # loop time
+    recorder: Recorder
+    loop_lag: HistogramMetric  # of the user's loop
     load: Callable[[str], Awaitable[Any]]  # returns another part by name, started
 
     # The control plane's loop.

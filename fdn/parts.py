@@ -125,6 +125,15 @@ PARTS: Final = [
     PartOf("dependencies", "fdn.services.dependencies.service:DependenciesPart", requests={"fdn.node.called": ADMIN}),
     PartOf("timers", "fdn.services.timers.part:TimersPart", drains_before="calls"),
     PartOf(
+        "metrics",
+        "fdn.services.metrics.part:MetricsPart",
+        plane="control",
+        needed=lambda kernel: kernel.settings.data_dir and kernel.host.loop is not kernel.loop,
+        settings=("fdn.metrics.settings:MetricsSettings",),
+        requests=_each("fdn.metrics", "query read", ADMIN),
+        routes={"/metrics": "public"},
+    ),
+    PartOf(
         "http_dns",
         "fdn.services.http_dns:HttpDns",
         needed=lambda kernel: kernel.settings.http or kernel.settings.dns,

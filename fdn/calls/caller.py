@@ -103,7 +103,11 @@ class Caller:
         self._dispatcher = dispatcher
         self.observer = dispatcher.observer
         self._loop = loop
-        self._now = loop.time
+        self.recorder = recorder = dispatcher.recorder
+        self._call_meters = recorder.tables["call.out"] if recorder.is_on else None
+        self._cast_meters = recorder.tables["cast.out"]
+        self.cast_with = recorder.timed("cast.out", self._cast_with)
+        self._now = recorder.now
         self.rng = rng
         self._timeout_s = settings.calls.timeout_s
         self._retries = Retries(Retry(settings.calls.retries), loop.time())
@@ -148,14 +152,14 @@ class Caller:
             try:
                 body = encode(payload)
             except BadRequest as unsendable:
-                return _raise(unsendable)
+                return self._refuse_cast(target, unsendable)
         scope = scope_var.get()
         if route is self._run_route and scope is None and self._run.add(body):
             return self._sent  # the hot path
         node = route.only or route.next()
         if body is not None and len(body) > self._large_bytes:
             if len(body) > self._body_bytes_max:
-                return _raise(self._too_large(target, len(body)))
+                return self._refuse_cast(target, self._too_large(target, len(body)))
             return self._cast_late(route, node, body, scope)
         link = self._links.get(node)
         connection = None if link is None else link.connection
@@ -164,6 +168,7 @@ class Caller:
         if self._run_route is not None:
             self._leave_run()
         self._n_casts = casts = self._n_casts + 1
+        (self._cast_meters.known.get(target) or self._cast_meters[target]).untimed += 1
         if scope is not None:
             connection.send(Envelope(_CAST, route.to, 0, 0, inherited_meta(scope), body), scope.deadline_at)
         else:
@@ -176,11 +181,17 @@ class Caller:
         note_callee(target)  # of some casts only, and of the first to each target
         return self._give_turn()
 
+    def _count_run(self) -> None:
+        if self._run_route is not None and (joined := len(self._run.bodies) - self._run_counted):
+            self._n_casts += joined
+            self._run_counted += joined
+            self._cast_meters[self._run_route.to].untimed += joined
+
     def _leave_run(self) -> None:
-        self._n_casts += len(self._run.bodies) - self._run_counted
+        self._count_run()
         self._run, self._run_route, self._run_counted = CLOSED_RUN, None, 0
 
-    async def cast_with(self, target: str, payload: Any, options: SendOptions) -> None:
+    async def _cast_with(self, target: str, payload: Any, options: SendOptions) -> None:
         """`cast` with a key, a priority or a name, over one of the lanes to the node.
 
         Messages of one key go to one node, as long as the nodes that offer `target` stay the same.
@@ -235,10 +246,9 @@ class Caller:
                 token = observer.begin("call.out", target, None)
             except Exception:
                 token = report_fault(observer)
+        meters, scope, started = self._call_meters, scope_var.get(), self._now()
         try:
-            started = self._now()
             deadline_at = started + (self._timeout_s if timeout_s is None else timeout_s)
-            scope = scope_var.get()
             if scope is not None and 0 < scope.deadline_at < deadline_at:
                 deadline_at = scope.deadline_at
             body = payload
@@ -302,6 +312,9 @@ class Caller:
                 finally:
                     if attempt is not None:
                         attempt.end()
+                if meters is not None:
+                    meters[target].failed(started, scope, node, failure)
+                    started = self._now()
                 if observer is not None:  # each try is observed on its own
                     end(observer, token, node, failure)
                     token, node = begin(observer, "call.out", target), ""
@@ -311,9 +324,13 @@ class Caller:
         except BaseException as error:
             if ran:
                 may_have_run(error)
+            if meters is not None:
+                meters[target].failed(started, scope, node, error)
             if observer is not None:
                 end(observer, token, node, error)
             raise
+        if meters is not None:
+            (meters.known.get(target) or meters[target]).done(started, scope, node)
         if observer is not None:
             try:
                 observer.end(token, node, None)
@@ -428,9 +445,10 @@ class Caller:
         )
 
     def stats(self) -> CallerStats:
+        self._count_run()
         return CallerStats(
             calls=self._n_calls,
-            casts=self._n_casts + len(self._run.bodies) - self._run_counted,
+            casts=self._n_casts,
             in_flight=len(self._pending),
             deadline_exceeded=self._n_late,
             cancelled=self._n_cancelled,
@@ -579,27 +597,40 @@ class Caller:
 
     async def _cast_slowly(self, target: str, payload: Any) -> None:
         note_callee(target)
-        route = self._directory.route(target)
-        await self._cast_late(route, route.next(), self.checked_body(target, payload), scope_var.get())
+        try:
+            route, body = self._directory.route(target), self.checked_body(target, payload)
+        except Error as error:
+            await self._refuse_cast(target, error)
+        await self._cast_late(route, route.next(), body, scope_var.get())
+
+    async def _refuse_cast(self, target: str, error: Error) -> None:
+        self._cast_meters[target].failed(self._now(), scope_var.get(), "", error)
+        raise error
 
     async def _cast_late(self, route: Route, node: str, body: Any, scope: Scope | None) -> None:
         envelope = Envelope(_CAST, route.to, 0, 0, None if scope is None else inherited_meta(scope), body)
         deadline_at = 0.0 if scope is None else scope.deadline_at
         link = self._links.get(node)
         connection = None if link is None else link.connection
-        wait_until = deadline_at or self._loop.time() + self._timeout_s
+        meter, began = self._cast_meters.known.get(route.to) or self._cast_meters[route.to], self._now()
+        wait_until = deadline_at or began + self._timeout_s
         self._n_casts += 1
-        if connection is None:
-            node, connection = await self._ways.reach(route, node, (), wait_until)
-        if connection is None:
-            self.here.send(envelope, deadline_at)
-        else:
-            if connection.full or connection.bulk_full:
-                await self._ways.wait_room(connection, node, wait_until, body)
-            try:
-                connection.send(envelope, deadline_at)
-            except OversizedEnvelope as error:
-                raise does_not_fit_frame(error, node) from error
+        try:
+            if connection is None:
+                node, connection = await self._ways.reach(route, node, (), wait_until)
+            if connection is None:
+                self.here.send(envelope, deadline_at)
+            else:
+                if connection.full or connection.bulk_full:
+                    await self._ways.wait_room(connection, node, wait_until, body)
+                try:
+                    connection.send(envelope, deadline_at)
+                except OversizedEnvelope as error:
+                    raise does_not_fit_frame(error, node) from error
+        except BaseException as error:
+            meter.failed(began, scope, node, error)
+            raise
+        meter.done(began, scope, node)
         if self._n_casts >= self._turn_at:
             await self._give_turn()
 
@@ -616,10 +647,6 @@ class Caller:
             f"body of {size} bytes for {target!r} exceeds data.body_bytes_max={self._body_bytes_max}",
             hint="send less at once, or raise data.body_bytes_max on every node",
         )
-
-
-async def _raise(error: Error) -> None:
-    raise error
 
 
 def _error_in(envelope: Envelope) -> Error:

@@ -185,7 +185,7 @@ class StreamCaller:
 
     def __init__(self, caller: Caller, node: str, settings: Settings, loop: asyncio.AbstractEventLoop) -> None:
         self._caller = caller
-        self._observer = caller.observer
+        self._observer = caller.recorder.beside(caller.observer)
         self._node = node
         self._loop = loop
         self._window: Window = (settings.calls.stream_window_items, settings.calls.stream_window_bytes)

@@ -67,7 +67,7 @@ class EventGateway:
         self._courier = courier
         self._publish = observed(events.observer, "event.out", events.publisher.publish)
         self._publish_with = observed(events.observer, "event.out", events.publisher.publish_with)
-        self._publish_kept = observed(events.observer, "event.out", courier.publish)
+        self._publish_kept = observed(events.observer, "event.out", events.recorder.timed("event.out", courier.publish))
         self._probe = probe
         self._delivery = settings.delivery
         self._receipts: dict[tuple[Session, int], ClientReceipts] = {}

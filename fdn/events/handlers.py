@@ -23,6 +23,7 @@ from fdn.handlers.jobs import scope_of
 from fdn.handlers.reruns import run_with_retries
 from fdn.handlers.workers import Workers
 from fdn.messages.interceptors import Dispatch, Incoming
+from fdn.messages.meters import Recorder
 from fdn.messages.observers import Activity, Observer, instant
 from fdn.messages.payloads import MISFITS, PLAIN, Signature, does_not_fit, signature_of
 from fdn.messages.receipt import attempt_of
@@ -53,6 +54,8 @@ class _Turn(msgspec.Struct, eq=False):  # made for every event: a plain class co
     key: Hashable = None
     envelope: Envelope | None = None  # with `peer`, set only for an observer
     peer: str = ""
+    began: float = 0.0  # loop time at which the handler began
+    scope: Scope | None = None  # of the handler
     activity: ClassVar[Activity] = "event.in"
 
     def handed_on(self) -> "_Turn":
@@ -91,6 +94,7 @@ class HandledSubscription(Subscription[Any]):
         loop: asyncio.AbstractEventLoop,
         detach: Callable[[Subscription[Any]], None],
         withdraw: Callable[[Subscription[Any]], Awaitable[None]],
+        recorder: Recorder | None = None,
         observer: Observer | None = None,
     ) -> None:
         super().__init__(
@@ -103,7 +107,9 @@ class HandledSubscription(Subscription[Any]):
             loop=loop,
             detach=detach,
             withdraw=withdraw,
+            recorder=recorder,
         )
+        self._now = self._meters.now
         if concurrency < 1:
             raise ConfigError(f"concurrency={concurrency}", hint="expected at least 1")
         self._signature = signature_of(f"of {pattern}", handler)
@@ -194,9 +200,13 @@ class HandledSubscription(Subscription[Any]):
             self.expired += 1
             delivery.handled()
             return
+        meter, scope = self._meters.known.get(envelope.to) or self._meters[envelope.to], None
+        began = None if meter.untimed < meter.untimed_max else self._now()
         try:
             if self._fast_decode is None or envelope.meta is not None or delivery.deadline_at:
-                _copy_context().run(self._run_in_scope, delivery)
+                began, scope = began or self._now(), scope_of(envelope, delivery.deadline_at)
+                _copy_context().run(self._run_in_scope, delivery, scope)
+                meter.done(began, scope, delivery.origin)
                 delivery.handled()
                 return
             if self._observer is not None:
@@ -210,21 +220,24 @@ class HandledSubscription(Subscription[Any]):
                     self._function,
                     self._fast_decode,
                 )
-                return
-            try:
-                argument = self._fast_decode(envelope.body)
-            except MISFITS as misfit:
-                self._fail(envelope.to, does_not_fit(misfit))
-                return
-            _copy_context().run(self._function, argument)
+            else:
+                try:
+                    argument = self._fast_decode(envelope.body)
+                except MISFITS as misfit:
+                    raise does_not_fit(misfit) from misfit
+                _copy_context().run(self._function, argument)
+            if began is None:
+                meter.untimed += 1
+            else:
+                meter.sample(began)
         except BaseException as error:
+            meter.failed(began or self._now(), scope, delivery.origin, error)
             self._fail(envelope.to, error)
             if from_signal(error):
                 raise
             delivery.handled()
 
-    def _run_in_scope(self, delivery: Delivery) -> None:
-        scope = scope_of(delivery.envelope, delivery.deadline_at)
+    def _run_in_scope(self, delivery: Delivery, scope: Scope) -> None:
         scope_var.set(scope)
         keywords, decode = self._keywords(delivery, scope, 0), self._signature.arguments
         if self._observer is None:
@@ -256,7 +269,7 @@ class HandledSubscription(Subscription[Any]):
             delivery = turn.delivery
         coroutine: Coroutine[Any, Any, Any] | None = None
         if delivery is not None:
-            envelope = delivery.envelope
+            envelope, turn.began = delivery.envelope, self._now()
             if self._observer is not None:
                 turn.envelope, turn.peer = envelope, delivery.origin
             try:
@@ -271,7 +284,7 @@ class HandledSubscription(Subscription[Any]):
                         coroutine = self._function(*turn.arguments)
                 else:
                     turn.deadline_at = delivery.deadline_at
-                    scope = scope_of(envelope, delivery.deadline_at)
+                    scope = turn.scope = scope_of(envelope, delivery.deadline_at)
                     scope_var.set(scope)
                     coroutine = (self._retried if self._retries else self._coroutine)(turn, delivery, scope)
             except MISFITS as misfit:
@@ -355,13 +368,19 @@ class HandledSubscription(Subscription[Any]):
         return _awaited(self._intercept, incoming)
 
     def _end(self, turn: _Turn, result: Any, error: BaseException | None, expired: bool) -> None:
-        if turn.delivery is not None and turn.delivery.receipt is not None:
-            turn.delivery.receipt.end(error)
+        delivery = turn.delivery
+        assert delivery is not None
+        if delivery.receipt is not None:
+            delivery.receipt.end(error)
+        meter = self._meters.known.get(delivery.envelope.to) or self._meters[delivery.envelope.to]
+        if error is None:
+            meter.done(turn.began, turn.scope, delivery.origin)
+        else:
+            meter.failed(turn.began, turn.scope, delivery.origin, error)
         if expired:
             self.expired += 1
         elif error is not None and not isinstance(error, asyncio.CancelledError):
-            assert turn.delivery is not None
-            self._fail(turn.delivery.envelope.to, error)
+            self._fail(delivery.envelope.to, error)
         if self._order is None:
             self._unfinished -= 1
         else:
@@ -397,6 +416,7 @@ class HandledSubscription(Subscription[Any]):
     def _fail_unbegun(self, delivery: Delivery, error: BaseException) -> None:
         envelope = delivery.envelope
         self._fail(envelope.to, error)
+        self._meters[envelope.to].failed(self._now(), scope_of(envelope, 0.0), delivery.origin, error)
         if self._observer is not None:
             _copy_context().run(instant, self._observer, "event.in", envelope.to, envelope, delivery.origin, error)
 

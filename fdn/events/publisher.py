@@ -14,6 +14,7 @@ from fdn.events.queue import Delivery
 from fdn.events.subscriptions import Subscription
 from fdn.events.trees import EventTrees
 from fdn.handlers.workers import loop_pass
+from fdn.messages.meters import Recorder
 from fdn.messages.payloads import arrive, encode
 from fdn.messages.receipt import Receipt
 from fdn.messages.settled import Settled, settled
@@ -62,7 +63,11 @@ class Publisher:
         trees: EventTrees,
         settings: Settings,
         loop: asyncio.AbstractEventLoop,
+        recorder: Recorder,
     ) -> None:
+        self._meters = recorder.tables["event.out"]
+        self._now = recorder.now
+        self.publish_with = recorder.timed("event.out", self._publish_with)
         self._node = node
         self._data_links = links
         self._here = here
@@ -105,10 +110,10 @@ class Publisher:
             try:
                 body = encode(payload)
             except BadRequest as unsendable:
-                return _raise(unsendable)
+                return self._refuse(subject, unsendable)
         if body is not None and len(body) > self._large_bytes:
             if len(body) > self._body_bytes_max:
-                return _raise(self._too_large(subject, len(body)))
+                return self._refuse(subject, self._too_large(subject, len(body)))
             return self.publish_with(subject, body, None)
         scope = scope_var.get()
         meta: dict[int, Any] | None = None
@@ -128,11 +133,12 @@ class Publisher:
             if not self._send_at_once(route, event, deadline_at):
                 return self._publish_late(route, event, deadline_at)
             sent = len(route.nodes)
+        (self._meters.known.get(subject) or self._meters[subject]).untimed += 1
         if published < self._turn_at:
             return self._sent_to.get(sent) or self._sent_to.setdefault(sent, settled(sent, self._loop))
         return self._after_a_turn(sent)
 
-    async def publish_with(self, subject: str, payload: Any, options: SendOptions | None) -> int:
+    async def _publish_with(self, subject: str, payload: Any, options: SendOptions | None) -> int:
         """`publish` with a key, a priority or a name, over one of the lanes to each node.
 
         Within a queue group, events of one key go to one node as long as its nodes stay the same.
@@ -201,8 +207,18 @@ class Publisher:
         return await self.publish(subject, payload)
 
     async def _publish_late(self, route: Route, event: Envelope, deadline_at: float) -> int:
-        sent = await self._send_to_all(route, event, deadline_at)
+        meter, began = self._meters.known.get(event.to) or self._meters[event.to], self._now()
+        try:
+            sent = await self._send_to_all(route, event, deadline_at)
+        except BaseException as error:
+            meter.failed(began, scope_var.get(), "", error)
+            raise
+        meter.done(began, scope_var.get(), "")
         return sent if self.published < self._turn_at else await self._after_a_turn(sent)
+
+    async def _refuse(self, subject: str, error: Error) -> int:
+        self._meters[subject].failed(self._now(), scope_var.get(), "", error)
+        raise error
 
     async def _after_a_turn(self, sent: int) -> int:
         self._turn_at = self.published + self._sends_per_pass_max
@@ -435,7 +451,3 @@ class _Errand:
             return common
         names = [group.name for group in self.groups]
         return {**(common or {}), int(MetaKey.GROUPS): [PLAIN_GROUP, *names] if self.plain else names}
-
-
-async def _raise(error: BadRequest) -> int:
-    raise error

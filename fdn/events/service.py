@@ -29,6 +29,7 @@ from fdn.events.trees import EventTrees, EventTreesStats, Spread
 from fdn.handlers.workers import loop_pass
 from fdn.messages.directory import Balance
 from fdn.messages.interceptors import Incoming, Interceptor, compose_dispatch
+from fdn.messages.meters import Recorder
 from fdn.messages.observers import Observer
 from fdn.messages.offers import Interest
 from fdn.messages.outcome import Outcome
@@ -96,8 +97,10 @@ class Events:
         loop: asyncio.AbstractEventLoop,
         interceptors: Sequence[Interceptor],
         announce: Callable[[float | None], Awaitable[tuple[str, ...]]],
+        recorder: Recorder,
         observer: Observer | None = None,
     ) -> None:
+        self.recorder = recorder
         self.observer = observer
         self._node = node
         self._node_name = node_name
@@ -108,7 +111,7 @@ class Events:
         self._here = LocalSubscriptions()
         self._trees = EventTrees(node, generation, plane, settings.events, loop, self._on_spread)
         self._wanted = Interests(node, self.interests)
-        self.publisher = Publisher(node, plane.links, self._here, self._wanted, self._trees, settings, loop)
+        self.publisher = Publisher(node, plane.links, self._here, self._wanted, self._trees, settings, loop, recorder)
         # Those that have not begun, by timeout; None is for changes that nobody waits for.
         self._announcements: dict[float | None, asyncio.Task[tuple[str, ...]]] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -155,6 +158,7 @@ class Events:
             "events_max": self._settings.queue_max if queue_max is None else queue_max,
             "bytes_max": self._settings.queue_bytes_max,
             "loop": self._loop,
+            "recorder": self.recorder,
             "observer": self.observer,
             "detach": self._detach,
             "withdraw": self._withdraw,

@@ -15,6 +15,7 @@ from fdn.context import Scope, inherited_meta, unpack_headers, unpack_trace, unp
 from fdn.errors import BadRequest, ConfigError
 from fdn.events.queue import Delivery, Dropped, EventQueue, Gap, Policy
 from fdn.handlers.workers import loop_pass
+from fdn.messages.meters import Recorder
 from fdn.messages.observers import Observer, instant
 from fdn.messages.payloads import MISFITS, decode, open_parcel
 from fdn.messages.receipt import Receipt, attempt_of
@@ -120,7 +121,9 @@ class Subscription(Generic[I_co]):
         detach: "Callable[[Subscription[Any]], None]",
         withdraw: "Callable[[Subscription[Any]], Awaitable[None]]",
         observer: Observer | None = None,
+        recorder: Recorder | None = None,
     ) -> None:
+        self._meters = (recorder or Recorder(loop)).tables["event.in"]
         self.pattern = valid_pattern(pattern)
         self.queue = valid_queue(queue)
         self.policy = policy
@@ -173,6 +176,7 @@ class Subscription(Generic[I_co]):
                     envelope = item.envelope
                     queue.size -= len(envelope.body)
                     if envelope.meta is None and not item.deadline_at:
+                        (self._meters.known.get(envelope.to) or self._meters[envelope.to]).untimed += 1
                         try:
                             return Event(envelope.to, self._decode(envelope.body), item.origin)  # type: ignore[return-value]
                         except MISFITS:
@@ -183,6 +187,7 @@ class Subscription(Generic[I_co]):
             else:
                 item = queue.take()
             if type(item) is Delivery:
+                self._meters[item.envelope.to].untimed += 1
                 event = self._event(item)
                 if event is not None:
                     return event  # type: ignore[return-value]
@@ -317,6 +322,7 @@ class Subscription(Generic[I_co]):
 
     def _report_misfit(self, delivery: Delivery) -> None:
         self.failed += 1
+        self._meters[delivery.envelope.to].count_error("BadRequest")
         try:
             decode(delivery.envelope.body, self._decoder)
         except BadRequest as misfit:

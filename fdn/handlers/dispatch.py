@@ -34,6 +34,7 @@ from fdn.handlers.stats import DispatchStats
 from fdn.handlers.stream_flow import REPLY_STREAM, StreamSender, Window, read_window
 from fdn.handlers.workers import Run, Workers
 from fdn.messages.interceptors import Interceptor
+from fdn.messages.meters import Recorder, RunTimer
 from fdn.messages.name_hints import NameHints
 from fdn.messages.observers import Observer, instant, observed_handler, observed_items
 from fdn.messages.offers import Offers
@@ -96,6 +97,7 @@ class Dispatcher:
         body_bytes_max: int,
         stream_window: Window,
         loop: asyncio.AbstractEventLoop,
+        recorder: Recorder,
         interceptors: Sequence[Interceptor] = (),
         observer: Observer | None = None,
     ) -> None:
@@ -103,7 +105,11 @@ class Dispatcher:
         self._default_timeout_s = default_timeout_s
         self._stream_window = stream_window
         self._loop = loop
-        self._now = loop.time
+        self._now = recorder.now
+        self.recorder = recorder
+        self._call_meters = recorder.tables["call.in"] if recorder.is_on else None
+        self._cast_meters = recorder.tables["cast.in"]
+        self._all_observers = recorder.beside(observer)
         self._services: dict[str, Service] = {}
         self._methods: dict[str, Method] = {}
         self._hints = NameHints()
@@ -235,6 +241,8 @@ class Dispatcher:
             if method.fast_decode is None or envelope.meta is not None:
                 self._cast_inline(method, origin, envelope)
                 return
+            meter = self._cast_meters.known.get(method.target) or self._cast_meters[method.target]
+            began = None if meter.untimed < meter.untimed_max else self._now()
             try:  # the hot path, in no method of its own
                 if self.observer is not None:
                     run = method.fresh_context().run
@@ -247,13 +255,18 @@ class Dispatcher:
                         method.function,
                         method.fast_decode,
                     )
-                    return
-                try:
-                    argument = method.fast_decode(envelope.body)
-                except MISFITS as misfit:
-                    raise does_not_fit(misfit) from misfit
-                method.fresh_context().run(method.function, argument)
+                else:
+                    try:
+                        argument = method.fast_decode(envelope.body)
+                    except MISFITS as misfit:
+                        raise does_not_fit(misfit) from misfit
+                    method.fresh_context().run(method.function, argument)
+                if began is None:
+                    meter.untimed += 1
+                else:
+                    meter.sample(began)
             except BaseException as error:
+                meter.failed(began or self._now(), None, origin.peer, error)
                 self.results.report_failed_cast(envelope.to, error)
                 if from_signal(error):
                     raise
@@ -287,34 +300,45 @@ class Dispatcher:
 
     def _take_run(self, method: Method, arguments: list[Any], origin: Origin, ticket: Ticket) -> bool:
         """Hand over what is in a run. False: there is no room for all of it, and nothing was done."""
+        meter = self._cast_meters[method.target]
         if method.inline:
             method.counts.casts += len(arguments)
+            began, failures = self._now(), 0
+
+            def failed(target: str, error: BaseException) -> None:
+                nonlocal failures
+                failures += 1
+                meter.failed(self._now(), None, origin.peer, error)
+                self.results.report_failed_cast(target, error)
+
             begun = run_inline(
                 method.function,
                 arguments,
                 method.target,
                 self._methods,
-                self.results.report_failed_cast,
+                failed,
                 method.fresh_context,
                 self.observer,
                 origin.peer,
             )
+            meter.ran(self._now() - began, begun - failures)
             self._n_not_found += len(arguments) - begun
             return True
 
         def job() -> Job:
             self._unfinished += 1
-            return Job(method, origin, Envelope(_CAST, method.target), _NO_TICKET, 0.0)
+            return Job(method, origin, Envelope(_CAST, method.target), _NO_TICKET, 0.0, began=timer.stop(1))
 
         def spent() -> None:
             self._finish_one()
             ticket.release()
 
         messages, function = iter(arguments), method.function
+        timer = RunTimer(meter, messages, self._now)
         if self.observer is not None:
             function = observed_handler(self.observer, method.target, origin.peer, function)
         assert method.workers is not None
-        if not method.workers.put_run(Run(messages, map(function, messages), job, spent)):
+        if not method.workers.put_run(Run(messages, map(function, messages), job, spent, timer)):
             return False
         method.counts.casts += len(arguments)
         ticket.held += 1
@@ -360,8 +384,8 @@ class Dispatcher:
         job = self._calls.get((origin.peer, envelope.id))
         if job is None or job.incoming is None:
             return  # it has been answered already
-        if self.observer is not None and envelope.kind == Kind.ITEM:
-            instant(self.observer, "item.in", job.envelope.to, envelope, origin.peer)
+        if self._all_observers is not None and envelope.kind == Kind.ITEM:
+            instant(self._all_observers, "item.in", job.envelope.to, envelope, origin.peer)
         if not take_item(job.incoming, envelope):
             self._n_overruns += 1
             overrun = BadRequest(f"{envelope.to} was sent more than it granted", hint="keep to CREDIT")
@@ -454,23 +478,29 @@ class Dispatcher:
     # -- running
 
     def _call_inline(self, method: Method, origin: Origin, envelope: Envelope) -> None:
-        deadline_at = self._now() + (envelope.deadline_ms / 1000 or self._default_timeout_s)
-        scope = scope_of(envelope, deadline_at)
+        meters, began, peer = self._call_meters, self._now(), origin.peer
+        scope = scope_of(envelope, began + (envelope.deadline_ms / 1000 or self._default_timeout_s))
         try:
-            body = method.fresh_context().run(self._runner.run_inline, method, origin.peer, envelope, scope, "call.in")
+            body = method.fresh_context().run(self._runner.run_inline, method, peer, envelope, scope, "call.in")
         except BaseException as error:
+            if meters is not None:
+                meters[method.target].failed(began, scope, peer, error)
             self._answer_error(origin, envelope.id, method.failure(error), envelope.to)
             if from_signal(error):
                 raise
             return
+        if meters is not None:
+            (meters.known.get(method.target) or meters[method.target]).done(began, scope, peer)
         origin.answer(Envelope(_REPLY, "", envelope.id, 0, None, body))
 
     def _cast_inline(self, method: Method, origin: Origin, envelope: Envelope) -> None:
-        deadline_at = self._now() + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0
-        scope = scope_of(envelope, deadline_at)
+        meter, began = self._cast_meters.known.get(method.target) or self._cast_meters[method.target], self._now()
+        scope = scope_of(envelope, began + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0)
         try:
             method.fresh_context().run(self._runner.run_inline, method, origin.peer, envelope, scope, "cast.in")
+            meter.done(began, scope, origin.peer)
         except BaseException as error:
+            meter.failed(began, scope, origin.peer, error)
             self.results.report_failed_cast(envelope.to, error)
             if from_signal(error):
                 raise
@@ -506,8 +536,8 @@ class Dispatcher:
 
     def _refuse(self, job: Job) -> None:
         """The mailbox is full."""
-        if self.observer is not None:
-            job.report_unbegun(self.observer, self._overloaded(job.method))
+        if self._all_observers is not None:
+            job.report_unbegun(self._all_observers, self._overloaded(job.method))
         self._n_overloaded += 1
         job.method.counts.overloaded += 1
         if job.is_call:
@@ -528,7 +558,7 @@ class Dispatcher:
         try:
             if method.is_stream or method.relay is not None:
                 window = read_window((envelope.meta or {}).get(MetaKey.WINDOW))
-                outlet = observed_items(self.observer, origin.outlet(), envelope.to, origin.peer)
+                outlet = observed_items(self._all_observers, origin.outlet(), envelope.to, origin.peer)
                 job.sender = StreamSender(REPLY_STREAM, envelope.id, outlet, window, self._loop)
         except Unreachable as gone:
             return gone
@@ -541,6 +571,7 @@ class Dispatcher:
         job.ticket.release()
         method, envelope = job.method, job.envelope
         fast_decode = method.fast_decode
+        job.began = self._now()
         if self.observer is not None:
             job.peer = job.origin.peer
         if fast_decode is not None and not job.deadline_at and envelope.meta is None:
@@ -553,18 +584,18 @@ class Dispatcher:
             self._finish(job)
             return None
         if job.deadline_at:
-            left_s = job.deadline_at - self._now()
+            left_s = job.deadline_at - job.began
             # Of those that wait in a long queue the first is always nearly too late: what is begun must come in time.
             if left_s <= 0 or (left_s < _BEGIN_S and method.workers is not None and method.workers.queued > _LONG):
                 self._n_expired += 1
                 job.method.counts.expired += 1
                 if job.receipt is not None:
                     job.receipt.handled()
-                if self.observer is not None:
-                    job.report_unbegun(self.observer, DeadlineExceeded(f"{envelope.to} expired in the mailbox"))
+                if self._all_observers is not None:
+                    job.report_unbegun(self._all_observers, DeadlineExceeded(f"{envelope.to} expired in the mailbox"))
                 self._finish(job)  # the caller's own timer has told it already, or will
                 return None
-        scope = scope_of(envelope, job.deadline_at)
+        scope = job.scope = scope_of(envelope, job.deadline_at)
         scope_var.set(scope)
         # What takes streams or a relay has no fast decoder.
         if fast_decode is not None and type(envelope.body) is not Parcel:
@@ -582,6 +613,13 @@ class Dispatcher:
         if job.receipt is not None:
             job.receipt.end(error)
         is_call = job.is_call
+        meters = self._call_meters if is_call else self._cast_meters
+        if meters is not None:
+            meter = meters.known.get(job.method.target) or meters[job.method.target]
+            if error is None:
+                meter.done(job.began, job.scope, job.origin.peer)
+            else:
+                meter.failed(job.began, job.scope, job.origin.peer, error)
         if error is None and not is_call and self._unfinished > 1:  # the most frequent end
             self._unfinished -= 1
             return
@@ -593,6 +631,7 @@ class Dispatcher:
                 try:
                     body = self.results.body_of(result)
                 except Exception as unsendable:
+                    self.recorder.tables["call.in"][job.method.target].count_error(type(unsendable).__name__)
                     self._answer_error(job.origin, job.envelope.id, unsendable)
                 else:
                     job.origin.answer(Envelope(_REPLY, "", job.envelope.id, 0, None, body))

@@ -33,6 +33,8 @@ class Job(msgspec.Struct, eq=False):  # made for every message: a plain class co
     cancelled: bool = False  # of a call only: nobody waits for a cast, so nobody cancels one
     receipt: Receipt | None = None  # of an at-least-once cast
     peer: str = ""  # set only for an observer
+    began: float = 0.0  # loop time at which the handler began
+    scope: Scope | None = None  # of the handler
 
     def report_unbegun(self, observer: Observer, error: Exception) -> None:
         """Tell `observer`, in this job's span, why its handler will not run."""

@@ -27,6 +27,7 @@ from fdn.exits import from_signal
 from fdn.handlers.callees import callees_var
 from fdn.messages import observers
 from fdn.messages.deadlines import TICK_S, Deadlines
+from fdn.messages.meters import RunTimer
 from fdn.messages.observers import Observer, report_fault
 
 __all__ = ("Job", "Run", "Workers", "loop_pass")
@@ -50,12 +51,13 @@ class Run:
         coroutines: Takes the next message and makes its coroutine. Must not raise.
         job: Makes a job for `end`. Both are called for each message that waits or fails, and for no other.
         spent: Called when all have been taken, or nobody will any more.
+        timer: Times the messages that neither wait nor fail. `job` must stop it.
 
     Attributes:
         size: How many there were.
     """
 
-    __slots__ = ("_messages", "coroutines", "job", "size", "spent")
+    __slots__ = ("_messages", "coroutines", "job", "size", "spent", "timer")
 
     def __init__(
         self,
@@ -63,7 +65,9 @@ class Run:
         coroutines: Iterator[Coroutine[Any, Any, Any]],
         job: Callable[[], Job],
         spent: Callable[[], None],
+        timer: RunTimer | None = None,
     ) -> None:
+        self.timer = timer
         self._messages = messages
         self.coroutines = coroutines
         self.job = job
@@ -287,7 +291,12 @@ class Workers:
             job: Any = jobs[0]
             if type(job) is Run:
                 series.left, series.job = left, job
-                if not await self._take_from(job, series):
+                if job.timer is not None:
+                    job.timer.start()
+                goes_on = await self._take_from(job, series)
+                if job.timer is not None and not series.waited:
+                    job.timer.stop()
+                if not goes_on:
                     return None
                 left = series.left
                 continue

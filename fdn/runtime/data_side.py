@@ -5,9 +5,12 @@ import contextlib
 import os
 import sys
 import threading
+import time
 from collections.abc import Callable
 from typing import Any
 
+from fdn.metrics.histogram import HistogramMetric
+from fdn.metrics.interpreter import GC
 from fdn.runtime.facts import Fact
 from fdn.runtime.view import View
 
@@ -42,6 +45,7 @@ class LoopSide:
         self._on_beat = on_beat
         self._newest: View | None = None
         self._taken: View | None = None
+        self.lag = HistogramMetric("fdn_loop_lag_seconds")
 
     def view_changed(self, view: View) -> None:
         self._newest = view
@@ -54,7 +58,7 @@ class LoopSide:
         if threading.get_ident() == self._thread_id:  # it would only find out that it is late itself
             self._on_beat()
             return
-        self._post(self._on_beat)
+        self._post(self._take_beat, time.monotonic())
 
     def where(self) -> str:
         """The innermost frames of the user's thread; inside C code, the frame that called it."""
@@ -67,6 +71,11 @@ class LoopSide:
             places.append(f"{code.co_name} ({os.path.basename(code.co_filename)}:{frame.f_lineno})")
             frame = frame.f_back
         return ", called from ".join(places)
+
+    def _take_beat(self, sent_at: float) -> None:
+        self.lag.observe(time.monotonic() - sent_at)
+        GC.drain()
+        self._on_beat()
 
     def _take_view(self) -> None:
         view = self._newest

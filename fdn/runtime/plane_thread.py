@@ -11,6 +11,8 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol, TypeVar
 
+from fdn.metrics.interpreter import WatchingSelector
+
 __all__ = ("InlinePlane", "PlaneHost", "PlaneThread")
 
 T = TypeVar("T")
@@ -106,7 +108,7 @@ class PlaneThread:
         return True
 
     def _run(self) -> None:
-        loop = asyncio.new_event_loop()
+        loop = asyncio.SelectorEventLoop(WatchingSelector())
         self._loop = loop
         loop.call_soon(self._ready.set)
         try:

@@ -6,6 +6,7 @@ import concurrent.futures
 import logging
 import os
 import threading
+import types
 import weakref
 from collections.abc import AsyncIterable, Callable, Collection, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
@@ -401,6 +402,13 @@ class Node(BlockingAgreement):
     def registry(self) -> Any:
         """As `fdn.Node.registry`: `node.registry.find("gpu & zone=eu")`. `watch` is read by `for`."""
         return Blocking(self, self._on_loop(lambda: self._node.registry))
+
+    @property
+    def metrics(self) -> Any:
+        """As `fdn.Node.metrics`, except that `query` blocks."""
+        own = self._node.metrics
+        query = Blocking(self, own).query
+        return types.SimpleNamespace(counter=own.counter, gauge=own.gauge, histogram=own.histogram, query=query)
 
     def ping(self, node: str, channel: str = "data", timeout: Duration = 1.0) -> float:
         """Round trip to a member on one channel, in seconds."""

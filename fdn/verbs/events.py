@@ -196,7 +196,9 @@ class EventVerbs(Assembly):
         """Bind `publish` to the shortest way that the settings and interceptors leave it."""
         publish = observed_eagerly(self._observer, "event.out", self._events.publisher.publish)
         publish_with = observed(self._observer, "event.out", self._events.publisher.publish_with)
-        self._publish_kept = observed(self._observer, "event.out", self._courier.publish)
+        self._publish_kept = observed(
+            self._observer, "event.out", self._recorder.timed("event.out", self._courier.publish)
+        )
         self._publish, self._publish_with = publish, publish_with
         if self.settings.events.parallelism > 1:
             self._publish = lambda subject, payload: publish_with(subject, payload, NO_OPTIONS)

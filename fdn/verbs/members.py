@@ -26,6 +26,8 @@ from fdn.transports.channel import Channel
 from fdn.transports.shm.pool import PoolStats
 
 if TYPE_CHECKING:
+    from fdn.metrics.api import Metrics
+    from fdn.metrics.query import MetricsQuery, MetricsResult
     from fdn.runtime.ask_all import ClusterAnswers, MemberSelection, Merge
 
 __all__ = ("MemberVerbs", "NodeStats")
@@ -103,6 +105,22 @@ class MemberVerbs(Assembly):
         if self._registry is None:
             raise self._out_of_place()
         return self._registry
+
+    @property
+    def metrics(self) -> "Metrics":
+        """This program's own counters, gauges and histograms, and queries over the cluster's metrics."""
+        metrics: Metrics | None = getattr(self, "_metrics", None)
+        if metrics is None:
+            from fdn.metrics import api
+
+            made = api.Metrics(self.settings.section("metrics"), self._query_metrics)
+            metrics = vars(self).setdefault("_metrics", made)  # two threads may get here at once
+        return metrics
+
+    async def _query_metrics(self, query: "MetricsQuery") -> "MetricsResult":
+        self._check_running()
+        result: MetricsResult = await self._host.run((await self._parts.load("metrics")).query(query))
+        return result
 
     def facts(self) -> AsyncIterator[Fact]:
         """What changes from now on: members, links, refusals. Bounded, see `FactsMissed`; ends with the node."""

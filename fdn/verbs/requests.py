@@ -254,7 +254,7 @@ class RequestVerbs(Assembly):
         """Bind each verb to the shortest way that the settings and interceptors leave it."""
         cast = observed_eagerly(self._observer, "cast.out", self._caller.cast)
         cast_with = observed(self._observer, "cast.out", self._caller.cast_with)
-        self._cast_kept = observed(self._observer, "cast.out", self._courier.cast)
+        self._cast_kept = observed(self._observer, "cast.out", self._recorder.timed("cast.out", self._courier.cast))
         self._last_call = self._resilience.call if self.settings.services else self._caller.call
         self._call, self._cast, self._cast_with = self._last_call, cast, cast_with
         if self.settings.data.parallelism > 1:

@@ -204,8 +204,9 @@ class Resilience:
                 safeguard.leave()
         except Error as error:
             safeguard.n_failed += 1
-            if not call.asked and self._caller.observer is not None:  # the policy refused it before any try
-                instant(self._caller.observer, "call.out", call.target, None, "", error)
+            observer = self._caller.recorder.beside(self._caller.observer)
+            if not call.asked and observer is not None:  # the policy refused it before any try
+                instant(observer, "call.out", call.target, None, "", error)
             if call.may_have_run:
                 may_have_run(error)
             raise

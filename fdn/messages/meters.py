@@ -1,0 +1,233 @@
+"""The node's own record of every message: count, errors and durations by activity and target.
+
+The `Recorder` is an observer. The busiest paths skip `begin` and `end`, and call a `Meter` once with a clock reading
+that they already have. Writers run on the user's loop; any thread may read.
+"""
+
+import asyncio
+import logging
+import operator
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any, Final, TypeVar, get_args
+
+from fdn.context import Scope, scope_var
+from fdn.errors import Cancelled
+from fdn.messages.observers import Activity, Observer, combined
+from fdn.metrics.histogram import HistogramMetric
+from fdn.transports.wire.envelope import Envelope
+
+__all__ = ("OTHER", "Meter", "MeterTable", "Recorder", "RunTimer")
+
+T = TypeVar("T")
+OTHER: Final = "(other)"
+
+_log = logging.getLogger(__name__)
+_ERROR_KINDS_MAX: Final = 16
+_TARGET_CHARACTERS_MAX: Final = 255
+_DEADLINE_SLACK_S: Final = 0.01  # a caller's CANCEL can arrive just before the receiver's copy of the deadline
+_FLOOD_GAP_S: Final = 20e-6
+_FLOOD_MESSAGES: Final = 256
+_FLOOD_UNTIMED: Final = 63  # messages between two timed ones
+
+
+class Meter(HistogramMetric):
+    """The durations and errors of one activity and target.
+
+    Attributes:
+        untimed: Messages that were only counted. Each gets the duration of the last `sample`, or 0.
+        untimed_max: A plain handler need not be timed while `untimed` is below this number.
+        errors: Failures by the name of the exception.
+    """
+
+    __slots__ = (
+        "_booked",
+        "_now",
+        "_sample_s",
+        "_sampled_at",
+        "_streak",
+        "activity",
+        "errors",
+        "target",
+        "untimed",
+        "untimed_max",
+    )
+
+    def __init__(self, activity: Activity, target: str, now: Callable[[], float]) -> None:
+        super().__init__(target)
+        self.activity = activity
+        self.target = target
+        self.errors: dict[str, int] = {}
+        self.untimed = self.untimed_max = self._booked = self._streak = 0
+        self._sample_s = self._sampled_at = 0.0
+        self._now = now
+
+    def done(self, began: float, scope: Scope | None, peer: str) -> None:
+        """Record a message that has just succeeded."""
+        now = self._now
+        self._pending.append(now() - began)
+        if len(self._pending) >= self._batch:
+            self._fold()
+
+    def failed(self, began: float, scope: Scope | None, peer: str, error: BaseException) -> None:
+        """Record a message that has just failed. A cancellation is an error only at the deadline."""
+        now = self._now()
+        self.observe(now - began)
+        if not isinstance(error, asyncio.CancelledError | GeneratorExit | Cancelled) or getattr(error, "node", ""):
+            self.count_error(type(error).__name__)
+        elif scope is not None and 0 < scope.deadline_at <= now + _DEADLINE_SLACK_S:
+            self.count_error("DeadlineExceeded")
+
+    def count_error(self, kind: str) -> None:
+        """Record the failure of a message that is counted elsewhere."""
+        if kind not in self.errors and len(self.errors) >= _ERROR_KINDS_MAX:
+            kind = OTHER
+        self.errors[kind] = self.errors.get(kind, 0) + 1
+
+    def sample(self, began: float) -> None:
+        """Record a plain handler's run outside any trace. In a flood, let the next messages go untimed."""
+        now = self._now()
+        self.observe(now - began)
+        messages = 1 if self._streak < _FLOOD_MESSAGES else 1 + _FLOOD_UNTIMED
+        is_flood = now - self._sampled_at < messages * _FLOOD_GAP_S and now - began < _FLOOD_GAP_S
+        self._streak = self._streak + 1 if is_flood else 0
+        self._sampled_at = now
+        if self._streak >= _FLOOD_MESSAGES:
+            self._sample_s, self.untimed_max = now - began, self.untimed + _FLOOD_UNTIMED
+
+    def ran(self, seconds: float, messages: int) -> None:
+        """Record messages that took `seconds` together."""
+        if messages:
+            with self._lock:
+                self._folded.add(seconds / messages, messages)
+
+    def _take_pending(self) -> None:
+        super()._take_pending()
+        if messages := self.untimed - self._booked:
+            self._booked += messages
+            self._folded.add(self._sample_s, messages)
+
+
+class MeterTable:
+    """The meters of one activity.
+
+    Attributes:
+        known: A cache of `table[target]`, which hot paths try first.
+        meters: Every meter by its target.
+    """
+
+    def __init__(self, activity: Activity, targets_max: int, now: Callable[[], float]) -> None:
+        self._activity = activity
+        self._targets_max = targets_max
+        self.now = now
+        self.known: dict[str, Meter] = {}
+        self.meters: dict[str, Meter] = {}
+
+    def __getitem__(self, target: str) -> Meter:
+        meter = self.known.get(target)
+        if meter is None:
+            name = str(target)[:_TARGET_CHARACTERS_MAX]
+            if not self._activity.startswith("event"):
+                name = name.partition("@")[0]
+            meter = self.meters.get(name) or self.meters.get(OTHER) or self._add(name)
+            if len(self.known) < 4 * self._targets_max + 64 and len(str(target)) <= _TARGET_CHARACTERS_MAX:
+                self.known[target] = meter
+        return meter
+
+    def _add(self, name: str) -> Meter:
+        if len(self.meters) >= self._targets_max:
+            name = OTHER
+            if self._targets_max:
+                _log.info("metrics.targets_max is reached: further targets of %s count as %s", self._activity, OTHER)
+        else:
+            name = "(invalid)" if name == OTHER or not name.isprintable() else name
+        return self.meters.setdefault(name, Meter(self._activity, name, self.now))
+
+
+class Recorder(Observer):
+    """The meters of one node.
+
+    Args:
+        targets_max: Targets recorded by name for each activity. 0 turns the recorder off.
+
+    Attributes:
+        now: The loop's clock, without the method call around it where that is possible.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, targets_max: int = 0) -> None:
+        self.is_on = targets_max > 0
+        self.now = _clock_of(loop)
+        self.tables = {activity: MeterTable(activity, targets_max, self.now) for activity in get_args(Activity)}
+
+    def begin(self, activity: Activity, target: str, envelope: Envelope | None) -> Any:
+        table = self.tables[activity]
+        meter = table.known.get(target) or table[target]
+        if activity in ("item.in", "item.out"):
+            meter.untimed += 1
+            return None
+        return meter, self.now(), scope_var.get()
+
+    def end(self, token: Any, peer: str, error: BaseException | None) -> None:
+        if token is not None:
+            meter, began, scope = token
+            if error is None:
+                meter.done(began, scope, peer)
+            else:
+                meter.failed(began, scope, peer, error)
+
+    def beside(self, observer: Observer | None) -> Observer | None:
+        """Return one observer for this recorder and `observer`, for paths that do not call a meter directly."""
+        if not self.is_on:
+            return observer
+        return self if observer is None else combined((observer, self))
+
+    def timed(self, activity: Activity, send: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
+        """Wrap a coroutine function whose first argument is the target."""
+        table, now = self.tables[activity], self.now
+
+        async def send_timed(target: str, *arguments: Any) -> T:
+            began = now()
+            try:
+                result = await send(target, *arguments)
+            except BaseException as error:
+                table[target].failed(began, scope_var.get(), "", error)
+                raise
+            (table.known.get(target) or table[target]).done(began, scope_var.get(), "")
+            return result
+
+        return send_timed if self.is_on else send
+
+    def meters(self) -> list[Meter]:
+        """Return every meter."""
+        return [meter for table in self.tables.values() for meter in table.meters.copy().values() if self.is_on]
+
+
+class RunTimer:
+    """Times the casts of one run that an `async def` handler finishes without waiting."""
+
+    __slots__ = ("_began", "_left", "_messages", "_meter", "_now")
+
+    def __init__(self, meter: Meter, messages: Iterator[Any], now: Callable[[], float]) -> None:
+        self._meter = meter
+        self._messages = messages
+        self._now = now
+
+    def start(self) -> None:
+        """Note that a worker begins to take casts."""
+        self._began, self._left = self._now(), operator.length_hint(self._messages)
+
+    def stop(self, unfinished: int = 0) -> float:
+        """Record the casts taken since `start`, except the last `unfinished`. Returns when the last one began."""
+        began, left = self._began, self._left
+        self.start()
+        taken = left - self._left
+        each_s = (self._began - began) / max(1, taken)
+        finished = max(0, taken - unfinished)
+        self._meter.ran(each_s * finished, finished)
+        return self._began - each_s
+
+
+def _clock_of(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
+    is_standard = getattr(loop.time, "__func__", None) is asyncio.BaseEventLoop.time
+    is_rounded = type(loop).__module__ == "uvloop" and abs(loop.time() - time.monotonic()) < 1  # to milliseconds
+    return time.monotonic if is_standard or is_rounded else loop.time

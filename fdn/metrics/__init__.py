@@ -1,0 +1,3 @@
+"""Counters, gauges and histograms, and the values that queries return. `fdn.services.metrics` serves them."""
+
+__all__ = ()

@@ -1,0 +1,155 @@
+"""Pauses of the whole process: garbage collection, and C code that holds the interpreter lock (GIL).
+
+Neither watch has a thread or timer. A control plane's thread notices that it wakes late, and reads the holder's stack
+before the holder can move on.
+"""
+
+import collections
+import contextlib
+import functools
+import gc
+import logging
+import operator
+import os
+import selectors
+import sys
+import threading
+import time
+from types import FrameType
+from typing import Any, Final
+
+from fdn.metrics.histogram import HistogramMetric
+
+__all__ = ("GC", "GIL", "GcWatch", "GilWatch", "WatchingSelector")
+
+_log = logging.getLogger(__name__)
+_PAUSES_MAX: Final = 8192  # between two calls of `drain`
+_PLACES_MAX: Final = 64
+_LATE_S: Final = 0.05  # ten switch intervals: Python code yields the lock sooner
+_CALLBACKS_S: Final = 0.25  # allowed for one pass of the loop, which competes for the lock after each system call
+_BASELINE_S: Final = 0.02
+_THREAD_BASELINE_S: Final = 0.1
+_WARN_S: Final = 1.0
+_STANDARD_LIBRARY: Final = (os.path.dirname(os.__file__) + os.sep, "<frozen ")
+
+
+class GcWatch:
+    """Times garbage collections.
+
+    The callback consists of C functions only. Signal handlers would run inside a Python callback, where the
+    interpreter discards their exceptions: Ctrl-C during a collection would be lost.
+    """
+
+    def __init__(self) -> None:
+        self.pauses = HistogramMetric("fdn_gc_pause_seconds")
+        self._new: collections.deque[float] = collections.deque(maxlen=_PAUSES_MAX)
+        self._starts: collections.deque[float] = collections.deque(maxlen=1)
+        clock = iter(time.perf_counter, None)
+        steps = {
+            "start": map(self._starts.append, clock),
+            "stop": map(self._new.append, map(operator.sub, clock, iter(self._starts.pop, None))),
+        }
+        phases = type("Phases", (), {phase: property(functools.partial(next, step)) for phase, step in steps.items()})
+        self._callback: Any = functools.partial(getattr, phases())  # called with (phase, info)
+
+    def start(self) -> None:
+        """Watch for the rest of the process's life. Idempotent."""
+        if self._callback not in gc.callbacks:
+            self._starts.append(time.perf_counter())  # another thread may be inside a collection
+            gc.callbacks.append(self._callback)
+
+    def drain(self) -> None:
+        """Move the newest pauses into `pauses`."""
+        try:
+            while self._new:
+                self.pauses.observe(self._new.popleft())
+        except IndexError:  # another thread took the last one
+            return
+
+
+class GilWatch:
+    """Holds of the interpreter lock.
+
+    Attributes:
+        holds: Processor seconds of each hold, by `function (file:line)`.
+    """
+
+    def __init__(self) -> None:
+        self.holds: dict[str, HistogramMetric] = {}
+        self._threads: dict[int, float] = {}
+        self._threads_at = self._reported_at = 0.0  # both in processor time
+
+    def mark(self, process_s: float) -> None:
+        """Keep a recent reading of each thread's processor time."""
+        if abs(process_s - self._threads_at) > _THREAD_BASELINE_S:
+            self._threads_at, self._threads = process_s, _thread_times()
+
+    def report(self, frames: dict[int, FrameType], seconds: float, process_s: float) -> None:
+        """Attribute a hold to the thread that used the most processor time since `mark`."""
+        if abs(process_s - self._reported_at) < _LATE_S:
+            return  # another node of this process has reported it
+        self._reported_at = process_s
+        places = {thread: _place(frame) for thread, frame in frames.items() if thread != threading.get_ident()}
+        used = {thread: now - self._threads.get(thread, 0.0) for thread, now in _thread_times().items()}
+        main = threading.main_thread().ident
+        place = places[max(places, key=lambda thread: (used.get(thread, 0.0), thread == main))] if places else "?"
+        key = place if place in self.holds or len(self.holds) < _PLACES_MAX else "(other)"
+        self.holds.setdefault(key, HistogramMetric("fdn_gil_hold_seconds")).observe(seconds)
+        level = logging.WARNING if seconds >= _WARN_S else logging.DEBUG
+        _log.log(level, "the interpreter lock was held for %.1f s by %s", seconds, place, extra={"held_s": seconds})
+
+
+class WatchingSelector(selectors.DefaultSelector):
+    """The selector of a control plane's loop. It reports delays during which other threads used the processor."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._woke_at = time.monotonic()
+        self._check(self._woke_at, 0.0, 0.0)
+
+    def select(self, timeout: float | None = None) -> Any:
+        began = time.monotonic()
+        if began > self._check_at:
+            self._check(began, began - self._woke_at, _CALLBACKS_S)
+        ready = super().select(timeout)
+        now = self._woke_at = time.monotonic()
+        if now > self._check_at:
+            self._check(now, now - began, now - began if timeout is None else timeout)
+        return ready
+
+    def _check(self, now: float, elapsed_s: float, allowed_s: float) -> None:
+        frames = sys._current_frames() if elapsed_s > allowed_s + _LATE_S else None
+        process_s = time.process_time()
+        others_s = process_s - time.thread_time()
+        # A process that was stopped or starved is late too, but has used no processor time.
+        if frames is not None and others_s - self._others_s > allowed_s + _LATE_S:
+            GIL.report(frames, min(elapsed_s, others_s - self._others_s), process_s)
+        del frames  # it holds this frame: the cycle would keep every thread's variables alive
+        GIL.mark(process_s)
+        self._others_s: float = others_s
+        self._check_at = now + _BASELINE_S
+
+
+def _thread_times() -> dict[int, float]:
+    """Return each thread's processor seconds; empty except on Linux."""
+    times = {}
+    for thread in threading.enumerate() if sys.platform == "linux" else ():
+        if thread.ident and thread.native_id:
+            with contextlib.suppress(OSError):
+                # The kernel's id of the clock: `pthread_getcpuclockid` can crash on a thread that has ended.
+                times[thread.ident] = time.clock_gettime(~thread.native_id << 3 | 6)
+    return times
+
+
+def _place(innermost: FrameType) -> str:
+    """Name the innermost frame outside the standard library."""
+    frame: FrameType | None = innermost
+    while frame and (path := frame.f_code.co_filename).startswith(_STANDARD_LIBRARY) and "-packages" not in path:
+        frame = frame.f_back
+    frame = frame or innermost
+    place = f"{frame.f_code.co_name} ({os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno})"
+    return place.encode(errors="replace").decode()
+
+
+GC: Final = GcWatch()
+GIL: Final = GilWatch()

@@ -1,0 +1,33 @@
+"""The `metrics` section of the settings."""
+
+import dataclasses
+from typing import ClassVar
+
+from fdn.settings.fields import within
+
+__all__ = ("MetricsSettings",)
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class MetricsSettings:
+    """`metrics`: what a node measures, and how much of it the node keeps."""
+
+    KEY: ClassVar[str] = "metrics"
+
+    # Whether the node records calls, casts, events and stream items by method and subject.
+    messages: bool = True
+
+    # Methods or subjects recorded by name, for each kind of message and direction. Further ones count as "(other)".
+    targets_max: int = within(500, 1, 100_000)
+
+    # Metrics that the program may declare through `node.metrics`.
+    names_max: int = within(1000, 1, 100_000)
+
+    # Label combinations of one declared metric. A further combination is refused.
+    series_max: int = within(1000, 1, 1_000_000)
+
+    # Bytes of history. A node with more data than fits stores wider histogram buckets. 0 keeps no history.
+    history_bytes_max: int = within(64 * 2**20, 0, 2**36)
+
+    # Whether a node with a key serves /metrics on an address that other machines reach. HTTP checks no key.
+    public: bool = False

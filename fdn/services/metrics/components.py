@@ -1,0 +1,149 @@
+"""The built-in metrics of a node's components, read from their counters on request."""
+
+import collections
+import operator
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+from fdn.metrics.interpreter import GC, GIL
+from fdn.metrics.readings import Labels, MetricValues, Readings, Value
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("ChannelTotals", "control_readings", "data_readings", "recorded_readings")
+
+# Each table maps a metric's name without `fdn_` to an attribute and a description. `_total` marks a counter.
+_Table = Mapping[str, tuple[str, str]]
+_SWIM: Final[_Table] = {
+    "swim_probes_total": ("probes", "Probes sent by the failure detector."),
+    "swim_probes_failed_total": ("probes_failed", "Probes without an acknowledgement."),
+    "swim_indirect_probes_total": ("indirect_probes", "Probes repeated through other members."),
+    "swim_suspicions_total": ("suspicions", "Times that a member became suspect."),
+    "swim_deaths_total": ("deaths", "Times that a member was declared dead."),
+    "swim_refutations_total": ("refutations", "Suspicions of this node that it refuted."),
+    "swim_pauses_total": ("pauses", "Times that this node did not run."),
+    "swim_health_score": ("health_score", "Local health multiplier; 0 is healthy."),
+}
+_RAFT: Final[_Table] = {
+    "raft_term": ("term", "Current term."),
+    "raft_last_index": ("last_index", "Last entry in the log."),
+    "raft_commit_index": ("commit_index", "Last committed entry."),
+    "raft_applied_index": ("applied_index", "Last applied entry."),
+    "raft_snapshot_index": ("snapshot_index", "Last entry in the snapshot."),
+    "raft_elections_total": ("elections", "Elections that this node began."),
+}
+_WORK: Final[_Table] = {
+    "calls_in_flight": ("calls.in_flight", "Outgoing calls that await an answer."),
+    "calls_retried_total": ("calls.retried", "Retries of outgoing calls."),
+    "calls_running": ("dispatch.running", "Incoming calls that are not answered yet."),
+    "mailbox_messages": ("dispatch.queued", "Calls and casts that wait in mailboxes."),
+    "events_pending": ("events.pending", "Events that wait in subscriptions."),
+    "events_dropped_total": ("events.dropped", "Events dropped by full subscriptions."),
+    "events_expired_total": ("events.expired", "Events whose deadline had passed."),
+    "delivery_unacked_messages": ("delivery.sender.unacked", "Messages that await an acknowledgement."),
+    "delivery_retransmitted_total": ("delivery.sender.retransmitted", "Messages sent again."),
+    "delivery_given_up_total": ("delivery.sender.given_up", "Acknowledged deliveries that were given up."),
+    "timer_runs_total": ("timers.runs", "Timer runs begun."),
+    "timer_failures_total": ("timers.failed", "Timer runs that raised."),
+    "blobs_held_bytes": ("blobs.holdings.held_bytes", "Size of the blobs that this node holds."),
+}
+_LISTENERS: Final[_Table] = {
+    "channel_received_messages_total": ("messages_received", "Messages received by the channel's listener."),
+    "channel_received_bytes_total": ("bytes_received", "Bytes received by the channel's listener."),
+    "channel_malformed_total": ("malformed", "Frames that could not be decoded."),
+}
+_LINKS: Final[_Table] = {
+    "channel_sent_messages_total": ("messages_sent", "Messages sent on links to members."),
+    "channel_sent_bytes_total": ("bytes_sent", "Bytes sent on links to members."),
+    "channel_dropped_total": ("dropped", "Messages that links dropped."),
+    "channel_queued_messages": ("queued_messages", "Messages that wait to be sent."),
+    "channel_queued_bytes": ("queued_bytes", "Bytes that wait to be sent."),
+    "credit_stalls_total": ("credit_stalls", "Flushes that found no credit."),
+    "credit_available_messages": ("credit_messages", "Unused credit of the links that need credit."),
+}
+
+
+class ChannelTotals:
+    """Sums the counters of listeners and links by channel. A total keeps the last reading of a link that closed."""
+
+    def __init__(self) -> None:
+        self._last: dict[tuple[str, str], int] = {}
+        self._totals: collections.Counter[tuple[str, str]] = collections.Counter()
+
+    def read(self, listeners: Mapping[str, Any], links: Mapping[str, Any]) -> Readings:
+        """Take the listeners' counters by channel, and the links' counters by "node channel [lane]"."""
+        last, self._last = self._last, {}
+        readings = {}
+        for table, sources in ((_LISTENERS, listeners), (_LINKS, links)):
+            for name, (attribute, text) in table.items():
+                sums = self._totals if name.endswith("_total") else collections.Counter()
+                for key, stats in sources.items():
+                    value, before = max(0, getattr(stats, attribute)), last.get((name, key), 0)
+                    sums[name, key.split()[:2][-1]] += value - before if value >= before else value
+                    if sums is self._totals:
+                        self._last[name, key] = value
+                readings |= _metric(name, text, {(("channel", each),): sums[name, each] for each in listeners})
+        return readings
+
+
+def control_readings(kernel: "Kernel", stats: Any) -> Readings:
+    """Read membership and consensus, on the control plane's loop. `stats` are the control plane's."""
+    counts = collections.Counter(member.status for member in kernel.control.last_view.members.values())
+    members: dict[Labels, Value] = {(("status", each),): counts[each] for each in ("alive", "suspect", "dead", "left")}
+    readings = _from_table(_SWIM, stats.swim) | _metric("swim_members", "Members in this node's view.", members)
+    readings |= _metric("loop_current_lag_seconds", "Delay of the latest beat of the loop.", {(): stats.data_lag_s})
+    member = kernel.consensus.awake
+    if member is not None and member.group is not None:
+        status = member.group.status()
+        readings |= _from_table(_RAFT, status)
+        readings |= _metric("raft_has_leader", "1 if this node knows a leader.", {(): int(status.leader is not None)})
+        readings |= _metric("raft_is_leader", "1 if this node leads.", {(): int(status.leader == member.me)})
+    return readings
+
+
+def data_readings(stats: Any, services: Mapping[str, Any]) -> Readings:
+    """Convert `node.stats()` and `node.registry.services()`."""
+    counts = collections.Counter(each.health.value for instances in services.values() for each in instances)
+    instances: dict[Labels, Value] = {(("health", each),): counts[each] for each in ("passing", *counts)}
+    return (
+        _from_table(_WORK, stats)
+        | _metric("registry_services", "Services in this node's registry.", {(): len(services)})
+        | _metric("registry_instances", "Instances in this node's registry.", instances)
+    )
+
+
+def recorded_readings(kernel: "Kernel") -> Readings:
+    """Read the metrics of messages and of the interpreter, on any thread."""
+    counts = MetricValues("counter", {}, "Calls, casts, events and stream items, failed ones included.")
+    errors = MetricValues("counter", {}, "Calls, casts and events that failed.")
+    durations = MetricValues("histogram", {}, "Time that the sender waited (out), or that the handler took (in).")
+    for meter in kernel.recorder.meters():
+        kind, direction = meter.activity.split(".")
+        labels = (("kind", kind), ("direction", direction), ("target", meter.target))
+        errors.series |= {(*labels, ("error", error)): count for error, count in meter.errors.copy().items()}
+        samples = meter.read()
+        counts.series[labels] = samples.count
+        if kind != "item":
+            durations.series[labels] = samples
+    GC.drain()
+    holds: dict[Labels, Value] = {(("line", line),): each.read() for line, each in GIL.holds.copy().items()}
+    return {
+        "fdn_messages_total": counts,
+        "fdn_message_errors_total": errors,
+        "fdn_message_duration_seconds": durations,
+        "fdn_loop_lag_seconds": MetricValues("histogram", {(): kernel.loop_lag.read()}, "Delay of the loop's beats."),
+        "fdn_gc_pause_seconds": MetricValues("histogram", {(): GC.pauses.read()}, "Pauses for garbage collection."),
+        "fdn_gil_hold_seconds": MetricValues("histogram", holds, "Long holds of the interpreter lock."),
+    }
+
+
+def _from_table(table: _Table, stats: Any) -> Readings:
+    readings = {}
+    for name, (attribute, text) in table.items():
+        readings |= _metric(name, text, {(): operator.attrgetter(attribute)(stats)})
+    return readings
+
+
+def _metric(name: str, text: str, series: dict[Labels, Value]) -> Readings:
+    return {f"fdn_{name}": MetricValues("counter" if name.endswith("_total") else "gauge", series, text)}

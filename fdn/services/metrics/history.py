@@ -1,0 +1,159 @@
+"""The history of one node's metrics: an hour in intervals of 10 s, and on disk thirty days in intervals of 30 min.
+
+Each interval is one compressed file, so a crash or a bad sector costs one interval. Every interval gets an equal share
+of the byte limit. Sequence numbers give the order, because the wall clock may jump. All methods block.
+"""
+
+import contextlib
+import functools
+import logging
+import re
+import threading
+import zlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from fdn.metrics.distribution import Distribution
+from fdn.metrics.readings import MetricValues, Readings, Value, accumulate
+from fdn.services.metrics.selection import MetricsInterval
+
+__all__ = ("DETAIL_S", "MetricsHistory")
+
+DETAIL_S: Final = 10.0
+
+_log = logging.getLogger(__name__)
+_COARSE_S: Final = 1800.0
+_KEPT: Final = {"detail": 366, "coarse": 1441}
+_FILE: Final = re.compile(r"(detail|coarse)-([0-9]+)-(-?[0-9]+)-(-?[0-9]+)\.v1")
+_WIDTHS: Final = (1, 4, 16, 64)  # buckets joined into one, tried in this order until an interval fits
+
+
+class _Entry(NamedTuple):
+    tier: str
+    number: int  # of a coarse interval: the number of its last detailed interval
+    start_ms: int
+    end_ms: int
+
+    @property
+    def file(self) -> str:
+        return "-".join(map(str, self)) + ".v1"
+
+
+class MetricsHistory:
+    """Stores intervals in `folder`. Without a folder, or while writes fail, it stores them in memory."""
+
+    def __init__(self, folder: Path | None, bytes_max: int) -> None:
+        self._folder = folder and folder.absolute()
+        self._interval_bytes_max = bytes_max // sum(_KEPT.values())
+        self._tiers: dict[str, list[_Entry]] = {tier: [] for tier in _KEPT}
+        self._in_memory: dict[_Entry, bytes] = {}
+        self._warned: set[str] = set()
+        self._writing = threading.Lock()
+        with contextlib.suppress(OSError):  # the first write reports it
+            found = filter(None, (_FILE.fullmatch(path.name) for path in (folder.iterdir() if folder else ())))
+            for entry in sorted(_Entry(match[1], *map(int, match.groups()[1:])) for match in found):
+                self._tiers[entry.tier].append(entry)
+
+    @property
+    def newest(self) -> int:
+        """The number of the last interval."""
+        return max((entries[-1].number for entries in self._tiers.values() if entries), default=0)
+
+    def append(self, interval: MetricsInterval) -> None:
+        """Store the next interval, and drop the oldest."""
+        with self._writing:
+            coarse = self._tiers["coarse"]
+            loose = [each for each in self._tiers["detail"] if not coarse or each.number > coarse[-1].number]
+            entry = _Entry("detail", self.newest + 1, round(interval.start * 1000), round(interval.end * 1000))
+            if self._folder and loose and (_half_hour(entry) != _half_hour(loose[0]) or len(loose) >= _KEPT["detail"]):
+                total: Readings = {}
+                for each in loose:
+                    accumulate(total, self._load(each, lambda name: True) or {})
+                self._store(_Entry("coarse", loose[-1].number, loose[0].start_ms, loose[-1].end_ms), total)
+            self._store(entry, interval.readings)
+
+    def read(self, since: float, until: float, wants: Callable[[str], bool], newest: int) -> Iterator[MetricsInterval]:
+        """Yield the intervals up to number `newest` that overlap the period, oldest first and in the best detail."""
+        detail, wants = self._tiers["detail"], functools.cache(wants)
+        entries: list[_Entry] = []
+        for entry in self._tiers["coarse"] if not detail or since * 1000 < detail[0].start_ms else ():
+            if detail and (entries[-1].number if entries else 0) + 1 >= detail[0].number:
+                break
+            entries.append(entry)
+        covered = entries[-1].number if entries else 0
+        for entry in (*entries, *(each for each in detail if covered < each.number <= newest)):
+            start, end = entry.start_ms / 1000, entry.end_ms / 1000
+            if end > since and start < until and (readings := self._load(entry, wants)) is not None:
+                yield MetricsInterval(start, end, readings)
+
+    def _store(self, entry: _Entry, readings: Readings) -> None:
+        data = self._in_memory[entry] = self._fit(readings)
+        entries, kept = [*self._tiers[entry.tier], entry], _KEPT[entry.tier]
+        self._tiers[entry.tier] = entries[-kept:]  # replaced whole, for readers on other threads
+        on_disk = [old for old in entries[:-kept] if self._in_memory.pop(old, None) is None]
+        if self._folder is None:
+            return
+        try:
+            for old in on_disk:
+                (self._folder / old.file).unlink(missing_ok=True)
+            self._folder.mkdir(mode=0o700, exist_ok=True)
+            (self._folder / "next").write_bytes(data)
+            (self._folder / "next").replace(self._folder / entry.file)
+        except OSError as error:
+            self._warn_once("the history of metrics stays in memory while it cannot be written: %s", error)
+        else:
+            del self._in_memory[entry]
+
+    def _load(self, entry: _Entry, wants: Callable[[str], bool]) -> Readings | None:
+        try:
+            data = self._in_memory.get(entry) or ((self._folder / entry.file).read_bytes() if self._folder else b"")
+            metrics = msgspec.msgpack.decode(zlib.decompress(data), type=dict[str, msgspec.Raw])
+            return {
+                name: msgspec.msgpack.decode(raw, type=MetricValues) for name, raw in metrics.items() if wants(name)
+            }
+        except (OSError, zlib.error, msgspec.DecodeError) as error:
+            if entry in self._tiers[entry.tier]:
+                self._warn_once("the history of metrics skips unreadable intervals: %s", f"{entry.file}: {error}")
+            return None
+
+    def _fit(self, readings: Readings) -> bytes:
+        """Encode an interval within its share: first with wider buckets, then without its largest metrics."""
+        for width in _WIDTHS:
+            encoded = {name: _encode(metric, width) for name, metric in readings.items()}
+            if len(data := zlib.compress(msgspec.msgpack.encode(encoded))) <= self._interval_bytes_max:
+                return data
+            self._warn_once("the history stores wider histogram buckets to stay within %s", "metrics.history_bytes_max")
+        while encoded and len(data) > self._interval_bytes_max:
+            for name in sorted(encoded, key=lambda name: -len(encoded[name]))[: 1 + len(encoded) // 100]:
+                self._warn_once("metrics.history_bytes_max has no room for the largest metrics, such as %s", name)
+                del encoded[name]
+            data = zlib.compress(msgspec.msgpack.encode(encoded))
+        return data
+
+    def _warn_once(self, message: str, detail: object) -> None:
+        if message not in self._warned:
+            self._warned.add(message)
+            _log.warning(message, detail)
+
+
+def _half_hour(entry: _Entry) -> float:
+    return (entry.start_ms + entry.end_ms) / 2000 // _COARSE_S
+
+
+def _encode(metric: MetricValues, width: int) -> msgspec.Raw:
+    series = {labels: _widened(value, width) for labels, value in metric.series.items()}
+    return msgspec.Raw(msgspec.msgpack.encode(MetricValues(metric.kind, series)))
+
+
+def _widened(value: Value, width: int) -> Value:
+    if width == 1 or not isinstance(value, Distribution):
+        return value
+    wide = Distribution(value.count, value.sum, value.zeros)
+    for narrow, buckets in ((value.positive, wide.positive), (value.negative, wide.negative)):
+        for index, count in sorted(narrow.items()):
+            middle = (index - 1) // width * width + width // 2
+            buckets[middle] = buckets.get(middle, 0) + count
+    return wide

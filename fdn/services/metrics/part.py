@@ -1,0 +1,213 @@
+"""Metrics as a part of a node. It starts with a node that has a data directory, and otherwise at the first query.
+
+It runs on the control plane, so it answers while user code blocks the user's loop. Threads do the arithmetic.
+"""
+
+import asyncio
+import contextlib
+import itertools
+import logging
+import math
+from collections.abc import Callable, Collection, Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import msgspec
+
+from fdn.errors import BadRequest, Error, Overloaded
+from fdn.metrics.api import own_readings
+from fdn.metrics.query import READ, MetricSeries, MetricsQuery, MetricsResult
+from fdn.metrics.readings import Labels, Readings, change
+from fdn.metrics.settings import MetricsSettings
+from fdn.parts import PartOf
+from fdn.runtime.loop_call import run_on
+from fdn.runtime.part import Part
+from fdn.runtime.pausing import pause
+from fdn.runtime.request_fields import bounded, read
+from fdn.services.metrics.components import ChannelTotals, control_readings, data_readings, recorded_readings
+from fdn.services.metrics.history import DETAIL_S, MetricsHistory
+from fdn.services.metrics.process import PROCESS_METRICS, process_readings
+from fdn.services.metrics.selection import MetricsInterval, SeriesMerger, select
+from fdn.transports.offload import offload
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("MetricsPart",)
+
+_log = logging.getLogger(__name__)
+_T = TypeVar("_T")
+_PATIENCE_S: Final = 0.25  # for the user's loop; afterwards its components report their last known values
+_READS_MAX: Final = 256
+_SERVICES_REMEMBERED_MAX: Final = 10_000
+
+
+class MetricsPart(Part):
+    """Collects this node's metrics, keeps their history, and answers queries for the cluster."""
+
+    def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
+        super().__init__(kernel, declared)
+        self._settings: MetricsSettings = kernel.settings.section("metrics")
+        self._channels = ChannelTotals()
+        self._data: Readings = {}
+        self._data_plane: Any = None
+        self._services: Collection[str] = ()
+        self._history: MetricsHistory | None = None
+        self._stored: Readings = {}  # the totals at the end of the history's last interval
+        self._stored_at = kernel.started_at
+        self._born = kernel.wall() - (kernel.loop.time() - kernel.started_at)
+        self._collecting = asyncio.Lock()
+        self._selecting = asyncio.Semaphore(2)
+        self._reads = 0
+        self._ticks: asyncio.Task[None] | None = None
+
+    async def start(self) -> None:
+        if self._settings.history_bytes_max:
+            data_dir = self.kernel.settings.data_dir
+            folder = Path(data_dir, "metrics") if data_dir else None
+            self._history = await self._compute(lambda: MetricsHistory(folder, self._settings.history_bytes_max))
+            if self.kernel.loop.time() - self._stored_at > DETAIL_S:
+                await self._store()
+            self._ticks = asyncio.create_task(self._keep_history(), name="fdn-metrics-history")
+
+    async def leave(self) -> None:
+        if self._history is not None and self.kernel.settings.data_dir:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self.kernel.settings.stop_timeout_s / 4):
+                    await self._store()
+
+    async def close(self) -> None:
+        if self._ticks is not None:
+            self._ticks.cancel()
+            await asyncio.wait([self._ticks])
+
+    async def answer(self, name: str, payload: Any) -> Any:
+        query = read(payload, MetricsQuery)
+        if name == READ:
+            return msgspec.msgpack.encode(await self.read(query))  # as bytes, which the asker decodes on a thread
+        return await self.query(query)
+
+    async def answer_http(self, route: str, request: Any) -> Any:
+        from fdn.services.metrics.scrape import scrape  # here, because it imports aiohttp
+
+        run = self.kernel.host.run
+        return await scrape(request, self.kernel, lambda query: run(self.query(query)))
+
+    async def query(self, query: MetricsQuery) -> MetricsResult:
+        """Ask the members and merge their answers, on the control plane's loop.
+
+        Raises:
+            BadRequest: `step` or `until` is given without `last`, or no member can answer the query.
+        """
+        if query.last_s is None and (query.step_s or query.until):
+            raise BadRequest("step and until need a period", hint="give last as well, such as 1h")
+        asked = await self.ask_all(READ, query, members=query.members, timeout_s=bounded(query.timeout_s))
+        missing: dict[str, str] = {name: why.reason for name, why in asked.missing.items()}
+        own = asked.missing.get(self.kernel.identity.name)
+        if not asked.answered and own is not None and own.reason == "failed":
+            raise BadRequest(own.detail)
+
+        def merge() -> MetricsResult:
+            merger = SeriesMerger()
+            for name, answer in asked.answers.items():
+                try:
+                    merger.add(msgspec.msgpack.decode(answer, type=list[MetricSeries]))
+                except (msgspec.DecodeError, TypeError):
+                    missing[name] = "failed"
+            return MetricsResult(
+                merger.sorted(), tuple(name for name in asked.answered if name not in missing), missing
+            )
+
+        async with self._selecting:
+            return await self._compute(merge)
+
+    async def read(self, query: MetricsQuery) -> list[MetricSeries]:
+        """Answer a query from this node alone, on the control plane's loop.
+
+        Raises:
+            Overloaded: Too many reads are under way.
+        """
+        if self._reads >= _READS_MAX:
+            raise Overloaded(f"{_READS_MAX} reads of metrics are under way", hint="try again")
+        self._reads += 1
+        try:
+            await self._ask_data_plane()
+            async with self._selecting:
+                return await self._select(query)
+        finally:
+            self._reads -= 1
+
+    async def _select(self, query: MetricsQuery) -> list[MetricSeries]:
+        history = self._history
+        async with self._collecting:
+            totals = await self._collect(query)
+            end, stored, newest = self.kernel.wall(), self._stored, history.newest if history else 0
+            now = self.kernel.loop.time()
+            start = end - (now - self._stored_at)
+
+        def intervals() -> Iterable[MetricsInterval]:
+            if query.last_s is None:
+                return [MetricsInterval(self._born, self._born + now - self.kernel.started_at, totals)]
+            since, until = (query.until or end) - query.last_s, query.until or math.inf
+            past = history.read(since, until, query.wants, newest) if history else ()
+            if start >= until or end <= since:
+                return past
+            return itertools.chain(past, [MetricsInterval(start, end, change(totals, stored, keep_idle=True))])
+
+        return await self._compute(lambda: select(query, intervals(), self._labels_of))
+
+    def _labels_of(self, name: str, stored: Labels) -> dict[str, str]:
+        labels = dict(stored, node=self.kernel.identity.name)
+        if name.startswith("fdn_message") and labels["kind"] != "event":
+            target = labels["target"]
+            labels["service"] = target if target in self._services else target.rpartition(".")[0] or target
+        return labels
+
+    async def _ask_data_plane(self) -> None:
+        async def there() -> None:
+            stats, services = await self.kernel.node.stats(), self.kernel.node.registry.services()
+            self._data, self._data_plane = data_readings(stats, services), stats.data
+            self._services = {*services, *(self._services if len(self._services) < _SERVICES_REMEMBERED_MAX else ())}
+
+        with contextlib.suppress(TimeoutError, RuntimeError, Error):  # the loop is blocked, or the node is not running
+            await run_on(self.kernel.loop, there, _PATIENCE_S)
+
+    async def _collect(self, query: MetricsQuery) -> Readings:
+        kernel = self.kernel
+        control = kernel.control.stats()
+        data = self._data_plane or control
+        readings = self._data | control_readings(kernel, control)
+
+        def rest() -> Readings:
+            found = readings | recorded_readings(kernel) | own_readings(kernel.node.metrics)
+            found |= self._channels.read({**control.listeners, **data.listeners}, {**control.links, **data.links})
+            if any(map(query.wants, PROCESS_METRICS)):
+                found |= process_readings(kernel.settings.data_dir)
+            return {name: metric for name, metric in found.items() if query.wants(name)}
+
+        return await self._compute(rest)
+
+    async def _keep_history(self) -> None:
+        while True:
+            await pause(self.kernel.host.loop, DETAIL_S + 1 - (self.kernel.wall() + 1) % DETAIL_S)
+            try:
+                await self._store()
+            except Exception:
+                _log.exception("an interval of metrics was not stored; the next one includes it")
+
+    async def _store(self) -> None:
+        history = self._history
+        assert history is not None
+        await self._ask_data_plane()
+        async with self._collecting:
+            totals = await self._collect(MetricsQuery())
+            end, now = self.kernel.wall(), self.kernel.loop.time()
+            start, stored = end - (now - self._stored_at), self._stored
+            await self._compute(
+                lambda: history.append(MetricsInterval(start, end, change(totals, stored, keep_idle=False)))
+            )
+            self._stored, self._stored_at = stored | totals, now
+
+    async def _compute(self, work: Callable[[], _T]) -> _T:
+        """Run `work` on a thread, unless both planes share one loop, as in virtual time."""
+        return work() if self.kernel.host.loop is self.kernel.loop else await offload(work)

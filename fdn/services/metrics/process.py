@@ -1,0 +1,96 @@
+"""Metrics of the process, its container and its disk. Reading them blocks."""
+
+import contextlib
+import resource
+import shutil
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import psutil
+
+from fdn.metrics.readings import MetricValues, Readings
+
+__all__ = ("PROCESS_METRICS", "container_values", "process_readings")
+
+PROCESS_METRICS: Final = {
+    "fdn_process_cpu_seconds_total": "Processor time of the process.",
+    "fdn_process_threads": "Threads of the process.",
+    "fdn_process_open_fds": "Open file descriptors.",
+    "fdn_process_max_fds": "Limit on open file descriptors.",
+    "fdn_process_rss_bytes": "Resident memory.",
+    "fdn_process_pss_bytes": "Resident memory, with shared pages divided among their processes.",
+    "fdn_host_memory_available_bytes": "Memory that the machine can still provide.",
+    "fdn_disk_free_bytes": "Free space on the file system of data_dir.",
+    "fdn_disk_size_bytes": "Size of the file system of data_dir.",
+    "fdn_container_memory_bytes": "Memory charged to the control group, page cache included.",
+    "fdn_container_memory_limit_bytes": "Lowest memory limit of the control group and its parents.",
+    "fdn_container_cpu_limit_cores": "Lowest processor quota of the control group and its parents.",
+    "fdn_container_pids_limit": "Lowest limit on processes and threads of the control group and its parents.",
+    "fdn_container_cpu_throttled_seconds_total": "Time for which the quota stopped the control group.",
+}
+_UNLIMITED: Final = 2**62
+
+
+def process_readings(data_dir: str) -> Readings:
+    """Read what this platform offers. A value that cannot be read is left out."""
+    values = {"process_cpu_seconds_total": time.process_time(), **container_values(Path("/"))}
+    if (limit := resource.getrlimit(resource.RLIMIT_NOFILE)[0]) > 0:
+        values["process_max_fds"] = limit
+    with contextlib.suppress(OSError, psutil.Error):
+        process = psutil.Process()
+        values["process_threads"] = process.num_threads()
+        values["process_open_fds"] = process.num_fds()
+        values["process_rss_bytes"] = process.memory_info().rss
+        values["host_memory_available_bytes"] = psutil.virtual_memory().available
+        if psutil.LINUX:
+            values["process_pss_bytes"] = process.memory_full_info().pss
+    with contextlib.suppress(OSError):
+        values["disk_size_bytes"], _, values["disk_free_bytes"] = shutil.disk_usage(data_dir)
+    return {
+        name: MetricValues("counter" if name.endswith("_total") else "gauge", {(): value}, text)
+        for name, text in PROCESS_METRICS.items()
+        if (value := values.get(name.removeprefix("fdn_"))) is not None
+    }
+
+
+def container_values(root: Path) -> dict[str, float]:
+    """Read the limits and usage of this process's control group, version 1 or 2, below the file system `root`."""
+    values: dict[str, float] = {}
+    for line in _words(root / "proc/self/cgroup"):
+        controllers, _, path = line.partition(":")[2].partition(":")
+        if not {"", "cpu", "memory", "pids"} & set(controllers.split(",")):
+            continue
+        own = Path(path.lstrip("/"))
+        for group in (own, *own.parents):
+            with contextlib.suppress(ValueError, IndexError, ZeroDivisionError):
+                for name, value in _group_values(root / "sys/fs/cgroup" / controllers / group):
+                    if "limit" not in name:
+                        values.setdefault(name, value)
+                    elif 0 < value < values.get(name, _UNLIMITED):
+                        values[name] = value
+    return values
+
+
+def _group_values(folder: Path) -> Iterator[tuple[str, float]]:
+    for name, files in (
+        ("container_memory_bytes", ("memory.current", "memory.usage_in_bytes")),
+        ("container_memory_limit_bytes", ("memory.max", "memory.limit_in_bytes")),
+        ("container_pids_limit", ("pids.max",)),
+    ):
+        yield from ((name, int(word)) for file in files for word in _words(folder / file) if word != "max")
+    quota = _words(folder / "cpu.max") or _words(folder / "cpu.cfs_quota_us") + _words(folder / "cpu.cfs_period_us")
+    if quota and quota[0] != "max":
+        yield "container_cpu_limit_cores", int(quota[0]) / int(quota[1])
+    stat = _words(folder / "cpu.stat")
+    for key, per_second in (("throttled_usec", 1e6), ("throttled_time", 1e9)):
+        if key in stat:
+            yield "container_cpu_throttled_seconds_total", int(stat[stat.index(key) + 1]) / per_second
+
+
+def _words(path: Path) -> list[str]:
+    try:
+        return path.read_text(encoding="utf-8", errors="surrogateescape").split()
+    except OSError:
+        return []

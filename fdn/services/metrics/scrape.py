@@ -1,0 +1,106 @@
+"""`GET /metrics`: this node's metrics, or with `?cluster=1` those of every member."""
+
+import gzip
+import logging
+import sys
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from aiohttp import web
+
+from fdn.addresses import parse_listen
+from fdn.errors import BadRequest, Denied, Unreachable
+from fdn.metrics.query import MetricSeries, MetricsQuery, MetricsResult
+from fdn.services.metrics.exposition import PROTOBUF, TEXT, as_protobuf, as_text, with_coverage
+from fdn.services.metrics.otlp import as_otlp
+from fdn.transports.offload import offload
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("scrape",)
+
+_log = logging.getLogger(__name__)
+_TIMEOUT_S: Final = 4.0
+
+
+async def scrape(
+    request: web.BaseRequest, kernel: "Kernel", run: Callable[[MetricsQuery], Awaitable[MetricsResult]]
+) -> web.Response:
+    """Answer in the format that the request asks for.
+
+    Raises:
+        BadRequest: A parameter is invalid.
+        Denied: The node has a key, listens beyond loopback, and `metrics.public` is off.
+    """
+    settings = kernel.settings
+    if settings.key_file and not (settings.section("metrics").public or parse_listen(settings.http).base.is_loopback):
+        raise Denied("this node has a key, and HTTP checks none", hint="set metrics.public = true to serve /metrics")
+    is_cluster = _choice(request.query, "cluster", "0", "1", "false", "true") in ("1", "true")
+    is_otlp = _choice(request.query, "format", "prometheus", "otlp") == "otlp"
+    scale = int(_choice(request.query, "scale", *"0123456"))
+    is_protobuf = request.headers.get("Accept", "").startswith(PROTOBUF.partition(";")[0])
+    is_zipped = "gzip" in request.headers.get("Accept-Encoding", "")
+    members, timeout_s = (None, _timeout_s(request.headers)) if is_cluster else ([kernel.identity.node], 30.0)
+    result = await run(MetricsQuery(by=["*", "node"], members=members, timeout_s=timeout_s))
+    if not result.answered:
+        raise Unreachable(result.coverage)
+
+    def encode() -> bytes:
+        series = with_coverage(result)
+        if is_otlp:
+            return msgspec.json.encode(as_otlp(series, settings.cluster, kernel.wall()))
+        theirs = [] if is_cluster else _client_families({each.name for each in series})
+        if is_protobuf:
+            return as_protobuf(series + _flattened(theirs), scale)
+        text = as_text(series, scale).encode()
+        if theirs:
+            text += sys.modules["prometheus_client"].generate_latest(SimpleNamespace(collect=lambda: theirs))
+        return text
+
+    headers = {"Content-Type": "application/json" if is_otlp else PROTOBUF if is_protobuf else TEXT}
+    body = await offload(lambda: gzip.compress(encode(), 1) if is_zipped else encode())
+    return web.Response(body=body, headers=headers | ({"Content-Encoding": "gzip"} if is_zipped else {}))
+
+
+def _choice(query: Mapping[str, str], name: str, *choices: str) -> str:
+    value = query.get(name, choices[0])
+    if value not in choices:
+        raise BadRequest(f"{name}={value[:40]!r}", hint=f"expected one of {', '.join(choices)}")
+    return value
+
+
+def _timeout_s(headers: Mapping[str, str]) -> float:
+    """Wait for half of the scraper's timeout, so that one silent member does not fail the scrape."""
+    try:
+        return max(0.05, min(_TIMEOUT_S, float(headers["X-Prometheus-Scrape-Timeout-Seconds"]) / 2))
+    except (KeyError, ValueError):
+        return _TIMEOUT_S
+
+
+def _client_families(taken: Collection[str]) -> list[Any]:
+    """Collect the default registry of prometheus-client, if the program has imported it."""
+    registry = getattr(sys.modules.get("prometheus_client"), "REGISTRY", None)
+    try:
+        families = [] if registry is None else list(registry.collect())
+    except Exception:
+        _log.exception("a collector of prometheus_client failed; /metrics leaves its registry out")
+        return []
+    return [each for each in families if each.name not in taken and f"{each.name}_total" not in taken]
+
+
+def _flattened(families: list[Any]) -> list[MetricSeries]:
+    return [
+        MetricSeries(
+            at=0,
+            name=sample.name,
+            kind="counter" if sample.name.endswith("_total") else "gauge",
+            labels=sample.labels,
+            value=sample.value,
+            help=family.documentation,
+        )
+        for family in families
+        for sample in family.samples
+    ]

@@ -1,0 +1,68 @@
+import asyncio
+import threading
+
+import pytest
+
+import fdn
+from fdn.testing import Cluster, virtual
+
+
+@virtual
+async def test_a_query_merges_the_members_and_names_the_missing():
+    async with Cluster(3) as cluster:
+        for number in range(3):
+            cluster[number].metrics.counter("orders", labels=["region"]).labels("eu").inc(10**number)
+            cluster[number].metrics.gauge("depth").set(number + 1)
+        cluster.kill("n3")
+        found = await cluster[0].metrics.query("orders", "dep*")
+        depth, orders = found.series
+        assert (orders.name, orders.labels, orders.value) == ("orders_total", {"region": "eu"}, 11)
+        assert (depth.value, depth.min, depth.max, depth.rate) == (3, 1, 2, None)
+        assert found.coverage.startswith("2 of 3 nodes answered; missing: n3 (")
+
+
+@virtual
+async def test_a_period_has_its_own_rate_and_points():
+    async with Cluster(1) as cluster:
+        metrics = cluster[0].metrics
+        sizes = metrics.histogram("size")
+        await metrics.query("size")
+        for second in range(80):
+            sizes.observe(1 if second < 40 else 100)
+            await cluster.advance(1)
+        (recent,) = (await metrics.query("size", last="20s")).series
+        assert recent.rate == pytest.approx(1, rel=0.06)
+        assert recent.quantile(0) == pytest.approx(100, rel=0.006)
+        (whole,) = (await metrics.query("size", last="1h", step="10s")).series
+        assert whole.value == sum(point.value for point in whole.points) == 80
+        assert [point.value for point in whole.points[2:6]] == [10] * 4
+        (early,) = (await metrics.query("size", last="1h", until=whole.at + 20)).series
+        assert early.quantile(1) == pytest.approx(1, rel=0.006)
+        for wrong in ({"step": 10}, {"last": 0}, {"last": "soon"}, {"where": {"a": 1}}, {"timeout": -1}):
+            with pytest.raises(fdn.BadRequest):
+                await metrics.query(**wrong)
+
+
+def test_history_survives_a_restart(tmp_path):
+    for expected in (5, 10):
+        with fdn.sync.Node(name="a", bind="tcp://127.0.0.1:0", data_dir=str(tmp_path), stop_timeout_s=60) as node:
+            node.metrics.counter("orders").inc(5)
+            assert node.metrics.query("orders", last="1h", timeout=30).series[0].value == expected
+
+
+def test_a_node_answers_while_its_loop_is_blocked():
+    def ask(endpoint):
+        with fdn.sync.Client(endpoint, timeout=30) as client:
+            query = {"names": ["orders"], "timeout_s": 30}
+            answers.append(client.call("fdn.metrics.query", query, channel="coordination"))
+
+    async def main():
+        async with fdn.Node(bind="tcp://127.0.0.1:0") as node:
+            node.metrics.counter("orders").inc()
+            asker = threading.Thread(target=ask, args=(node.endpoint,))
+            asker.start()
+            asker.join()
+
+    answers = []
+    asyncio.run(main())
+    assert answers[0]["series"][0]["value"] == 1
