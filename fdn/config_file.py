@@ -215,10 +215,10 @@ def _unknown(key: str, raw: object, where: str, spell: Any = str, **facts: objec
     section = key.partition(".")[0] if "." in key else ""
     candidates = [*_FIELDS] if section else [*_FIELDS, *_SECTIONS]
     near = difflib.get_close_matches(key, candidates, n=1, cutoff=0.6)
-    if not near:
+    if not near or near[0] in _SECTIONS:
         # The right name in the wrong section, or in none.
         name = key.rpartition(".")[2]
-        near = [candidate for candidate in _FIELDS if candidate.rpartition(".")[2] == name]
+        near = [candidate for candidate in _FIELDS if candidate.rpartition(".")[2] == name] or near
     siblings = [name for name in candidates if name.rpartition(".")[0] == section]
     hint = f"did you mean {spell(near[0])}?" if near else f"known here: {', '.join(map(spell, sorted(siblings)))}"
     return ConfigError(f"{where}: unknown key {key}", hint=hint, key=key, **facts)

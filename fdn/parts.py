@@ -130,6 +130,7 @@ PARTS: Final = [
         plane="control",
         needed=lambda kernel: kernel.settings.data_dir and kernel.host.loop is not kernel.loop,
         settings=("fdn.metrics.settings:MetricsSettings",),
+        commands={"metrics": ("fdn.cli.metrics", "Query counters, gauges and histograms of the whole cluster.")},
         requests=_each("fdn.metrics", "query read", ADMIN),
         routes={"/metrics": "public"},
     ),

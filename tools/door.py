@@ -77,6 +77,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
         cuts,
         half_loss,
         large_snapshot,
+        merged_metrics,
         mesh,
         orders,
         power_cuts,
@@ -90,6 +91,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
         "cuts": cuts.run,
         "half": half_loss.run,
         "mesh": mesh.run,
+        "metrics": merged_metrics.run,
         "orders": orders.run,
         "power-cuts": power_cuts.run,
         "propagation": propagation.run,
@@ -131,7 +133,8 @@ VERBS: Final = {
     ),
     "sim": Verb("a scenario in virtual time with many seeds; a failure comes with its replay; --help", _RUN, sim),
     "soak": Verb(
-        "many real nodes; also cuts, half, mesh, orders, power-cuts, propagation, snapshot, topologies, witness",
+        "many real nodes; also cuts, half, mesh, metrics, "
+        "orders, power-cuts, propagation, snapshot, topologies, witness",
         _RUN,
         soak,
     ),

@@ -6,7 +6,15 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from fdn.cli import bench_consensus, bench_loads, bench_lock, bench_lookup, bench_services, bench_switch
+from fdn.cli import (
+    bench_consensus,
+    bench_loads,
+    bench_lock,
+    bench_lookup,
+    bench_services,
+    bench_switch,
+    bench_telemetry,
+)
 from fdn.cli.benching import Keep, number, own_processes_only, progress, save_option, size
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, UserPath, duration, output_options, target_options
@@ -75,6 +83,7 @@ for _command in (
     bench_lock.command,
     bench_lookup.command,
     bench_switch.command,
+    bench_telemetry.command,
 ):
     command.add_command(_command)
 

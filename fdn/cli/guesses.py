@@ -62,7 +62,7 @@ ADVICE: Final = _each(
         "watch": f"`fdn members --watch` follows the members; {_WATCH_KEYS}; {_EVENTS}",
         "logs, log": "a node logs to its standard error; `fdn why NODE` explains a failed node, and "
         "`fdn audit tail` shows refused access",
-        "top, metrics, dashboard, ui": "`fdn service stats` counts calls; `fdn channel ls --watch` shows live traffic",
+        "top, dashboard, ui": "`fdn service stats` counts calls; `fdn channel ls --watch` shows live traffic",
         "trace": "`fdn service deps` shows the call graph; `fdn debug stacks NODE` shows what a node is running",
         "exec": "`fdn request TARGET BODY` calls a service; `fdn lock run NAME -- COMMAND` runs a command under a lock",
         "get nodes, get node, get pods, get members": "`fdn members` lists the nodes; `fdn kv get KEY` reads a key",

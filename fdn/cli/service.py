@@ -13,10 +13,11 @@ from fdn.cli.connection import ask, connected, member_client, members_of
 from fdn.cli.dependencies import deps
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, duration, output_options, target_options
 from fdn.cli.output import Column, note, printable
 from fdn.cli.service_health import tending
 from fdn.cli.service_policy import command as policy_command
+from fdn.cli.service_rates import GROUPINGS, emit_rates, read_rates
 from fdn.cli.watching import watch_option, watch_rows
 from fdn.errors import Error, NotFound
 
@@ -148,20 +149,30 @@ def _ping_one(client: Any, member: dict[str, Any], service: str) -> dict[str, An
     return {**row, "answers": True, "rtt_us": rtt_us, "error": ""}
 
 
-@examples("fdn service stats", "fdn service stats math --json")
+@examples("fdn service stats", "fdn service stats math --json", "fdn service stats --by method --last 5m")
 @command.command("stats")
 @output_options
 @target_options
 @click.argument("name", required=False, shell_complete=complete_services)
+@click.option("--by", type=click.Choice(tuple(GROUPINGS)), help="Show only the merged figures, in these groups.")
+@click.option("--last", type=duration, help="Show only the merged figures, of this period.")
 @click.pass_obj
-def stats(invocation: Invocation, /, name: str | None) -> int:
+def stats(invocation: Invocation, /, name: str | None, by: str | None, last: float | None) -> int:
     """Count the calls and casts of service NAME on each node that offers it.
 
+    A second table has each method's rate, errors and durations, merged over the cluster; with --json it needs --by.
     Without NAME the counters cover all services of a node. Exit status 9 when a node did not answer, or the loop of its
     user code does not turn.
     """
     with connected(invocation) as client:
         offers = _offers(client, name) if name else ask(client, "fdn.node.services")
+        if by or last is not None:
+            return emit_rates(invocation, read_rates(client, name, by or "method", last), by or "method", last)
+        rates = None
+        try:
+            rates = None if invocation.is_json else read_rates(client, name, "method", None)
+        except Error as error:  # an older node, or a key without the permission
+            note(printable(f"note: no merged figures: {error.message}"))
         services = {
             node: sorted(o["service"] for o in offers if o["node"] == node) for node in {o["node"] for o in offers}
         }
@@ -177,6 +188,9 @@ def stats(invocation: Invocation, /, name: str | None) -> int:
         Column("services", wide=True),
         Column("error", show=lambda error: error or "-"),
     )
+    if rates is not None and (rates.series or rates.missing):
+        click.echo()
+        emit_rates(invocation, rates, "method", None)
     return ExitCode.DEGRADED if any(row["error"] for row in rows) else ExitCode.OK
 
 

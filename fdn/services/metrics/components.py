@@ -11,7 +11,15 @@ from fdn.metrics.readings import Labels, MetricValues, Readings, Value
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
 
-__all__ = ("ChannelTotals", "control_readings", "data_readings", "recorded_readings")
+__all__ = ("ON_OCCASION", "ChannelTotals", "control_readings", "data_readings", "recorded_readings")
+
+# Metrics that have no series until a message, an error or a hold occurs.
+ON_OCCASION: Final = (
+    "fdn_messages_total",
+    "fdn_message_errors_total",
+    "fdn_message_duration_seconds",
+    "fdn_gil_hold_seconds",
+)
 
 # Each table maps a metric's name without `fdn_` to an attribute and a description. `_total` marks a counter.
 _Table = Mapping[str, tuple[str, str]]

@@ -16,7 +16,7 @@ SOURCES = {
         leader > raft peers; services > service ls; services list > service ls; node ls > members; kv set a 1 > kv put;
         kv rm a > kv del; kv -w ? kv watch; kv ls -w ? kv watch; members -w > members; members rm n1 ? leave;
         members set a b ? config show; queue push q 1 > queue put; lock list > lock ls; help ? members;
-        help kv set ? kv put; subscribe ? sub; metrics ? service stats""",
+        help kv set ? kv put; subscribe ? sub; metrics list > metrics ls""",
     "nats": """
         pub x hello > pub; req x 1 > request; server list > members; server ping > rtt; server info > info;
         micro ls > service ls; micro stats x > service stats; kv keys > kv ls; context select a > context use;

@@ -26,6 +26,7 @@ from fdn.settings import (
     setting_fields,
     value_of,
 )
+from fdn.settings.node import part_sections
 from fdn.settings.policy import Policy
 
 SECTIONS: dict[str, Any] = {
@@ -60,7 +61,7 @@ def test_every_section_is_found_by_its_key() -> None:
     for key, section in SECTIONS.items():
         assert key == section.KEY
         assert isinstance(getattr(Settings(), key), section)
-    assert {key.partition(".")[0] for key, _ in setting_fields() if "." in key} == set(SECTIONS)
+    assert {key.partition(".")[0] for key, _ in setting_fields() if "." in key} == {*SECTIONS, *part_sections()}
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,66 @@
+"""Metrics of real nodes, read by the command line and by Prometheus."""
+
+import asyncio
+import json
+import subprocess
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+import fdn
+from tests.integration.outsiders import ROOT, process, until
+from tests.integration.ports import free_base
+from tools import components, merged_metrics
+
+
+def test_quantiles_merge_and_a_killed_and_a_stopped_node_are_named(capsys):
+    assert merged_metrics.run(["--nodes", "4", "--samples", "2000", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["degraded"]["exit_status"] == 9
+
+
+def test_prometheus_reads_the_cluster_in_both_formats(tmp_path):
+    if missing := components.missing_program("prometheus", ROOT):
+        pytest.skip(missing)
+    program = Path(components.program("prometheus", ROOT))
+
+    async def scraped(session, node, name, query, *flags):
+        port, config = free_base(groups=1), tmp_path / f"{name}.yml"
+        job = {"job_name": "fdn", "scrape_interval": "1s", "params": {"cluster": ["1"]}}
+        job["static_configs"] = [{"targets": [node.http.removeprefix("http://")]}]
+        config.write_text(json.dumps({"scrape_configs": [job]}))
+        flags += (f"--config.file={config}", f"--storage.tsdb.path={tmp_path / name}")
+
+        async def ask():
+            async with session.get(f"http://127.0.0.1:{port}/api/v1/query", params={"query": query}) as answer:
+                return (await answer.json())["data"]["result"]
+
+        with process([program, f"--web.listen-address=127.0.0.1:{port}", *flags], tmp_path / f"{name}.log"):
+            return await until(ask, lambda found: len(found) == 2)
+
+    async def main():
+        async with (
+            fdn.Node(name="a", http="127.0.0.1:0", data_dir=str(tmp_path / "a")) as first,
+            fdn.Node(name="b", join=[first.endpoint]) as second,
+            aiohttp.ClientSession() as session,
+        ):
+            first.serve("fail", lambda: 1 / 0)
+            await asyncio.gather(first.call("fail"), first.kv.put("a", "b"), return_exceptions=True)
+            for node in (first, second):
+                for sample in (-3, 0, 0.001, 1, 1, 1.01, 700):
+                    node.metrics.histogram("size").observe(sample)
+            for query in ("", "cluster=1", "cluster=1&scale=6"):
+                async with session.get(f"{first.http}/metrics?{query}") as answer:
+                    command, page = [program.with_name("promtool"), "check", "metrics"], await answer.read()
+                await asyncio.to_thread(subprocess.run, command, input=page, check=True)
+            return await asyncio.gather(
+                scraped(session, first, "text", 'size_bucket{le="1.0"}'),
+                scraped(session, first, "native", "size", "--enable-feature=native-histograms"),
+            )
+
+    text, native = asyncio.run(main())
+    assert {each["metric"]["node"]: each["value"][1] for each in text} == {"a": "5", "b": "5"}
+    buckets = native[0]["histogram"][1]["buckets"]
+    assert [count for *_, count in buckets] == ["1", "1", "1", "2", "1", "1"]
+    for (_, low, high, _), sample in zip(buckets, (-3, 0, 0.001, 1, 1.01, 700), strict=True):
+        assert float(low) < sample <= float(high) == pytest.approx(float(low), rel=0.011)

@@ -1,0 +1,36 @@
+import math
+import random
+
+import prometheus_client
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from fdn.metrics.distribution import Distribution
+from fdn.metrics.query import MetricSeries
+from fdn.services.metrics.exposition import as_text
+
+
+@pytest.mark.parametrize("scale", [0, 2, 6])
+def test_prometheus_client_computes_the_same_values(scale):
+    rng, ours, label = random.Random(scale), Distribution(), 'a "b" \\ \n é'
+    samples = [0, 0.5, 1, 1e12, *(rng.lognormvariate(-5, 2) for _ in range(500))]
+    for sample in samples:
+        ours.add(sample)
+    series = MetricSeries(at=0, name="took", kind="histogram", labels={"a": label}, value=ours.count, distribution=ours)
+    (parsed,) = text_string_to_metric_families(as_text([series], scale))
+    bounds = [float(each.labels["le"]) for each in parsed.samples[:-2]]
+    theirs = prometheus_client.Histogram("took", "", ["a"], buckets=bounds, registry=None)
+    for sample in samples:
+        theirs.labels(label).observe(sample)
+
+    def values(family):
+        kept = (each for each in family.samples if each.name != "took_created")
+        return {(each.name, each.labels["a"], float(each.labels.get("le", 0))): each.value for each in kept}
+
+    assert values(parsed) == pytest.approx(values(theirs.collect()[0]), rel=1e-14)
+    assert (len({each.value for each in parsed.samples[:-2]}) == len(ours.positive) + 1) is (scale == 6)
+
+
+def test_nodes_that_disagree_on_a_kind_do_not_break_the_page():
+    series = [MetricSeries(at=0, name="a", kind=kind, labels={}, value=math.inf) for kind in ("counter", "gauge")]
+    assert as_text(series).splitlines()[2::3] == ["a +Inf", "a_gauge +Inf"]
