@@ -17,7 +17,26 @@ if TYPE_CHECKING:
     from fdn.calls.retry import Retry
     from fdn.calls.streams import Stream
     from fdn.client.client import Client
+    from fdn.client.handlers import ClientContext
+    from fdn.client.held import ClientClaim
+    from fdn.client.inbox import ClientEvent
+    from fdn.client.kv import ClientKv
+    from fdn.client.streams import ClientService, ClientStream, ClientSubscription
+    from fdn.consensus.machine.commands import Add, Compare, Delete, Get, KeyValue, Operator, Property, Put, TxnResult
+    from fdn.consensus.machine.history import KeyChange
     from fdn.context import Context, deadline, headers
+    from fdn.coordination.barrier import Barrier
+    from fdn.coordination.claims import Hold
+    from fdn.coordination.counter import Counter, Sequence
+    from fdn.coordination.election import Election, Leader
+    from fdn.coordination.eventual import Eventual, EventualCounter, EventualMap, EventualSet
+    from fdn.coordination.kv import Compacted, Kv
+    from fdn.coordination.latch import Gate, Latch
+    from fdn.coordination.lease import LeaseState
+    from fdn.coordination.lock import Lock, RwLock
+    from fdn.coordination.queue import Queue
+    from fdn.coordination.quorum import QuorumRegisters, QuorumRow
+    from fdn.coordination.semaphore import Semaphore
     from fdn.errors import (
         BadRequest,
         Cancelled,
@@ -37,54 +56,102 @@ if TYPE_CHECKING:
     )
     from fdn.events.queue import Gap
     from fdn.events.subscriptions import Event, Subscription
+    from fdn.handlers.draining import DrainReport
     from fdn.handlers.services import idempotent
     from fdn.messages.blob import Blob
     from fdn.messages.interceptors import Incoming, Interceptor, Outgoing
     from fdn.messages.observers import Observer
     from fdn.node import Node
     from fdn.runtime.ask_all import ClusterAnswers, MissingAnswer
+    from fdn.runtime.facts import Fact
+    from fdn.runtime.view import Member
     from fdn.services.registry.check import Check
     from fdn.services.registry.instance import Health, Instance
+    from fdn.services.registry.service import Registry
     from fdn.settings.node import Settings
     from fdn.settings.policy import Policy
     from fdn.tracing import Span, carry, current_span, trace
+    from fdn.verbs.members import NodeStats
 
 __all__ = (
+    "Add",
     "App",
     "BadRequest",
+    "Barrier",
     "Blob",
     "Cancelled",
     "Check",
     "Client",
+    "ClientClaim",
+    "ClientContext",
+    "ClientEvent",
+    "ClientKv",
+    "ClientService",
+    "ClientStream",
+    "ClientSubscription",
     "ClusterAnswers",
+    "Compacted",
+    "Compare",
     "ConfigError",
     "Conflict",
     "Context",
     "Corrupt",
+    "Counter",
     "DeadlineExceeded",
+    "Delete",
     "Denied",
+    "DrainReport",
+    "Election",
     "Error",
     "Event",
+    "Eventual",
+    "EventualCounter",
+    "EventualMap",
+    "EventualSet",
+    "Fact",
     "Gap",
+    "Gate",
+    "Get",
     "Health",
+    "Hold",
     "Incoming",
     "Instance",
     "Interceptor",
+    "KeyChange",
+    "KeyValue",
+    "Kv",
+    "Latch",
+    "Leader",
+    "LeaseState",
+    "Lock",
+    "Member",
     "MissingAnswer",
     "NoQuorum",
     "Node",
+    "NodeStats",
     "NotFound",
     "NotLeader",
     "Observer",
+    "Operator",
     "Outgoing",
     "Overloaded",
     "Policy",
+    "Property",
+    "Put",
+    "Queue",
+    "QuorumRegisters",
+    "QuorumRow",
+    "Registry",
     "RemoteError",
     "Retry",
+    "RwLock",
+    "Semaphore",
+    "Sequence",
     "Settings",
     "Span",
     "Stream",
     "Subscription",
+    "TxnResult",
     "Unreachable",
     "VersionMismatch",
     "carry",
@@ -99,34 +166,77 @@ __all__ = (
 __version__ = "0.1.0"
 
 _HOMES: Final = {
+    "Add": "fdn.consensus.machine.commands",
     "App": "fdn.app",
+    "Barrier": "fdn.coordination.barrier",
     "Blob": "fdn.messages.blob",
     "Check": "fdn.services.registry.check",
     "Client": "fdn.client.client",
+    "ClientClaim": "fdn.client.held",
+    "ClientContext": "fdn.client.handlers",
+    "ClientEvent": "fdn.client.inbox",
+    "ClientKv": "fdn.client.kv",
+    "ClientService": "fdn.client.streams",
+    "ClientStream": "fdn.client.streams",
+    "ClientSubscription": "fdn.client.streams",
     "ClusterAnswers": "fdn.runtime.ask_all",
+    "Compacted": "fdn.coordination.kv",
+    "Compare": "fdn.consensus.machine.commands",
     "Context": "fdn.context",
+    "Counter": "fdn.coordination.counter",
+    "Delete": "fdn.consensus.machine.commands",
+    "DrainReport": "fdn.handlers.draining",
+    "Election": "fdn.coordination.election",
     "Event": "fdn.events.subscriptions",
+    "Eventual": "fdn.coordination.eventual",
+    "EventualCounter": "fdn.coordination.eventual",
+    "EventualMap": "fdn.coordination.eventual",
+    "EventualSet": "fdn.coordination.eventual",
+    "Fact": "fdn.runtime.facts",
     "Gap": "fdn.events.queue",
+    "Gate": "fdn.coordination.latch",
+    "Get": "fdn.consensus.machine.commands",
     "Health": "fdn.services.registry.instance",
-    "Instance": "fdn.services.registry.instance",
+    "Hold": "fdn.coordination.claims",
     "Incoming": "fdn.messages.interceptors",
+    "Instance": "fdn.services.registry.instance",
     "Interceptor": "fdn.messages.interceptors",
+    "KeyChange": "fdn.consensus.machine.history",
+    "KeyValue": "fdn.consensus.machine.commands",
+    "Kv": "fdn.coordination.kv",
+    "Latch": "fdn.coordination.latch",
+    "Leader": "fdn.coordination.election",
+    "LeaseState": "fdn.coordination.lease",
+    "Lock": "fdn.coordination.lock",
+    "Member": "fdn.runtime.view",
     "MissingAnswer": "fdn.runtime.ask_all",
     "Node": "fdn.node",
+    "NodeStats": "fdn.verbs.members",
     "Observer": "fdn.messages.observers",
+    "Operator": "fdn.consensus.machine.commands",
     "Outgoing": "fdn.messages.interceptors",
     "Policy": "fdn.settings.policy",
+    "Property": "fdn.consensus.machine.commands",
+    "Put": "fdn.consensus.machine.commands",
+    "Queue": "fdn.coordination.queue",
+    "QuorumRegisters": "fdn.coordination.quorum",
+    "QuorumRow": "fdn.coordination.quorum",
+    "Registry": "fdn.services.registry.service",
     "Retry": "fdn.calls.retry",
+    "RwLock": "fdn.coordination.lock",
+    "Semaphore": "fdn.coordination.semaphore",
+    "Sequence": "fdn.coordination.counter",
     "Settings": "fdn.settings.node",
+    "Span": "fdn.tracing",
     "Stream": "fdn.calls.streams",
     "Subscription": "fdn.events.subscriptions",
-    "Span": "fdn.tracing",
+    "TxnResult": "fdn.consensus.machine.commands",
     "carry": "fdn.tracing",
     "current_span": "fdn.tracing",
-    "trace": "fdn.tracing",
     "deadline": "fdn.context",
     "headers": "fdn.context",
     "idempotent": "fdn.handlers.services",
+    "trace": "fdn.tracing",
 }
 
 _SUBPACKAGES: Final = ("sync", "testing")

@@ -19,6 +19,7 @@ import msgspec
 from fdn import __version__
 from fdn.blobs.blobs import Blobs
 from fdn.blobs.holdings import blob_requests
+from fdn.call_site import call_site
 from fdn.calls.caller import Caller
 from fdn.calls.client_probe import ClientProbe
 from fdn.calls.client_services import ClientServices
@@ -51,7 +52,7 @@ from fdn.runtime.greeting import Greeter, fingerprint
 from fdn.runtime.identity import NodeIdentity
 from fdn.runtime.part_host import PartHost
 from fdn.runtime.plane_thread import InlinePlane, PlaneHost, PlaneThread
-from fdn.runtime.send_options import NO_OPTIONS
+from fdn.runtime.send_options import MATCH, NO_OPTIONS
 from fdn.runtime.sessions import Session
 from fdn.runtime.sharing import SHM, Sharing
 from fdn.runtime.view import EMPTY_VIEW, View
@@ -222,7 +223,7 @@ class Assembly:
             identity,
             agreed,
             credit,
-            features=(*DATA_FEATURES, HANDLED),
+            features=(*DATA_FEATURES, HANDLED, MATCH),
             probe=self._sharing.checked_probe,
             sees=self._sharing.sees,
             bulk=settings.data.bulk_window_bytes,
@@ -599,7 +600,8 @@ class Assembly:
         self._guard.check()
         if self._state != "running":
             return Error(
-                f"this node is {self._state}", hint="use it inside `async with fdn.Node(...)`, or after start()"
+                f"this node is {self._state}{call_site()}",
+                hint="use it inside `async with fdn.Node(...)`, or after start()",
             )
         return Error(
             f"node {self.name} lives on the event loop of another thread",

@@ -125,6 +125,12 @@ class Context(msgspec.Struct, frozen=True):
     redelivered: bool = False
     attempt: int = 1
     parent_id: str = ""
+    node_id: str = ""
+
+    @property
+    def node_name(self) -> str:
+        """The name of the node that runs the handler. Alias of `node`."""
+        return self.node
 
     def remaining_s(self) -> float:
         """Seconds left before the deadline; negative when it has passed, `math.inf` without one. Thread-safe."""

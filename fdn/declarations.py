@@ -70,3 +70,7 @@ class AppContents:
         self.lifespans: list[Callable[[Any], AbstractAsyncContextManager[Any]]] = []
         self.interceptors = list(interceptors)
         self.observers = list(observers)
+
+    def __repr__(self) -> str:
+        services, patterns = [each.name for each in self.services], [each.pattern for each in self.subscriptions]
+        return f"<App {self.name!r} services={services} subscriptions={patterns} timers={len(self.timers)}>"

@@ -17,6 +17,7 @@ from threading import get_ident
 from typing import TYPE_CHECKING, Any
 
 from fdn.assembly import TransportFactory
+from fdn.call_site import raise_site
 from fdn.context import scope_var
 from fdn.declarations import AppContents
 from fdn.errors import ConfigError, Error, Overloaded
@@ -164,6 +165,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
             await self._open()
             await self._begin_work()
         except BaseException as error:
+            if isinstance(error, Error) and (site := raise_site(error)) not in error.message:
+                error.message += site
             given_up = self._state == "giving up"
             await self._tear_down()
             if given_up and self._starting is not None and isinstance(error, asyncio.CancelledError):
@@ -213,6 +216,14 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
 
     async def leave(self) -> None:
         """The same as `stop`: a node that is stopped has left, and is not held dead."""
+        await self.stop()
+
+    async def close(self) -> None:
+        """Alias of `stop`."""
+        await self.stop()
+
+    async def aclose(self) -> None:
+        """Alias of `stop`, for `contextlib.aclosing`."""
         await self.stop()
 
     async def wait_stopped(self) -> None:

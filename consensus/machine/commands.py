@@ -6,7 +6,7 @@ when all members know it.
 """
 
 import enum
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
@@ -35,6 +35,7 @@ __all__ = (
     "Property",
     "Put",
     "Result",
+    "Subscriptable",
     "Txn",
     "TxnResult",
     "decode_command",
@@ -215,7 +216,21 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     message: str
 
 
-class KeyValue(msgspec.Struct, frozen=True, array_like=True):
+class Subscriptable(msgspec.Struct, frozen=True):
+    """A result that allows `row["value"]` beside `row.value`."""
+
+    __iter__ = None  # Python would otherwise iterate with `row[0]`
+
+    def __getitem__(self, field: str) -> Any:
+        if field not in self:
+            raise KeyError(field)
+        return getattr(self, field)
+
+    def __contains__(self, field: object) -> bool:
+        return field in self.__struct_fields__ or isinstance(getattr(type(self), str(field), None), property)
+
+
+class KeyValue(Subscriptable, frozen=True, array_like=True):
     """A key as it is at a revision. Revisions are indexes of the log.
 
     Attributes:
@@ -228,6 +243,8 @@ class KeyValue(msgspec.Struct, frozen=True, array_like=True):
     modified: int
     version: int
     session: int = 0
+
+    _columns = ("key", "value", "created", "modified", "version")
 
 
 class CutRows(tuple[KeyValue, ...]):
@@ -249,7 +266,7 @@ class CutRows(tuple[KeyValue, ...]):
         return cut
 
 
-class TxnResult(msgspec.Struct, frozen=True, array_like=True, tag=_name):
+class TxnResult(Subscriptable, frozen=True, array_like=True, tag=_name):
     """What a transaction did.
 
     Attributes:
@@ -267,6 +284,11 @@ class TxnResult(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     def totals(self) -> tuple[int, ...]:
         """Number of rows that each operation matched. `rows` holds at most 1000 of each."""
         return tuple(rows.total if isinstance(rows, CutRows) else len(rows) for rows in self.rows)
+
+    @property
+    def count(self) -> int:
+        """The number of rows that all operations matched together."""
+        return sum(self.totals)
 
 
 Result = TxnResult | Claim | Failure | int | None

@@ -8,14 +8,12 @@ import bisect
 import collections
 from collections.abc import Sequence
 
-import msgspec
-
-from fdn.consensus.machine.commands import KeyValue
+from fdn.consensus.machine.commands import KeyValue, Subscriptable
 
 __all__ = ("Compacted", "History", "KeyChange")
 
 
-class KeyChange(msgspec.Struct, frozen=True, array_like=True):
+class KeyChange(Subscriptable, frozen=True, array_like=True):
     """One key changed.
 
     Attributes:

@@ -15,7 +15,17 @@ several by name (a list, where the Protocol makes them positional only, by a `/`
 
 import inspect
 import typing
-from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaitable, Callable, Generator, Mapping
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterable,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Generator,
+    Iterable,
+    Iterator,
+    Mapping,
+)
 from typing import Any, Final
 
 import msgspec
@@ -71,6 +81,7 @@ def make_proxy(
     timeout: float | None = None,
     policy: Policy | None = None,
     match: str | None = None,
+    blocking: bool = False,
 ) -> Any:
     """An object with the public methods of `protocol`, each of which is called at a service.
 
@@ -82,6 +93,7 @@ def make_proxy(
         timeout: As for `Node.call` and `Node.stream`.
         policy: As for `Node.call`, for methods without a stream.
         match: As for `Node.call` and `Node.stream`.
+        blocking: Whether `verbs` block. The protocol may then declare plain functions and iterators.
 
     Raises:
         ConfigError: The protocol has something that cannot be called from afar.
@@ -91,7 +103,7 @@ def make_proxy(
     if not inspect.isclass(protocol):
         raise ConfigError(f"{protocol!r} is no class", hint="expected a Protocol: node.proxy(Math, 'math')")
     methods = {
-        method: _Method(f"{protocol.__name__}.{method}", function)
+        method: _Method(f"{protocol.__name__}.{method}", function, blocking)
         for method, function in _functions_of(protocol).items()
     }
     attributes = {
@@ -154,6 +166,9 @@ class _AwaitableStream:
     async def __aexit__(self, *exception: object) -> None:
         await self._stream.aclose()
 
+    async def aclose(self) -> None:
+        await self._stream.aclose()
+
 
 class _Method:
     """One method of a Protocol: how its arguments become a payload, and its reply a value.
@@ -164,17 +179,18 @@ class _Method:
         returns: The type of the result, or of an item; None for any.
     """
 
-    def __init__(self, name: str, function: Callable[..., Any]) -> None:
+    def __init__(self, name: str, function: Callable[..., Any], blocking: bool = False) -> None:
+        self._iterators = (Iterator, Iterable, Generator) if blocking else ()
         self._name = name
         try:
             hints = typing.get_type_hints(function, include_extras=True)
         except (TypeError, NameError) as error:
             raise _cannot(name, f"its annotations cannot be read: {error}", "import what they name") from error
         _, *parameters = inspect.signature(function).parameters.values()
-        self.is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+        self.is_async = not blocking and (inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function))
         result = hints.get("return", Any)
-        self.is_stream = _is_one_of(result, _STREAMS)
-        if not self.is_async and not self.is_stream:
+        self.is_stream = _is_one_of(result, _STREAMS + self._iterators)
+        if not blocking and not self.is_async and not self.is_stream:
             raise _cannot(name, "it is a plain def, and a call has to be awaited", "make it `async def`")
         self.returns = _type_of(name, "its result", _item(result) if self.is_stream else result)
         self._read(parameters, hints)
@@ -192,7 +208,7 @@ class _Method:
                 behind = parameters[place + 1 :]
                 if all(p.default is not p.empty or p.kind is p.KEYWORD_ONLY for p in behind):
                     parameter = parameter.replace(default=None)  # whoever serves it gets its own
-            elif _is_one_of(hint, _REQUEST_STREAMS):
+            elif _is_one_of(hint, _REQUEST_STREAMS + self._iterators):
                 if self._items:
                     raise _cannot(self._name, "it takes two request streams", "join them into one")
                 _type_of(self._name, f"an item of {parameter.name}", _item(hint))

@@ -1,16 +1,35 @@
 """When a call that failed may be made again, elsewhere, within the same deadline."""
 
 import dataclasses
+import functools
 import random
 from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
 
 from fdn.calls.retry_budget import RETRY_SHARE_MAX, RetryBudget
-from fdn.durations import to_seconds
+from fdn.durations import Duration, to_seconds
 from fdn.errors import ConfigError, Error, Overloaded
 
 __all__ = ("Retries", "Retry", "was_not_begun")
 
 
+def _with_retries_alias(cls: Any) -> Any:
+    """Let the constructor take its first argument as `retries=`."""
+    init = cls.__init__
+
+    @functools.wraps(init)
+    def aliased(self: Any, *arguments: Any, retries: int | None = None, **options: Any) -> None:
+        if retries is not None:
+            if arguments or "attempts" in options:
+                raise ConfigError("Retry() got both retries and its alias attempts", hint="pass only retries=")
+            arguments = (retries,)
+        init(self, *arguments, **options)
+
+    cls.__init__ = aliased
+    return cls
+
+
+@_with_retries_alias
 @dataclasses.dataclass(frozen=True, slots=True)
 class Retry:
     """Up to `attempts` further tries of a call that failed in a way that may pass (`Error.transient`).
@@ -28,6 +47,12 @@ class Retry:
     pause_s: float = 0.02
     pause_max_s: float = 1.0
 
+    if TYPE_CHECKING:
+
+        def __init__(
+            self, attempts: int = ..., pause_s: Duration = ..., pause_max_s: Duration = ..., *, retries: int = ...
+        ) -> None: ...
+
     def __post_init__(self) -> None:
         if (
             type(self.pause_s) is not float
@@ -41,6 +66,11 @@ class Retry:
                 f"{self} is not possible",
                 hint="expected attempts >= 0 and 0 <= pause_s <= pause_max_s",
             )
+
+    @property
+    def retries(self) -> int:
+        """The number of retries after the first attempt."""
+        return self.attempts
 
     def pause_before(self, attempt: int, error: Error, rng: random.Random) -> float | None:
         """Seconds to wait before further try number `attempt` (from 1), or None to give up."""

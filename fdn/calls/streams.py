@@ -55,6 +55,9 @@ class Stream(Generic[T]):
         self._opening = self._closed = False
         self._reads = 0
 
+    def __repr__(self) -> str:
+        return f"<stream {self.target!r}{' closed' * self._closed}>"
+
     async def __aenter__(self) -> "Stream[T]":
         """Open it: errors that come before the first item show here, as far as they are known by then.
 

@@ -1,29 +1,40 @@
 """What the cluster agrees on, and what it keeps without agreeing, for both clients."""
 
+import contextlib
 import functools
 import os
 import time
 from collections.abc import Callable, Collection
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from fdn.client.driver import Driver
+from fdn.client.verbs import resolved
+from fdn.coordination.failed_items import TRIES
 from fdn.durations import TTL_S_MAX, Duration, to_seconds
+from fdn.errors import Error
 
 if TYPE_CHECKING:
+    from fdn.calls.retry import Retry
     from fdn.client.claims import ClaimSteps
+    from fdn.client.desk import ClientDesk
     from fdn.client.kv import ClientKv
     from fdn.client.verbs import Steps
 
 __all__ = ("AgreeingDriver",)
 
 _Claim = TypeVar("_Claim")
+_T = TypeVar("_T")
+_TTL_S: Final = 15.0
 
 
 class AgreeingDriver(Driver, Generic[_Claim]):
     """A `Driver` with the verbs of agreement. What `fdn.Client` awaits blocks with `fdn.sync.Client`."""
 
+    _BLOCKS = False
+
     if TYPE_CHECKING:
         _do: Callable[[Steps[Any]], Any]
+        _spawn: Callable[[Steps[None]], None]  # runs a verb in the background
 
         def call(
             self, target: str, payload: Any = None, *, timeout: Duration | None = None, channel: str = "data"
@@ -34,8 +45,8 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         """What is held, in the client's way."""
         raise NotImplementedError
 
-    def _in_our_way(self, thing: Any) -> Any:
-        """An object whose methods are awaited, or one that blocks."""
+    def _in_our_way(self, thing: Any, *, serial: bool = False) -> Any:
+        """Adapt a coroutine, an async iterator or an object with coroutines to this client's way of waiting."""
         return thing
 
     @functools.cached_property
@@ -43,9 +54,17 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         """The cluster's key-value store: `client.kv.put("color", "red")`."""
         from fdn.client.kv import ClientKv
 
-        return ClientKv(self._do, self._verbs, time.monotonic)
+        return ClientKv(self._do, self._verbs, time.monotonic, self._in_our_way)
 
-    def lock(self, name: str, *, ttl: Duration = 15.0, timeout: Duration | None = None, shared: bool = False) -> _Claim:
+    def lock(
+        self,
+        name: str,
+        *,
+        ttl: Duration = 15.0,
+        timeout: Duration | None = None,
+        shared: bool = False,
+        delay: Duration = 0.0,
+    ) -> _Claim:
         """A lock of the whole cluster: `with client.lock("nightly-job") as lock`, or `async with`.
 
         What it protects should look at `lock.token`: see `fdn.coordination.lock.Lock` for what is guaranteed.
@@ -56,7 +75,7 @@ class AgreeingDriver(Driver, Generic[_Claim]):
             timeout: Seconds to wait for it; None takes the client's.
             shared: Hold it together with others who share it.
         """
-        return self.claim("lock", name, ttl=ttl, timeout=timeout, shared=shared)
+        return self.claim("lock", name, ttl=ttl, timeout=timeout, shared=shared, delay=delay)
 
     def claim(
         self, kind: str, name: str, *, ttl: Duration = 15.0, timeout: Duration | None = None, **fields: Any
@@ -71,11 +90,117 @@ class AgreeingDriver(Driver, Generic[_Claim]):
             **fields: What `fdn.line.enter` takes: see docs/spec/0001-wire.md. A queue also takes `tries`, as
                 `fdn.Node.queue` does.
         """
-        from fdn.client.claims import ClaimSteps
+        return self._held(self._claim_steps(kind, name, ttl, fields), timeout)
 
-        ttl = to_seconds("ttl", ttl, longest=TTL_S_MAX, required=True)
-        owner = f"{os.uname().nodename} pid {self._pid}"
-        return self._held(ClaimSteps(self._verbs, _since_boot, owner, kind, name, ttl, fields), timeout)
+    def rwlock(
+        self,
+        name: str,
+        *,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
+        delay: Duration = 0.0,
+        prefer_writers: bool = False,
+    ) -> Any:
+        """Return a read-write lock. See `fdn.Node.rwlock`."""
+        from fdn.coordination.lock import RwLock
+
+        return self._in_our_way(
+            RwLock(self._desk, name, ttl=ttl, timeout=timeout, delay=delay, prefer_writers=prefer_writers)
+        )
+
+    def semaphore(
+        self, name: str, permits: int, *, take: int = 1, ttl: Duration | None = None, timeout: Duration | None = None
+    ) -> Any:
+        """Return a cluster-wide semaphore. See `fdn.Node.semaphore`."""
+        from fdn.coordination.semaphore import Semaphore
+
+        return self._in_our_way(Semaphore(self._desk, name, permits, take=take, ttl=ttl, timeout=timeout))
+
+    def election(
+        self, name: str, *, value: bytes | str = b"", ttl: Duration | None = None, timeout: Duration | None = None
+    ) -> Any:
+        """Return a leader election. On a client, `observe` polls every 250 ms. See `fdn.Node.election`."""
+        from fdn.coordination.election import Election
+
+        return self._in_our_way(Election(self._desk, name, value=value, ttl=ttl, timeout=timeout))
+
+    def barrier(
+        self, name: str, parties: int, *, party: str = "", ttl: Duration | None = None, timeout: Duration | None = None
+    ) -> Any:
+        """Return a reusable barrier. See `fdn.Node.barrier`."""
+        from fdn.coordination.barrier import Barrier
+
+        return self._in_our_way(Barrier(self._desk, name, parties, party=party, ttl=ttl, timeout=timeout))
+
+    def queue(
+        self, name: str, *, ttl: Duration | None = None, timeout: Duration | None = None, tries: int = TRIES
+    ) -> Any:
+        """Return a durable job queue. See `fdn.Node.queue`."""
+        from fdn.coordination.queue import Queue
+
+        return self._in_our_way(Queue(self._desk, name, ttl=ttl, timeout=timeout, tries=tries))
+
+    def counter(self, name: str) -> Any:
+        """Return an atomic counter. See `fdn.Node.counter`."""
+        from fdn.coordination.counter import Counter
+
+        return self._in_our_way(Counter(self._awaited_kv, name))
+
+    def sequence(self, name: str, *, block: int = 100) -> Any:
+        """Return a generator of unique numbers. See `fdn.Node.sequence`."""
+        from fdn.coordination.counter import Sequence
+
+        return self._in_our_way(Sequence(self._awaited_kv, name, block), serial=True)
+
+    def latch(self, name: str, count: int) -> Any:
+        """Return a countdown latch. See `fdn.Node.latch`."""
+        from fdn.coordination.latch import Latch
+
+        return self._in_our_way(Latch(self._awaited_kv, name, count))
+
+    def gate(self, name: str) -> Any:
+        """Return a gate that blocks waiters while it is closed. See `fdn.Node.gate`."""
+        from fdn.coordination.latch import Gate
+
+        return self._in_our_way(Gate(self._awaited_kv, name))
+
+    def once(self, name: str, work: Callable[[], Any], *, ttl: Duration | None = None, timeout: Duration = 60.0) -> Any:
+        """Run `work` once in the cluster, and return its stored result. See `fdn.Node.once`."""
+        from fdn.coordination.lock import RwLock
+        from fdn.coordination.run_once import once
+
+        lock = RwLock(self._desk, f"fdn.once/{name}", ttl=ttl, timeout=timeout).exclusive()
+        return self._in_our_way(once(self._awaited_kv, lock, name, lambda: resolved(work())))
+
+    def members(self) -> Any:
+        """Ask the connected node for all members that it remembers. Return `fdn.Member` objects, sorted by name."""
+        return self._in_our_way(self._members())
+
+    def reachable(self) -> Any:
+        """Ask the connected node for the members that it can reach."""
+        return self._in_our_way(self._members("reachable"))
+
+    def neighbours(self) -> Any:
+        """Ask the connected node for the members to which it has direct links."""
+        return self._in_our_way(self._members("neighbour"))
+
+    def proxy(
+        self,
+        protocol: Callable[..., _T],
+        name: str,
+        *,
+        retry: "Retry | int | None" = None,
+        timeout: Duration | None = None,
+        match: str | None = None,
+    ) -> _T:
+        """Return a typed proxy of the service `name`. See `fdn.Node.proxy`."""
+        from fdn.client.typed import make_proxy, match_of
+
+        if match is not None:
+            match_of(match)
+        seconds = to_seconds("timeout", timeout)
+        proxy: _T = make_proxy(self, protocol, name, retry, seconds, None, match, self._BLOCKS)  # type: ignore[arg-type]
+        return proxy
 
     def quorum(self, name: str, replicas: Collection[str], *, r: int = 0, w: int = 0, sloppy: bool = False) -> Any:
         """Registers on members that you choose, without a leader. See `fdn.coordination.quorum.QuorumRegisters`."""
@@ -93,8 +218,47 @@ class AgreeingDriver(Driver, Generic[_Claim]):
     async def _ask_node(self, request: str, payload: dict[str, Any], timeout: float | None) -> Any:
         # The node gives up a moment earlier: its error says who is missing.
         payload["timeout_s"] = 0.9 * (self.timeout if timeout is None else timeout)
-        answer = self.call(request, payload, timeout=timeout, channel="coordination")
-        return await answer if hasattr(answer, "__await__") else answer
+        return await resolved(self.call(request, payload, timeout=timeout, channel="coordination"))
+
+    async def _members(self, only: str = "") -> Any:
+        from fdn.client.typed import members_of
+
+        rows = await resolved(self.call("fdn.node.members", channel="coordination"))
+        return members_of([row for row in rows if not only or row[only]])
+
+    @functools.cached_property
+    def _desk(self) -> "ClientDesk":
+        from fdn.client.desk import ClientDesk
+
+        return ClientDesk(self)
+
+    @functools.cached_property
+    def _awaited_kv(self) -> Any:
+        """The store with coroutines on both clients, as counters and latches expect it."""
+        from fdn.client.kv import ClientKv
+
+        return ClientKv(lambda steps: resolved(self._do(steps)), self._verbs, time.monotonic)
+
+    def _claim_steps(self, kind: str, name: str, ttl: Duration | None, fields: dict[str, Any]) -> "ClaimSteps":
+        from fdn.client.claims import ClaimSteps
+
+        ttl_s = _TTL_S if ttl is None else to_seconds("ttl", ttl, longest=TTL_S_MAX)
+        return ClaimSteps(self._verbs, _since_boot, f"{os.uname().nodename} pid {self._pid}", kind, name, ttl_s, fields)
+
+    async def _acquire(self, steps: "ClaimSteps", timeout: float | None) -> bool:
+        """Open a session, keep renewing it, and wait for a turn. A failure leaves nothing behind."""
+        steps.in_use, opened, got = True, False, False
+        try:
+            await resolved(self._do(steps.open(timeout)))
+            opened = True
+            self._spawn(steps.keep())
+            got = await resolved(self._do(steps.enter(timeout)))
+        finally:
+            steps.in_use = got
+            if opened and not got:
+                with contextlib.suppress(Error):  # the session expires by itself
+                    await resolved(self._do(steps.leave(False, timeout and min(timeout, self.timeout))))
+        return got
 
 
 def _since_boot() -> float:

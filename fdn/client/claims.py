@@ -10,7 +10,8 @@ from fdn.client.signals import Signal
 from fdn.client.verbs import FOREVER, Steps, Verbs
 from fdn.coordination.failed_items import TRIES, describe_set_aside, failed_queue, valid_tries
 from fdn.coordination.lease import Lease, LeaseState
-from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Denied, Error
+from fdn.durations import TTL_S_MAX, to_seconds
+from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Denied, Error, Unreachable
 
 __all__ = ("ClaimSteps",)
 
@@ -54,7 +55,11 @@ class ClaimSteps:
         self._owner = owner
         self._line = {"kind": kind, "name": name}
         self._ttl_s = ttl_s
+        self.kind, self.name = kind, name
+        self.in_use = False  # from `open` to `leave`
+        self._given = fields
         self._fields = dict(fields)
+        self._delay_s = to_seconds("delay", self._fields.pop("delay", 0.0), longest=TTL_S_MAX, required=True)
         self._tries = valid_tries(self._fields.pop("tries", TRIES)) if kind == "queue" else 0
         self._objection: Callable[[bytes], str] = self._fields.pop("objection", lambda value: "")
         self._session = 0
@@ -76,10 +81,31 @@ class ClaimSteps:
         """When the last sign of life that was confirmed had been sent, by the clock."""
         return self._lease.sent_at
 
+    @property
+    def left_s(self) -> float:
+        """Seconds until the lease expires without a renewal."""
+        return self._lease.left_s(self._clock())
+
+    def unused(self) -> "ClaimSteps":
+        """Return these steps if they were never used, else new steps for the same claim."""
+        if not self._session and not self.in_use and self._fields.get("waits", True):
+            return self
+        return ClaimSteps(self._verbs, self._clock, self._owner, self.kind, self.name, self._ttl_s, self._given)
+
+    def never_wait(self) -> None:
+        """Make `enter` return False instead of waiting."""
+        self._fields["waits"] = False
+
+    def tell(self, value: bytes | str) -> Steps[bool]:
+        """Change the holder's published value. Return False if the claim is lost."""
+        return bool((yield from self._ask("fdn.line.tell", None, **self._line, claim=self._claim, value=value)))
+
     def open(self, timeout: float | None) -> Steps[None]:
         """Open the session: from here on `keep` must run."""
         sent_at = self._clock()
-        self._session = yield from self._ask("fdn.session.open", timeout, owner=self._owner, ttl_s=self._ttl_s)
+        self._session = yield from self._ask(
+            "fdn.session.open", timeout, owner=self._owner, ttl_s=self._ttl_s, delay_s=self._delay_s
+        )
         self._lease = Lease(self._ttl_s, sent_at)
         self._is_over = False
 
@@ -134,7 +160,8 @@ class ClaimSteps:
     def leave(self, done: bool, timeout: float | None) -> Steps[bool]:
         """Give it back, and end the session; whether it was held up to now."""
         was_last_try = 0 < self._tries <= self.attempt and self._is_held and self.state is LeaseState.SAFE
-        self._lease, self._is_held = self._lease.ended(), False
+        self._lease, self._is_held, self.in_use = self._lease.ended(), False, False
+        self._got.fire()
         if was_last_try and not done:
             done = yield from self._set_aside(self.value, f"failed in try {self.attempt}")
         left = False
@@ -172,7 +199,12 @@ class ClaimSteps:
                     f"{self._line['kind']} {self._line['name']!r} was not to be had in time",
                     hint=f"wait longer, or see who is there with `fdn {self._line['kind']} ls`",
                 )
-            found = yield from self._wait("held", min(left, _LOOK_S))
+            try:
+                found = yield from self._wait("held", min(left, _LOOK_S))
+            except Unreachable as error:  # the claim keeps its place while the client moves to another node
+                if not self._verbs.outlasts(error) or self.state is LeaseState.EXPIRED:
+                    raise
+                yield from self._verbs.pause_watch(_PAUSE_S)
             if found is None:
                 raise Conflict(f"{self._line['kind']} {self._line['name']!r}: our session ended while we waited")
         return found

@@ -14,12 +14,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from fdn.client.agreement import AgreeingDriver
 from fdn.client.core import Run, Stop
+from fdn.client.driver import converter
 from fdn.client.inbox import ClientEvent
 from fdn.client.pending import Pending
 from fdn.client.scopes import handling, meta_of, remaining_s, within_deadline
-from fdn.client.serving import Job, Service
+from fdn.client.serving import Job
 from fdn.client.signals import Wait
-from fdn.client.streams import ClientStream, ClientSubscription, end_task
+from fdn.client.streams import ClientService, ClientStream, ClientSubscription, end_task
 from fdn.client.verbs import END, FOREVER, Steps
 from fdn.client.wires import Wires
 from fdn.durations import Duration
@@ -77,6 +78,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         super().__init__(seeds, cluster, timeout, reconnect, key_file)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._jobs: dict[Job, asyncio.Task[None]] = {}
+        self._background: set[asyncio.Task[None]] = set()
         self._is_pumping = False
         self._closing = False
         self._timer: asyncio.TimerHandle | None = None
@@ -118,9 +120,14 @@ class Client(AgreeingDriver["ClientClaim"]):
         finally:  # also when it is cancelled
             await self._end()
 
+    async def aclose(self) -> None:
+        """Alias of `close`, for `contextlib.aclosing`."""
+        await self.close()
+
     async def _end(self) -> None:
         """Give everything up, and say goodbye."""
         tasks = list(self._jobs.values())
+        self._verbs.closed = True
         self._core.close()
         self._closing = True  # what goes out now is waited for below
         self._pump_all()
@@ -150,6 +157,8 @@ class Client(AgreeingDriver["ClientClaim"]):
         channel: str = "data",
         key: str | bytes | None = None,
         priority: int = 0,
+        match: str | None = None,
+        returns: Any = None,
     ) -> Any:
         """Call `service.method` somewhere in the cluster, or `fdn.*` of the node itself on the coordination channel.
 
@@ -174,15 +183,17 @@ class Client(AgreeingDriver["ClientClaim"]):
             Unreachable: The node was lost meanwhile, and no other found in time. Its fact `maybe_carried_out` tells
                 whether the call had been sent.
         """
-        wishes = meta_of(key, priority)
+        convert = None if returns is None else converter(returns)
+        wishes = meta_of(key, priority, match)
         if channel == "data":
             timeout = within_deadline(target, timeout, self._verbs.timeout_s)
         if items is None:
-            return await self._do(
+            result = await self._do(
                 self._verbs.call(
                     target, payload, timeout=timeout, headers=headers, retry=retry, channel=channel, wishes=wishes
                 )
             )
+            return result if convert is None else convert(result)
         pending = await self._do(
             self._verbs.open(
                 target,
@@ -196,7 +207,8 @@ class Client(AgreeingDriver["ClientClaim"]):
         )
         feed = self._feed(pending, items)
         try:
-            return await self._do(self._verbs.answer(pending))
+            result = await self._do(self._verbs.answer(pending))
+            return result if convert is None else convert(result)
         finally:
             await end_task(feed)
             self._forget(pending)
@@ -211,6 +223,8 @@ class Client(AgreeingDriver["ClientClaim"]):
         headers: Mapping[str, str] | None = None,
         key: str | bytes | None = None,
         priority: int = 0,
+        match: str | None = None,
+        returns: Any = None,
     ) -> "ClientStream":
         """Call a handler that answers with a stream: `async for item in client.stream(...)`.
 
@@ -230,10 +244,10 @@ class Client(AgreeingDriver["ClientClaim"]):
             headers=headers,
             streams_reply=True,
             streams_request=items is not None,
-            wishes=meta_of(key, priority),
+            wishes=meta_of(key, priority, match),
             whole=remaining_s(target),
         )
-        return ClientStream(self, opening, items, timeout)
+        return ClientStream(self, opening, items, timeout, None if returns is None else converter(returns), target)
 
     async def cast(
         self,
@@ -243,9 +257,10 @@ class Client(AgreeingDriver["ClientClaim"]):
         headers: Mapping[str, str] | None = None,
         key: str | bytes | None = None,
         priority: int = 0,
+        match: str | None = None,
     ) -> None:
         """Send without waiting for an answer; at most once, in order."""
-        await self._do(self._verbs.cast(target, payload, headers, meta_of(key, priority)))
+        await self._do(self._verbs.cast(target, payload, headers, meta_of(key, priority, match)))
 
     async def publish(
         self,
@@ -288,6 +303,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         pattern: str,
         handler: Callable[[ClientEvent], Any] | None = None,
         *,
+        payload: Any = None,
         queue: str = "",
         retries: int = 0,
         timeout: Duration | None = None,
@@ -309,8 +325,9 @@ class Client(AgreeingDriver["ClientClaim"]):
             Overloaded: The node has too many subscriptions.
         """
         valid_retries(retries, handler)
+        convert = None if payload is None else converter(payload)
         inbox = await self._do(self._verbs.subscribe(pattern, queue, timeout))
-        return ClientSubscription(self, inbox, handler, retries)
+        return ClientSubscription(self, inbox, handler, retries, convert)
 
     async def serve(
         self,
@@ -362,6 +379,11 @@ class Client(AgreeingDriver["ClientClaim"]):
         from fdn.client.held import ClientClaim
 
         return ClientClaim(self, steps, timeout)
+
+    def _spawn(self, steps: Steps[None]) -> None:
+        task = self._bind().create_task(self._do(steps), name="fdn-lock")
+        self._background.add(task)
+        task.add_done_callback(self._background.discard)
 
     async def _do(self, steps: Steps[T]) -> T:
         """Run a verb to its end."""
@@ -543,42 +565,6 @@ class Client(AgreeingDriver["ClientClaim"]):
 
     def _forget(self, pending: Pending) -> None:
         self._now(self._verbs.forget, pending)
-
-
-class ClientService:
-    """What `Client.serve` gives: it serves until it is withdrawn.
-
-    Attributes:
-        name: What it serves.
-    """
-
-    def __init__(self, client: Client, service: Service) -> None:
-        self.name = service.name
-        self._client = client
-        self._service = service
-
-    async def __aenter__(self) -> "ClientService":
-        return self
-
-    async def __aexit__(self, *exception: object) -> None:
-        await self.withdraw()
-
-    @property
-    def running(self) -> int:
-        """Calls under way."""
-        return self._service.running
-
-    async def withdraw(self) -> None:
-        """Serve no more; what runs goes on. Idempotent."""
-        self._client._now(self._client._core.withdraw, self._service)
-
-    async def wait(self) -> None:
-        """Return when it is withdrawn.
-
-        Raises:
-            Error: The node has ended it, or is lost and the client does not reconnect.
-        """
-        await self._client._do(self._client._verbs.ended(self._service))
 
 
 def _terminate(loop: "asyncio.AbstractEventLoop", context: Any) -> "asyncio.Future[None]":

@@ -78,6 +78,7 @@ class Meta:
     TRACESTATE: Final = 25
     REPLY_MS: Final = 24
     RETRIES: Final = 27
+    MATCH: Final = 28
 
 
 class Received(NamedTuple):

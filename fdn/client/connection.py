@@ -94,6 +94,7 @@ class Link:
         epoch: Of this connection.
         dialled: Whether it has a socket.
         ready: Whether the node has said WELCOME.
+        matches: Whether the node applies `match` on this channel.
         resolving: Whether the driver is looking up the endpoint's host name.
         host: The address of that name that was dialled last.
         untried: The remaining addresses of that name.
@@ -107,6 +108,7 @@ class Link:
         self.epoch = 0
         self.dialled = False
         self.ready = False
+        self.matches = False
         self.endpoint = ""
         self.gives_up_at = 0.0
         self.resolving = False
@@ -450,6 +452,7 @@ class Connection:
             self._attempt_failed(link, Unreachable(f"another node answers at {where}"), now)
         elif link.name != "coordination":
             self._channel_failure = None
+            link.matches = isinstance(features := body.get("features"), list) and "match" in features
             link.on_welcome(pair_of(body.get("credit")) or (0, 0))
             self._announce(link, now)
         elif (identity := _identity(body)) is None:

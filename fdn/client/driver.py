@@ -2,6 +2,7 @@
 
 import os
 import time
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from fdn.client.core import Core
@@ -13,7 +14,7 @@ from fdn.text import full_address
 if TYPE_CHECKING:
     from fdn.client.keys import ClientKeys
 
-__all__ = ("Driver",)
+__all__ = ("Driver", "converter")
 
 
 class Driver:
@@ -52,10 +53,24 @@ class Driver:
         )
         self._verbs = Verbs(self._core, time.monotonic, _chance, timeout)
 
+    def __repr__(self) -> str:
+        phase = self._core.connection.phase.name.lower()
+        return f"<Client {self.endpoint} cluster={self.cluster!r} node={self.node_name!r} {phase}>"
+
     @property
     def node(self) -> dict[str, Any]:
         """The identity of the node that it talks to, or talked to last."""
         return self._core.connection.node
+
+    @property
+    def node_id(self) -> str:
+        """The id of the current or last connected node; empty before the first connection."""
+        return str(self.node.get("node", ""))
+
+    @property
+    def node_name(self) -> str:
+        """The name of the current or last connected node; empty before the first connection."""
+        return str(self.node.get("name", ""))
 
     @property
     def endpoint(self) -> str:
@@ -75,6 +90,13 @@ class Driver:
     def connections(self) -> int:
         """How often a node has let this client in: above 1, it has been lost in between."""
         return self._core.connection.connected
+
+
+def converter(kind: Any) -> Callable[[Any], Any]:
+    """Return the function that converts plain values to the type given as `returns=` or `payload=`."""
+    from fdn.client.typed import converter_for
+
+    return converter_for(kind)
 
 
 def _keys_of(path: str) -> "ClientKeys":

@@ -44,6 +44,16 @@ class ClientEvent(_EventFields):
     _number = 0  # for HANDLED; 0 if the node expects no report
     _traced: Mapping[int, Any] = types.MappingProxyType({})  # the envelope's meta, if it holds a trace
 
+    @property
+    def node_id(self) -> str:
+        """The id of the publisher's node. Alias of `origin`."""
+        return self.origin
+
+    @property
+    def node_name(self) -> str:
+        """The name of the publisher's node."""
+        return self.origin.rpartition("-")[0]
+
     def _changed(self, **fields: Any) -> "ClientEvent":
         event = self._replace(**fields)
         vars(event).update(vars(self))

@@ -1,4 +1,4 @@
-"""What comes one after the other to an asyncio client: streamed replies, and events."""
+"""The handles that an asyncio client returns: services, streamed replies and subscriptions."""
 
 import time
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from fdn.client.inbox import ClientEvent, Inbox
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.scopes import handling
+from fdn.client.serving import Service
 from fdn.client.verbs import END, FOREVER, Steps
 from fdn.durations import Duration, to_seconds
 from fdn.errors import Error
@@ -17,7 +18,50 @@ if TYPE_CHECKING:
 
     from fdn.client.client import Client
 
-__all__ = ("ClientStream", "ClientSubscription", "end_task")
+__all__ = ("ClientService", "ClientStream", "ClientSubscription", "end_task")
+
+
+class ClientService:
+    """What `Client.serve` gives: it serves until it is withdrawn.
+
+    Attributes:
+        name: What it serves.
+    """
+
+    def __init__(self, client: "Client", service: Service) -> None:
+        self.name = service.name
+        self._client = client
+        self._service = service
+
+    def __repr__(self) -> str:
+        return f"<service {self.name!r} running={self.running}>"
+
+    async def __aenter__(self) -> "ClientService":
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self.withdraw()
+
+    @property
+    def running(self) -> int:
+        """Calls under way."""
+        return self._service.running
+
+    async def withdraw(self) -> None:
+        """Serve no more; what runs goes on. Idempotent."""
+        self._client._now(self._client._core.withdraw, self._service)
+
+    async def aclose(self) -> None:
+        """Alias of `withdraw`, for `contextlib.aclosing`."""
+        await self.withdraw()
+
+    async def wait(self) -> None:
+        """Return when it is withdrawn.
+
+        Raises:
+            Error: The node has ended it, or is lost and the client does not reconnect.
+        """
+        await self._client._do(self._client._verbs.ended(self._service))
 
 
 class ClientStream:
@@ -32,14 +76,21 @@ class ClientStream:
         opening: Steps[Pending],
         items: Iterable[Any] | AsyncIterable[Any] | None,
         timeout: Duration | None,
+        convert: Callable[[Any], Any] | None = None,
+        target: str = "",
     ) -> None:
+        self.target = target
         self._client = client
+        self._convert = convert
         self._opening: Steps[Pending] | None = opening
         self._items = items
         self._timeout = timeout
         self._stream: ReplyStream | None = None
         self._feed: asyncio.Task[None] | None = None
         self._closed = False
+
+    def __repr__(self) -> str:
+        return f"<stream {self.target!r}{' closed' * self._closed}>"
 
     async def __aenter__(self) -> "ClientStream":
         await self._begin()
@@ -56,10 +107,12 @@ class ClientStream:
         stream = self._stream or await self._begin()
         if self._closed or stream is None:
             raise StopAsyncIteration
-        if len(stream.reply):
+        if len(stream.reply) and self._convert is None:
             return client._now(client._core.take_item, stream)
         try:
             item = await client._do(client._verbs.next_item(stream, self._timeout))
+            if self._convert is not None and item is not END:
+                return self._convert(item)
         except BaseException:
             await self.aclose()
             raise
@@ -110,17 +163,26 @@ class ClientSubscription:
     """
 
     def __init__(
-        self, client: "Client", inbox: Inbox, handler: Callable[[ClientEvent], Any] | None, retries: int = 0
+        self,
+        client: "Client",
+        inbox: Inbox,
+        handler: Callable[[ClientEvent], Any] | None,
+        retries: int = 0,
+        convert: Callable[[Any], Any] | None = None,
     ) -> None:
         self.pattern = inbox.pattern
         self.queue = inbox.queue
         self._client = client
+        self._convert = convert
         self._inbox = inbox
         self._retries = retries
         self._task: asyncio.Task[None] | None = None
         if handler is not None:
             assert client._loop is not None
             self._task = client._loop.create_task(self._handle_all(handler), name=f"fdn-client-{self.pattern}")
+
+    def __repr__(self) -> str:
+        return f"<subscription {self.pattern!r} queue={self.queue!r} pending={len(self._inbox)}>"
 
     async def __aenter__(self) -> "ClientSubscription":
         return self
@@ -157,6 +219,10 @@ class ClientSubscription:
         if self._task is not None:
             await end_task(self._task)
 
+    async def aclose(self) -> None:
+        """Alias of `close`, for `contextlib.aclosing`."""
+        await self.close()
+
     def mark_handled(self) -> None:
         """Report the last event as handled without requesting the next one, for example before `break`."""
         self._client._now(self._client._core.report_handled, self._inbox)
@@ -164,6 +230,8 @@ class ClientSubscription:
     async def _next(self, until: float) -> ClientEvent | None:
         if self._inbox.unreported:
             self.mark_handled()
+        if self._convert is not None:
+            return await self._client._do(self._client._verbs.next_typed(self._inbox, until, self._convert))
         if len(self._inbox):
             return self._inbox.take()
         found = await self._client._do(self._client._verbs.next_event(self._inbox, until))

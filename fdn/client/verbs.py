@@ -17,10 +17,10 @@ from fdn.client.pending import Pending, ReplyStream
 from fdn.client.serving import Job, Service
 from fdn.client.signals import Signal, Wait
 from fdn.durations import NO_LIMIT_S, Duration, to_seconds
-from fdn.errors import BadRequest, DeadlineExceeded, Error, Unreachable, may_have_run
+from fdn.errors import BadRequest, DeadlineExceeded, Error, Unreachable, VersionMismatch, may_have_run
 from fdn.messages.subjects import valid_pattern, valid_queue, valid_subject
 
-__all__ = ("END", "FOREVER", "Steps", "Verbs")
+__all__ = ("END", "FOREVER", "Steps", "Verbs", "resolved")
 
 T = TypeVar("T")
 Steps: TypeAlias = Generator[Wait, None, T]
@@ -49,6 +49,7 @@ class Verbs:
         self.core = core
         self.timeout_s = timeout_s
         self._clock = clock
+        self.closed = False  # by the user, and no verb has dialled since
         self._chance = chance
         self._connection = core.connection
 
@@ -79,6 +80,8 @@ class Verbs:
         while True:
             try:
                 link = yield from self._linked(channel, deadline_at)
+                if wishes and Meta.MATCH in wishes:
+                    _check_match(link)
                 pending = Pending(target, link.name, self.core.new_number(), deadline_at)
                 with self._asking(pending):
                     self.core.call(pending, body, headers=headers, wishes=tries.announced(wishes))
@@ -118,7 +121,9 @@ class Verbs:
         """Send, and do not wait for an answer."""
         valid_target(target)
         body, headers = encode(payload), headers_of(headers)
-        yield from self._linked("data", self._deadline_at(None))
+        link = yield from self._linked("data", self._deadline_at(None))
+        if wishes and Meta.MATCH in wishes:
+            _check_match(link)
         self.core.cast(target, body, headers, wishes)
 
     # -- streams
@@ -139,7 +144,9 @@ class Verbs:
         valid_target(target)
         body, headers = encode(payload), headers_of(headers)
         deadline_at = self._deadline_at(timeout)
-        yield from self._linked("data", deadline_at)
+        link = yield from self._linked("data", deadline_at)
+        if wishes and Meta.MATCH in wishes:
+            _check_match(link)
         made = ReplyStream if streams_reply else Pending
         pending = made(target, "data", self.core.new_number(), deadline_at)
         if streams_reply:  # `timeout` is the longest silence; who wants an end closes the stream
@@ -285,6 +292,16 @@ class Verbs:
             yield Wait(inbox.signal, until)
         return self.core.take_event(inbox)
 
+    def next_typed(self, inbox: Inbox, until: float, convert: Callable[[Any], Any]) -> Steps[ClientEvent | None]:
+        """Return the next event whose payload `convert` accepts. Log and drop the other events."""
+        while isinstance(event := (yield from self.next_event(inbox, until)), ClientEvent):
+            try:
+                return event._changed(payload=convert(event.payload))
+            except BadRequest as misfit:
+                self.core.warn(f"dropped an event of {event.subject}: {misfit.message}")
+                self.core.report_handled(inbox)
+        return None
+
     # -- services
 
     def serve(
@@ -374,6 +391,7 @@ class Verbs:
             usable = link.ready and self._connection.phase is Phase.READY
             if usable and not link.outbox.full:
                 return link
+            self.closed = False
             if self._clock() >= deadline_at:
                 if usable:
                     raise DeadlineExceeded(
@@ -400,6 +418,18 @@ class Verbs:
             if signal is not None:
                 return
 
+    def outlasts(self, error: Error) -> bool:
+        """Whether a watch asks again after `error`."""
+        if self.closed or (isinstance(error, Unreachable) and not self.core.reconnects):
+            return False
+        return error.transient or isinstance(error, DeadlineExceeded)
+
+    def pause_watch(self, seconds: float) -> Steps[None]:
+        """Wait before the next request of a watch, which must not reopen a closed client."""
+        yield from self.sleep(seconds)
+        if self.closed:
+            raise Error("this client was closed during a watch", hint="end the watch before closing the client")
+
     @contextlib.contextmanager
     def _asking(self, pending: Pending) -> Iterator[None]:
         try:
@@ -415,6 +445,19 @@ class Verbs:
         if seconds <= 0:
             raise BadRequest(f"timeout={seconds:g}", hint="expected seconds above 0; math.inf sets no limit")
         return self._clock() + seconds
+
+
+async def resolved(result: Any) -> Any:
+    """Await the result of an asyncio client's verb, or pass on the result of a blocking client's verb."""
+    return await result if hasattr(result, "__await__") else result
+
+
+def _check_match(link: Link) -> None:
+    if not link.matches:  # the node would ignore the expression, and pick any instance
+        raise VersionMismatch(
+            f"{link.endpoint} does not support match= from clients on channel {link.name}",
+            hint="upgrade that node, or name the instance as TARGET@NODE",
+        )
 
 
 class _Flush(Pending):

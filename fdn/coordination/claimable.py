@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from fdn.consensus.claims import Enter
-from fdn.coordination.claims import Desk, Hold, lost
+from fdn.coordination.claims import ClaimDesk, Hold, lost
 from fdn.coordination.lease import LeaseState
 from fdn.coordination.messages import LineShown
 from fdn.durations import TTL_S_MAX, Duration, to_seconds
@@ -33,7 +33,7 @@ class Claimable:
 
     def __init__(
         self,
-        desk: Desk,
+        desk: ClaimDesk,
         wanted: Enter,
         *,
         ttl: Duration | None = None,
@@ -48,6 +48,9 @@ class Claimable:
         self._timeout = to_seconds("timeout", timeout)
         # By whoever is within `async with`.
         self._held: dict[asyncio.Task[Any] | None, Hold] = {} if beside is None else beside._held
+
+    def __repr__(self) -> str:
+        return f"<{self._wanted.kind} {self._wanted.name!r}>"
 
     async def acquire(self, *, timeout: Duration | None = None) -> Hold:
         """Wait for one's turn, in the order of requests; `release` what is returned.

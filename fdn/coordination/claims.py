@@ -10,7 +10,7 @@ import functools
 import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
 import msgspec
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from fdn.coordination.bridge import Bridge
     from fdn.coordination.lease_keeper import HeldLease
 
-__all__ = ("Desk", "Hold", "lost")
+__all__ = ("ClaimDesk", "Desk", "Hold", "lost")
 
 _log = logging.getLogger(__name__)
 _LOOK_S: Final = 10.0  # of one question that waits; then it is asked again
@@ -69,7 +69,7 @@ class Hold:
         self._end_watch = desk.watch_hold(self, kind, lease)
 
     async def __aenter__(self) -> Self:
-        if self._left is not None:
+        if self._is_released():
             raise BadRequest(f"{self._kind} {self.name!r} was released already", hint="acquire it again")
         return self
 
@@ -146,6 +146,13 @@ class Hold:
             raise lost(self._kind, self.name)
         self.value = said
 
+    async def aclose(self) -> None:
+        """Release the hold. An unreleased item returns to its queue."""
+        await self.release(done=False)
+
+    def _is_released(self) -> bool:
+        return self._left is not None
+
     def _leave(self, done: bool) -> "asyncio.Future[Answer]":
         if self._left is None:
             self._set_over()
@@ -156,6 +163,22 @@ class Hold:
     def _set_over(self) -> None:
         self._is_over = True
         self._end_watch()
+
+
+class ClaimDesk(Protocol):
+    """The methods of `Desk` that locks, semaphores, elections, barriers and queues use. Clients implement them too."""
+
+    async def enter(
+        self, wanted: Enter, *, ttl: float | None = None, delay: float = 0.0, timeout: float | None = None
+    ) -> Hold | None: ...
+
+    async def do(self, operation: LineOperation, timeout: float | None = None) -> Any: ...
+
+    async def look(self, kind: Kind, name: str = "") -> tuple[LineShown, ...]: ...
+
+    def watch(self, kind: Kind, name: str) -> AsyncIterator[LineShown | None]: ...
+
+    async def wait_left(self, kind: Kind, name: str, token: int, *, timeout: float | None = None) -> None: ...
 
 
 class Desk:

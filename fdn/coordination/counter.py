@@ -24,6 +24,9 @@ class Counter:
         self._kv = kv
         self._key = f"fdn.counter/{name}"
 
+    def __repr__(self) -> str:
+        return f"<counter {self._key!r}>"
+
     async def add(self, amount: int = 1, *, timeout: Duration | None = None) -> int:
         """Add to it, and return what it is then. It begins with 0.
 
@@ -59,6 +62,9 @@ class Sequence:
         self._block = block
         self._left = iter(range(0))
         self._taking = asyncio.Lock()  # who comes meanwhile has his of the same block
+
+    def __repr__(self) -> str:
+        return f"<sequence {self._counter._key!r} block={self._block}>"
 
     async def next(self) -> int:
         """The next one of this node.

@@ -7,7 +7,7 @@ import msgspec
 from fdn.consensus.claims import Enter, Kind
 from fdn.context import DEADLINE_S_MAX
 from fdn.coordination.claimable import Claimable
-from fdn.coordination.claims import Desk
+from fdn.coordination.claims import ClaimDesk
 from fdn.coordination.messages import LineShown
 from fdn.durations import Duration
 
@@ -26,6 +26,11 @@ class Leader(msgspec.Struct, frozen=True):
     node: str
     value: bytes
     token: int
+
+    @property
+    def node_name(self) -> str:
+        """The name of the leader's node. Alias of `node`."""
+        return self.node
 
 
 class Election(Claimable):
@@ -53,7 +58,7 @@ class Election(Claimable):
 
     def __init__(
         self,
-        desk: Desk,
+        desk: ClaimDesk,
         name: str,
         *,
         value: bytes | str = b"",

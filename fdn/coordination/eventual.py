@@ -32,6 +32,9 @@ class Eventual:
     def __init__(self, ask: Ask) -> None:
         self._ask = ask
 
+    def __repr__(self) -> str:
+        return "<CRDTs: counter, set, map>"
+
     def counter(self, name: str) -> "EventualCounter":
         """A number that all add to."""
         return EventualCounter(self._ask, "counter", name)
@@ -49,6 +52,9 @@ class _Object:
     def __init__(self, ask: Ask, kind: str, name: str) -> None:
         self._ask = ask
         self._fields = {"kind": kind, "name": name}
+
+    def __repr__(self) -> str:
+        return f"<eventual {self._fields['kind']} {self._fields['name']!r}>"
 
     async def _change(self, **fields: Any) -> None:
         await self._ask("fdn.eventual.change", self._fields | fields, None)

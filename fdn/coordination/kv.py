@@ -6,8 +6,8 @@ it and the one that changed it last.
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Callable, Sequence
-from typing import TYPE_CHECKING, Final, Literal, Protocol
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from typing import Any, Final, Literal, Protocol
 
 import msgspec
 
@@ -27,16 +27,15 @@ from fdn.consensus.machine import (
     TxnResult,
 )
 from fdn.coordination.bridge import Bridge
+from fdn.coordination.kv_requests import condition_of, operation_of
 from fdn.coordination.messages import Ask, Changes, WatchFor
 from fdn.coordination.paging import Pager, is_oversized
 from fdn.coordination.time_limit import before_deadline
 from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, NoQuorum
+from fdn.tables import TableTuple
 
-if TYPE_CHECKING:
-    pass
-
-__all__ = ("Compacted", "Consistency", "Guarding", "Kv")
+__all__ = ("Compacted", "Consistency", "Guarding", "Kv", "compacted")
 
 Consistency = Literal["linearizable", "lease", "local"]
 _READS: Final = {"linearizable": Ask.READ, "lease": Ask.LEASE_READ, "local": Ask.LOCAL_READ}
@@ -72,6 +71,9 @@ class Kv:
         self._bridge = bridge
         self._check = check
         self._timeout_s = timeout_s
+
+    def __repr__(self) -> str:
+        return f"<key-value store timeout={self._timeout_s:g}s>"
 
     async def get(
         self,
@@ -143,7 +145,7 @@ class Kv:
             else:
                 rows += page
                 pager.on_page(len(page), page[-1].key if page else "")
-        return tuple(rows)
+        return TableTuple(rows)
 
     async def put(
         self,
@@ -229,9 +231,9 @@ class Kv:
 
     async def txn(
         self,
-        when: Sequence[Compare] = (),
-        then: Sequence[Put | Delete | Get | Add] = (),
-        otherwise: Sequence[Put | Delete | Get | Add] = (),
+        when: Sequence[Compare | Mapping[str, Any]] = (),
+        then: Sequence[Put | Delete | Get | Add | Mapping[str, Any]] = (),
+        otherwise: Sequence[Put | Delete | Get | Add | Mapping[str, Any]] = (),
         *,
         guard: "Guarding | None" = None,
         timeout: Duration | None = None,
@@ -244,7 +246,8 @@ class Kv:
         Raises:
             As `put`.
         """
-        return await self._do(Txn(tuple(when), tuple(then), tuple(otherwise), _guards(guard)), timeout)
+        branches = tuple(map(operation_of, then)), tuple(map(operation_of, otherwise))
+        return await self._do(Txn(tuple(map(condition_of, when)), *branches, _guards(guard)), timeout)
 
     async def watch(self, key: str = "", *, prefix: bool = True, since: int = 0) -> AsyncGenerator[KeyChange, None]:
         """Follow the changes of a key, or of all that begin with it; all watchers see the same in the same order.
@@ -272,11 +275,7 @@ class Kv:
             changes = answer.result
             assert isinstance(changes, Changes)
             if changes.compacted:
-                raise Compacted(
-                    f"changes from revision {since} on are not kept any more",
-                    hint=f"read what there is, and watch from there; {changes.compacted} is the oldest",
-                    oldest=changes.compacted,
-                )
+                raise compacted(since, changes.compacted)
             for change in changes.changes:
                 yield change
             since = changes.next
@@ -333,6 +332,15 @@ class Kv:
 
     def _timeout(self, timeout: Duration | None) -> float:
         return before_deadline(self._timeout_s if timeout is None else to_seconds("timeout", timeout))
+
+
+def compacted(since: int, oldest: int) -> Compacted:
+    """Return the error of a watch that starts before the oldest stored change."""
+    return Compacted(
+        f"changes from revision {since} on are not kept any more",
+        hint=f"read what there is, and watch from there; {oldest} is the oldest",
+        oldest=oldest,
+    )
 
 
 def _guards(guard: Guarding | None) -> tuple[Guard, ...]:

@@ -6,7 +6,7 @@ session, and numbers its transactions: then it may ask again through any other n
 
 import asyncio
 from collections.abc import Mapping
-from typing import Annotated, Any, Final, NamedTuple, TypeAlias
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -35,7 +35,7 @@ from fdn.errors import BadRequest, Overloaded
 from fdn.runtime.control_requests import asking
 from fdn.runtime.request_fields import TIMEOUT_MAX_S, TIMEOUT_S, bounded, bytes_of, read
 
-__all__ = ("TIMEOUT_S", "KvRequests", "Seconds", "bounded", "bytes_of", "read")
+__all__ = ("TIMEOUT_S", "KvRequests", "Seconds", "bounded", "bytes_of", "condition_of", "operation_of", "read")
 
 _READS: Final = {"linearizable": Ask.READ, "lease": Ask.LEASE_READ, "local": Ask.LOCAL_READ}
 _encode = msgspec.msgpack.Encoder().encode
@@ -57,12 +57,14 @@ class _Get(_Asked):
 
 
 class _Condition(msgspec.Struct, forbid_unknown_fields=True):
-    """One of the three; a revision or version of 0 is that of a key that there is not."""
+    """Compares one property of a key. A missing key has revisions and version 0."""
 
     key: str
     value: Any = None  # bytes, or a string
     modified: int | None = None
     version: int | None = None
+    created: int | None = None
+    operator: Literal["equal", "unequal", "less", "greater"] = "equal"
 
 
 class _Operation(msgspec.Struct, forbid_unknown_fields=True):
@@ -74,6 +76,8 @@ class _Operation(msgspec.Struct, forbid_unknown_fields=True):
     ephemeral: bool = False
     prefix: bool = False
     amount: int = 1
+    start: str = ""
+    limit: int = 0
 
 
 class _Guard(msgspec.Struct, forbid_unknown_fields=True):
@@ -230,13 +234,29 @@ class KvRequests:
         return await answered
 
 
+def condition_of(given: Compare | Mapping[str, Any]) -> Compare:
+    """Accept a transaction's condition as an object or as a map."""
+    return _condition(read(dict(given), _Condition)) if isinstance(given, Mapping) else given
+
+
+def operation_of(given: Put | Delete | Get | Add | Mapping[str, Any]) -> Put | Delete | Get | Add:
+    """Accept a transaction's operation as an object or as a map. Text values become UTF-8."""
+    if isinstance(given, Put):
+        value: object = given.value
+        return Put(given.key, bytes_of(value), given.ephemeral) if isinstance(value, str) else given
+    return _operation(read(dict(given), _Operation)) if isinstance(given, Mapping) else given
+
+
 def _condition(said: _Condition) -> Compare:
+    operator = Operator[said.operator.upper()]
     if said.value is not None:
-        return Compare(said.key, Property.VALUE, Operator.EQUAL, value=bytes_of(said.value))
+        return Compare(said.key, Property.VALUE, operator, value=bytes_of(said.value))
     if said.modified is not None:
-        return Compare(said.key, Property.MODIFIED, Operator.EQUAL, said.modified)
+        return Compare(said.key, Property.MODIFIED, operator, said.modified)
     if said.version is not None:
-        return Compare(said.key, Property.VERSION, Operator.EQUAL, said.version)
+        return Compare(said.key, Property.VERSION, operator, said.version)
+    if said.created is not None:
+        return Compare(said.key, Property.CREATED, operator, said.created)
     raise BadRequest(f"a condition about {said.key!r} without value, modified or version")
 
 
@@ -247,7 +267,7 @@ def _operation(said: _Operation) -> Put | Delete | Get | Add:
         case "delete":
             return Delete(said.key, said.prefix)
         case "get":
-            return Get(said.key, said.prefix)
+            return Get(said.key, said.prefix, said.start, said.limit)
         case "add":
             return Add(said.key, said.amount)
     raise BadRequest(f"op={said.op!r}", hint="expected put, add, delete or get")

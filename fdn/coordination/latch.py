@@ -24,6 +24,9 @@ class Latch:
         self._key = f"fdn.latch/{name}"
         self._count = count
 
+    def __repr__(self) -> str:
+        return f"<latch {self._key!r} count={self._count}>"
+
     async def count_down(self, *, timeout: Duration | None = None) -> int:
         """Return how often is left, 0 or less when it is open.
 
@@ -68,6 +71,9 @@ class Gate:
     def __init__(self, kv: Kv, name: str) -> None:
         self._kv = kv
         self._key = f"fdn.gate/{name}"
+
+    def __repr__(self) -> str:
+        return f"<gate {self._key!r}>"
 
     async def close(self) -> None:
         """Let nobody pass. Idempotent.

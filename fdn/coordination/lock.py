@@ -4,7 +4,7 @@ import functools
 
 from fdn.consensus.claims import Enter, Kind
 from fdn.coordination.claimable import Claimable
-from fdn.coordination.claims import Desk
+from fdn.coordination.claims import ClaimDesk
 from fdn.durations import Duration
 
 __all__ = ("Lock", "RwLock")
@@ -54,7 +54,7 @@ class RwLock:
 
     def __init__(
         self,
-        desk: Desk,
+        desk: ClaimDesk,
         name: str,
         *,
         ttl: Duration | None = None,
@@ -65,6 +65,9 @@ class RwLock:
         make = functools.partial(Lock, desk, ttl=ttl, delay=delay, timeout=timeout)
         self._shared = make(Enter(Kind.LOCK, name, shared=True))
         self._exclusive = make(Enter(Kind.LOCK, name, first=prefer_writers), beside=self._shared)
+
+    def __repr__(self) -> str:
+        return f"<rwlock {self._shared._wanted.name!r}>"
 
     def shared(self) -> Lock:
         """For readers."""

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 
 from fdn.consensus.claims import Enter, Kind, Push
 from fdn.coordination.claimable import Claimable
-from fdn.coordination.claims import Desk, Hold
+from fdn.coordination.claims import ClaimDesk, Hold
 from fdn.coordination.failed_items import TRIES, describe_set_aside, failed_queue, valid_tries
 from fdn.coordination.lease import LeaseState
 from fdn.durations import Duration, to_seconds
@@ -40,7 +40,13 @@ class Queue(Claimable):
     """
 
     def __init__(
-        self, desk: Desk, name: str, *, ttl: Duration | None = None, timeout: Duration | None = None, tries: int = TRIES
+        self,
+        desk: ClaimDesk,
+        name: str,
+        *,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
+        tries: int = TRIES,
     ) -> None:
         super().__init__(desk, Enter(Kind.QUEUE, name), ttl=ttl, timeout=timeout)
         self._tries = valid_tries(tries)

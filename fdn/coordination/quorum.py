@@ -21,6 +21,9 @@ class QuorumRow(NamedTuple):
     version: tuple[int, int]
     said: dict[str, tuple[int, int]]
 
+    def __getitem__(self, field: Any) -> Any:
+        return self._asdict()[field] if isinstance(field, str) else tuple.__getitem__(self, field)
+
 
 class QuorumRegisters:
     """Values on N members, of which R must answer before a read and W must have a value before a write returns.
@@ -66,6 +69,9 @@ class QuorumRegisters:
     ) -> None:
         self._ask = ask
         self._fields = {"name": name, "replicas": [*replicas], "r": r, "w": w, "sloppy": sloppy}
+
+    def __repr__(self) -> str:
+        return f"<quorum registers {self._fields['name']!r} on {self._fields['replicas']}>"
 
     async def read(self, key: str, *, timeout: Duration | None = None) -> QuorumRow | None:
         """A register, or None if it was never written, or deleted.

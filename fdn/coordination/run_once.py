@@ -27,7 +27,7 @@ async def once(kv: Kv, lock: Lock, name: str, work: Callable[[], Awaitable[bytes
     key = f"fdn.once/{name}"
     row = await kv.get(key)
     if row is None:
-        async with lock as held:
+        async with await lock.acquire() as held:
             row = await kv.get(key)
             if row is None:
                 result = await work()

@@ -2,7 +2,7 @@
 
 from fdn.consensus.claims import Enter, Kind, Resize
 from fdn.coordination.claimable import Claimable
-from fdn.coordination.claims import Desk
+from fdn.coordination.claims import ClaimDesk
 from fdn.durations import Duration
 
 __all__ = ("Semaphore",)
@@ -31,7 +31,7 @@ class Semaphore(Claimable):
 
     def __init__(
         self,
-        desk: Desk,
+        desk: ClaimDesk,
         name: str,
         permits: int,
         *,

@@ -90,6 +90,7 @@ class HandledSubscription(Subscription[Any]):
         ordered_by: OrderedBy | None = None,
         retries: int = 0,
         node_name: str,
+        node_id: str = "",
         intercept: Dispatch | None,
         loop: asyncio.AbstractEventLoop,
         detach: Callable[[Subscription[Any]], None],
@@ -115,6 +116,7 @@ class HandledSubscription(Subscription[Any]):
         self._signature = signature_of(f"of {pattern}", handler)
         self._function = self._signature.adapt(handler)
         self._node_name = node_name
+        self._node_id = node_id
         self._intercept = intercept
         is_coroutine = asyncio.iscoroutinefunction(handler)
         single = self._signature.single if self._signature.context_name is None else None
@@ -401,6 +403,7 @@ class HandledSubscription(Subscription[Any]):
         attempt = attempt_of(delivery.envelope.meta)
         return Context(
             node=self._node_name,
+            node_id=self._node_id,
             caller=delivery.origin,
             target=delivery.envelope.to,
             trace_id=scope.trace_id.hex(),

@@ -178,6 +178,7 @@ class Events:
                 ordered_by=ordered_by,
                 retries=retries,
                 node_name=self._node_name,
+                node_id=self._node,
                 intercept=self._intercept,
                 **shape,
             )

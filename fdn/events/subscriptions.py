@@ -12,6 +12,7 @@ from typing import Any, Final, Generic, TypeVar
 import msgspec
 
 from fdn.context import Scope, inherited_meta, unpack_headers, unpack_trace, unpack_tracestate
+from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, ConfigError
 from fdn.events.queue import Delivery, Dropped, EventQueue, Gap, Policy
 from fdn.handlers.workers import loop_pass
@@ -72,6 +73,16 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
     def traceparent(self) -> str:
         """The W3C header of the publisher's span, or empty. Pass it to `fdn.trace` to continue that trace."""
         return self.trace_id and traceparent_of(self.trace_id, self.parent_id, self.trace_flags)
+
+    @property
+    def node_id(self) -> str:
+        """The id of the publisher's node. Alias of `origin`."""
+        return self.origin
+
+    @property
+    def node_name(self) -> str:
+        """The name of the publisher's node."""
+        return self.origin.rpartition("-")[0]
 
 
 def meta_to_forward(event: Event[Any]) -> dict[int, Any]:
@@ -149,6 +160,9 @@ class Subscription(Generic[I_co]):
         if observer is not None:
             self.deliver = self._put_observed
 
+    def __repr__(self) -> str:
+        return f"<subscription {self.pattern!r} queue={self.queue!r} pending={self.pending}>"
+
     async def __aenter__(self) -> "Subscription[I_co]":
         return self
 
@@ -215,6 +229,14 @@ class Subscription(Generic[I_co]):
         """Whether no further event will come in."""
         return self._closed
 
+    async def next(self, timeout: Duration) -> I_co | None:
+        """Return the next event, or None after `timeout` or at the end of the subscription."""
+        try:
+            async with asyncio.timeout(to_seconds("timeout", timeout, required=True)):
+                return await anext(self)
+        except (TimeoutError, StopAsyncIteration):
+            return None
+
     def mark_handled(self) -> None:
         """Report this task's last event as handled without requesting the next one, for example before `break`."""
         own = (asyncio.current_task(), _reader_var.get())
@@ -239,6 +261,10 @@ class Subscription(Generic[I_co]):
         for reader in tuple(self._unhandled):
             self._unhandled.pop(reader).give_back()
         self._queue.clear()
+
+    async def aclose(self) -> None:
+        """Alias of `close`, for `contextlib.aclosing`."""
+        await self.close()
 
     async def drain(self) -> None:
         """Want no more events, and lose none: return when the members know, and no further event comes.

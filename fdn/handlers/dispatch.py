@@ -117,7 +117,7 @@ class Dispatcher:
         self._yielding: set[asyncio.Task[None]] = set()  # services that end in favour of another
         self._calls: dict[tuple[str, int], CallJob] = {}  # (caller, id) of calls that are queued or running
         self.results = Results(node, body_bytes_max, loop, self._methods)
-        self._runner = Runner(node_name, self.results, interceptors, loop, observer)
+        self._runner = Runner(node_name, self.results, interceptors, loop, observer, node_id=node)
         self.observer = observer
         self._intercepts = bool(interceptors)
         self._accepting = True

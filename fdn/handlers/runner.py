@@ -40,9 +40,11 @@ class Runner:
         interceptors: Sequence[Interceptor],
         loop: asyncio.AbstractEventLoop,
         observer: Observer | None = None,
+        node_id: str = "",
     ) -> None:
         self._observer = observer
         self._node_name = node_name
+        self._node_id = node_id
         self._results = results
         self._loop = loop
         self._intercept: Dispatch | None = compose_dispatch(interceptors, _invoke) if interceptors else None
@@ -117,6 +119,7 @@ class Runner:
         attempt = attempt_of(envelope.meta)
         return Context(
             node=self._node_name,
+            node_id=self._node_id,
             caller=caller,
             target=envelope.to,
             trace_id=scope.trace_id.hex(),

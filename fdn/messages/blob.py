@@ -104,6 +104,10 @@ class Blob:
             self._times -= 1
             self._home.release(self.reference)
 
+    async def aclose(self) -> None:
+        """Alias of `release`, for `contextlib.aclosing`."""
+        self.release()
+
     def pieces(self) -> AsyncIterator[Buffer]:
         """The content in order, piece by piece, each checked. Leaving the loop ends the transfer.
 

@@ -13,6 +13,7 @@ from fdn.transports.wire.envelope import MetaKey
 
 __all__ = (
     "KEY_BYTES_MAX",
+    "MATCH",
     "NO_OPTIONS",
     "PRIORITIES",
     "Key",
@@ -26,9 +27,12 @@ __all__ = (
 
 Key: TypeAlias = str | bytes
 KEY_BYTES_MAX: Final = 256
+MATCH: Final = "match"  # the feature of nodes that apply a client's `match`
 PRIORITIES: Final = range(-4, 5)
 _CLUSTERS_MAX: Final = 16
-_PASSED_ON: Final = frozenset({MetaKey.PARTITION_KEY, MetaKey.PRIORITY, MetaKey.CLUSTERS, MetaKey.REPLY_MS})
+_PASSED_ON: Final = frozenset(
+    {MetaKey.PARTITION_KEY, MetaKey.PRIORITY, MetaKey.CLUSTERS, MetaKey.REPLY_MS, MetaKey.MATCH}
+)
 
 
 class SendOptions:
@@ -110,6 +114,7 @@ def options_from_wire(meta: dict[int, Any] | None) -> SendOptions | None:
         return SendOptions(
             meta.get(MetaKey.PARTITION_KEY),
             meta.get(MetaKey.PRIORITY, 0),
+            match=match if isinstance(match := meta.get(MetaKey.MATCH), str) else "",
             clusters=clusters_of(meta),
             reply_ms=reply_ms_of(meta),
         )

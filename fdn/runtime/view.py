@@ -111,6 +111,18 @@ class Member(msgspec.Struct, frozen=True):
     standing: Standing | None = None
     pid: int | None = None
 
+    _columns = ("name", "status", "state", "reachable", "rtt_us", "node_id", "reason")
+
+    @property
+    def node_id(self) -> str:
+        """The unique id of the node. Alias of `node`."""
+        return self.node
+
+    @property
+    def node_name(self) -> str:
+        """The name of the node. Alias of `name`."""
+        return self.name
+
 
 class View(msgspec.Struct, frozen=True):
     """All members, dead and left ones included while they are remembered, and their offers.

@@ -9,15 +9,29 @@ import importlib
 from typing import TYPE_CHECKING
 
 from fdn.sync.client import Client
+from fdn.sync.client_streams import ClientService, ClientStream, ClientSubscription
 
 if TYPE_CHECKING:
+    from fdn.sync.claims import ClientClaim
     from fdn.sync.node import Node
+    from fdn.sync.node_streams import NodeStream, NodeSubscription
 
-__all__ = ("Client", "Node")
+__all__ = (
+    "Client",
+    "ClientClaim",
+    "ClientService",
+    "ClientStream",
+    "ClientSubscription",
+    "Node",
+    "NodeStream",
+    "NodeSubscription",
+)
+
+_HOMES = {"ClientClaim": "claims", "Node": "node", "NodeStream": "node_streams", "NodeSubscription": "node_streams"}
 
 
 def __getattr__(name: str) -> object:
-    if name != "Node":
+    if name not in _HOMES:
         raise AttributeError(f"module 'fdn.sync' has no attribute {name!r}; its public names: {', '.join(__all__)}")
-    globals()[name] = importlib.import_module("fdn.sync.node").Node
+    globals()[name] = getattr(importlib.import_module(f"fdn.sync.{_HOMES[name]}"), name)
     return globals()[name]

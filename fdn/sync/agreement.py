@@ -1,5 +1,6 @@
 """What the cluster agrees on, for programs with threads: the objects of `fdn.Node`, without the `await`s."""
 
+import contextlib
 import inspect
 import threading
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator
@@ -8,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 if TYPE_CHECKING:
     from fdn.node import Node
 
-__all__ = ("AtOnce", "Blocking", "BlockingAgreement")
+__all__ = ("AtOnce", "Blocking", "BlockingAgreement", "blocking_on_client")
 
 T = TypeVar("T")
 _END: Final = object()
@@ -23,9 +24,13 @@ class Waits(Protocol):
 class AtOnce:
     """For coroutines that never wait, because what they call blocks."""
 
+    def __init__(self, serial: bool = False) -> None:
+        self._turn = threading.Lock() if serial else contextlib.nullcontext()
+
     def _do(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
         try:
-            make().send(None)
+            with self._turn:
+                make().send(None)
         except StopIteration as end:
             result: T = end.value
             return result
@@ -45,6 +50,8 @@ class Blocking:
         self._held: dict[int, list[Any]] = {}  # by thread
 
     def __getattr__(self, name: str) -> Any:
+        if name == "close" and not hasattr(self._thing, name):
+            name = "aclose"
         found = getattr(self._thing, name)
         if not callable(found):
             return found
@@ -74,7 +81,11 @@ class Blocking:
         if isinstance(result, AsyncIterator):
             return self._items(result)
         module = type(result).__module__
-        return Blocking(self._node, result) if module.startswith("fdn.coordination") and _waits(result) else result
+        return (
+            Blocking(self._node, result)
+            if module.startswith(("fdn.coordination", "fdn.client.desk")) and _waits(result)
+            else result
+        )
 
     def _items(self, items: AsyncIterator[Any]) -> Iterator[Any]:
         async def read() -> Any:
@@ -100,56 +111,62 @@ class BlockingAgreement:
 
     @property
     def kv(self) -> Any:
-        """As `fdn.Node.kv`: `node.kv.put("color", "red")`."""
+        """Blocking form of `fdn.Node.kv`: `node.kv.put("color", "red")`."""
         return self._agree(lambda: self._node.kv)
 
     def lock(self, name: str, **options: Any) -> Any:
-        """As `fdn.Node.lock`: `with node.lock("nightly-job") as lock`."""
+        """Blocking form of `fdn.Node.lock`: `with node.lock("nightly-job") as lock`."""
         return self._agree(lambda: self._node.lock(name, **options))
 
     def rwlock(self, name: str, **options: Any) -> Any:
-        """As `fdn.Node.rwlock`: `with node.rwlock("catalogue").shared()`."""
+        """Blocking form of `fdn.Node.rwlock`: `with node.rwlock("catalogue").shared()`."""
         return self._agree(lambda: self._node.rwlock(name, **options))
 
     def semaphore(self, name: str, permits: int, **options: Any) -> Any:
-        """As `fdn.Node.semaphore`: `with node.semaphore("api", 3)`."""
+        """Blocking form of `fdn.Node.semaphore`: `with node.semaphore("api", 3)`."""
         return self._agree(lambda: self._node.semaphore(name, permits, **options))
 
     def election(self, name: str, **options: Any) -> Any:
-        """As `fdn.Node.election`: `with node.election("scheduler") as leadership`."""
+        """Blocking form of `fdn.Node.election`: `with node.election("scheduler") as leadership`."""
         return self._agree(lambda: self._node.election(name, **options))
 
     def barrier(self, name: str, parties: int, **options: Any) -> Any:
-        """As `fdn.Node.barrier`: `node.barrier("phase", 3).wait()`."""
+        """Blocking form of `fdn.Node.barrier`: `node.barrier("phase", 3).wait()`."""
         return self._agree(lambda: self._node.barrier(name, parties, **options))
 
     def queue(self, name: str, **options: Any) -> Any:
-        """As `fdn.Node.queue`: `with node.queue("jobs") as item`."""
+        """Blocking form of `fdn.Node.queue`: `with node.queue("jobs") as item`."""
         return self._agree(lambda: self._node.queue(name, **options))
 
     def counter(self, name: str) -> Any:
-        """As `fdn.Node.counter`: `node.counter("hits").add()`."""
+        """Blocking form of `fdn.Node.counter`: `node.counter("hits").add()`."""
         return self._agree(lambda: self._node.counter(name))
 
     def sequence(self, name: str, **options: Any) -> Any:
-        """As `fdn.Node.sequence`: `node.sequence("invoice").next()`."""
+        """Blocking form of `fdn.Node.sequence`: `node.sequence("invoice").next()`."""
         return self._agree(lambda: self._node.sequence(name, **options))
 
     def latch(self, name: str, count: int) -> Any:
-        """As `fdn.Node.latch`: `node.latch("ready", 3).wait()`."""
+        """Blocking form of `fdn.Node.latch`: `node.latch("ready", 3).wait()`."""
         return self._agree(lambda: self._node.latch(name, count))
 
     def gate(self, name: str) -> Any:
-        """As `fdn.Node.gate`: `node.gate("maintenance").wait()`."""
+        """Blocking form of `fdn.Node.gate`: `node.gate("maintenance").wait()`."""
         return self._agree(lambda: self._node.gate(name))
 
+    def once(self, name: str, work: Callable[[], bytes | str], **options: Any) -> bytes:
+        """Blocking form of `fdn.Node.once`. `work` is a plain function, and runs on a worker thread."""
+        import asyncio
+
+        return self._do(lambda: self._node.once(name, lambda: asyncio.to_thread(work), **options))
+
     def quorum(self, name: str, replicas: Collection[str], **options: Any) -> Any:
-        """As `fdn.Node.quorum`: `node.quorum("carts", ["n1", "n2", "n3"]).read("4711")`."""
+        """Blocking form of `fdn.Node.quorum`: `node.quorum("carts", ["n1", "n2", "n3"]).read("4711")`."""
         return self._agree(lambda: self._node.quorum(name, replicas, **options))
 
     @property
     def eventual(self) -> Any:
-        """As `fdn.Node.eventual`: `node.eventual.counter("visits").add()`."""
+        """Blocking form of `fdn.Node.eventual`: `node.eventual.counter("visits").add()`."""
         return self._agree(lambda: self._node.eventual)
 
     def _agree(self, make: Callable[[], Any]) -> Blocking:
@@ -157,6 +174,14 @@ class BlockingAgreement:
             return make()
 
         return Blocking(self, self._do(there))
+
+
+def blocking_on_client(thing: Any, serial: bool) -> Any:
+    """Run a blocking client's coroutine, or wrap its async iterator or object. `serial` admits one thread at a time."""
+    if isinstance(thing, Coroutine):
+        return AtOnce()._do(lambda: thing)
+    blocking = Blocking(AtOnce(serial), thing)
+    return blocking._items(thing) if isinstance(thing, AsyncIterator) else blocking
 
 
 def _waits(thing: Any) -> bool:

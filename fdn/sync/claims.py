@@ -2,102 +2,71 @@
 
 import threading
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Self
 
-from fdn.client.claims import ClaimSteps
-from fdn.coordination.lease import LeaseState
+from fdn.client.held import BaseClaim
 from fdn.durations import Duration, to_seconds
-from fdn.errors import Error
 
 if TYPE_CHECKING:
-    from fdn.sync.client import Client
+    from fdn.coordination.messages import LineShown
 
 __all__ = ("ClientClaim",)
 
+_reserving = threading.Lock()
 
-class ClientClaim:
-    """A lock, or whatever else can be held, of a blocking client: `with client.lock("nightly-job") as lock`.
 
-    A thread of its own renews it. See `fdn.coordination.lock.Lock` for what is guaranteed and what is not: it is a
-    lease and a token, not mutual exclusion.
+class ClientClaim(BaseClaim):
+    """A lock of `fdn.sync.Client`: `with client.lock("nightly-job") as lock`.
+
+    A thread renews the lease. `fdn.Lock` describes the guarantees. This object is both the lock and its hold.
     """
 
-    def __init__(self, client: "Client", steps: ClaimSteps, timeout: Duration | None) -> None:
-        self._client = client
-        self._steps = steps
-        self._timeout = to_seconds("timeout", timeout)
-        self._keeper: threading.Thread | None = None
-
-    @property
-    def token(self) -> int:
-        """Larger than that of every earlier holder whom this one excludes: for what the lock protects to look at."""
-        return self._steps.token
-
-    @property
-    def value(self) -> Any:
-        """What came with it: of a queue the item."""
-        return self._steps.value
-
-    @property
-    def attempt(self) -> int:
-        """Of a queue, how often the item was handed out, this time included."""
-        return self._steps.attempt
-
-    @property
-    def state(self) -> LeaseState:
-        """`safe`; `jeopardy` when the cluster has not answered for a while; `expired`: it is lost, or was released."""
-        return self._steps.state
-
-    def wait_lost(self, timeout: Duration | None = None) -> bool:
-        """Return True as soon as it is lost, or False after so many seconds."""
-        return self._client._do(self._steps.wait_lost(to_seconds("timeout", timeout)))
-
-    def acquire(self, timeout: Duration | None = None) -> bool:
-        """Wait for one's turn; False if it was not to wait, and would have had to.
-
-        Raises:
-            DeadlineExceeded: It did not come in time. Nothing is left behind.
-            Conflict: Others use it in another way.
-            NoQuorum: No majority can be reached.
-        """
-        limit = self._timeout if timeout is None else to_seconds("timeout", timeout)
-        self._client._do(self._steps.open(limit))
-        self._keeper = threading.Thread(target=self._keep, name="fdn-lock", daemon=True)
-        self._keeper.start()
-        try:
-            got = self._client._do(self._steps.enter(limit))
-        except BaseException:
-            self._give_up()
-            raise
-        if not got:
-            self._give_up()
-        return got
-
-    def release(self, *, done: bool = True) -> bool:
-        """Give it back; False if it was lost before. `done=False` puts the item of a queue back.
-
-        Raises:
-            Error: The cluster did not answer. It is free when its time is over.
-        """
-        return self._client._do(self._steps.leave(done, self._timeout))
-
     def __enter__(self) -> "ClientClaim":
-        self.acquire()
-        return self
+        claim: ClientClaim = self._client._in_our_way(self._enter(threading.get_ident()))
+        return claim
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._client._do(self._steps.end(error, self._timeout))
+        self._exit(threading.get_ident(), error)
 
-    def _keep(self) -> None:
-        try:
-            self._client._do(self._steps.keep())
-        except Error:
-            pass  # the client was closed
+    def acquire(self, timeout: Duration | None = None) -> bool:
+        """Wait for the lock, and return True. A claim with `waits=False` returns False instead of waiting.
 
-    def _give_up(self) -> None:
-        try:
+        Raises:
+            DeadlineExceeded: The lock did not become free within `timeout`. The request is withdrawn.
+            Conflict: Other users give this name different parameters.
+            NoQuorum: No majority of the voters is reachable.
+        """
+        return bool(self._client._in_our_way(self._acquire(timeout)))
+
+    def try_acquire(self) -> "ClientClaim | None":
+        """Take the lock without waiting, or return None. Use the result in `with`, or release it."""
+        claim: ClientClaim | None = self._client._in_our_way(self._try_acquire())
+        return claim
+
+    def look(self) -> "LineShown | None":
+        """Return the holders and waiters, or None if the lock is unused."""
+        shown: LineShown | None = self._client._in_our_way(self._look())
+        return shown
+
+    def wait_lost(self, timeout: Duration | None = None) -> bool:
+        """Return True as soon as the lock is lost or released, or False after `timeout`."""
+        return bool(self._client._do(self._steps.wait_lost(to_seconds("timeout", timeout))))
+
+    def release(self, *, done: bool = True) -> bool:
+        """Release the lock. Return False if it was already lost. `done=False` returns an item to its queue.
+
+        Raises:
+            Error: The cluster did not answer. The lock becomes free when its lease expires.
+        """
+        return bool(self._client._do(self._steps.leave(done, self._timeout)))
+
+    def close(self) -> None:
+        """Release the lock if it is held. An unreleased item returns to its queue."""
+        if self._steps.in_use:
             self.release(done=False)
-        except Error:
-            pass  # its session ends by itself
+
+    def _reserve(self) -> Self:
+        with _reserving:
+            return super()._reserve()

@@ -15,17 +15,18 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from fdn.client.agreement import AgreeingDriver
 from fdn.client.core import Run, Stop
+from fdn.client.driver import converter
 from fdn.client.inbox import ClientEvent
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.scopes import handling, meta_of, remaining_s, within_deadline
-from fdn.client.serving import Job, Service
+from fdn.client.serving import Job
 from fdn.client.signals import Wait
 from fdn.client.verbs import END, FOREVER, Steps
 from fdn.client.wires import Wires
 from fdn.durations import Duration
 from fdn.errors import ConfigError, Error, may_have_run, raised_by_handler
 from fdn.messages.rerun_pauses import valid_retries
-from fdn.sync.client_streams import ClientStream, ClientSubscription
+from fdn.sync.client_streams import ClientService, ClientStream, ClientSubscription
 from fdn.sync.waiter import Waiter
 from fdn.sync.workers import Workers
 
@@ -64,6 +65,8 @@ class Client(AgreeingDriver["ClientClaim"]):
     Attributes:
         id: This client's id.
     """
+
+    _BLOCKS = True
 
     def __init__(
         self,
@@ -136,6 +139,8 @@ class Client(AgreeingDriver["ClientClaim"]):
         channel: str = "data",
         key: str | bytes | None = None,
         priority: int = 0,
+        match: str | None = None,
+        returns: Any = None,
     ) -> Any:
         """Call `service.method` somewhere in the cluster, or `fdn.*` of the node itself on the coordination channel.
 
@@ -160,15 +165,17 @@ class Client(AgreeingDriver["ClientClaim"]):
             Unreachable: The node was lost meanwhile, and no other found in time. Its fact `maybe_carried_out` tells
                 whether the call had been sent.
         """
-        wishes = meta_of(key, priority)
+        convert = None if returns is None else converter(returns)
+        wishes = meta_of(key, priority, match)
         if channel == "data":
             timeout = within_deadline(target, timeout, self._verbs.timeout_s)
         if items is None:
-            return self._do(
+            result = self._do(
                 self._verbs.call(
                     target, payload, timeout=timeout, headers=headers, retry=retry, channel=channel, wishes=wishes
                 )
             )
+            return result if convert is None else convert(result)
         pending = self._do(
             self._verbs.open(
                 target,
@@ -182,7 +189,8 @@ class Client(AgreeingDriver["ClientClaim"]):
         )
         try:
             self._feed(pending, items)
-            return self._do(self._verbs.answer(pending))
+            result = self._do(self._verbs.answer(pending))
+            return result if convert is None else convert(result)
         finally:
             self._now(self._verbs.forget, pending)
 
@@ -196,6 +204,8 @@ class Client(AgreeingDriver["ClientClaim"]):
         headers: Mapping[str, str] | None = None,
         key: str | bytes | None = None,
         priority: int = 0,
+        match: str | None = None,
+        returns: Any = None,
     ) -> "ClientStream":
         """Call a handler that answers with a stream: `for item in client.stream(...)`.
 
@@ -215,10 +225,10 @@ class Client(AgreeingDriver["ClientClaim"]):
             headers=headers,
             streams_reply=True,
             streams_request=items is not None,
-            wishes=meta_of(key, priority),
+            wishes=meta_of(key, priority, match),
             whole=remaining_s(target),
         )
-        return ClientStream(self, opening, items, timeout)
+        return ClientStream(self, opening, items, timeout, None if returns is None else converter(returns), target)
 
     def cast(
         self,
@@ -228,9 +238,10 @@ class Client(AgreeingDriver["ClientClaim"]):
         headers: Mapping[str, str] | None = None,
         key: str | bytes | None = None,
         priority: int = 0,
+        match: str | None = None,
     ) -> None:
         """Send without waiting for an answer; at most once, in order."""
-        self._do(self._verbs.cast(target, payload, headers, meta_of(key, priority)))
+        self._do(self._verbs.cast(target, payload, headers, meta_of(key, priority, match)))
 
     def publish(
         self,
@@ -273,6 +284,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         pattern: str,
         handler: Callable[[ClientEvent], Any] | None = None,
         *,
+        payload: Any = None,
         queue: str = "",
         retries: int = 0,
         timeout: Duration | None = None,
@@ -294,8 +306,9 @@ class Client(AgreeingDriver["ClientClaim"]):
             Overloaded: The node has too many subscriptions.
         """
         valid_retries(retries, handler)
+        convert = None if payload is None else converter(payload)
         inbox = self._do(self._verbs.subscribe(pattern, queue, timeout))
-        return ClientSubscription(self, inbox, handler, retries)
+        return ClientSubscription(self, inbox, handler, retries, convert)
 
     def serve(
         self,
@@ -341,10 +354,10 @@ class Client(AgreeingDriver["ClientClaim"]):
         """Round trip to the node on one channel, in seconds."""
         return self._do(self._verbs.ping(channel, timeout))
 
-    def _in_our_way(self, thing: Any) -> Any:
-        from fdn.sync.agreement import AtOnce, Blocking
+    def _in_our_way(self, thing: Any, *, serial: bool = False) -> Any:
+        from fdn.sync.agreement import blocking_on_client
 
-        return Blocking(AtOnce(), thing)
+        return blocking_on_client(thing, serial)
 
     # -- the driver
 
@@ -352,6 +365,9 @@ class Client(AgreeingDriver["ClientClaim"]):
         from fdn.sync.claims import ClientClaim
 
         return ClientClaim(self, steps, timeout)
+
+    def _spawn(self, steps: Steps[None]) -> None:
+        threading.Thread(target=self._do, args=(steps,), name="fdn-lock", daemon=True).start()
 
     def _do(self, steps: Steps[T]) -> T:
         """Run a verb to its end."""
@@ -435,6 +451,7 @@ class Client(AgreeingDriver["ClientClaim"]):
 
     def _end(self) -> "Waiter | None":
         """Under the lock: give everything up; what is left is the thread, which ends soon."""
+        self._verbs.closed = True
         self._core.close()
         self._wires.push()
         waiter, self._waiter = self._waiter, None
@@ -524,42 +541,6 @@ class Client(AgreeingDriver["ClientClaim"]):
             failure = Error(f"the items could not be produced: {type(error).__name__}: {error}")
             failure.__cause__ = error
             self._now(stream.fail, failure)
-
-
-class ClientService:
-    """What `Client.serve` gives: it serves until it is withdrawn.
-
-    Attributes:
-        name: What it serves.
-    """
-
-    def __init__(self, client: Client, service: Service) -> None:
-        self.name = service.name
-        self._client = client
-        self._service = service
-
-    def __enter__(self) -> "ClientService":
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self.withdraw()
-
-    @property
-    def running(self) -> int:
-        """Calls under way."""
-        return self._service.running
-
-    def withdraw(self) -> None:
-        """Serve no more; what runs goes on. Idempotent."""
-        self._client._now(self._client._core.withdraw, self._service)
-
-    def wait(self) -> None:
-        """Return when it is withdrawn; Ctrl-C interrupts.
-
-        Raises:
-            Error: The node has ended it, or is lost and the client does not reconnect.
-        """
-        self._client._do(self._client._verbs.ended(self._service))
 
 
 def _ignore(effect: Stop) -> None:

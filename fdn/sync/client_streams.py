@@ -1,4 +1,4 @@
-"""What comes one after the other to a blocking client: streamed replies, and events."""
+"""The handles that a blocking client returns: services, streamed replies and subscriptions."""
 
 import threading
 import time
@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from fdn.client.inbox import ClientEvent, Inbox
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.scopes import handling
+from fdn.client.serving import Service
 from fdn.client.verbs import END, FOREVER, Steps
 from fdn.durations import Duration, to_seconds
 from fdn.errors import Error
@@ -16,7 +17,50 @@ from fdn.sync.reruns import call_with_retries
 if TYPE_CHECKING:
     from fdn.sync.client import Client
 
-__all__ = ("ClientStream", "ClientSubscription")
+__all__ = ("ClientService", "ClientStream", "ClientSubscription")
+
+
+class ClientService:
+    """What `Client.serve` gives: it serves until it is withdrawn.
+
+    Attributes:
+        name: What it serves.
+    """
+
+    def __init__(self, client: "Client", service: Service) -> None:
+        self.name = service.name
+        self._client = client
+        self._service = service
+
+    def __repr__(self) -> str:
+        return f"<service {self.name!r} running={self.running}>"
+
+    def __enter__(self) -> "ClientService":
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.withdraw()
+
+    @property
+    def running(self) -> int:
+        """Calls under way."""
+        return self._service.running
+
+    def withdraw(self) -> None:
+        """Serve no more; what runs goes on. Idempotent."""
+        self._client._now(self._client._core.withdraw, self._service)
+
+    def close(self) -> None:
+        """Alias of `withdraw`, for `contextlib.closing`."""
+        self.withdraw()
+
+    def wait(self) -> None:
+        """Return when it is withdrawn; Ctrl-C interrupts.
+
+        Raises:
+            Error: The node has ended it, or is lost and the client does not reconnect.
+        """
+        self._client._do(self._client._verbs.ended(self._service))
 
 
 class ClientStream:
@@ -26,14 +70,25 @@ class ClientStream:
     """
 
     def __init__(
-        self, client: "Client", opening: Steps[Pending], items: Iterable[Any] | None, timeout: Duration | None
+        self,
+        client: "Client",
+        opening: Steps[Pending],
+        items: Iterable[Any] | None,
+        timeout: Duration | None,
+        convert: Callable[[Any], Any] | None = None,
+        target: str = "",
     ) -> None:
+        self.target = target
         self._client = client
+        self._convert = convert
         self._opening: Steps[Pending] | None = opening
         self._items = items
         self._timeout = timeout
         self._stream: ReplyStream | None = None
         self._closed = False
+
+    def __repr__(self) -> str:
+        return f"<stream {self.target!r}{' closed' * self._closed}>"
 
     def __enter__(self) -> "ClientStream":
         self._begin()
@@ -51,6 +106,8 @@ class ClientStream:
             raise StopIteration
         try:
             item = self._client._do(self._client._verbs.next_item(stream, self._timeout))
+            if self._convert is not None and item is not END:
+                return self._convert(item)
         except BaseException:
             self.close()
             raise
@@ -93,16 +150,25 @@ class ClientSubscription:
     """
 
     def __init__(
-        self, client: "Client", inbox: Inbox, handler: Callable[[ClientEvent], Any] | None, retries: int = 0
+        self,
+        client: "Client",
+        inbox: Inbox,
+        handler: Callable[[ClientEvent], Any] | None,
+        retries: int = 0,
+        convert: Callable[[Any], Any] | None = None,
     ) -> None:
         self.pattern = inbox.pattern
         self.queue = inbox.queue
         self._client = client
+        self._convert = convert
         self._inbox = inbox
         self._retries = retries
         if handler is not None:
             name = f"fdn-client-{self.pattern}"
             threading.Thread(target=self._handle_all, args=(handler,), name=name, daemon=True).start()
+
+    def __repr__(self) -> str:
+        return f"<subscription {self.pattern!r} queue={self.queue!r} pending={len(self._inbox)}>"
 
     def __enter__(self) -> "ClientSubscription":
         return self
@@ -144,6 +210,8 @@ class ClientSubscription:
     def _next(self, until: float) -> ClientEvent | None:
         if self._inbox.unreported:
             self.mark_handled()
+        if self._convert is not None:
+            return self._client._do(self._client._verbs.next_typed(self._inbox, until, self._convert))
         found = self._client._do(self._client._verbs.next_event(self._inbox, until))
         return found if isinstance(found, ClientEvent) else None
 

@@ -8,12 +8,13 @@ import os
 import threading
 import types
 import weakref
-from collections.abc import AsyncIterable, Callable, Collection, Coroutine, Iterable, Mapping
+from collections.abc import AsyncIterable, Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn import node as async_node
 from fdn.app import App
 from fdn.blobs.blobs import BlobSource
+from fdn.call_site import call_site
 from fdn.calls.retry import Retry
 from fdn.calls.streams import Stream
 from fdn.durations import Duration
@@ -27,8 +28,11 @@ from fdn.messages.blob import Blob, Progress
 from fdn.messages.offers import Offer
 from fdn.messages.rerun_pauses import valid_retries
 from fdn.node import NodeStats
+from fdn.runtime.facts import Fact
 from fdn.runtime.send_options import Key
 from fdn.runtime.view import Member
+from fdn.services.registry.check import Looking
+from fdn.settings import Settings
 from fdn.settings.policy import Policy
 from fdn.sync.agreement import Blocking, BlockingAgreement
 from fdn.sync.node_streams import NodeStream, NodeSubscription, aside
@@ -73,6 +77,9 @@ class Node(BlockingAgreement):
         # because a generator that is collected as garbage may come here from anywhere.
         self._gate = threading.RLock()
         self._is_ending = False
+
+    def __repr__(self) -> str:
+        return f"<blocking {self._node!r}>"
 
     def __enter__(self) -> "Node":
         self.start()
@@ -119,6 +126,10 @@ class Node(BlockingAgreement):
         """The same as `stop`: a node that is stopped has left, and is not held dead."""
         self.stop()
 
+    def close(self) -> None:
+        """Alias of `stop`, for `contextlib.closing`."""
+        self.stop()
+
     def wait_stopped(self) -> None:
         """Return when the node has stopped, for whatever reason (`fdn leave` among them); Ctrl-C interrupts."""
         self._do(self._node.wait_stopped)
@@ -147,6 +158,7 @@ class Node(BlockingAgreement):
         when_full: WhenFull | None = None,
         match: str | None = None,
         policy: Policy | None = None,
+        headers: Mapping[str, str] | None = None,
     ) -> T:
         """Call `service.method` on one of the nodes that offer it. See `fdn.Node.call`."""
         return self._do(
@@ -160,6 +172,7 @@ class Node(BlockingAgreement):
                 key=key,
                 priority=priority,
                 when_full=when_full,
+                headers=headers,
                 match=match,
                 policy=policy,
             )
@@ -177,6 +190,7 @@ class Node(BlockingAgreement):
         latest: str | None = None,
         when_full: WhenFull | None = None,
         match: str | None = None,
+        headers: Mapping[str, str] | None = None,
     ) -> None:
         """Send without waiting for an answer; at most once, unless `delivery` says more. See `fdn.Node.cast`."""
 
@@ -190,6 +204,7 @@ class Node(BlockingAgreement):
                 priority=priority,
                 latest=latest,
                 when_full=when_full,
+                headers=headers,
                 match=match,
             )
 
@@ -207,6 +222,7 @@ class Node(BlockingAgreement):
         priority: int | None = None,
         latest: str | None = None,
         when_full: WhenFull | None = None,
+        headers: Mapping[str, str] | None = None,
     ) -> int:
         """Send to every node that wants the subject: to how many. See `fdn.Node.publish`."""
 
@@ -221,6 +237,7 @@ class Node(BlockingAgreement):
                 priority=priority,
                 latest=latest,
                 when_full=when_full,
+                headers=headers,
             )
 
         return self._do(publish)
@@ -263,6 +280,7 @@ class Node(BlockingAgreement):
         priority: int | None = None,
         when_full: WhenFull | None = None,
         match: str | None = None,
+        headers: Mapping[str, str] | None = None,
     ) -> "NodeStream[T]":
         """Iterate over the streamed reply of a generator. See `fdn.Node.stream`."""
 
@@ -276,10 +294,15 @@ class Node(BlockingAgreement):
                 key=key,
                 priority=priority,
                 when_full=when_full,
+                headers=headers,
                 match=match,
             )
 
         return NodeStream(self, self._do(make))
+
+    def proxy(self, protocol: Callable[..., T], name: str, **options: Any) -> T:
+        """Blocking form of `fdn.Node.proxy`. The protocol may declare plain functions and iterators."""
+        return self._node._proxy(self, protocol, name, **options)
 
     def subscribe(
         self,
@@ -332,6 +355,10 @@ class Node(BlockingAgreement):
         mailbox_max: int | None = None,
         threads: int = _HANDLER_THREADS,
         retries: int = 0,
+        labels: Mapping[str, str] | None = None,
+        weight: int = 1,
+        endpoint: str = "",
+        checks: Sequence[Looking] = (),
     ) -> None:
         """Serve a class, an instance or a function under `name`. See `fdn.Node.serve`.
 
@@ -356,6 +383,10 @@ class Node(BlockingAgreement):
                 mailbox_max=mailbox_max,
                 threads=threads,
                 retries=retries,
+                labels=labels,
+                weight=weight,
+                endpoint=endpoint,
+                checks=checks,
             )
 
         self._do(serve)
@@ -385,6 +416,45 @@ class Node(BlockingAgreement):
     def endpoints(self) -> Mapping[str, str]:
         """Channel name to advertised endpoint."""
         return self._node.endpoints
+
+    @property
+    def node_id(self) -> str:
+        """The unique id of the node. Alias of `id`."""
+        return self.id
+
+    @property
+    def node_name(self) -> str:
+        """The name of the node. Alias of `name`."""
+        return self.name
+
+    @property
+    def settings(self) -> Settings:
+        """The settings of the node."""
+        return self._node.settings
+
+    @property
+    def http(self) -> str:
+        """The node's HTTP address as `http://HOST:PORT`; empty if HTTP is off."""
+        return self._node.http
+
+    @property
+    def dns(self) -> str:
+        """The node's DNS address as `HOST:PORT`; empty if DNS is off."""
+        return self._node.dns
+
+    @property
+    def topology(self) -> Any:
+        """Blocking form of `fdn.Node.topology`."""
+        return self._agree(lambda: self._node.topology)
+
+    def neighbours(self) -> tuple[Member, ...]:
+        """Return the members to which this node has direct links."""
+        return self._node.neighbours()
+
+    def facts(self) -> Iterator[Fact]:
+        """Iterate over changes of members and links. See `fdn.Node.facts`."""
+        facts: Iterator[Fact] = Blocking(self, self._node).facts()
+        return facts
 
     def members(self) -> tuple[Member, ...]:
         """Everybody that is remembered, by name. See `fdn.Node.members`."""
@@ -470,7 +540,8 @@ class Node(BlockingAgreement):
             raise Error("this node was made before a fork", hint="start a new one here")
         if self._loop is None or self._is_ending or self._loop.is_closed():
             raise Error(
-                "this node does not run", hint="use it inside `with fdn.sync.Node(...)`, or between start and stop"
+                f"this node does not run{call_site()}",
+                hint="use it inside `with fdn.sync.Node(...)`, or between start and stop",
             )
         self._check_thread()
         return self._loop

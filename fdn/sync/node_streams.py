@@ -40,6 +40,9 @@ class NodeStream(Generic[T]):
         self._node = node
         self._stream = stream
 
+    def __repr__(self) -> str:
+        return f"<blocking {self._stream!r}>"
+
     def __enter__(self) -> "NodeStream[T]":
         self._node._do(self._stream.__aenter__)
         return self
@@ -88,6 +91,9 @@ class NodeSubscription(Generic[T]):
             name = f"fdn-sync-{subscription.pattern}"
             threading.Thread(target=self._handle_all, args=(handler,), name=name, daemon=True).start()
 
+    def __repr__(self) -> str:
+        return f"<blocking {self._subscription!r}>"
+
     def __enter__(self) -> "NodeSubscription[T]":
         return self
 
@@ -107,6 +113,11 @@ class NodeSubscription(Generic[T]):
     def pattern(self) -> str:
         """Subject or pattern."""
         return self._subscription.pattern
+
+    @property
+    def queue(self) -> str:
+        """The consumer group, or empty."""
+        return self._subscription.queue
 
     @property
     def unaware(self) -> tuple[str, ...]:

@@ -81,6 +81,9 @@ class Cluster:
         self._killed: dict[Node, asyncio.Task[None]] = {}
         self._identities: tempfile.TemporaryDirectory[str] | None = None
 
+    def __repr__(self) -> str:
+        return f"<Cluster running={[node.name for node in self._running()]}>"
+
     async def __aenter__(self) -> Self:
         try:
             for _ in range(self._count):
@@ -105,6 +108,10 @@ class Cluster:
         finally:
             if self._identities is not None:
                 self._identities.cleanup()
+
+    async def aclose(self) -> None:
+        """Alias of `close`, for `contextlib.aclosing`."""
+        await self.close()
 
     def __getitem__(self, which: int | str) -> Node:
         return self._find(which)

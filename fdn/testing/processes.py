@@ -74,6 +74,9 @@ class ProcessCluster:
         if faults:
             self.with_faults()
 
+    def __repr__(self) -> str:
+        return f"<ProcessCluster running={[node.name for node in self._running()]}>"
+
     def __enter__(self) -> "ProcessCluster":
         return self
 

@@ -1,6 +1,6 @@
 """To everybody who wants it: `publish`, `subscribe`, and `flush` for what is to be acknowledged."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from threading import get_ident
 from typing import Any, Literal, overload
 
@@ -15,7 +15,7 @@ from fdn.messages.interceptors import Outgoing, compose_send
 from fdn.messages.observers import observed, observed_eagerly
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.runtime.send_options import NO_OPTIONS, Key, SendOptions
-from fdn.verbs.options import T, WhenFull, check_timeout, send_options
+from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
 
 __all__ = ("EventVerbs",)
 
@@ -43,6 +43,7 @@ class EventVerbs(Assembly):
         priority: int | None = None,
         latest: str | None = None,
         when_full: WhenFull | None = None,
+        headers: Mapping[str, str] | None = None,
     ) -> Awaitable[int]: ...
 
     def publish(self, subject: str, payload: Any = None, **options: Any) -> Awaitable[int]:
@@ -83,6 +84,8 @@ class EventVerbs(Assembly):
         if get_ident() != self._thread:
             raise self._out_of_place()
         if options:  # not parameters of their own, whose defaults would cost every message as much as its envelope
+            if headers := options.pop("headers", None):
+                return with_headers(headers, self._publish_as, subject, payload, **options)
             return self._publish_as(subject, payload, **options)
         return self._publish(subject, payload)
 

@@ -22,6 +22,7 @@ from fdn.runtime.view import Member
 from fdn.services.registry.service import Registry
 from fdn.services.resilience.service import ServicesStats
 from fdn.services.system.topology import Topology
+from fdn.tables import TableTuple
 from fdn.transports.channel import Channel
 from fdn.transports.shm.pool import PoolStats
 
@@ -67,6 +68,20 @@ class MemberVerbs(Assembly):
         return dict(self._endpoints)
 
     @property
+    def node_id(self) -> str:
+        """The unique id of the node. Alias of `id`."""
+        return self.id
+
+    @property
+    def node_name(self) -> str:
+        """The name of the node. Alias of `name`."""
+        return self.name
+
+    def __repr__(self) -> str:
+        where = f" at {self.endpoint} reachable={len(self.reachable())}" if self._state == "running" else ""
+        return f"<Node {self.name!r} {self._state}{where} cluster={self.settings.cluster!r}>"
+
+    @property
     def http(self) -> str:
         """Where this node answers HTTP, as `http://HOST:PORT`; empty if it does not."""
         part = self._parts.get("http_dns")
@@ -80,15 +95,15 @@ class MemberVerbs(Assembly):
 
     def members(self) -> tuple[Member, ...]:
         """Everybody that is remembered, the dead and those who left included, by name. See `reachable`."""
-        return tuple(sorted(self._view.members.values(), key=lambda member: (member.name, member.node)))
+        return TableTuple(sorted(self._view.members.values(), key=lambda member: (member.name, member.node)))
 
     def reachable(self) -> tuple[Member, ...]:
         """The members that can be talked to now: alive, not wedged, with an open link; this node included."""
-        return tuple(member for member in self.members() if member.reachable)
+        return TableTuple(member for member in self.members() if member.reachable)
 
     def neighbours(self) -> tuple[Member, ...]:
         """The members that this node holds links to, by the topology; in a full mesh all that live."""
-        return tuple(member for member in self.members() if member.neighbour)
+        return TableTuple(member for member in self.members() if member.neighbour)
 
     @property
     def topology(self) -> Topology:

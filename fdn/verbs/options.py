@@ -1,7 +1,9 @@
 """What several verbs are told alike: how long, of what type, and with which key, priority and patience."""
 
+from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, Literal
 
+from fdn.context import headers
 from fdn.durations import NO_LIMIT_S, Duration, to_seconds
 from fdn.errors import BadRequest
 from fdn.runtime.send_options import Key, SendOptions
@@ -16,7 +18,7 @@ else:
 
     T = TypeVar("T")
 
-__all__ = ("T", "WhenFull", "check_timeout", "send_options")
+__all__ = ("T", "WhenFull", "check_timeout", "send_options", "with_headers")
 
 WhenFull = Literal["wait", "refuse"]
 
@@ -51,3 +53,11 @@ def check_timeout(timeout: Duration | None) -> float | None:
     if seconds is not None and seconds <= 0:
         raise BadRequest(f"timeout={timeout!r}", hint="expected a number of seconds above 0; math.inf sets no limit")
     return seconds
+
+
+async def with_headers(
+    added: Mapping[str, str], send: Callable[..., Awaitable[T]], *arguments: Any, **options: Any
+) -> T:
+    """Call and await `send` inside `fdn.headers(added)`."""
+    with headers(added):
+        return await send(*arguments, **options)

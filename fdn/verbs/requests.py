@@ -2,7 +2,7 @@
 
 import dataclasses
 import functools
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from threading import get_ident
 from typing import Any, overload
 
@@ -23,7 +23,7 @@ from fdn.messages.payloads import PLAIN, decode, decoder_for
 from fdn.runtime.send_options import NO_OPTIONS, Key, SendOptions
 from fdn.services.registry.matching import match_of
 from fdn.settings.policy import Policy
-from fdn.verbs.options import T, WhenFull, check_timeout, send_options
+from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
 
 __all__ = ("RequestVerbs",)
 
@@ -58,6 +58,7 @@ class RequestVerbs(Assembly):
         latest: str | None = None,
         when_full: WhenFull | None = None,
         match: str | None = None,
+        headers: Mapping[str, str] | None = None,
     ) -> Awaitable[None]: ...
 
     def cast(self, target: str, payload: Any = None, **options: Any) -> Awaitable[None]:
@@ -91,6 +92,8 @@ class RequestVerbs(Assembly):
         if get_ident() != self._thread:
             raise self._out_of_place()
         if options:  # not parameters of their own, whose defaults would cost every message as much as its envelope
+            if headers := options.pop("headers", None):
+                return with_headers(headers, self._cast_as, target, payload, **options)
             return self._cast_as(target, payload, **options)
         return self._cast(target, payload)
 
@@ -108,6 +111,7 @@ class RequestVerbs(Assembly):
         when_full: WhenFull | None = None,
         match: str | None = None,
         policy: Policy | None = None,
+        headers: Mapping[str, str] | None = None,
     ) -> Coroutine[Any, Any, T]:
         """Call `service.method`, or a plain function by its service's name, on one of the nodes that offer it.
 
@@ -146,6 +150,10 @@ class RequestVerbs(Assembly):
         options = self._no_options
         if key is not None or priority is not None or when_full is not None or match is not None:
             options = send_options(key, priority, None, when_full, self.settings.data.when_full, match)
+        if headers:
+            if items is not None:
+                return with_headers(headers, self._call_with_items, target, payload, decoder, timeout, items, options)
+            return with_headers(headers, self._send_call, target, payload, timeout, decoder, tries, options, policy)
         if items is not None:
             return self._call_with_items(target, payload, decoder, timeout, items, options)
         if policy is not None:
@@ -164,6 +172,7 @@ class RequestVerbs(Assembly):
         priority: int | None = None,
         when_full: WhenFull | None = None,
         match: str | None = None,
+        headers: Mapping[str, str] | None = None,
     ) -> Stream[T]:
         """Iterate over the streamed reply of a handler that is an async generator; see `Stream`.
 
@@ -195,9 +204,10 @@ class RequestVerbs(Assembly):
         options = self._no_options
         if key is not None or priority is not None or when_full is not None or match is not None:
             options = send_options(key, priority, None, when_full, self.settings.data.when_full, match)
-        return Stream(
-            target, lambda: self._open_call(target, payload, items, timeout_s, options), decoder, timeout_s, self._loop
-        )
+        opener = functools.partial(self._open_call, target, payload, items, timeout_s, options)
+        if headers:
+            opener = functools.partial(with_headers, headers, opener)
+        return Stream(target, opener, decoder, timeout_s, self._loop)
 
     def proxy(
         self,
@@ -239,13 +249,27 @@ class RequestVerbs(Assembly):
             BadRequest: The match cannot be read.
             ConfigError: The protocol has something that cannot be called from afar, or the balance is none.
         """
+        return self._proxy(self, protocol, name, retry, timeout, balance, policy, match)
+
+    def _proxy(
+        self,
+        verbs: Any,
+        protocol: Callable[..., T],
+        name: str,
+        retry: Retry | int | None = None,
+        timeout: Duration | None = None,
+        balance: str | None = None,
+        policy: Policy | None = None,
+        match: str | None = None,
+    ) -> T:
+        blocking = verbs is not self
         if match is not None:
             match_of(match)
         if balance is not None:
             held = policy or self.settings.services.get(name.partition("@")[0]) or self.settings.services.get("*")
             policy = dataclasses.replace(held or Policy(), balance=balance)
         # Not `type[T]`: to mypy a Protocol is no concrete class, and it would refuse to hand one over.
-        proxy: T = make_proxy(self, protocol, name, retry, to_seconds("timeout", timeout), policy, match)  # type: ignore[arg-type]
+        proxy: T = make_proxy(verbs, protocol, name, retry, to_seconds("timeout", timeout), policy, match, blocking)  # type: ignore[arg-type]
         return proxy
 
     # -- how they leave

@@ -70,6 +70,7 @@ class MetaKey(enum.IntEnum):
     TRACESTATE = 25
     PARENT_SPAN = 26
     RETRIES = 27
+    MATCH = 28
 
 
 class Envelope(msgspec.Struct, array_like=True, gc=False):

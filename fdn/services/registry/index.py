@@ -12,6 +12,7 @@ import msgspec
 
 from fdn.messages.name_hints import NameHints
 from fdn.services.registry.instance import Instance, targets_of
+from fdn.tables import TableTuple
 
 __all__ = ("Change", "Index")
 
@@ -97,7 +98,7 @@ class Index:
             held = self._by_service.get(service)
             if held is None:
                 return ()
-            found = self._sorted[service] = tuple([held[node] for node in sorted(held)])
+            found = self._sorted[service] = TableTuple([held[node] for node in sorted(held)])
         return found
 
     def every(self) -> Iterable[Instance]:

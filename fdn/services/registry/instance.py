@@ -66,10 +66,17 @@ class Instance(msgspec.Struct, frozen=True):
     beyond: Beyond | None = None
     idempotent: frozenset[str] = frozenset()
 
+    _columns = ("service", "node_name", "version", "health", "ready", "load", "labels")
+
     @property
     def is_well(self) -> bool:
         """Whether it should be asked before others."""
         return self.ready and self.status == "alive" and self.health is not Health.CRITICAL
+
+    @property
+    def node_id(self) -> str:
+        """The unique id of the instance's node. Alias of `node`."""
+        return self.node
 
 
 def why_not(instance: Instance) -> str:

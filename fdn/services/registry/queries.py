@@ -7,6 +7,7 @@ from typing import Any, Final
 from fdn.services.registry.index import Change, Index
 from fdn.services.registry.instance import Instance
 from fdn.services.registry.matching import Match, match_of
+from fdn.tables import TableTuple
 
 __all__ = ("Queries",)
 
@@ -58,7 +59,7 @@ class _Query:
 
     def found(self) -> tuple[Instance, ...]:
         if self._found is None:
-            self._found = tuple([instance for _, instance in self._ranked])
+            self._found = TableTuple([instance for _, instance in self._ranked])
         return self._found
 
     def take_in(self, change: Change) -> None:

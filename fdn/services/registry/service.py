@@ -24,6 +24,9 @@ class Registry:
         self._own_services = upkeep
         self._check_running = check_running
 
+    def __repr__(self) -> str:
+        return f"<registry services={len(self.services())} revision={self.revision}>"
+
     # -- who is there
 
     @property

@@ -25,6 +25,9 @@ class Watch:
         self._ready = asyncio.Event()
         self._ended = False
 
+    def __repr__(self) -> str:
+        return f"<watch {self.service!r} pending={len(self._unread)}>"
+
     def __aiter__(self) -> "Watch":
         return self
 
@@ -38,6 +41,8 @@ class Watch:
 
     def put(self, change: Change) -> None:
         """Take in a change of this service."""
+        if self._ended:
+            return
         key = change.instance.service, change.instance.node
         unread = self._unread.pop(key, None)
         if unread is not None:
@@ -51,6 +56,11 @@ class Watch:
         """There will be no more."""
         self._ended = True
         self._ready.set()
+
+    async def aclose(self) -> None:
+        """End the iteration."""
+        self._unread.clear()
+        self.end()
 
 
 class Watches:

@@ -30,6 +30,9 @@ class Topology:
     def __init__(self, ask: Ask) -> None:
         self._ask = ask
 
+    def __repr__(self) -> str:
+        return "<topology: show, set, plan, history>"
+
     async def show(self) -> dict[str, Any]:
         """What runs, and this node's links.
 

@@ -81,6 +81,7 @@ class Timers:
             scope_var.set(Scope(trace, span))  # what it calls is one trace
             context = Context(
                 node=self._node_name,
+                node_id=self._node,
                 caller=self._node,
                 target=name,
                 trace_id=trace.hex(),

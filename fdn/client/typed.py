@@ -1,0 +1,28 @@
+"""The client features that share a node's code: `returns=`, `match=`, proxies and typed members.
+
+They need msgspec, so a client imports this module on first use.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from fdn.calls.proxy import make_proxy
+from fdn.messages.payloads import decode, decoder_for, encode, wire
+from fdn.runtime.view import Member
+from fdn.services.registry.matching import match_of
+from fdn.tables import TableTuple
+
+__all__ = ("converter_for", "make_proxy", "match_of", "members_of")
+
+
+def converter_for(kind: Any) -> Callable[[Any], Any]:
+    """Return a function that converts plain values to `kind` with a node's decoder, or raises `BadRequest`."""
+    decoder = decoder_for(kind)
+    return lambda value: decode(wire(encode(value)), decoder)
+
+
+def members_of(rows: list[dict[str, Any]]) -> tuple[Member, ...]:
+    """Convert the answer to `fdn.node.members`, and sort it by name."""
+    return TableTuple(sorted(msgspec.convert(rows, list[Member]), key=lambda member: (member.name, member.node)))

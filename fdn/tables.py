@@ -1,0 +1,74 @@
+"""Results that a notebook shows as a table, and maps whose keys are also attributes.
+
+Each class is a plain tuple, list or dict in every other respect. A row's class names its columns in `_columns`.
+"""
+
+from collections.abc import Sequence
+from typing import Any, Final, TypeVar
+
+__all__ = ("AttributeDict", "TableList", "TableTuple")
+
+T = TypeVar("T")
+_ROWS_MAX: Final = 100
+_CELL_LENGTH_MAX: Final = 60
+
+
+class AttributeDict(dict[str, Any]):
+    """A dict that allows `row.value` beside `row["value"]`."""
+
+    __slots__ = ()
+
+    def __getattr__(self, name: str) -> Any:
+        try:
+            return self[name]
+        except KeyError:
+            raise AttributeError(f"no field is named {name!r}; the fields are {', '.join(self)}") from None
+
+
+class _Table:
+    """IPython's display methods."""
+
+    __slots__ = ()
+
+    def _repr_html_(self: Any) -> str | None:
+        from html import escape
+
+        if not self:
+            return None
+        head, *body = _cells(self)
+        lines = ["".join(f"<th>{escape(cell)}</th>" for cell in head)]
+        lines += ["".join(f"<td>{escape(cell)}</td>" for cell in row) for row in body]
+        return "<table>" + "".join(f"<tr>{line}</tr>" for line in lines) + "</table>"
+
+    def _repr_pretty_(self: Any, printer: Any, cycle: bool) -> None:
+        rows = _cells(self) if self else [[repr(self)]]
+        widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+        printer.text("\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows))
+
+
+class TableTuple(_Table, tuple[T, ...]):
+    """A tuple of rows."""
+
+    __slots__ = ()
+
+
+class TableList(_Table, list[T]):
+    """A list of rows."""
+
+    __slots__ = ()
+
+
+def _cells(rows: Sequence[Any]) -> list[list[str]]:
+    columns = list(rows[0] if isinstance(rows[0], dict) else rows[0]._columns)
+    cells = [columns, *([_cell(getattr(row, name, None)) for name in columns] for row in rows[:_ROWS_MAX])]
+    if len(rows) > _ROWS_MAX:
+        cells.append([f"... {len(rows) - _ROWS_MAX} more", *[""] * (len(columns) - 1)])
+    return cells
+
+
+def _cell(value: object) -> str:
+    if isinstance(value, bytes):
+        value = value[:_CELL_LENGTH_MAX]
+    text = "" if value is None else f"{value:g}" if isinstance(value, float) else str(value)
+    text = text if text.isprintable() else repr(text)
+    return text if len(text) <= _CELL_LENGTH_MAX else text[: _CELL_LENGTH_MAX - 3] + "..."
