@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from fdn.messages.blob import Blob
     from fdn.messages.interceptors import Incoming, Interceptor, Outgoing
     from fdn.messages.observers import Observer
+    from fdn.messages.spans import keep_trace
     from fdn.node import Node
     from fdn.runtime.ask_all import ClusterAnswers, MissingAnswer
     from fdn.runtime.facts import Fact
@@ -159,6 +160,7 @@ __all__ = (
     "deadline",
     "headers",
     "idempotent",
+    "keep_trace",
     "trace",
 )
 
@@ -233,6 +235,7 @@ _HOMES: Final = {
     "TxnResult": "fdn.consensus.machine.commands",
     "carry": "fdn.tracing",
     "current_span": "fdn.tracing",
+    "keep_trace": "fdn.messages.spans",
     "deadline": "fdn.context",
     "headers": "fdn.context",
     "idempotent": "fdn.handlers.services",

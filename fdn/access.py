@@ -12,7 +12,7 @@ from typing import Any
 from fdn.coordination.lazy_consensus import LazyConsensus
 from fdn.errors import ConfigError, Denied
 from fdn.handlers.guard import Guard
-from fdn.keys.acts import READS
+from fdn.keys.acts import AUDITED, READS, acts_of
 from fdn.keys.audit import AuditLog
 from fdn.keys.keyring import Keyring, KeyWatch
 from fdn.keys.permissions import Permissions
@@ -147,6 +147,9 @@ class Access:
         denied = self.permissions.objection_to(session.peer, request, payload)
         if changes and denied is None:
             self._note("authorised set changed", session.peer, request, always=True)
+        if request in AUDITED and denied is None:
+            acts = ", ".join(" ".join(act) for act in acts_of(request, payload))
+            self._note("request allowed", session.peer, f"{request}: {acts}", always=True)
         return denied
 
     def _object_to_answer(self, session: Session, request: str, payload: Any) -> Denied | None:

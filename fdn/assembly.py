@@ -9,6 +9,7 @@ import functools
 import logging
 import math
 import random
+import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from threading import get_ident
@@ -35,12 +36,14 @@ from fdn.events.service import Events
 from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.stream_flow import REQUEST_STREAM
 from fdn.kernel import Kernel
+from fdn.log_ring import LOG_RING
 from fdn.messages.interceptors import Interceptor
 from fdn.messages.meters import Recorder
-from fdn.messages.observers import Observer
+from fdn.messages.observers import Observer, combined
 from fdn.messages.offers import Offer
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.record_acks import KNOWS, RecordAcks
+from fdn.messages.spans import SpanRing
 from fdn.metrics.interpreter import GC
 from fdn.parts import PARTS
 from fdn.runtime.control_plane import ControlPlane, features
@@ -115,6 +118,10 @@ class Assembly:
     ) -> None:
         self.settings = settings
         self._interceptors = interceptors
+        if "opentelemetry.sdk.trace" in sys.modules and settings.section("traces").opentelemetry:
+            from fdn.services.traces.otel_spans import OtelObserver
+
+            observer = combined([OtelObserver()] if observer is None else [OtelObserver(), observer])
         self._observer = observer
         self._inline = inline
         self._make_transport = make_transport or self._zmq_transport
@@ -176,7 +183,8 @@ class Assembly:
 
         self._loop_lag = data_side.lag
         metrics = settings.section("metrics")
-        self._recorder = Recorder(self._loop, metrics.targets_max if metrics.messages else 0)
+        self._recorder = Recorder(self._loop, metrics.targets_max if metrics.messages else 0, self._span_ring())
+        LOG_RING.hold(settings.section("debug").log_lines_max)
         GC.start()
         vouch, keys = (None, None) if self._access is None else (self._access.vouch, self._access.keyring)
         made: list[ControlPlane] = []  # a start that is given up meanwhile must find it, to close it
@@ -257,6 +265,15 @@ class Assembly:
             follow = functools.partial(self._access.follow, self._control, self._place, self._host.loop, changed)
             end = await self._host.call(follow)
             self._closers.append(lambda: self._host.call(end))
+
+    def _span_ring(self) -> SpanRing:
+        traces = self.settings.section("traces")
+        ring = SpanRing(traces.spans_max, traces.slow_min_s, traces.kept_per_method, traces.error_groups_max)
+        # A simulation's traffic must not depend on its symptoms, unless the test asks for traces.
+        if traces.kept_per_method and (not self._inline or "traces" in self.settings.parts):
+            ring.on_symptom = functools.partial(self._host.post, self._parts.begin_loading, "traces")
+        self._closers.append(ring.close)
+        return ring
 
     def _name_to_go_by(self) -> str:
         """Take the keys that the settings name; returns what this node is called.

@@ -65,6 +65,8 @@ class Scope(msgspec.Struct, frozen=True):  # made for every call: a frozen datac
         parent_id: 8 bytes, the span of the sender; empty at the root.
         flags: The W3C trace flags.
         tracestate: The W3C `tracestate` header, or empty.
+        call_id: The id of the message that is being handled, or 0.
+        timeout_ms: The time that the message had left on arrival. With `deadline_at`, it gives the time of arrival.
     """
 
     trace_id: bytes = b""
@@ -75,6 +77,8 @@ class Scope(msgspec.Struct, frozen=True):  # made for every call: a frozen datac
     parent_id: bytes = b""
     flags: int = 0
     tracestate: str = ""
+    call_id: int = 0
+    timeout_ms: int = 0
 
 
 scope_var: contextvars.ContextVar[Scope | None] = contextvars.ContextVar("fdn_scope", default=None)
@@ -210,7 +214,9 @@ def inherited_meta(scope: Scope) -> dict[int, Any] | None:
     return meta or None
 
 
-def received_scope(meta: Mapping[int, Any], deadline_at: float, starts_trace: bool = False) -> Scope:
+def received_scope(
+    meta: Mapping[int, Any], deadline_at: float, starts_trace: bool = False, call_id: int = 0, timeout_ms: int = 0
+) -> Scope:
     """Return the scope of a message's handler: a new span whose parent is the sender's.
 
     Args:
@@ -220,9 +226,10 @@ def received_scope(meta: Mapping[int, Any], deadline_at: float, starts_trace: bo
     trace_id, parent_id = unpack_trace(meta.get(_TRACE))
     if trace_id:
         state = unpack_tracestate(meta[_TRACESTATE]) if _TRACESTATE in meta else ""
-        return Scope(trace_id, new_span(), deadline_at, baggage, 0.0, parent_id, meta[_TRACE][2] & 0xFF, state)
+        flags = meta[_TRACE][2] & 0xFF
+        return Scope(trace_id, new_span(), deadline_at, baggage, 0.0, parent_id, flags, state, call_id, timeout_ms)
     if starts_trace:
-        return Scope(new_trace(), new_span(), deadline_at, baggage)
+        return Scope(new_trace(), new_span(), deadline_at, baggage, 0.0, b"", 0, "", call_id, timeout_ms)
     return Scope(b"", b"", deadline_at, baggage)
 
 

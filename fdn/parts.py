@@ -40,6 +40,7 @@ class PartOf(NamedTuple):
         drains_before: The kernel's drain stage that waits for this part. Empty means that the part does not drain.
         owns: Packages and modules of the part. Empty means the package of `module`.
         exports: Modules of the part that other parts may import.
+        audited: Requests that are written to the audit log also when they are allowed.
     """
 
     name: str
@@ -55,6 +56,7 @@ class PartOf(NamedTuple):
     drains_before: Literal["", "calls", "clients", "events", "deliveries", "sends"] = ""
     owns: tuple[str, ...] = ()
     exports: tuple[str, ...] = ()
+    audited: tuple[str, ...] = ()
 
 
 def resolve(reference: str) -> Any:
@@ -133,6 +135,41 @@ PARTS: Final = [
         commands={"metrics": ("fdn.cli.metrics", "Query counters, gauges and histograms of the whole cluster.")},
         requests=_each("fdn.metrics", "query read", ADMIN),
         routes={"/metrics": "public"},
+    ),
+    PartOf(
+        "traces",
+        "fdn.services.traces.part:TracesPart",
+        plane="control",
+        settings=("fdn.settings.traces:TraceSettings",),
+        commands={
+            "trace": ("fdn.cli.trace", "Show the traces of slow and failed calls."),
+            "errors": ("fdn.cli.errors", "List the cluster's errors, grouped by exception and place."),
+        },
+        requests=_each("fdn.trace", "ls get errors spans", ADMIN),
+    ),
+    PartOf(
+        "debug",
+        "fdn.services.debug.part:DebugPart",
+        plane="control",
+        settings=("fdn.settings.debug:DebugSettings",),
+        commands={"logs": ("fdn.cli.logs", "Print the last log lines of the cluster, a node or a service.")},
+        requests={
+            **_each("fdn.debug", "stacks profile logs", ADMIN),
+            **_each("fdn.debug", "tap tapped", Permission("admin", "debug.tap")),
+            "fdn.debug.values": Permission("admin", "values.{target}"),
+        },
+        audited=("fdn.debug.values",),
+    ),
+    PartOf(
+        "blackbox",
+        "fdn.services.blackbox.part:BlackBoxPart",
+        plane="control",
+        needed=lambda kernel: (
+            (kernel.host.loop is not kernel.loop or "debug" in kernel.settings.parts)
+            and kernel.settings.section("debug").blackbox_interval_s
+        ),
+        requests={"fdn.blackbox.get": ADMIN},
+        protocols=("fdn.blackbox",),
     ),
     PartOf(
         "http_dns",

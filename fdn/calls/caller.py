@@ -246,6 +246,7 @@ class Caller:
                 token = observer.begin("call.out", target, None)
             except Exception:
                 token = report_fault(observer)
+        call_id = 0
         meters, scope, started = self._call_meters, scope_var.get(), self._now()
         try:
             deadline_at = started + (self._timeout_s if timeout_s is None else timeout_s)
@@ -313,8 +314,8 @@ class Caller:
                     if attempt is not None:
                         attempt.end()
                 if meters is not None:
-                    meters[target].failed(started, scope, node, failure)
-                    started = self._now()
+                    meters[target].failed(started, scope, node, failure, call_id)
+                    started, call_id = self._now(), 0
                 if observer is not None:  # each try is observed on its own
                     end(observer, token, node, failure)
                     token, node = begin(observer, "call.out", target), ""
@@ -325,12 +326,12 @@ class Caller:
             if ran:
                 may_have_run(error)
             if meters is not None:
-                meters[target].failed(started, scope, node, error)
+                meters[target].failed(started, scope, node, error, call_id)
             if observer is not None:
                 end(observer, token, node, error)
             raise
         if meters is not None:
-            (meters.known.get(target) or meters[target]).done(started, scope, node)
+            (meters.known.get(target) or meters[target]).done(started, scope, node, call_id)
         if observer is not None:
             try:
                 observer.end(token, node, None)

@@ -11,6 +11,7 @@ import click
 from fdn.cli.calling import read_body
 from fdn.cli.completing import complete_members
 from fdn.cli.connection import ask, node_client
+from fdn.cli.debug_cluster import print_all_stacks, profile, trace
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, output_options, target_options
@@ -29,13 +30,18 @@ def command() -> None:
     """Look into a running node, and at what goes over the wire."""
 
 
-@examples("fdn debug stacks", "fdn debug stacks n2 --json")
+command.add_command(profile)
+command.add_command(trace)
+
+
+@examples("fdn debug stacks", "fdn debug stacks --all", "fdn debug stacks n2 --json")
 @command.command("stacks")
 @output_options
 @target_options
+@click.option("--all", "everywhere", is_flag=True, help="Threads and tasks of all members, with equal stacks folded.")
 @_node_argument
 @click.pass_obj
-def stacks(invocation: Invocation, /, node: str | None) -> None:
+def stacks(invocation: Invocation, /, node: str | None, everywhere: bool) -> None:
     """Show where every Python thread of a node is: the one that answers, or the member named NODE.
 
     The innermost frame stands last. The node's control plane answers, so also while user code is stuck; only C code
@@ -43,6 +49,11 @@ def stacks(invocation: Invocation, /, node: str | None) -> None:
     """
     from fdn.runtime.inspection import FRAMES_MAX, THREADS_MAX
 
+    if everywhere:
+        if node:
+            raise click.UsageError("give either NODE or --all")
+        print_all_stacks(invocation)
+        return
     with node_client(invocation, node) as client:
         rows = ask(client, "fdn.node.stacks")
     if len(rows) >= THREADS_MAX or any(len(row["frames"]) >= FRAMES_MAX for row in rows):

@@ -60,10 +60,10 @@ ADVICE: Final = _each(
         "start, serve, server, cluster": "`fdn run MODULE:APP` serves an app; `fdn up 3` starts a local cluster",
         "events, event, tail, monitor": f"{_EVENTS}; `fdn pub SUBJECT BODY` publishes one",
         "watch": f"`fdn members --watch` follows the members; {_WATCH_KEYS}; {_EVENTS}",
-        "logs, log": "a node logs to its standard error; `fdn why NODE` explains a failed node, and "
-        "`fdn audit tail` shows refused access",
+        "log": "`fdn logs` prints the nodes' log lines; `fdn audit tail` shows refused access",
+        "profile, flamegraph, pprof": "`fdn debug profile --all` writes a flame graph of the cluster",
         "top, dashboard, ui": "`fdn service stats` counts calls; `fdn channel ls --watch` shows live traffic",
-        "trace": "`fdn service deps` shows the call graph; `fdn debug stacks NODE` shows what a node is running",
+        "trace, traces": "`fdn trace show ID` shows a trace; `fdn debug trace METHOD` prints live calls",
         "exec": "`fdn request TARGET BODY` calls a service; `fdn lock run NAME -- COMMAND` runs a command under a lock",
         "get nodes, get node, get pods, get members": "`fdn members` lists the nodes; `fdn kv get KEY` reads a key",
         "get services, get svc": "`fdn service ls` lists the services; `fdn kv get KEY` reads a key",

@@ -1,14 +1,20 @@
 """`fdn why`: the evidence behind what a node believes of another, and why an instance of a service gets no calls."""
 
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from fdn.cli.completing import complete_members
 from fdn.cli.connection import ask, find_member, members_of, node_client
+from fdn.cli.debug_cluster import print_black_box
 from fdn.cli.examples import examples
+from fdn.cli.gathered import ask_cluster
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, note
+from fdn.errors import DeadlineExceeded, Denied, NotFound
+
+if TYPE_CHECKING:
+    from fdn.sync import Client
 
 __all__ = ("command",)
 
@@ -39,24 +45,37 @@ _COLUMNS: Final = (
     shell_complete=complete_members,
     help="The member whose evidence is wanted, in place of the one that answers.",
 )
+@click.option("--black-box", is_flag=True, help="Show only the black boxes of NAME, also as JSON and of a living node.")
 @click.argument("name", shell_complete=complete_members)
 @click.pass_obj
-def command(invocation: Invocation, /, name: str, origin: str | None) -> None:
+def command(invocation: Invocation, /, name: str, origin: str | None, black_box: bool) -> None:
     """Show who accused a member that is held suspect or dead, and why.
 
     Each line is something that was said of NAME (a member's, or its id) and believed, oldest first: who accused it, who
     confirmed that, when it refuted. It is the evidence of one member; others may have heard from somebody else. The
     last few are kept.
 
+    After a death, the node's black box follows: its last stacks, slow spans and memory, as two neighbours hold them.
+
     Of a service each line is an instance: whether it gets calls, and why not.
     """
     with node_client(invocation, origin) as client:
         members = members_of(client)
-        if not any(name in (member["node"], member["name"]) for member in members):
+        is_member = any(name in (member["node"], member["name"]) for member in members)
+        if not is_member and not black_box:
             instances = [row for row in ask(client, "fdn.node.services") if row["service"] == name]
             if instances:
                 _explain_service(invocation, instances)
                 return
+        if black_box:
+            boxes = ask_cluster(client, "fdn.blackbox.get", name=name)["boxes"]
+            if not boxes:
+                raise NotFound(f'no member holds a black box of "{name}"', hint="`fdn members` lists the names")
+        else:
+            boxes = [] if invocation.is_json else _box_of_last_death(client, name)
+        if black_box or (boxes and not is_member):  # a box outlasts the memory of a dead member
+            (invocation.emit if invocation.is_json else _print_boxes)(boxes)
+            return
         member = find_member(members, name)
         rows: list[dict[str, Any]] = ask(client, "fdn.node.why", member["node"])
         told_by = client.node["name"]
@@ -64,6 +83,23 @@ def command(invocation: Invocation, /, name: str, origin: str | None) -> None:
     if not rows:
         note(f"nothing was ever said against it to {told_by}")
     invocation.emit([row | {"said": _said(row)} for row in rows], *_COLUMNS)
+    _print_boxes(boxes)
+
+
+def _box_of_last_death(client: "Client", name: str) -> list[dict[str, Any]]:
+    try:
+        boxes = ask_cluster(client, "fdn.blackbox.get", name=name)["boxes"]
+    except NotFound:  # the node runs an older version
+        return []
+    except (Denied, DeadlineExceeded) as error:
+        note(f"note: the black box is not shown: {error.message}")
+        return []
+    return [box for box in boxes if not box["running"]][:1]
+
+
+def _print_boxes(boxes: list[dict[str, Any]]) -> None:
+    for box in boxes:
+        print_black_box(box)
 
 
 def _explain_service(invocation: Invocation, rows: list[dict[str, Any]]) -> None:

@@ -80,5 +80,9 @@ def _entered(meta: Mapping[int, Any], deadline_at: float) -> Iterator[None]:
 
 
 def _scope() -> "Scope | None":
+    if "opentelemetry.sdk.trace" in sys.modules and "fdn.otel" not in sys.modules:
+        from fdn.otel import join_contexts
+
+        join_contexts()
     variable = getattr(sys.modules.get("fdn.context"), "scope_var", None)
     return None if variable is None else variable.get()

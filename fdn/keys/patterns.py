@@ -22,7 +22,7 @@ def admin_requests() -> list[str]:
     from fdn.parts import PARTS  # only a set with admin rules needs the list
 
     return [f"{group}.{name}" for group, names in _KERNEL_REQUESTS.items() for name in names.split()] + [
-        permission.subject or request.removeprefix("fdn.")
+        re.sub(r"\{.*", ">", permission.subject) or request.removeprefix("fdn.")
         for part in PARTS
         for request, permission in part.requests.items()
         if permission.act == "admin"

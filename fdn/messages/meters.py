@@ -14,6 +14,7 @@ from typing import Any, Final, TypeVar, get_args
 from fdn.context import Scope, scope_var
 from fdn.errors import Cancelled
 from fdn.messages.observers import Activity, Observer, combined
+from fdn.messages.spans import SpanRing
 from fdn.metrics.histogram import HistogramMetric
 from fdn.transports.wire.envelope import Envelope
 
@@ -23,6 +24,7 @@ T = TypeVar("T")
 OTHER: Final = "(other)"
 
 _log = logging.getLogger(__name__)
+_MAY_BE_SLOW: Final = ("call.out", "call.in", "cast.in", "event.in")
 _ERROR_KINDS_MAX: Final = 16
 _TARGET_CHARACTERS_MAX: Final = 255
 _DEADLINE_SLACK_S: Final = 0.01  # a caller's CANCEL can arrive just before the receiver's copy of the deadline
@@ -43,8 +45,11 @@ class Meter(HistogramMetric):
     __slots__ = (
         "_booked",
         "_now",
+        "_ring",
         "_sample_s",
         "_sampled_at",
+        "_slow_s",
+        "_spans",
         "_streak",
         "activity",
         "errors",
@@ -53,8 +58,10 @@ class Meter(HistogramMetric):
         "untimed_max",
     )
 
-    def __init__(self, activity: Activity, target: str, now: Callable[[], float]) -> None:
+    def __init__(self, activity: str, target: str, now: Callable[[], float], spans: SpanRing) -> None:
         super().__init__(target)
+        self._spans, self._ring = spans, spans.entries
+        self._slow_s = spans.slow_min_s if activity in _MAY_BE_SLOW else float("inf")
         self.activity = activity
         self.target = target
         self.errors: dict[str, int] = {}
@@ -62,17 +69,23 @@ class Meter(HistogramMetric):
         self._sample_s = self._sampled_at = 0.0
         self._now = now
 
-    def done(self, began: float, scope: Scope | None, peer: str) -> None:
-        """Record a message that has just succeeded."""
+    def done(self, began: float, scope: Scope | None, peer: str, call_id: int = 0) -> None:
+        """Record a message that has just succeeded. A caller's `call_id` joins its span to the handler's."""
         now = self._now
-        self._pending.append(now() - began)
+        seconds = now() - began
+        self._pending.append(seconds)
+        if call_id or scope is not None:
+            self._ring.append((self, began, seconds, scope, peer, call_id, None))
+        if seconds > self._slow_s:
+            self._spans.on_long((self, began, seconds, scope, peer, call_id, None))
         if len(self._pending) >= self._batch:
             self._fold()
 
-    def failed(self, began: float, scope: Scope | None, peer: str, error: BaseException) -> None:
+    def failed(self, began: float, scope: Scope | None, peer: str, error: BaseException, call_id: int = 0) -> None:
         """Record a message that has just failed. A cancellation is an error only at the deadline."""
         now = self._now()
         self.observe(now - began)
+        self._spans.on_failed((self, began, now - began, scope, peer, call_id, None), error)
         if not isinstance(error, asyncio.CancelledError | GeneratorExit | Cancelled) or getattr(error, "node", ""):
             self.count_error(type(error).__name__)
         elif scope is not None and 0 < scope.deadline_at <= now + _DEADLINE_SLACK_S:
@@ -116,7 +129,8 @@ class MeterTable:
         meters: Every meter by its target.
     """
 
-    def __init__(self, activity: Activity, targets_max: int, now: Callable[[], float]) -> None:
+    def __init__(self, activity: Activity, targets_max: int, now: Callable[[], float], spans: SpanRing) -> None:
+        self._spans = spans
         self._activity = activity
         self._targets_max = targets_max
         self.now = now
@@ -141,7 +155,7 @@ class MeterTable:
                 _log.info("metrics.targets_max is reached: further targets of %s count as %s", self._activity, OTHER)
         else:
             name = "(invalid)" if name == OTHER or not name.isprintable() else name
-        return self.meters.setdefault(name, Meter(self._activity, name, self.now))
+        return self.meters.setdefault(name, Meter(self._activity, name, self.now, self._spans))
 
 
 class Recorder(Observer):
@@ -149,15 +163,19 @@ class Recorder(Observer):
 
     Args:
         targets_max: Targets recorded by name for each activity. 0 turns the recorder off.
+        spans: Takes the span of each message.
 
     Attributes:
         now: The loop's clock, without the method call around it where that is possible.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, targets_max: int = 0) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, targets_max: int = 0, spans: SpanRing | None = None) -> None:
         self.is_on = targets_max > 0
+        self.spans = spans if spans is not None and self.is_on else SpanRing()
         self.now = _clock_of(loop)
-        self.tables = {activity: MeterTable(activity, targets_max, self.now) for activity in get_args(Activity)}
+        self.tables = {
+            activity: MeterTable(activity, targets_max, self.now, self.spans) for activity in get_args(Activity)
+        }
 
     def begin(self, activity: Activity, target: str, envelope: Envelope | None) -> Any:
         table = self.tables[activity]

@@ -5,6 +5,7 @@ moved on by the time that it is shown.
 """
 
 import asyncio
+import gc
 import linecache
 import sys
 import threading
@@ -12,7 +13,7 @@ import types
 from collections.abc import Iterator
 from typing import Any, Final
 
-__all__ = ("FRAMES_MAX", "THREADS_MAX", "loop_state", "source_lines", "thread_stacks")
+__all__ = ("FRAMES_MAX", "THREADS_MAX", "await_chain", "loop_state", "outward", "source_lines", "thread_stacks")
 
 THREADS_MAX: Final = 256
 FRAMES_MAX: Final = 64  # of one thread or task, the innermost
@@ -32,7 +33,7 @@ def thread_stacks() -> list[dict[str, Any]]:
                 "thread": "" if thread is None else thread.name,
                 "ident": ident,
                 "daemon": thread is not None and thread.daemon,
-                "frames": [_described(place) for place in _outward(frame)][::-1],
+                "frames": [_described(place) for place in outward(frame)][::-1],
             }
         )
     return stacks
@@ -66,7 +67,7 @@ def _task(task: "asyncio.Task[Any]") -> dict[str, Any]:
     awaited: Any = task.get_coro()
     name = getattr(awaited, "__qualname__", "") or type(awaited).__qualname__
     frames = []
-    for frame, inner in _inward(awaited):
+    for frame, inner in await_chain(awaited):
         awaited = inner
         if frame is not None:
             frames.append(_described((frame, frame.f_lineno)))
@@ -78,13 +79,17 @@ def _task(task: "asyncio.Task[Any]") -> dict[str, Any]:
     }
 
 
-def _inward(awaited: Any) -> Iterator[tuple[types.FrameType | None, Any]]:
+def await_chain(awaited: Any) -> Iterator[tuple[types.FrameType | None, Any]]:
     """Each frame of a chain of awaits, and what it waits for. `Task.get_stack` shows the outermost alone."""
     for _ in range(10 * FRAMES_MAX):
         if hasattr(awaited, "cr_frame"):
             frame, awaited = awaited.cr_frame, awaited.cr_await
         elif hasattr(awaited, "gi_frame"):
             frame, awaited = awaited.gi_frame, awaited.gi_yieldfrom
+            if awaited is None and frame is not None and frame.f_code.co_name == "__await__":
+                awaited = frame.f_locals.get("coroutine")  # a worker drives its handler by hand
+        elif type(awaited).__name__ in ("async_generator_asend", "coroutine_wrapper"):
+            frame, awaited = None, gc.get_referents(awaited)[0]  # these have no attribute for what they run
         elif hasattr(awaited, "ag_frame"):
             frame, awaited = awaited.ag_frame, awaited.ag_await
         else:
@@ -92,7 +97,8 @@ def _inward(awaited: Any) -> Iterator[tuple[types.FrameType | None, Any]]:
         yield frame, awaited
 
 
-def _outward(frame: types.FrameType | None) -> Iterator[tuple[types.FrameType, int | None]]:
+def outward(frame: types.FrameType | None) -> Iterator[tuple[types.FrameType, int | None]]:
+    """Yield a frame and its callers, each with its line."""
     for _ in range(FRAMES_MAX):
         if frame is None:
             return

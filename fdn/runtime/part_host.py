@@ -150,6 +150,11 @@ class PartHost:
 
     # -- on the control plane's loop
 
+    def begin_loading(self, name: str) -> None:
+        """Load a part in the background, unless the node stops."""
+        if not self._closed:
+            self._begin(name, None)
+
     def on_message(self, sender: str, protocol: str, body: msgspec.Raw | bytearray) -> bool:
         """Pass a member's message to the part that declares its protocol. Returns False if no part does."""
         name = self._by_protocol.get(protocol)

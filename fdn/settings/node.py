@@ -300,11 +300,19 @@ def _policies(services: object) -> dict[str, Policy]:
 def _checked_sections(sections: object) -> dict[str, Any]:
     if not isinstance(sections, Mapping):
         raise ConfigError(f"parts = {sections!r}: expected a map of part names to sections", key="parts")
+    sections = dict(sections)
     for name, section in sections.items():
         reference = part_sections().get(name)
         if reference is None:
             raise ConfigError(f"parts: no part adds a section {name!r}", key="parts")
+        if isinstance(section, Mapping):
+            known = [field.name for field in dataclasses.fields(resolve(reference))]
+            if unknown := [key for key in section if key not in known]:
+                raise ConfigError(
+                    f"{name} has no setting {unknown[0]!r}", hint=f"there are {', '.join(known)}", key=name
+                )
+            section = sections[name] = resolve(reference)(**section)
         if not isinstance(section, resolve(reference)):
             raise ConfigError(f"{name} = {section!r}: expected a {reference.partition(':')[2]}", key=name)
         check_section(section, name)
-    return dict(sections)
+    return sections

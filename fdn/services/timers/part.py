@@ -20,7 +20,9 @@ class TimersPart(Part):
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
         identity = kernel.identity
-        self._timers = Timers(identity.name, identity.node, kernel.loop, kernel.wall, kernel.rng, kernel.injected)
+        self._timers = Timers(
+            identity.name, identity.node, kernel.loop, kernel.wall, kernel.rng, kernel.injected, kernel.recorder.spans
+        )
         self._singletons: list[SingletonTimer] = []
 
     def add(self, name: str, singleton: bool, **options: Any) -> None:

@@ -16,6 +16,8 @@ from typing import Any, Final
 from fdn.context import Context, Scope, new_span, new_trace, scope_var
 from fdn.errors import ConfigError
 from fdn.exits import ends_task
+from fdn.messages.meters import Meter
+from fdn.messages.spans import SpanRing
 from fdn.runtime.part_stats import TimersStats
 from fdn.runtime.schedule import Schedule
 
@@ -38,6 +40,7 @@ class Timers:
         wall: The clock of those that go by a cron expression: seconds since 1970.
         rng: For jitter.
         givens: Type to value: what a handler is given where it asks by annotation, beside its `fdn.Context`.
+        spans: Takes the span of each run.
     """
 
     def __init__(
@@ -48,7 +51,9 @@ class Timers:
         wall: Callable[[], float],
         rng: random.Random,
         givens: Mapping[type, object],
+        spans: SpanRing | None = None,
     ) -> None:
+        self._spans = spans or SpanRing()
         self._node_name = node_name
         self._node = node
         self._loop = loop
@@ -90,7 +95,10 @@ class Timers:
             )
             return handler(**given, **dict.fromkeys(contexts, context))
 
-        self._timers.append(_Timer(name, call, schedule, jitter_s, at_once, may_run, self._loop, clock, self._rng))
+        meter = Meter("timer.in", name, self._loop.time, self._spans)
+        self._timers.append(
+            _Timer(name, call, schedule, jitter_s, at_once, may_run, self._loop, clock, self._rng, meter)
+        )
 
     def start(self) -> None:
         """Begin. Each runs for the first time when it is first due, or now if it is to run at once."""
@@ -135,7 +143,9 @@ class _Timer:
         loop: asyncio.AbstractEventLoop,
         clock: Callable[[], float],
         rng: random.Random,
+        meter: Meter,
     ) -> None:
+        self._meter = meter
         self._name = name
         self._call = call
         self._schedule = schedule
@@ -217,15 +227,18 @@ class _Timer:
             self.task.add_done_callback(self._ended)
 
     async def _run(self) -> None:
+        began = self._loop.time()
         try:
             result = self._call()
             if inspect.isawaitable(result):
                 await result
+            self._meter.done(began, scope_var.get(), "")
         except BaseException as error:
             if self._stopped if isinstance(error, asyncio.CancelledError) else ends_task(error):
                 raise
             # A cancellation that nobody here asked for is the handler's own: it awaited something that was cancelled.
             self.n_failed += 1
+            self._meter.failed(began, scope_var.get(), "", error)
             _log.exception("timer %s failed", self._name, extra={"timer": self._name})
 
     def _ended(self, task: "asyncio.Task[None]") -> None:

@@ -161,6 +161,11 @@ PLANS = {
     "bench switch": Plan(("--nodes", "2", "--rounds", "1"), talks=False, statuses=(0, 10)),  # two are no client-server
     "doctor": Plan(talks=False, statuses=(0, 9)),  # this machine need not be fit
     "debug stacks": Plan(missing=("nobody",)),
+    "debug profile": Plan(("--for", "50ms"), missing=("nobody",)),
+    "debug trace": Plan(("no.method",), statuses=(4,), missing=("no.method",)),
+    **dict.fromkeys(("trace ls", "trace slow", "trace errors", "trace export", "errors"), Plan()),
+    "trace show": Plan(("1" * 32,), statuses=(4,), missing=("1" * 32,)),
+    "logs": Plan(missing=("nobody",)),
     "debug loop": Plan(missing=("nobody",)),
     "debug frames": Plan(("0191960502",), talks=False, statuses=(9,)),
     "context add": Plan(("shop", "127.0.0.1:7400"), talks=False),

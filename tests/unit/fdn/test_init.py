@@ -93,6 +93,7 @@ PUBLIC_API = {
     "deadline": "fdn.context",
     "headers": "fdn.context",
     "idempotent": "fdn.handlers.services",
+    "keep_trace": "fdn.messages.spans",
     "trace": "fdn.tracing",
 }
 

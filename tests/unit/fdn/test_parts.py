@@ -40,6 +40,7 @@ def test_an_idle_node_imports_no_part():
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60)
     # Every member gossips its standing and whether it may found a group. `node.queue` has a default for `tries`.
     always = tuple(f"fdn.coordination.{name}" for name in ("lazy_consensus", "founding", "failed_items"))
+    always += ("fdn.services.blackbox",)  # every node uses it: a death gives no notice
     owned = {name for name in done.stdout.split() if owner_of(name, PARTS) and not name.startswith(always)}
     assert owned == {"fdn.coordination"}
 
@@ -49,6 +50,13 @@ def test_a_part_adds_a_checked_section_of_settings(monkeypatch):
     monkeypatch.setattr("fdn.settings.node.PARTS", [declared])
     assert value_of(fdn.Settings(), "notes.folder") == "."
     assert value_of(fdn.Node(parts={"notes": NotesSettings("a")}).settings, "notes.folder") == "a"
-    for parts in ("notes", {"note": NotesSettings()}, {"notes": {}}, {"notes": NotesSettings(1)}):
+    for parts in (
+        "notes",
+        {"note": NotesSettings()},
+        {"notes": {"fodler": "."}},
+        {"notes": {"folder": 7}},
+        {"notes": "."},
+        {"notes": NotesSettings(1)},
+    ):
         with pytest.raises(fdn.ConfigError, match="note"):
             fdn.Settings(parts=parts)

@@ -20,14 +20,14 @@ SOURCES = {
     "nats": """
         pub x hello > pub; req x 1 > request; server list > members; server ping > rtt; server info > info;
         micro ls > service ls; micro stats x > service stats; kv keys > kv ls; context select a > context use;
-        ctx ls > context ls; latency > rtt; trace x ? service deps""",
+        ctx ls > context ls; latency > rtt; trace x ? trace show""",
     "consul": """
         catalog nodes > members; catalog services > service ls; operator raft list-peers > raft peers;
         kv delete a > kv del; kv get -recurse a ? kv ls; kv export ? kv ls; force-leave n1 ? leave; monitor ? sub;
         watch -type=key ? kv watch; maint -enable ? service drain; lock a true ? lock run; keygen ? keys issue;
         services deregister a > service deregister; snapshot save ? raft snapshot; event -name=x ? pub""",
     "kubectl": """
-        get nodes ? members; get pods ? members; get svc ? service ls; describe node n1 > info; logs n1 ? why;
+        get nodes ? members; get pods ? members; get svc ? service ls; describe node n1 > info; logs n1 > logs;
         describe service x > service info; top nodes ? service stats; drain n1 ? leave; cordon n1 ? service drain;
         delete node n1 ? leave; cluster-info > info; config view > config show; config get-contexts > context ls;
         config use-context a > context use; exec n1 ? request""",

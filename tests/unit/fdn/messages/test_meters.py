@@ -7,6 +7,7 @@ import pytest
 
 import fdn
 from fdn.messages.meters import Meter, MeterTable
+from fdn.messages.spans import SpanRing
 from fdn.metrics.settings import MetricsSettings
 from fdn.testing import Cluster, virtual
 
@@ -102,7 +103,7 @@ async def test_recording_can_be_turned_off():
 
 
 def test_targets_past_the_limit_share_one_meter():
-    table = MeterTable("event.out", 2, float)
+    table = MeterTable("event.out", 2, float, SpanRing())
     for subject in ("\udc80", *map(str, range(500))):
         table[subject].untimed += 1
     assert {name: each.read().count for name, each in table.meters.items()} == {"(invalid)": 1, "0": 1, "(other)": 499}
@@ -111,7 +112,7 @@ def test_targets_past_the_limit_share_one_meter():
 
 @pytest.mark.parametrize(("gap_s", "skips"), [(1e-6, True), (1e-4, False)])
 def test_only_a_flood_goes_untimed(gap_s, skips):
-    meter = Meter("event.in", "a", lambda: now)
+    meter = Meter("event.in", "a", lambda: now, SpanRing())
     for number in range(300):
         now = number * gap_s
         meter.sample(now - 1e-7)

@@ -1,0 +1,137 @@
+"""`fdn trace`: the kept traces of slow and failed calls."""
+
+import contextlib
+from collections.abc import Mapping
+from typing import Any, Final
+
+import click
+
+from fdn.cli.connection import connected
+from fdn.cli.examples import examples
+from fdn.cli.gathered import ask_cluster, clock, echo, milliseconds, note_missing, print_frames
+from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.output import Column, Output, Printer, note
+from fdn.errors import NotFound
+
+__all__ = ("command",)
+
+_BAR: Final = 24  # characters
+_LIST: Final = (
+    Column("trace_id", "TRACE"),
+    Column("at", show=clock),
+    Column("duration_ms", "TOOK", show=milliseconds),
+    Column("target"),
+    Column("causes", "CAUSE"),
+    Column("nodes"),
+    Column("error", show=lambda error: error or "-"),
+)
+_WATERFALL: Final = (
+    Column("span"),
+    Column("node"),
+    Column("timeline"),
+    Column("duration_ms", "TOOK", show=milliseconds),
+    *(Column(f"{it}_ms", it.upper(), show=milliseconds) for it in ("transit", "queued", "waiting", "working")),
+    Column("outcome"),
+    Column("span_id", wide=True),
+    Column("caller", wide=True),
+)
+
+
+@examples("fdn trace slow", "fdn trace errors", "fdn trace show 4bf92f35")
+@click.group("trace")
+def command() -> None:
+    """Show the traces of slow and failed calls."""
+
+
+def _add_list(name: str, only: str, line: str) -> None:
+    @examples(f"fdn trace {name}", f"fdn trace {name} orders --limit 5 --json")
+    @command.command(name, help=f"{line}\n\nTARGET selects the traces that pass through a service or method.")
+    @output_options
+    @target_options
+    @click.option("-n", "--limit", type=click.IntRange(1, 1000), default=20, help="Traces to list (default 20).")
+    @click.argument("target", default="")
+    @click.pass_obj
+    def listing(invocation: Invocation, /, target: str, limit: int) -> None:
+        with connected(invocation) as client:
+            answer = ask_cluster(client, "fdn.trace.ls", only=only, target=target, limit=limit)
+        note_missing(answer)
+        if answer["skipped"]:
+            note(f"note: {answer['skipped']} symptoms were above the quota (traces.kept_per_method)")
+        if len(answer["traces"]) == limit:
+            note(f"note: the first {limit} traces are shown; --limit shows more")
+        invocation.emit(answer["traces"], *_LIST)
+
+
+_add_list("ls", "", "List all kept traces, the newest first.")
+_add_list("slow", "slow", "List the traces of slow calls, the slowest first.")
+_add_list("errors", "errors", "List the traces of failed and retried calls, the newest first.")
+
+
+@examples("fdn trace show 4bf92f35", "fdn trace show 4bf92f3577b34da6a3ce929d0e0e4736 --json")
+@command.command("show")
+@output_options
+@target_options
+@click.argument("trace_id", metavar="ID")
+@click.pass_obj
+def show(invocation: Invocation, /, trace_id: str) -> None:
+    """Show one trace: waterfall, critical path, and the failing frame of each hop.
+
+    ID is a trace id, a traceparent header, or the first digits of a kept trace. The timeline draws the critical path
+    with #. QUEUED is time in the mailbox, WAITING is time in further calls, and WORKING is the handler's own time.
+    """
+    with connected(invocation) as client:
+        trace = ask_cluster(client, "fdn.trace.get", trace_id=trace_id)
+    note_missing(trace)
+    if trace["truncated"]:
+        note("note: the trace is truncated (traces.trace_spans_max)")
+    if invocation.is_json:
+        invocation.emit(trace)
+        return
+    total_ms = trace["duration_ms"] or 1.0
+    echo(f"trace {trace['trace_id']} at {clock(trace['at'])}: {milliseconds(trace['duration_ms'])}", "")
+    invocation.emit([_waterfall_row(span, total_ms) for span in trace["spans"]], *_WATERFALL)
+    echo("", "critical path, the largest share first:")
+    for hop in trace["critical_path"][:10]:
+        own_ms = hop["critical_ms"]
+        echo(f"  {own_ms / total_ms:4.0%}  {milliseconds(own_ms):>9}  {hop['target']} on {hop['node']}")
+    for failure in trace["failures"]:
+        echo("", f"{failure['target']} on {failure['node']}: {failure['type']}: {failure['message']}")
+        print_frames([failure] if failure["file"] else [])
+
+
+@examples("fdn trace export", "fdn trace export 4bf92f35")
+@command.command("export")
+@output_options
+@target_options
+@click.argument("trace_ids", metavar="[ID]...", nargs=-1)
+@click.pass_obj
+def export(invocation: Invocation, /, trace_ids: tuple[str, ...]) -> None:
+    """Print traces as OTLP/JSON. Without an ID, print the newest 100 kept traces."""
+    from fdn.services.traces.otlp import to_otlp
+
+    told: set[str] = set()
+    with connected(invocation) as client:
+        traces = [ask_cluster(client, "fdn.trace.get", trace_id=each) for each in trace_ids]
+        if not trace_ids:
+            kept = ask_cluster(client, "fdn.trace.ls", limit=100)
+            note_missing(kept, told)
+            for row in kept["traces"]:
+                with contextlib.suppress(NotFound):  # a newer trace has replaced it
+                    traces.append(
+                        ask_cluster(client, "fdn.trace.get", trace_id=row["trace_id"], nodes=kept["answered"])
+                    )
+    for trace in traces:
+        note_missing(trace, told)
+    Printer(invocation.output if invocation.is_json else Output.JSON).emit(to_otlp(traces))
+
+
+def _waterfall_row(span: Mapping[str, Any], total_ms: float) -> dict[str, Any]:
+    start = min(_BAR - 1, int(span["start_ms"] / total_ms * _BAR))
+    bar = ("#" if span["critical_ms"] else "-") * max(1, round(span["duration_ms"] / total_ms * _BAR))
+    kind = "" if span["kind"] == "call" else f" ({span['kind']})"
+    return {
+        **span,
+        "span": "  " * min(span["depth"], 20) + span["target"] + kind,
+        "timeline": f"|{' ' * start + bar:<{_BAR}.{_BAR}}|",
+        "outcome": (span["error"]["type"] if span["error"] else "ok") + ("" if span["recorded"] else " (caller only)"),
+    }

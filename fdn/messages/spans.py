@@ -1,0 +1,205 @@
+"""The ring of a node's recent spans, its error groups, and the symptoms that make a trace worth keeping.
+
+Recording is one append, and spans leave the node only after a symptom: retroactive sampling, as in Hindsight (NSDI
+2023). The user's loop writes. The control plane reads copies, which the interpreter makes atomically.
+"""
+
+import asyncio
+import collections
+import os
+import traceback
+import weakref
+from collections.abc import Callable
+from typing import Any, Final, TypeAlias
+
+import msgspec
+
+from fdn.context import Scope, new_span, new_trace, scope_var
+from fdn.errors import Cancelled, Error, RemoteError
+from fdn.log_ring import clipped
+
+__all__ = ("ErrorGroup", "RingEntry", "SpanFailure", "SpanRing", "Symptom", "keep_trace", "trace_id_of")
+
+_PACKAGE: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
+_STANDARD_LIBRARY: Final = os.path.dirname(os.__file__) + os.sep
+_QUOTA_S: Final = 60.0
+_QUOTAS_MAX: Final = 4096
+_SAMPLES_MIN: Final = 100  # fewer samples have no p99
+_rings: "weakref.WeakSet[SpanRing]" = weakref.WeakSet()
+
+
+class SpanFailure(msgspec.Struct, frozen=True, gc=False):
+    """An exception, with the innermost frame of the user's code. It holds no traceback, and so no payload."""
+
+    type: str
+    message: str
+    file: str = ""
+    line: int = 0
+    function: str = ""
+    code: str = ""
+
+
+# Meter, loop time of the begin, seconds, scope, peer, id of an outgoing call, failure.
+RingEntry: TypeAlias = tuple[Any, float, float, Scope | None, str, int, SpanFailure | None]
+
+
+class Symptom(msgspec.Struct):
+    """A reason to keep a trace. `kind` names the method or error group whose quota the trace uses."""
+
+    cause: str
+    kind: str
+    trace_id: bytes
+    entry: RingEntry | None = None
+
+
+class ErrorGroup(msgspec.Struct):
+    """All failures with one exception type at one place. Times are loop times."""
+
+    failure: SpanFailure
+    target: str
+    first: float
+    last: float = 0.0
+    count: int = 0
+    trace_id: bytes = b""
+
+
+def keep_trace() -> str | None:
+    """Keep the current trace although it is neither slow nor failed; `fdn trace ls` then lists it.
+
+    Returns:
+        The trace id. None outside a trace, and in a process without a running node.
+    """
+    scope, rings = scope_var.get(), [ring for ring in _rings if ring.on_symptom is not None]
+    if scope is None or not scope.trace_id or not rings:
+        return None
+    for ring in rings:
+        ring.report(Symptom("requested", "", scope.trace_id))
+    return scope.trace_id.hex()
+
+
+def trace_id_of(entry: RingEntry) -> bytes:
+    """Return the trace id of an entry; empty for a call whose trace begins at the receiver."""
+    return b"" if entry[3] is None else entry[3].trace_id
+
+
+class SpanRing:
+    """What one node records for tracing. The arguments are the settings of the section `traces`.
+
+    Attributes:
+        entries: The recent spans, in the order of their ends.
+        notable: The last slow or failed spans, for the black box.
+        groups: The error groups, the most recent last.
+        symptoms: Symptoms that wait for the `traces` part.
+        on_symptom: Wakes the part, from any thread. None keeps no traces.
+        skipped: Number of symptoms above the quota.
+    """
+
+    def __init__(
+        self, spans_max: int = 0, slow_min_s: float = float("inf"), kept_per_method: int = 0, groups_max: int = 1
+    ) -> None:
+        self.entries: collections.deque[RingEntry] = collections.deque(maxlen=spans_max)
+        self.notable: collections.deque[RingEntry] = collections.deque(maxlen=16)
+        self.groups: dict[str, ErrorGroup] = {}
+        self.symptoms: collections.deque[Symptom] = collections.deque()
+        self.on_symptom: Callable[[], object] | None = None
+        self.slow_min_s = slow_min_s
+        self.skipped = 0
+        self._per_method = kept_per_method
+        self._groups_max = groups_max
+        self._quotas: dict[str, tuple[float, float]] = {}  # when the token bucket is full again, and the slowest call
+        self._p99s: dict[Any, tuple[float, float]] = {}  # by meter: the value, and when it expires
+        _rings.add(self)
+
+    def on_long(self, entry: RingEntry) -> None:
+        """Judge a span that took longer than `slow_min_s` against its method's p99."""
+        meter, seconds = entry[0], entry[2]
+        now = entry[1] + seconds
+        p99_s, expires_at = self._p99s.get(meter, (0.0, 0.0))
+        if now >= expires_at:
+            durations = meter.read()
+            p99_s = durations.quantile(0.99) * 0.99 if durations.count >= _SAMPLES_MIN else 0.0  # less one bucket
+            self._p99s[meter] = p99_s, now + 1.0
+        if seconds >= p99_s and not meter.target.startswith("fdn."):
+            if meter.activity.endswith(".in") and not trace_id_of(entry):  # a cast or event from outside any trace
+                entry = (*entry[:3], Scope(new_trace(), new_span()), *entry[4:])
+            if entry[5] or trace_id_of(entry):
+                self._offer("slow", f"{meter.activity} {meter.target}", entry)
+
+    def on_failed(self, entry: RingEntry, error: BaseException) -> None:
+        """Record a span that ended with `error`, and count the error in its group."""
+        meter, began, seconds, scope, peer, call_id, _ = entry
+        is_handler = meter.activity.endswith(".in")
+        is_remote = isinstance(error, Error) and bool(error.node)
+        if not call_id and not trace_id_of(entry):
+            if is_remote and not is_handler:
+                return  # a stream whose trace has begun at its handler
+            scope = Scope(new_trace(), new_span())
+        failure = _failure_of(error, is_handler)
+        entry = meter, began, seconds, scope, peer, call_id, failure
+        self.entries.append(entry)
+        is_cancelled = isinstance(error, asyncio.CancelledError | GeneratorExit | Cancelled) and not is_remote
+        if is_cancelled or meter.target.startswith("fdn."):
+            if seconds > self.slow_min_s:
+                self.on_long(entry)
+            return
+        kind = f"{failure.type} {failure.file or meter.target}:{failure.line}"
+        self._offer("deadline" if failure.type == "DeadlineExceeded" else "error", kind, entry)
+        if is_remote and (is_handler or failure.type != "DeadlineExceeded"):
+            return  # the node that raised the error has counted it
+        group = self.groups[kind] = self.groups.pop(kind, None) or ErrorGroup(failure, meter.target, began + seconds)
+        group.failure, group.last, group.count = failure, began + seconds, group.count + 1
+        group.trace_id = trace_id_of(entry)
+        if len(self.groups) > self._groups_max:
+            del self.groups[next(iter(self.groups))]
+
+    def report(self, symptom: Symptom) -> None:
+        """Queue a symptom for the `traces` part, from any thread."""
+        if len(self.symptoms) >= _QUOTAS_MAX:
+            self.skipped += 1
+        elif (wake := self.on_symptom) is not None:
+            self.symptoms.append(symptom)
+            wake()
+
+    async def close(self) -> None:
+        """Report no further symptoms, and free the spans."""
+        self.on_symptom = None
+        self.entries.clear()
+
+    def _offer(self, cause: str, kind: str, entry: RingEntry) -> None:
+        """Report a symptom if its kind has quota left, or if the call is twice as slow as those reported."""
+        self.notable.append(entry)
+        if not self._per_method:
+            return
+        seconds, now = entry[2], entry[1] + entry[2]
+        full_at, slowest_s = self._quotas.get(kind, (now, 0.0))
+        if full_at <= now:
+            full_at, slowest_s = now, 0.0
+        full_at += _QUOTA_S / self._per_method
+        if full_at - now > _QUOTA_S + 1e-6 and seconds <= 2 * slowest_s:
+            self.skipped += 1
+            return
+        if len(self._quotas) >= _QUOTAS_MAX:
+            self._quotas.clear()
+        self._quotas[kind] = min(full_at, now + _QUOTA_S), max(seconds, slowest_s)
+        self.report(Symptom(cause, kind, trace_id_of(entry), entry))
+
+
+def _failure_of(error: BaseException, with_place: bool) -> SpanFailure:
+    name = error.remote_type if isinstance(error, RemoteError) else type(error).__qualname__
+    try:
+        message = clipped(error.message if isinstance(error, Error) else str(error), 200)
+    except Exception:  # a user's `__str__`
+        message = ""
+    place, is_own = None, False
+    for frame, line in traceback.walk_tb(error.__traceback__ if with_place else None):
+        file = frame.f_code.co_filename
+        if file.startswith(_PACKAGE):
+            continue
+        if "-packages" in file:
+            if not is_own:  # the application itself may be installed
+                place = file, line, frame.f_code.co_qualname
+        elif not file.startswith(_STANDARD_LIBRARY):
+            place, is_own = (file, line, frame.f_code.co_qualname), True
+    if place is None:
+        return SpanFailure(name, message)
+    return SpanFailure(name, message, clipped(place[0], 300), place[1] or 0, place[2])

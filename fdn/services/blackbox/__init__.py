@@ -1,0 +1,3 @@
+"""The last minutes of each node, held by two neighbours."""
+
+__all__ = ()

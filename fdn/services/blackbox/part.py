@@ -1,0 +1,151 @@
+"""Sends this node's black box to two neighbours, and holds the boxes of others, for `fdn why` after a death.
+
+The part runs on the control plane, so a box also shows a user's loop that is stuck.
+"""
+
+import asyncio
+import collections
+import os
+import resource
+import sys
+from typing import Any, Final
+
+import msgspec
+
+from fdn.messages.spans import trace_id_of
+from fdn.runtime.folded_stacks import FoldedStack, folded_stacks
+from fdn.runtime.gathering import ClusterQuery, gather
+from fdn.runtime.part import Part
+from fdn.runtime.request_fields import read
+
+__all__ = ("BlackBoxPart",)
+
+_PROTOCOL: Final = "fdn.blackbox"
+_MEMORY_STEP: Final = 5  # intervals between two lasting points of the memory curve
+_MEMORY_POINTS: Final = 30
+_TASKS_MAX: Final = 200
+_STACKS_MAX: Final = 16
+_FRAMES_MAX: Final = 8
+
+
+class _NotableSpan(msgspec.Struct):
+    at: float
+    activity: str
+    target: str
+    duration_ms: float
+    trace_id: str
+    error: str
+
+
+class _Box(msgspec.Struct):
+    at: float
+    memory: list[tuple[float, int]]  # wall time, resident bytes
+    stacks: list[FoldedStack]
+    spans: list[_NotableSpan]
+    node: str = ""
+    name: str = ""
+    generation: int = 0
+
+
+class _BoxQuery(ClusterQuery):
+    name: str  # or a node id
+
+
+class BlackBoxPart(Part):
+    """Sends when the stacks, the spans, the memory or the holders have changed, and every fifth interval otherwise."""
+
+    async def start(self) -> None:
+        self._settings = self.kernel.settings.section("debug")
+        self._held: dict[tuple[str, int], bytes] = {}  # by node id and generation, the newest last
+        self._memory: collections.deque[tuple[float, int]] = collections.deque(maxlen=_MEMORY_POINTS)
+        self._sent: object = None
+        self._timer: asyncio.TimerHandle | None = None
+
+    def on_ready(self) -> None:
+        if self._settings.blackbox_interval_s:
+            self._tick(0)
+
+    async def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def on_message(self, sender: str, protocol: str, body: msgspec.Raw | bytearray) -> None:
+        members = self.kernel.control.last_view.members
+        if sender not in members or len(body) > self._settings.blackbox_bytes_max:
+            return
+        try:
+            box = msgspec.msgpack.decode(body, type=_Box)
+        except (ValueError, RecursionError):
+            return
+        box.node, box.name = sender, members[sender].name
+        self._held.pop((sender, box.generation), None)
+        self._held[sender, box.generation] = msgspec.msgpack.encode(box)
+        own = [key for key in self._held if key[0] == sender]
+        if len(own) > 2:  # a node that crashes in a loop must not displace the others
+            del self._held[own[0]]
+        elif len(self._held) > self._settings.blackboxes_max:
+            del self._held[next(iter(self._held))]
+
+    async def answer(self, name: str, payload: Any) -> Any:
+        query = read(payload, _BoxQuery)
+        if query.local:
+            held = (msgspec.msgpack.decode(each, type=_Box) for each in self._held.values())
+            return [box for box in held if query.name in (box.node, box.name)]
+        answers, coverage = await gather(self, name, query, list[_Box])
+        members = self.kernel.control.last_view.members.values()
+        running = {(member.node, member.incarnation[0]) for member in members if member.status == "alive"}
+        runs: dict[tuple[str, int], dict[str, Any]] = {}
+        copies = [(holder, box) for holder, boxes in answers.items() for box in boxes]
+        for holder, box in sorted(copies, key=lambda copy: -copy[1].at):
+            run = box.node, box.generation
+            runs.setdefault(run, {**msgspec.structs.asdict(box), "running": run in running, "held_by": []})
+            if box.at == runs[run]["at"]:
+                runs[run]["held_by"].append(holder)
+        return {"boxes": list(runs.values()), **coverage}
+
+    def _tick(self, count: int) -> None:
+        kernel = self.kernel
+        self._timer = kernel.host.loop.call_later(max(0.05, self._settings.blackbox_interval_s), self._tick, count + 1)
+        holders, now, resident = self._holders(), kernel.wall(), _resident_bytes()
+        memory = [*self._memory, (now, resident)]
+        if count % _MEMORY_STEP == 0:
+            self._memory.append((now, resident))
+        if not holders:
+            return
+        stacks = [stack for stack in folded_stacks(kernel.loop, _TASKS_MAX) if not stack.idle][:_STACKS_MAX]
+        for stack in stacks:
+            del stack.frames[:-_FRAMES_MAX]
+        notable, offset_s = list(kernel.recorder.spans.notable), now - kernel.loop.time()
+        state = holders, stacks, notable[-1:], resident >> 22, count // _MEMORY_STEP
+        if state == self._sent:
+            return
+        self._sent = state
+        box = _Box(now, memory, list(stacks), [], generation=kernel.identity.generation)
+        for entry in reversed(notable):
+            meter, began, seconds, *_, failure = entry
+            rest = round(seconds * 1000, 3), trace_id_of(entry).hex(), failure.type if failure else ""
+            box.spans.append(_NotableSpan(began + offset_s, meter.activity, meter.target, *rest))
+        while len(body := msgspec.msgpack.encode(box)) > self._settings.blackbox_bytes_max:
+            (box.stacks if len(box.stacks) > len(box.spans) else box.spans).pop()
+        for node in holders:
+            kernel.control.send(node, _PROTOCOL, body)
+
+    def _holders(self) -> list[str]:
+        """Choose the next two neighbours in the order of ids; those on other hosts come first."""
+        members, me = self.kernel.control.last_view.members, self.kernel.identity.node
+
+        def host(node: str) -> str:
+            return members[node].endpoints.get("coordination", "").rpartition(":")[0] if node in members else ""
+
+        # A member without a process id runs a version that holds no boxes.
+        able = [it.node for it in members.values() if it.neighbour and it.reachable and it.pid and not it.me]
+        own_host = host(me)
+        return sorted(able, key=lambda node: (host(node) == own_host, node < me, node))[:2]
+
+
+def _resident_bytes() -> int:
+    try:
+        with open("/proc/self/statm", "rb", buffering=0) as file:
+            return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    except OSError:  # other systems tell only the peak
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)

@@ -1,0 +1,3 @@
+"""Stacks, profiles, live calls and logs of the whole cluster."""
+
+__all__ = ()

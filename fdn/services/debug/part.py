@@ -1,0 +1,219 @@
+"""Answers the requests for stacks, profiles, live calls and logs, for one node or for the cluster."""
+
+import asyncio
+import collections
+import linecache
+import logging
+import os
+import threading
+from typing import Annotated, Any, Final
+
+import msgspec
+from msgspec import Meta
+
+from fdn.errors import Conflict, Denied, Overloaded
+from fdn.log_ring import LOG_RING, clipped
+from fdn.runtime.folded_stacks import FoldedStack, folded_stacks
+from fdn.runtime.gathering import ClusterQuery, gather
+from fdn.runtime.part import Part
+from fdn.runtime.request_fields import read
+from fdn.services.debug.profile import sample
+from fdn.services.debug.tap import CallTap
+from fdn.services.debug.values import CallCondition
+from fdn.transports.offload import offload
+
+__all__ = ("DebugPart",)
+
+_log = logging.getLogger(__name__)
+_TASKS_MAX: Final = 100_000
+_STACKS_MAX: Final = 500
+_PROFILE_STACKS_MAX: Final = 4000
+_PROFILES_MAX: Final = 4
+_TAPS_MAX: Final = 16
+_UNREAD_S: Final = 15.0  # a tap that nobody reads for this long is removed
+_INTERPRETER: Final = os.urandom(8).hex()
+
+
+class _ProfileQuery(ClusterQuery):
+    for_s: Annotated[float, Meta(gt=0, le=600)] = 10.0
+    rate: Annotated[int, Meta(ge=1, le=1000)] = 100
+    idle: bool = False
+
+
+class _ReadQuery(ClusterQuery):
+    id: Annotated[str, Meta(min_length=16, max_length=64)]  # chosen at random by the reader, and known to no other
+    stop: bool = False
+
+
+class _TapQuery(ClusterQuery):
+    id: Annotated[str, Meta(min_length=16, max_length=64)]
+    target: str
+    calls_max: Annotated[int, Meta(ge=1, le=1000)] = 20
+    for_s: Annotated[float, Meta(gt=0, le=600)] = 10.0
+
+
+class _ValuesQuery(_TapQuery):
+    condition: str = ""
+    values: bool = False
+
+
+class _LogsQuery(ClusterQuery):
+    level: int = 0
+    service: str = ""
+    trace_id: str = ""
+    limit: Annotated[int, Meta(ge=0, le=2000)] = 100
+    cursor: dict[str, int] = msgspec.field(default_factory=dict)  # by process, the last line that the reader has
+
+
+class _LogRow(msgspec.Struct):
+    at: float
+    node: str
+    service: str
+    level: str
+    logger: str
+    message: str
+    trace_id: str
+
+
+class DebugPart(Part):
+    """Nothing here waits for the user's loop, which may be the problem."""
+
+    async def start(self) -> None:
+        self._profiles: set[threading.Event] = set()
+        self._taps: dict[str, tuple[CallTap, asyncio.TimerHandle, asyncio.TimerHandle]] = {}  # with its end and removal
+
+    async def close(self) -> None:
+        for stop in self._profiles:
+            stop.set()
+        for tap_id in list(self._taps):
+            self._remove(tap_id)
+
+    async def answer(self, name: str, payload: Any) -> Any:
+        match name.removeprefix("fdn.debug."):
+            case "stacks":
+                return await self._stacks(name, read(payload, ClusterQuery))
+            case "profile":
+                return await self._profile(name, read(payload, _ProfileQuery))
+            case "tap":
+                return await self._tap(name, read(payload, _TapQuery))
+            case "values":
+                return await self._tap(name, read(payload, _ValuesQuery))
+            case "tapped":
+                return await self._tapped(name, read(payload, _ReadQuery))
+        return await self._logs(name, read(payload, _LogsQuery))
+
+    async def _stacks(self, name: str, query: ClusterQuery) -> Any:
+        if query.local:
+            return await offload(_stacks_with_code, self.kernel.loop, threading.get_ident())
+        answers, coverage = await gather(self, name, query, list[FoldedStack])
+        merged: dict[object, FoldedStack] = {}
+        for node, stacks in answers.items():
+            for stack in stacks:
+                key = stack.kind, *((it.function, it.file.rpartition("/")[2], it.line) for it in stack.frames)
+                first = merged.setdefault(key, FoldedStack(stack.kind, 0, stack.idle, stack.frames))
+                first.count += stack.count
+                first.nodes[node] = first.nodes.get(node, 0) + stack.count
+        return {"stacks": sorted(merged.values(), key=lambda it: (it.idle, -it.count))[:_STACKS_MAX], **coverage}
+
+    async def _profile(self, name: str, query: _ProfileQuery) -> Any:
+        if query.local:
+            if len(self._profiles) >= _PROFILES_MAX:
+                raise Overloaded(f"{_PROFILES_MAX} profiles of this node are running", hint="wait until one has ended")
+            self._profiles.add(stop := threading.Event())
+            try:
+                return await offload(sample, query.for_s, query.rate, query.idle, stop)
+            finally:
+                stop.set()
+                self._profiles.discard(stop)
+        # `ask_all` may take half of its timeout to reach the last member of a large cluster.
+        is_large = len(self.kernel.control.last_view.offers) > self.kernel.settings.calls.ask_all_concurrency
+        query.timeout_s = min(3600, (query.for_s + query.timeout_s) * (2 if is_large else 1))
+        answers, coverage = await gather(self, name, query, dict[str, int])
+        merged: collections.Counter[str] = collections.Counter()
+        for profile in answers.values():
+            merged.update(profile)
+        stacks = dict(merged.most_common(_PROFILE_STACKS_MAX))
+        if rest := merged.total() - sum(stacks.values()):
+            stacks["other stacks"] = rest
+        return {"stacks": stacks, "samples": {node: sum(it.values()) for node, it in answers.items()}, **coverage}
+
+    async def _tap(self, name: str, query: _TapQuery) -> Any:
+        text, values = (query.condition, query.values) if isinstance(query, _ValuesQuery) else ("", False)
+        condition = CallCondition(text)
+        if not query.local:
+            answers, coverage = await gather(self, name, query, bool)
+            return {"tapped": [node for node, is_tapped in answers.items() if is_tapped], **coverage}
+        services = map(self.kernel.dispatcher.service, (query.target, query.target.rpartition(".")[0]))
+        methods = [it.methods[query.target] for it in services if it and not it.system and query.target in it.methods]
+        if not methods:
+            return False
+        if query.id in self._taps or any(tap.is_on and tap.method is methods[0] for tap, *_ in self._taps.values()):
+            raise Conflict(f"{query.target} is being traced already", hint="wait until that trace has ended")
+        if len(self._taps) >= _TAPS_MAX:
+            raise Overloaded(f"{_TAPS_MAX} methods are being traced", hint="wait until one trace has ended")
+        if isinstance(query, _ValuesQuery):
+            if not self.kernel.settings.section("debug").values:
+                raise Denied("this node has debug.values = false", hint="trace without values and without a condition")
+            _log.warning("values of %s are traced for at most %g s", query.target, query.for_s)
+        tap = CallTap(methods[0], condition, values, query.calls_max, self.kernel.wall)
+        later = self.kernel.host.loop.call_later
+        unread_s = _UNREAD_S + query.timeout_s
+        self._taps[query.id] = tap, later(query.for_s, tap.stop), later(unread_s, self._remove, query.id)
+        return True
+
+    async def _tapped(self, name: str, query: _ReadQuery) -> Any:
+        if not query.local:
+            answers, coverage = await gather(self, name, query, tuple[list[dict[str, Any]], int, int])
+            calls = [{**call, "node": node} for node, answer in answers.items() for call in answer[0]]
+            seen, incomparable = (sum(answer[index] for answer in answers.values()) for index in (1, 2))
+            return {"calls": calls, "seen": seen, "incomparable": incomparable, **coverage}
+        if query.id not in self._taps:
+            return [], 0, 0
+        tap, end, removal = self._taps[query.id]
+        removal.cancel()
+        removal = self.kernel.host.loop.call_later(_UNREAD_S + query.timeout_s, self._remove, query.id)
+        self._taps[query.id] = tap, end, removal
+        if query.stop:
+            self._remove(query.id)
+        return [tap.calls.popleft() for _ in range(len(tap.calls))], tap.seen, tap.incomparable
+
+    def _remove(self, tap_id: str) -> None:
+        tap, *timers = self._taps.pop(tap_id)
+        tap.stop()
+        for timer in timers:
+            timer.cancel()
+
+    async def _logs(self, name: str, query: _LogsQuery) -> Any:
+        if query.local:
+            return self._own_logs(query)
+        answers, coverage = await gather(self, name, query, tuple[str, int, int, dict[int, _LogRow]])
+        cursor, lost, rows = dict(query.cursor), {}, dict[tuple[str, int], _LogRow]()
+        for process, last, skipped, found in answers.values():  # the nodes of one process share a ring
+            cursor[process], lost[process] = max(last, cursor.get(process, 0)), skipped
+            rows |= {(process, n): row for n, row in found.items() if row.service or (process, n) not in rows}
+        excess = max(0, len(rows) - query.limit)
+        lines = sorted(rows.values(), key=lambda row: row.at)[excess:]
+        return {"lines": lines, "cursor": cursor, "skipped": excess + sum(lost.values()), **coverage}
+
+    def _own_logs(self, query: _LogsQuery) -> tuple[str, int, int, dict[int, _LogRow]]:
+        process, dispatcher, node = f"{_INTERPRETER}-{os.getpid()}", self.kernel.dispatcher, self.kernel.identity.name
+        services = {id(it.callees): it.name for it in map(dispatcher.service, dispatcher.callees()) if it}
+        after = query.cursor.get(process, 0)
+        held = list(LOG_RING.lines) if self.kernel.settings.section("debug").log_lines_max else []
+        lines = [line for line in held if line.number > after]
+        last, rows = max((line.number for line in lines), default=after), []
+        for line in lines:
+            service, trace_id = services.get(id(line.callees), ""), line.trace_id.hex()
+            if line.level >= query.level and query.service in ("", service) and trace_id.startswith(query.trace_id):
+                level = logging.getLevelName(line.level).lower()
+                rows.append((line.number, _LogRow(line.at, node, service, level, line.logger, line.message, trace_id)))
+        excess = max(0, len(rows) - query.limit)
+        return process, last, last - after - len(lines) + excess, dict(rows[excess:])
+
+
+def _stacks_with_code(loop: asyncio.AbstractEventLoop, control_thread: int) -> list[FoldedStack]:
+    stacks = folded_stacks(loop, _TASKS_MAX, control_thread)[:_STACKS_MAX]
+    for stack in stacks:
+        codes = (clipped(linecache.getline(it.file, it.line).strip(), 200) for it in stack.frames)
+        stack.frames = [msgspec.structs.replace(it, code=code) for it, code in zip(stack.frames, codes, strict=True)]
+    return stacks

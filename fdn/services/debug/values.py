@@ -1,0 +1,146 @@
+"""Shortens values, strikes secrets out of them, and tests conditions on them. Pure.
+
+A condition is data: comparisons of a field with a constant, joined by `and` and `or`. Nothing is evaluated as Python.
+"""
+
+import dataclasses
+import datetime
+import decimal
+import enum
+import itertools
+import operator
+import re
+import uuid
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from fdn.errors import BadRequest
+from fdn.log_ring import clipped
+
+__all__ = ("REDACTED", "CallCondition", "shown")
+
+REDACTED: Final = "[redacted]"
+_SECRET_WORDS: Final = (
+    r"passw|passphrase|pwd|secret|token|credential|cookie|session|authoriz|signature|(api|access|private).?key"
+    r"|card.?n|credit.?card|(?<![a-z])(pass|auth|key|pin|otp|jwt|card|cvv|cvc|ssn|iban|dsn)(?![a-z])"
+)
+_SECRET_NAME: Final = re.compile(_SECRET_WORDS, re.IGNORECASE)
+_SECRET_TEXT: Final = re.compile(
+    rf"({_SECRET_WORDS})\w*[\"']?\s*[=:]|(bearer|basic) \S{{6}}|://[^/\s]*:[^/\s]*@|-----BEGIN|eyJ[\w-]{{8}}"
+    r"|\b(sk[-_]|ghp_|xox.-|AKIA)[\w-]{8}|(?<![\w-])(\d[ -]?){15,19}(?![\w-])",
+    re.IGNORECASE,
+)
+_COMPARISON: Final = re.compile(
+    r"""\s*(\w+(?:\.\w+)*)\s*(==|!=|<=|>=|<|>|=)\s*("[^"]*"|'[^']*'|[\w.+-]+)(?:\s+(and|or)\s+(?=\S)|\s*$)"""
+)
+_OPERATORS: Final[Mapping[str, Callable[[Any, Any], Any]]] = {
+    "=": operator.eq,
+    "==": operator.eq,
+    "!=": operator.ne,
+    "<": operator.lt,
+    "<=": operator.le,
+    ">": operator.gt,
+    ">=": operator.ge,
+}
+_CONSTANTS: Final = {"true": True, "false": False, "none": None, "null": None}
+_ITEMS_MAX, _VALUES_MAX, _CHARACTERS_MAX = 12, 48, 80
+_ABSENT: Final = object()
+
+
+def shown(value: Any, name: str = "", budget: Iterator[int] | None = None) -> Any:
+    """Return a short copy in plain values. It never calls `repr`, which could print a secret."""
+    budget = iter(range(_VALUES_MAX)) if budget is None else budget
+    if _is_secret_name(name):
+        return REDACTED
+    if next(budget, None) is None:
+        return "..."
+    if isinstance(value, enum.Enum):
+        value = value.value
+    if isinstance(value, decimal.Decimal | uuid.UUID | datetime.date | datetime.time):
+        value = str(value)
+    if isinstance(value, str):
+        return REDACTED if _SECRET_TEXT.search(value[:1000]) else clipped(str(value), _CHARACTERS_MAX)
+    if value is None or type(value) in (bool, float) or (type(value) is int and value.bit_length() < 64):
+        return value
+    if (fields := _fields(value)) is not None:
+        first = itertools.islice(fields.items(), _ITEMS_MAX)
+        copy = {str(shown(key)): shown(item, str(key), budget) for key, item in first}
+        return copy | ({"...": f"{len(fields) - _ITEMS_MAX} more"} if len(fields) > _ITEMS_MAX else {})
+    if isinstance(value, list | tuple | set | frozenset):
+        items = [shown(item, "", budget) for item in itertools.islice(value, _ITEMS_MAX)]
+        if len(items) == 2 and isinstance(items[0], str) and _is_secret_name(items[0]):  # a header as a pair
+            items[1] = REDACTED
+        return items + ([f"... {len(value) - _ITEMS_MAX} more"] if len(value) > _ITEMS_MAX else [])
+    return f"<{len(value)} bytes>" if isinstance(value, bytes | bytearray) else f"<{type(value).__name__}>"
+
+
+class CallCondition:
+    """A condition on a call's arguments, such as `amount > 100 and customer.country == 'de'`.
+
+    Raises:
+        BadRequest: The text is no condition, or it tests a secret.
+    """
+
+    def __init__(self, text: str) -> None:
+        self._alternatives: list[list[tuple[list[str], str, Any]]] = [[]]
+        text, position = text.strip(), 0
+        while position < len(text):
+            found = _COMPARISON.match(text, position) if len(text) <= 1000 else None
+            if found is None:
+                raise BadRequest(
+                    f"the condition cannot be read at {text[position : position + 40]!r}",
+                    hint="compare fields with constants, as in: amount > 100 and item == 'tea'",
+                )
+            if _is_secret_name(found[1]):
+                raise BadRequest(
+                    f"{found[1]} names a secret, which comparisons would reveal", hint="test another field"
+                )
+            self._alternatives[-1].append((found[1].split("."), found[2], _constant(found[3])))
+            if found[4] == "or":
+                self._alternatives.append([])
+            position = found.end()
+
+    def holds(self, arguments: Mapping[str, Any]) -> bool | None:
+        """Test the arguments. Returns None if the condition fails, and a field is absent or cannot be compared."""
+        results = [[_compared(arguments, *each) for each in comparisons] for comparisons in self._alternatives]
+        return any(map(all, results)) or (None if any(None in each for each in results) else False)
+
+
+def _is_secret_name(name: str) -> bool:
+    return _SECRET_NAME.search(re.sub("(?<=[a-z])(?=[A-Z])", "_", name[:200])) is not None
+
+
+def _constant(text: str) -> Any:
+    if text[0] in "'\"":
+        return text[1:-1]
+    try:
+        return int(text) if text.lstrip("+-").isdigit() else float(text)
+    except ValueError:
+        return _CONSTANTS.get(text.lower(), text)
+
+
+def _compared(arguments: Mapping[str, Any], path: list[str], sign: str, constant: Any) -> bool | None:
+    value: Any = arguments
+    if len(arguments) == 1 and path[0] not in arguments:  # a field of the only argument
+        path = [*arguments, *path]
+    for name in path:
+        value = _ABSENT if _is_secret_name(name) else (_fields(value) or {}).get(name, _ABSENT)
+    plain = float(value) if isinstance(value, decimal.Decimal) else shown(value)
+    if value is _ABSENT or plain == REDACTED:
+        return None
+    try:
+        return bool(_OPERATORS[sign](value if type(value) is str else plain, constant))
+    except TypeError:
+        return None
+
+
+def _fields(value: Any) -> Mapping[Any, Any] | None:
+    if isinstance(value, dict):
+        return value
+    if isinstance(value, msgspec.Struct):
+        return msgspec.structs.asdict(value)
+    if dataclasses.is_dataclass(value):
+        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value) if field.repr}
+    return value._asdict() if isinstance(value, tuple) and hasattr(value, "_asdict") else None

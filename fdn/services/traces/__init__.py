@@ -1,0 +1,3 @@
+"""Traces that are kept after a symptom, and grouped errors."""
+
+__all__ = ()

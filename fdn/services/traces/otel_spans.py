@@ -1,0 +1,80 @@
+"""Gives the spans of sampled traces to the program's OpenTelemetry span processors.
+
+A span is built after its handler has ended, with the id that its children have already seen.
+"""
+
+import time
+import traceback
+from typing import Any, Final
+
+from opentelemetry import context, trace
+from opentelemetry.sdk.trace import Event, ReadableSpan, TracerProvider
+from opentelemetry.sdk.util.instrumentation import InstrumentationScope
+
+from fdn.context import new_span, scope_var
+from fdn.errors import Error
+from fdn.messages.observers import Activity, Observer
+from fdn.otel import is_decided, join_contexts, span_context, with_decision
+from fdn.transports.wire.envelope import Envelope
+
+__all__ = ("OtelObserver",)
+
+_LIBRARY: Final = InstrumentationScope("fdn")
+_KINDS: Final = {
+    "call.in": trace.SpanKind.SERVER,
+    "cast.in": trace.SpanKind.CONSUMER,
+    "event.in": trace.SpanKind.CONSUMER,
+    "call.out": trace.SpanKind.CLIENT,
+}
+
+
+class OtelObserver(Observer):
+    """Exports one span for each handler run, and one for each call that fails without an answer."""
+
+    def __init__(self) -> None:
+        join_contexts()
+
+    def begin(self, activity: Activity, target: str, envelope: Envelope | None) -> Any:
+        scope, kind = scope_var.get(), _KINDS.get(activity)
+        if scope is None or kind is None or not scope.trace_id:
+            return None
+        provider = trace.get_tracer_provider()
+        if not isinstance(provider, TracerProvider) or getattr(provider, "_disabled", False):
+            return None
+        parent_id = scope.parent_id
+        if kind is not trace.SpanKind.CLIENT and not is_decided(scope):
+            result = provider.sampler.should_sample(context.Context(), int.from_bytes(scope.trace_id), target, kind)
+            state = result.trace_state.to_header() if result.trace_state else scope.tracestate
+            scope, parent_id = with_decision(scope, scope.flags | result.decision.is_sampled(), state), b""
+            scope_var.set(scope)
+        return (provider, scope, parent_id, kind, target, time.time_ns()) if scope.flags & 1 else None
+
+    def end(self, token: Any, peer: str, error: BaseException | None) -> None:
+        if token is None:
+            return
+        provider, scope, parent_id, kind, target, began_ns = token
+        span_id, is_caller = scope.span_id, kind is trace.SpanKind.CLIENT
+        if is_caller:
+            if not isinstance(error, Error) or error.node:
+                return
+            span_id, parent_id = new_span(), scope.span_id
+        status, events = trace.Status(), []
+        if error is not None:
+            name = type(error).__qualname__
+            status = trace.Status(trace.StatusCode.ERROR, f"{name}: {error}")
+            fields = {"type": name, "message": str(error), "stacktrace": "".join(traceback.format_exception(error))}
+            events.append(Event("exception", {f"exception.{key}": value for key, value in fields.items()}))
+        span = ReadableSpan(
+            target,
+            span_context(scope, span_id),
+            span_context(scope, parent_id, is_remote=not is_caller) if parent_id else None,
+            provider.resource,
+            {"rpc.system": "fdn", "rpc.method": target, "fdn.peer": peer},
+            events,
+            kind=kind,
+            status=status,
+            start_time=began_ns,
+            end_time=time.time_ns(),
+            instrumentation_scope=_LIBRARY,
+        )
+        provider._active_span_processor.on_end(span)  # the SDK has no public way to choose a span's id

@@ -1,0 +1,290 @@
+"""Fetches and keeps the traces of this node's symptoms, and answers requests about traces and errors."""
+
+import asyncio
+import collections
+import contextlib
+import dataclasses
+import re
+from collections.abc import Collection, Iterable
+from typing import Annotated, Any, Final, Literal
+
+import msgspec
+
+from fdn.context import new_trace
+from fdn.errors import BadRequest, NotFound
+from fdn.messages.spans import Symptom
+from fdn.runtime.gathering import ClusterQuery, gather
+from fdn.runtime.part import Part
+from fdn.runtime.request_fields import read
+from fdn.services.traces.search import RingSearch
+from fdn.services.traces.store import TraceStore, TraceSummary
+from fdn.services.traces.tree import SpanRecord, assemble
+
+__all__ = ("TraceStats", "TracesPart")
+
+_ASK_ALL_MAX: Final = 16  # in a larger cluster, a symptom asks only the nodes that the spans name
+_BATCH_MAX: Final = 128  # symptoms in one fetch
+_REPEATS_MAX: Final = 4096
+_REPEATS_S: Final = (1.0, 8.0, 60.0)  # spans that were still running at one fetch are found by a later one
+_PAUSE_S: Final = 0.25  # between fetches, so that a burst of symptoms shares its requests
+_STEPS_MAX: Final = 32  # from node to node
+_RECORDS_MAX: Final = 4000  # in one answer, unless one trace may have more
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class TraceStats:
+    """The state of tracing on one node."""
+
+    ring_s: float  # age of the oldest span in the ring
+    kept: int
+    kept_bytes: int
+    skipped: int  # symptoms above `traces.kept_per_method`
+
+
+class _SpansQuery(ClusterQuery):
+    keys: list[bytes | int]  # trace ids and call ids
+    kept: bool = False
+
+
+class _GetQuery(ClusterQuery):
+    trace_id: str
+
+
+class _ListQuery(ClusterQuery):
+    only: Literal["", "slow", "errors"] = ""
+    target: str = ""
+    prefix: str = ""
+    limit: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 20
+
+    def covers(self, target: str) -> bool:
+        return not self.target or f"{target}.".startswith(f"{self.target}.")
+
+
+class _GroupRow(msgspec.Struct):
+    type: str
+    message: str
+    file: str
+    line: int
+    function: str
+    code: str
+    target: str
+    count: int
+    first_at: float
+    last_at: float
+    trace_id: str
+    nodes: list[str]
+
+
+class TracesPart(Part):
+    """Loaded by the node's first symptom, or by the first request."""
+
+    async def start(self) -> None:
+        self._settings = settings = self.kernel.settings.section("traces")
+        self._ring = self.kernel.recorder.spans
+        self._search = RingSearch(self.kernel, settings.trace_spans_max)
+        self._store = TraceStore(settings.kept_per_method, settings.kept_bytes_max)
+        self._repeats: list[tuple[float, int, Symptom]] = []  # due time, fetches so far
+        self._caught_up = asyncio.Event()
+        self._wakeup = asyncio.Event()
+        self._task = asyncio.create_task(self._keep_forever(), name="fdn-traces")
+        if self._ring.on_symptom is not None:
+            self._ring.on_symptom = lambda: self._wakeup.is_set() or self.kernel.host.post(self._wakeup.set)
+
+    async def close(self) -> None:
+        self._ring.on_symptom = None
+        self._task.cancel()
+        await asyncio.wait([self._task])
+
+    def stats(self) -> TraceStats:
+        entries = self._ring.entries
+        ring_s = self.kernel.loop.time() - sum(entries[0][1:3]) if entries else 0.0
+        return TraceStats(ring_s, sum(1 for _ in self._store), self._store.bytes, self._ring.skipped)
+
+    async def answer(self, name: str, payload: Any) -> Any:
+        if name == "fdn.trace.spans":
+            return await self._spans(read(payload, _SpansQuery))
+        if name == "fdn.trace.get":
+            return await self._get(read(payload, _GetQuery))
+        query = read(payload, _ListQuery)
+        if query.local:
+            if self._ring.symptoms:
+                self._caught_up.clear()
+            with contextlib.suppress(TimeoutError):  # a list includes the call that has just failed
+                async with asyncio.timeout(query.timeout_s / 2):
+                    await self._caught_up.wait()
+        return await (self._list(query) if name == "fdn.trace.ls" else self._errors(query))
+
+    # -- keeping
+
+    async def _keep_forever(self) -> None:
+        loop, symptoms = asyncio.get_running_loop(), self._ring.symptoms
+        while True:
+            self._wakeup.clear()
+            if not symptoms:
+                self._caught_up.set()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout_at(self._repeats[0][0] if self._repeats else None):
+                        await self._wakeup.wait()
+            batch = [(0, symptoms.popleft()) for _ in range(min(len(symptoms), _BATCH_MAX))]
+            while self._repeats and self._repeats[0][0] <= loop.time() + _PAUSE_S and len(batch) < _BATCH_MAX:
+                batch.append(self._repeats.pop(0)[1:])
+            self._caught_up.clear()
+            await self._keep(batch)
+            self._caught_up.set()
+            self._repeats.sort(key=lambda repeat: repeat[0])
+            del self._repeats[_REPEATS_MAX:]
+            await asyncio.sleep(_PAUSE_S)
+
+    async def _keep(self, batch: list[tuple[int, Symptom]]) -> None:
+        view = self.kernel.control.last_view
+        is_small = len(view.offers) <= _ASK_ALL_MAX and not view.few_links
+        own = [await self._search.records([it.entry] if it.entry else []) for _, it in batch]
+        keys = {it.trace_id or mine[0].call_id for (_, it), mine in zip(batch, own, strict=True)} - {0}
+        nodes = {self.kernel.identity.name, *(record.peer for mine in own for record in mine)}
+        nodes |= {member.name for member in view.members.values() if is_small and member.reachable}
+        traces, _ = await self._fetch(keys, nodes, ClusterQuery(timeout_s=1.0), kept=False)
+        begun = {record.call_id: trace_id for trace_id, records in traces.items() for record in _roots(records)}
+        for (fetches, symptom), mine in zip(batch, own, strict=True):
+            # A call that begins a trace learns the id from its handler's record. Without one, the call id names it.
+            call_id = mine[0].call_id if mine else 0
+            unnamed = f"{call_id:016x}"[::-1] * 2 if call_id else new_trace().hex()
+            trace_id = symptom.trace_id.hex() or begun.get(call_id) or unnamed
+            if trace_id != unnamed or not call_id:
+                symptom.trace_id = bytes.fromhex(trace_id)
+            held = self._store.of_kind(symptom.kind)
+            if fetches and mine and trace_id not in held and unnamed not in held:
+                continue  # newer traces have replaced it
+            before = held[trace_id].records if trace_id in held else ()
+            records = self._bounded({*mine, *traces.get(trace_id, ()), *before})
+            if records:
+                self._store.put(symptom.kind, symptom.cause, unnamed if unnamed in held else trace_id, records)
+            if fetches < len(_REPEATS_S) and not (fetches and _is_whole(records)):
+                self._repeats.append((self.kernel.loop.time() + _REPEATS_S[fetches], fetches + 1, symptom))
+            await asyncio.sleep(0)  # heartbeats share this loop
+
+    async def _fetch(
+        self, keys: set[bytes | int], nodes: set[str], query: ClusterQuery, *, kept: bool
+    ) -> tuple[dict[str, set[SpanRecord]], dict[str, Any]]:
+        """Ask `nodes`, and then the nodes that their records name. Returns records by trace id, and who answered."""
+        members = {member.name for member in self.kernel.control.last_view.members.values()}
+        wanted = {node: set(keys) for node in nodes & members}
+        asked: dict[str, set[bytes | int]] = collections.defaultdict(set)
+        traces: dict[str, set[SpanRecord]] = collections.defaultdict(set)
+        missing: dict[str, Any] = {}
+        for _ in range(_STEPS_MAX):
+            due = {node: new for node, each in wanted.items() if node not in missing and (new := each - asked[node])}
+            if not due:
+                break
+            step = _SpansQuery(list(set().union(*due.values())), kept, nodes=sorted(due), timeout_s=query.timeout_s)
+            answers, coverage = await gather(self, "fdn.trace.spans", step, list[SpanRecord])
+            missing |= coverage["missing"]
+            for node, records in answers.items():
+                asked[node].update(step.keys)
+                for record in records:
+                    traces[record.trace_id].add(record)
+            for trace_id, found in traces.items():
+                if re.fullmatch("[0-9a-f]{32}", trace_id):
+                    for node in (nodes | {record.peer for record in found}) & members:
+                        wanted.setdefault(node, set()).add(bytes.fromhex(trace_id))
+                    for root in _roots(found):
+                        wanted.get(root.peer, set()).add(root.call_id)
+        callers = {record.call_id: record for record in traces[""]}
+        for found in traces.values():
+            found.update([callers[root.call_id] for root in _roots(found) if root.call_id in callers])
+        return traces, {"answered": sorted(asked.keys() - missing.keys()), "missing": missing}
+
+    def _bounded(self, records: Iterable[SpanRecord]) -> list[SpanRecord]:
+        """The longest spans stay: they include their own ancestors."""
+        distinct = {(it.node, it.activity, it.span_id, it.call_id, it.target, it.seconds): it for it in records}
+        ordered = sorted(distinct.values(), key=lambda it: (it.failure is None, -it.seconds, it.call_id))
+        return ordered[: self._settings.trace_spans_max]
+
+    # -- requests
+
+    async def _spans(self, query: _SpansQuery) -> list[SpanRecord]:
+        records = await self._search.find([key for key in query.keys if key])
+        if query.kept:
+            ids = {key.hex() for key in query.keys if isinstance(key, bytes)}
+            records += {record for kept in self._store if kept.summary.trace_id in ids for record in kept.records}
+        return records[: max(_RECORDS_MAX, 2 * self._settings.trace_spans_max)]
+
+    async def _get(self, query: _GetQuery) -> dict[str, Any]:
+        given = re.fullmatch(r"(?:00-)?([0-9a-f]{4,32})(?:-[0-9a-f]{16}-[0-9a-f]{2})?", query.trace_id.strip().lower())
+        if given is None:
+            raise BadRequest(f"{query.trace_id[:80]!r} is not a trace id", hint="pass 4 to 32 hex digits")
+        trace_id = given[1]
+        if len(trace_id) < 32:
+            rows = (await self._list(_ListQuery(prefix=trace_id, timeout_s=query.timeout_s)))["traces"]
+            if len(rows) != 1:
+                kind = BadRequest if rows else NotFound
+                raise kind(f"{len(rows)} kept traces begin with {trace_id}", hint="pass all 32 digits")
+            trace_id = rows[0].trace_id
+        nodes = set(query.nodes or (member.name for member in self.kernel.control.last_view.members.values()))
+        traces, coverage = await self._fetch({bytes.fromhex(trace_id)}, nodes, query, kept=True)
+        records = self._bounded(record for found in traces.values() for record in found)
+        if not records:
+            silent = f" (no answer from {', '.join(coverage['missing'])})" if coverage["missing"] else ""
+            hint = "`fdn trace ls` lists the kept traces; raise traces.spans_max to hold other traces longer"
+            raise NotFound(f"no node has a span of trace {trace_id}{silent}", hint=hint)
+        truncated = len(records) == self._settings.trace_spans_max
+        return {"trace_id": trace_id, **assemble(records), "truncated": truncated, **coverage}
+
+    async def _list(self, query: _ListQuery) -> Any:
+        if query.local:
+            return _listed((kept.summary for kept in self._store), query), self._ring.skipped
+        answers, coverage = await gather(self, "fdn.trace.ls", query, tuple[list[TraceSummary], int])
+        rows = _listed((row for found, _ in answers.values() for row in found), query)
+        return {"traces": rows, "skipped": sum(skipped for _, skipped in answers.values()), **coverage}
+
+    async def _errors(self, query: _ListQuery) -> Any:
+        if query.local:
+            return [
+                _GroupRow(
+                    **msgspec.structs.asdict(await self._search.with_code(group.failure)),
+                    target=group.target,
+                    count=group.count,
+                    first_at=self._search.wall(group.first),
+                    last_at=self._search.wall(group.last),
+                    trace_id=next(reversed(self._store.of_kind(kind)), group.trace_id.hex()),
+                    nodes=[self.kernel.identity.name],
+                )
+                for kind, group in self._ring.groups.copy().items()
+                if query.covers(group.target)
+            ]
+        answers, coverage = await gather(self, "fdn.trace.errors", query, list[_GroupRow])
+        groups: dict[object, _GroupRow] = {}
+        for row in sorted((row for rows in answers.values() for row in rows), key=lambda row: -row.last_at):
+            # Hosts may install the same code in different folders.
+            group = groups.setdefault(
+                (row.type, row.file.rpartition("/")[2] or row.target, row.function, row.line), row
+            )
+            if group is not row:
+                group.count += row.count
+                group.first_at, group.nodes = min(group.first_at, row.first_at), sorted({*group.nodes, *row.nodes})
+        return {"groups": list(groups.values())[: query.limit], **coverage}
+
+
+def _roots(records: Iterable[SpanRecord]) -> list[SpanRecord]:
+    """Return the handlers that have begun their trace. Their callers' records have no trace id."""
+    return [record for record in records if record.activity == "call.in" and record.call_id and not record.parent_id]
+
+
+def _is_whole(records: Collection[SpanRecord]) -> bool:
+    sides = collections.Counter(record.activity for record in records)
+    spans = {record.span_id for record in records if record.is_handler}
+    has_parents = all(record.parent_id in spans for record in records if record.parent_id)
+    return bool(records) and has_parents and sides["call.out"] == sides["call.in"]
+
+
+def _listed(rows: Iterable[TraceSummary], query: _ListQuery) -> list[TraceSummary]:
+    """Filter and order summaries. Of the copies of one trace, the longest describes it."""
+    causes = {"slow": {"slow", "deadline"}, "errors": {"error", "deadline"}}.get(query.only)
+    merged: dict[str, TraceSummary] = {}
+    for row in sorted(rows, key=lambda row: (-row.duration_ms, -len(row.nodes))):
+        is_wanted = causes is None or not causes.isdisjoint(row.causes)
+        if is_wanted and row.trace_id.startswith(query.prefix) and any(map(query.covers, row.targets)):
+            first = merged.get(row.trace_id, row)
+            merged[row.trace_id] = msgspec.structs.replace(first, causes=sorted({*first.causes, *row.causes}))
+    return sorted(merged.values(), key=lambda row: -(row.duration_ms if query.only == "slow" else row.at))[
+        : query.limit
+    ]

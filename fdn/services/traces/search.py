@@ -1,0 +1,91 @@
+"""Searches this node's ring. Concurrent searches share one pass, so the cost does not grow with the cluster."""
+
+import asyncio
+import collections
+import linecache
+from collections.abc import Collection, Iterable
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from fdn.context import Scope
+from fdn.log_ring import clipped
+from fdn.messages.spans import RingEntry, SpanFailure, trace_id_of
+from fdn.services.traces.tree import SpanRecord
+from fdn.transports.offload import offload
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("RingSearch",)
+
+_PAUSE_PER_ENTRY_S: Final = 1e-5  # between passes: about 50 times the cost of a pass
+_NO_SCOPE: Final = Scope()
+
+
+class RingSearch:
+    """Turns ring entries into records, on the control plane's loop."""
+
+    def __init__(self, kernel: "Kernel", trace_spans_max: int) -> None:
+        self._kernel = kernel
+        self._spans_max = trace_spans_max
+        self._offset_s = kernel.wall() - kernel.loop.time()
+        self._wanted: set[bytes | int] = set()
+        self._found: dict[bytes | int, list[RingEntry]] = {}
+        self._next_at = 0.0
+        self._code: dict[tuple[str, int], str] = {}
+
+    def wall(self, loop_time: float) -> float:
+        """Convert a loop time. The offset follows only steps of the clock, so an entry always gives equal records."""
+        offset_s = self._kernel.wall() - self._kernel.loop.time()
+        if abs(offset_s - self._offset_s) > 1.0:
+            self._offset_s = offset_s
+        return loop_time + self._offset_s
+
+    async def find(self, keys: Collection[bytes | int]) -> list[SpanRecord]:
+        """Return the records of these traces. A call id finds both sides of a call that has begun a trace."""
+        found, loop = self._found, asyncio.get_running_loop()
+        self._wanted.update(keys)
+        await asyncio.sleep(self._next_at - loop.time())
+        if found is self._found:
+            entries = list(self._kernel.recorder.spans.entries)
+            found.update(_matching(entries, self._wanted))
+            self._wanted, self._found = set(), {}
+            self._next_at = loop.time() + min(0.5, len(entries) * _PAUSE_PER_ENTRY_S)
+        # Parents end last, so the end of a long trace holds its root.
+        return await self.records(entry for key in keys for entry in found.get(key, [])[-self._spans_max :])
+
+    async def records(self, entries: Iterable[RingEntry]) -> list[SpanRecord]:
+        """Describe entries for other nodes."""
+        members, name, records = self._kernel.control.last_view.members, self._kernel.identity.name, []
+        for meter, began, seconds, given, peer, call_id, failure in entries:
+            if failure is None and meter.activity in ("cast.out", "event.out"):
+                continue  # the receivers' records describe the message
+            scope, queued_s = given or _NO_SCOPE, 0.0
+            if meter.activity.endswith(".in"):
+                call_id = scope.call_id
+                if scope.timeout_ms and 0 < (waited_s := began - scope.deadline_at + scope.timeout_ms / 1000) < 86_400:
+                    queued_s = waited_s
+            ids = scope.trace_id.hex(), scope.span_id.hex(), scope.parent_id.hex()
+            names = meter.activity, clipped(meter.target, 300), name, members[peer].name if peer in members else peer
+            shown = None if failure is None else await self.with_code(failure)
+            records.append(SpanRecord(*ids, *names, self.wall(began), seconds, queued_s, call_id, shown))
+        return records
+
+    async def with_code(self, failure: SpanFailure) -> SpanFailure:
+        """Add the line of source to a failure of this node."""
+        place = failure.file, failure.line
+        if failure.file and place not in self._code:
+            self._code[place] = clipped((await offload(linecache.getline, *place)).strip(), 200)
+        return msgspec.structs.replace(failure, code=self._code.get(place, ""))
+
+
+def _matching(entries: list[RingEntry], wanted: set[bytes | int]) -> dict[bytes | int, list[RingEntry]]:
+    found: dict[bytes | int, list[RingEntry]] = collections.defaultdict(list)
+    for entry in entries:
+        scope = entry[3] or _NO_SCOPE
+        if scope.trace_id in wanted:
+            found[trace_id_of(entry)].append(entry)
+        if (call_id := entry[5] or scope.call_id) in wanted:
+            found[call_id].append(entry)
+    return found

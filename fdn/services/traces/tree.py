@@ -1,0 +1,192 @@
+"""Builds the tree of a trace from the records of several nodes, and finds its critical path. Pure.
+
+A call leaves one record at the caller and one at the handler. The pair becomes one hop. Every duration comes from one
+node's monotonic clock, so clock skew between nodes does not change the critical path of a call tree.
+"""
+
+import collections
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from fdn.messages.spans import SpanFailure
+
+__all__ = ("SpanRecord", "assemble")
+
+_SLACK_S: Final = 1e-5  # the rounding of wall times
+
+
+class SpanRecord(msgspec.Struct, frozen=True, array_like=True):
+    """One side of one message, as members exchange it. A caller's record has the ids of the span that calls."""
+
+    trace_id: str
+    span_id: str
+    parent_id: str
+    activity: str
+    target: str
+    node: str  # a name
+    peer: str
+    at: float  # seconds since 1970
+    seconds: float
+    queued_s: float = 0.0
+    call_id: int = 0
+    failure: SpanFailure | None = None
+
+    @property
+    def is_handler(self) -> bool:
+        """Whether the receiver made this record."""
+        return self.activity.endswith(".in")
+
+
+class _Hop:
+    def __init__(self, sent: SpanRecord | None, handled: SpanRecord | None) -> None:
+        outer = sent or handled
+        assert outer is not None
+        self.sent, self.handled, self.outer = sent, handled, outer
+        self.node = handled.node if handled else outer.peer or outer.node
+        self.caller = sent.node if sent else outer.peer
+        self.id = handled.span_id if handled else f"{outer.call_id or hash((outer.at, outer.seconds)) % 2**64:016x}"
+        self.parent_id = sent.span_id if sent else outer.parent_id
+        self.at, self.seconds = outer.at - outer.queued_s, outer.seconds + outer.queued_s
+        self.queued_s = min(handled.queued_s, self.seconds) if handled else 0.0
+        self.running_s = min(handled.seconds, self.seconds - self.queued_s) if handled else self.seconds
+        self.transit_s = max(0.0, self.seconds - self.queued_s - self.running_s)
+        self.children: list[_Hop] = []
+        self.depth = 0
+
+    @property
+    def runs_at(self) -> float:
+        return self.at + self.transit_s / 2 + self.queued_s
+
+    @property
+    def calls(self) -> "list[_Hop]":
+        return [child for child in self.children if child.outer.activity.startswith("call")]
+
+
+def assemble(records: Iterable[SpanRecord]) -> dict[str, Any]:
+    """Return `at`, `duration_ms`, `spans` in waterfall order, `critical_path` and `failures` of a non-empty trace."""
+    hops = _paired(sorted(records, key=lambda record: record.at))
+    ordered = _placed(_linked(hops), hops)
+    begin, end = min(hop.at for hop in hops), max(hop.at + hop.seconds for hop in hops)
+    critical = _critical([hop for hop in ordered if not hop.depth], begin, end)
+    rows = {hop: _row(hop, begin, critical.get(hop, 0.0)) for hop in ordered}
+    path = [rows[hop] for hop in sorted(critical, key=lambda hop: -critical[hop])]
+    return {
+        "at": begin,
+        "duration_ms": _ms(end - begin),
+        "spans": list(rows.values()),
+        "critical_path": [{key: row[key] for key in ("span_id", "target", "node", "critical_ms")} for row in path],
+        "failures": [
+            {"span_id": row["span_id"], "target": row["target"], "node": row["node"], **row["error"]}
+            for row in rows.values()
+            if row["error"]
+        ],
+    }
+
+
+def _paired(records: Sequence[SpanRecord]) -> list[_Hop]:
+    """Pair by call id. A streaming caller records no call id, and is paired by parent, method and order."""
+    sent: dict[object, list[SpanRecord]] = collections.defaultdict(list)
+    for each in records:
+        if not each.is_handler:
+            sent[each.node, each.call_id or (each.span_id, each.target, each.peer)].append(each)
+    hops = []
+    for each in records:
+        if each.is_handler:
+            callers = sent[each.peer, each.call_id] or sent[each.peer, (each.parent_id, each.target, each.node)]
+            hops.append(_Hop(callers.pop(0) if callers and each.activity == "call.in" else None, each))
+    hops += [_Hop(each, None) for rest in sent.values() for each in rest]
+    return sorted(hops, key=lambda hop: hop.at)
+
+
+def _linked(hops: Sequence[_Hop]) -> list[_Hop]:
+    """Give each hop to its parent, and return the hops that have none."""
+    by_id, roots = {hop.id: hop for hop in hops}, []
+    unanswered = [hop for hop in hops if hop.handled is None]
+    for hop in hops:
+        parent = by_id.get(hop.parent_id)
+        if parent is None and hop.parent_id:
+            enclosing = by_id.get(hop.sent.parent_id) if hop.sent else None
+            if enclosing is not None and enclosing.node == hop.caller:
+                parent = enclosing  # an OpenTelemetry span lies between the handler and its call
+            else:  # the parent's record is lost, but its caller has recorded the call
+                lost = [each for each in unanswered if each.node == hop.caller and each.parent_id != hop.parent_id]
+                parent = min(lost, key=lambda each: (each.at > hop.at, abs(each.at - hop.at)), default=None)
+        if parent is None:
+            roots.append(hop)
+        else:
+            parent.children.append(hop)
+    return roots
+
+
+def _placed(roots: Sequence[_Hop], hops: Sequence[_Hop]) -> list[_Hop]:
+    """Order the hops depth first, and move them to their root's clock. A cycle of parents is cut."""
+    ordered, seen = [], set()
+    for root in (*roots, *hops):
+        stack = [] if root in seen else [root]
+        seen.add(root)
+        while stack:
+            hop = stack.pop()
+            ordered.append(hop)
+            hop.children = [child for child in hop.children if child not in seen]
+            seen.update(hop.children)
+            for child in hop.children:
+                if hop.handled and child.outer.node == hop.node:
+                    child.at += hop.runs_at - hop.handled.at
+                child.at, child.depth = max(child.at, hop.runs_at), hop.depth + 1
+                if hop.handled is None:
+                    child.parent_id = hop.id
+            stack += sorted(hop.children, key=lambda child: child.at)[::-1]
+    return ordered
+
+
+def _critical(roots: list[_Hop], begin: float, end: float) -> dict[_Hop, float]:
+    """Walk back from the end, always into the call that ended last. Returns each hop's own seconds on that path."""
+    own: dict[_Hop, float] = {}
+    stack: list[tuple[_Hop | None, list[_Hop], float, float]] = [(None, roots, begin, end)]
+    while stack:
+        parent, children, first, last = stack.pop()
+        cursor = last
+        for child in sorted(children, key=lambda hop: -hop.at - hop.seconds):
+            ends_at = min(child.at + child.seconds, cursor)
+            if ends_at < child.at or (cursor < last and ends_at - max(child.at, first) <= _SLACK_S):
+                continue
+            own[child], cursor = ends_at - child.at, child.at
+            if parent is not None:
+                own[parent] -= own[child]
+            stack.append((child, child.calls, child.runs_at, min(ends_at, child.runs_at + child.running_s)))
+    return own
+
+
+def _row(hop: _Hop, begin: float, critical_s: float) -> dict[str, Any]:
+    waiting_s, cursor = 0.0, hop.runs_at
+    for child in sorted(hop.calls, key=lambda child: child.at):
+        ends_at = min(child.at + child.seconds, hop.runs_at + hop.running_s)
+        waiting_s += max(0.0, ends_at - max(cursor, child.at))
+        cursor = max(cursor, ends_at)
+    failure, seen = hop.handled.failure if hop.handled else None, hop.outer.failure
+    if failure and seen and failure.type == "CancelledError":  # the caller knows why, and the handler knows where
+        failure = msgspec.structs.replace(failure, type=seen.type, message=seen.message)
+    return {
+        "span_id": hop.id,
+        "parent_id": hop.parent_id,
+        "depth": hop.depth,
+        "kind": hop.outer.activity.partition(".")[0],
+        "target": (hop.handled or hop.outer).target,
+        "node": hop.node,
+        "caller": hop.caller,
+        "recorded": hop.handled is not None,
+        "start_ms": _ms(hop.at - begin),
+        "duration_ms": _ms(hop.seconds),
+        "transit_ms": _ms(hop.transit_s) if hop.sent and hop.handled else None,
+        "queued_ms": _ms(hop.queued_s) if hop.handled else None,
+        "waiting_ms": _ms(waiting_s),
+        "working_ms": _ms(hop.running_s - waiting_s) if hop.handled else None,
+        "critical_ms": _ms(critical_s),
+        "error": msgspec.to_builtins(failure or seen),
+    }
+
+
+def _ms(seconds: float) -> float:
+    return round(max(0.0, seconds) * 1000, 3)

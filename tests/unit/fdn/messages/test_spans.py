@@ -1,0 +1,35 @@
+import asyncio
+
+import fdn
+from fdn.messages.meters import Meter
+from fdn.messages.spans import SpanRing
+
+
+def made(per_method):
+    ring, clock = SpanRing(8, 0.01, per_method, 2), [100.0]
+    ring.on_symptom = lambda: None
+    return ring, Meter("call.out", "a", lambda: clock[0], ring), clock
+
+
+def test_slow_means_above_the_p99():
+    ring, meter, _ = made(100)
+    for number in range(1000):
+        meter.observe(number / 1000)
+    for call_id, seconds in enumerate((0.5, 0.9, 1.5), 1):
+        meter.done(100 - seconds, None, "", call_id)
+    assert [it.entry[5] for it in ring.symptoms] == [3]
+
+
+def test_the_quota_refills_and_passes_a_far_slower_call():
+    ring, meter, clock = made(2)
+    for call_id, (clock[0], seconds) in enumerate([(100, 1), (100, 1), (100, 1), (100, 3), (131, 1), (131, 1)], 1):
+        meter.done(clock[0] - seconds, None, "", call_id)
+    assert ([it.entry[5] for it in ring.symptoms], ring.skipped) == ([1, 2, 4, 5], 2)
+
+
+def test_groups_are_bounded_and_a_cancellation_is_no_error():
+    ring, meter, _ = made(1)
+    for error in (KeyError(), OSError(), KeyError(), TypeError(), asyncio.CancelledError()):
+        meter.failed(100, None, "", error)
+    assert [(it.failure.type, it.count) for it in ring.groups.values()] == [("KeyError", 2), ("TypeError", 1)]
+    assert fdn.keep_trace() is None

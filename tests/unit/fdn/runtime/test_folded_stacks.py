@@ -1,0 +1,21 @@
+import asyncio
+
+from fdn.runtime.folded_stacks import folded_stacks
+from fdn.testing import Cluster, virtual
+from tests.unit.fdn.services.traces.shop import started
+
+
+@virtual
+async def test_waiting_handlers_and_streams_are_found_and_folded():
+    async with Cluster() as cluster:
+        n1, *_ = await started(cluster)
+
+        async def read():
+            return [it async for it in n1.stream("count", 1)]
+
+        work = asyncio.gather(read(), *(n1.call("order", 1) for _ in range(3)))
+        await cluster.advance(0.5)
+        stacks = [it for it in folded_stacks(asyncio.get_running_loop(), 1000) if not it.idle]
+        counts = {frame.function: it.count for it in stacks for frame in it.frames if frame.file.endswith("shop.py")}
+        assert counts == {"order": 3, "pay": 1, "count": 1}
+        await work

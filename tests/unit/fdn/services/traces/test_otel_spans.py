@@ -1,0 +1,80 @@
+"""The SDK runs in a process of its own: importing it changes every later node of a process."""
+
+import subprocess
+import sys
+
+PROGRAM = """
+import fdn, fdn.testing
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider, export, sampling
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+asked, out = [], InMemorySpanExporter()
+
+class Sampler(sampling.StaticSampler):
+    def should_sample(self, parent_context, trace_id, name, *more, **named):
+        asked.append(name)
+        return (sampling.ALWAYS_OFF if name == "quiet" else sampling.ALWAYS_ON).should_sample(None, trace_id, name)
+
+provider = TracerProvider(sampling.ParentBased(Sampler(None)))
+provider.add_span_processor(export.BatchSpanProcessor(out))
+trace.set_tracer_provider(provider)
+span, app = trace.get_tracer("t").start_as_current_span, fdn.App()
+
+@app.service("order")
+async def order(node: fdn.Node) -> str:
+    with span("check"), span("inner"):
+        await node.call("stock")
+    await node.publish("done")
+    async for _ in node.stream("items"):
+        pass
+    return fdn.current_span().trace_id
+
+@app.service("stock", threads=1)
+def stock() -> None:
+    with span("sql"):
+        pass
+
+@app.service("items")
+async def items():
+    with span("read"):
+        yield 1
+
+@app.subscribe("done")
+def done(nothing: None) -> None:
+    with span("mail"):
+        pass
+
+def tree():
+    provider.force_flush()
+    spans = {it.context.span_id: it for it in out.get_finished_spans()}
+    out.clear()
+    return {it.name: it.parent and spans[it.parent.span_id].name for it in spans.values()}
+
+BELOW = dict(check="order", inner="check", stock="inner", sql="stock")
+BELOW |= dict(done="order", mail="done", items="order", read="items")
+
+@fdn.testing.virtual
+async def main():
+    async with fdn.testing.Cluster(1) as cluster:
+        await cluster.start("", app)
+        await cluster.settle()
+        with span("web"):
+            trace_id = await cluster[0].call("order")
+        assert (got := tree()) == {**BELOW, "order": "web", "web": None}, got
+        own = await cluster[0]._control.requests.answer_here("fdn.trace.get", {"trace_id": trace_id})
+        assert [it["depth"] for it in own["spans"]] == [0, 1, 1, 1], own
+        with span("quiet"):
+            await cluster[0].call("order")
+        assert tree() == {}
+        await cluster[0].call("order")
+        assert (got := tree()) == {**BELOW, "order": None}, got
+        assert asked == ["web", "quiet", "order"], asked
+
+main()
+"""
+
+
+def test_the_programs_spans_form_one_tree_and_its_sampler_decides_once():
+    done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=100, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
