@@ -31,13 +31,24 @@ L = TypeVar("L", bound=Callable[["Node"], AbstractAsyncContextManager[Any] | Asy
 
 
 class App(AppContents):
-    """What belongs together. Give it to a node, `fdn.Node(app)`; or run it: `fdn run MODULE:APP`, or `app.run()`.
+    """A group of services, subscriptions, timers and lifespans.
+
+    Run it with `fdn.Node(app)`, `app.run()` or `fdn run MODULE:APP`.
 
     Args:
-        name: For people.
+        name: A human-readable name.
         observers: See every message of a node with this app begin and end.
-        interceptors: Around every send and every handler of a node with this app, the other apps' included; those that
-            the node itself is given are further out, and those of the first app next.
+        interceptors: Middleware around every send and handler of the node, including other apps. The node's own
+            interceptors are outermost, then each app's in order.
+
+    Attributes:
+        name: The app's name.
+        services: The declared services.
+        subscriptions: The declared subscriptions.
+        timers: The declared timers.
+        lifespans: The declared lifespans.
+        interceptors: The app's interceptors.
+        observers: The app's observers.
     """
 
     def service(
@@ -55,27 +66,27 @@ class App(AppContents):
         checks: Sequence[Looking] = (),
         retries: int = 0,
     ) -> Callable[[T], T]:
-        """Declare a class, whose public methods are called as `name.method`, or a function, called as `name`.
+        """Declare a service. Callers reach a class's public methods as `name.method`, and a function as `name`.
 
-        The return value is the reply. `async def` runs on the service's worker tasks, plain `def` where the message
-        arrives: it must be quick, or be given `threads`.
+        The return value is the reply. An `async def` runs on worker tasks. A plain `def` runs on the event loop; set
+        `threads` if it blocks.
 
         Args:
             name: Dotted name, unique on the node.
-            version: The service's own version.
-            capabilities: What it can do: callers ask for it with `match`.
-            concurrency: Calls that run at once; further ones wait. None takes `calls.concurrency`.
-            mailbox_max: Calls that may wait; further ones are refused with `Overloaded`. None takes
-            `calls.mailbox_max`.
-            threads: Run plain `def` on this many threads.
-            labels: What else is to be said of it, to be matched too: `{"zone": "eu"}`.
-            weight: How much work this instance should get beside others, 1 to 1000.
-            endpoint: `host:port` where it listens itself, for those who do not speak fdn.
-            checks: How the node finds out whether it is well; see `fdn.Check`.
+            version: The version of the service.
+            capabilities: Capabilities that callers can select with `match`.
+            concurrency: The maximum number of concurrent calls. None uses `calls.concurrency`.
+            mailbox_max: The maximum number of waiting calls. Further calls fail with `Overloaded`. None uses
+                `calls.mailbox_max`.
+            threads: The number of threads for plain `def` handlers.
+            labels: Labels that callers can select with `match`, such as `{"zone": "eu"}`.
+            weight: The load balancing weight, from 1 to 1000.
+            endpoint: The service's own `host:port`, for consumers outside fdn.
+            checks: Health checks, as `fdn.Check` objects, strings or functions.
             retries: How often the handler of a cast runs again after it has raised. Calls use their caller's `retry`.
 
         Raises:
-            ConfigError: The name is not a dotted name, or is the system's; or what is said of it is not possible.
+            ConfigError: The name is invalid or reserved, or an option is invalid.
         """
         if not isinstance(name, str):
             raise _bare("service", "hello", name)
@@ -104,13 +115,12 @@ class App(AppContents):
         ordered_by: OrderedBy | None = None,
         retries: int = 0,
     ) -> Callable[[H], H]:
-        """Declare a function that is run for each event of a subject, or of all that match a pattern.
+        """Declare a handler for the events of a subject or pattern. `fdn.Node.subscribe` describes the options.
 
-        Its payload is typed by its annotation, as a service's; `fdn.Context`, where annotated, tells the subject as its
-        `target`. The arguments are those of `Node.subscribe`.
+        The handler's annotation gives the payload type. `fdn.Context.target` holds the subject.
 
         Raises:
-            ConfigError: The pattern, the group or the policy is not possible.
+            ConfigError: The pattern, the consumer group or the policy is invalid.
         """
         if not isinstance(pattern, str):
             raise _bare("subscribe", "orders.*", pattern)
@@ -137,26 +147,24 @@ class App(AppContents):
         at_once: bool = False,
         singleton: bool = False,
     ) -> Callable[[H], H]:
-        """Declare a function that every node with this app runs again and again.
+        """Declare a periodic timer that runs on every node with this app.
 
-        It takes nothing, or by annotation `fdn.Node` and `fdn.Context`. A plain `def` runs on the event loop, so it
-        must be quick. It never overlaps with itself: what falls due while it runs is skipped and counted. When it
-        raises, that is logged and counted, and the next run comes as planned. When the node stops, a run that is under
-        way is finished, within `drain_timeout_s`.
+        The function may take `fdn.Node` and `fdn.Context` by annotation. A plain `def` runs on the event loop, and must
+        not block. Runs never overlap: an overlapping run is skipped and counted. An exception is logged and counted,
+        and the schedule continues. A stopping node finishes the current run within `drain_timeout_s`.
 
         Args:
-            period: Seconds from one beginning to the next, or text such as "1m30s". The first is one period after the
-                start.
-            cron: Instead of a period: minute, hour, day of month, month and day of week, as in `*/5 * * * *`.
-            timezone: What `cron` means its hours in, such as `Europe/Berlin`.
-            jitter: Each run is put off by a random part of this, so that not all nodes work at the same moment.
-            at_once: Run for the first time at the start.
-            singleton: Run it on one node of the cluster: `fdn election ls` shows which. When that one dies, another
-                goes on after `consensus.session_ttl_s`, at its own beat; use `cron` for certain hours. A run that is
-                under way when its node loses touch with the majority is cancelled.
+            period: The duration between two starts. The first run follows one period after the node's start.
+            cron: A five-field cron expression instead of `period`, such as `*/5 * * * *`.
+            timezone: The time zone of `cron`, such as `Europe/Berlin`.
+            jitter: The maximum random delay of each run.
+            at_once: Also run when the node starts.
+            singleton: Run on exactly one node, which `fdn election ls` shows. A successor takes over
+                `consensus.session_ttl_s` after a failure, with a new phase; use `cron` for fixed times. Losing the
+                majority cancels the current run.
 
         Raises:
-            ConfigError: Period, expression, time zone or jitter are not possible.
+            ConfigError: `period`, `cron`, `timezone` or `jitter` is invalid.
         """
         if singleton and at_once:
             raise ConfigError("at_once=True with singleton=True: no node leads at the start", hint="leave out at_once")
@@ -185,7 +193,7 @@ class App(AppContents):
         return declare
 
     def lifespan(self, function: L) -> L:
-        """Declare what is around the work of this app: an async generator function with one `yield`.
+        """Declare set-up and tear-down code: an async generator function with one `yield`.
 
         ```python
         @app.lifespan
@@ -194,15 +202,14 @@ class App(AppContents):
                 yield
         ```
 
-        What comes before the `yield` runs once the node is a member of its cluster, and before anything of its apps is
-        offered there; what comes after it, when the node stops and all work is finished. Several are entered in the
-        order of their declaration and of the apps, and left in reverse. All run in one task, so task groups and
-        timeouts may be around the `yield`. A function with `contextlib.asynccontextmanager` will do as well.
+        Set-up runs after the node joins and before it offers its services. An exception there aborts the start.
+        Tear-down runs after the node drains.
 
-        An exception before the `yield` ends the start.
+        Lifespans start in declaration order, and end in reverse. They share one task, so task groups and timeouts may
+        enclose the `yield`. A `contextlib.asynccontextmanager` function works too.
 
         Raises:
-            ConfigError: It is a coroutine function or a plain generator, or does not take the node.
+            ConfigError: `function` is a coroutine function or a plain generator, or does not take the node.
         """
         if inspect.iscoroutinefunction(function):
             raise ConfigError(
@@ -223,13 +230,13 @@ class App(AppContents):
         return function
 
     def run(self, **settings: Any) -> None:
-        """Run a node with this app until Ctrl-C or SIGTERM: the first drains, the second ends at once.
+        """Run a node with this app until Ctrl-C or SIGTERM. The first signal drains; the second exits at once.
 
         Args:
-            **settings: As for `fdn.Node`.
+            **settings: The keyword arguments of `fdn.Node`.
 
         Raises:
-            SystemExit: With the error's code, after printing it, when the node cannot start.
+            SystemExit: The node could not start. The error is printed, and its code is the exit status.
         """
         from fdn.running import run  # here, so that declaring an app does not import the node
 

@@ -63,16 +63,16 @@ _FACT_CHARACTERS_MAX: Final = 256
 
 
 class Error(Exception):
-    """The root of the tree: `except fdn.Error` catches whatever fdn raises on purpose.
+    """The base class of every error that fdn raises on purpose.
 
     Attributes:
-        message: What happened, with the values, and what was expected.
-        hint: What to do about it; may be empty.
+        message: The description of the failure, with the actual and expected values.
+        hint: The suggested remedy, or empty.
         facts: The values of the message by name, for programs.
-        node: The node that it came from, or empty when it was raised here.
+        node: The id of the node that reported the error; empty for a local error.
         code: The exit status of the `fdn` command.
         retryable: Whether the same request may succeed later and was surely not carried out.
-        wire_code: Its stable name in ERROR envelopes.
+        wire_code: The error's stable name on the wire.
     """
 
     code: ClassVar[int] = 1

@@ -59,29 +59,30 @@ _running: "weakref.WeakSet[Node]" = weakref.WeakSet()
 
 
 class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
-    """A member of a cluster, living on the running event loop.
+    """A cluster member that runs on the current event loop.
 
     ```python
     async with fdn.Node(app, join=["tcp://127.0.0.1:7400"]) as node:
         assert await node.call("math.add", {"a": 2, "b": 3}) == 5
     ```
 
-    Everything on it belongs to the loop that started it, except that nothing may be used in a forked child.
+    Use a node only on the loop that started it, and never in a forked child.
 
     Args:
-        *apps: Services, subscriptions, timers and lifespans from the start.
-        settings: All settings; None takes the defaults.
-        interceptors: Around every send and every handler, first one outermost; those of the apps are inside.
+        *apps: Apps whose services, subscriptions, timers and lifespans the node runs.
+        settings: All settings. None uses the defaults.
+        interceptors: Middleware around every send and handler, outermost first. The apps' interceptors run inside
+            these.
         observers: See every call, cast, event and stream item begin and end; the observers of the apps are added.
-        control: Where the control plane runs: `thread` (its own, so that user code cannot delay it) or `inline` (on
-            this loop: for tests and virtual time).
-        transport: Makes each plane's transport; None takes ZeroMQ.
-        rng: The source of all chance but identities; None seeds one from the system.
-        wall: The clock of timers that go by cron: seconds since 1970. Everything else goes by the loop's.
-        **overrides: Single settings by name, over `settings`.
+        control: `thread` runs the control plane on its own thread, where user code cannot delay it. `inline` runs it on
+            this loop, for tests and virtual time.
+        transport: A factory for each plane's transport. None uses ZeroMQ.
+        rng: The random source for everything except identities. None seeds one from the system.
+        wall: The clock of cron timers, in seconds since 1970. All other timing uses the loop's clock.
+        **overrides: Individual settings, which override `settings`.
 
     Raises:
-        ConfigError: A setting or a service is not possible.
+        ConfigError: A setting or a service is invalid.
     """
 
     __slots__ = ()
@@ -133,13 +134,13 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         await self.stop()
 
     async def start(self) -> None:
-        """Bind, start both planes, and join if there is anybody to join.
+        """Bind the ports, start both planes, and join the seeds, if any.
 
         Raises:
             Conflict: A port, the data directory or the name is taken.
-            Unreachable: None of the seeds answered.
-            ConfigError: A seed belongs to another cluster, or an address cannot be used.
-            VersionMismatch: A seed speaks no common version of the protocol.
+            Unreachable: No seed answered.
+            ConfigError: A seed belongs to another cluster, or an address is unusable.
+            VersionMismatch: The two sides share no protocol version.
         """
         self._guard.check()
         if self._state != "new":
@@ -182,16 +183,23 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         _log.info("node %s runs at %s", self.name, self.endpoint, extra={"node": self.id, "endpoint": self.endpoint})
 
     async def drain(self) -> DrainReport:
-        """Stop taking new work: tell the cluster, and finish what has begun, within `drain_timeout_s`.
+        """Stop accepting work, and finish the running work within `drain_timeout_s`.
 
-        In this order: the members know that this node drains, so that new calls go elsewhere (`members`); timers; calls
-        and casts, streams included (`calls`); what clients have under way through this node (`clients`); subscriptions
-        (`events`); what is not acknowledged (`deliveries`); what waits to leave (`sends`). What comes in meanwhile,
-        from members that did not know yet, is done too. Each stage is told in a `DrainStageEnded` fact.
-        At the end, at-least-once messages that still wait here go to other members.
+        The stages run in this order, and each publishes a `DrainStageEnded` fact:
+
+        - `members`: the members learn of the drain, and send new calls elsewhere.
+        - `timers`: running timers finish.
+        - `calls`: running calls, casts and streams finish.
+        - `clients`: requests that this node forwards for clients finish.
+        - `events`: subscription handlers finish.
+        - `deliveries`: receivers acknowledge this node's messages.
+        - `sends`: the send queues empty.
+
+        The node still handles late messages from members. Finally, it hands waiting at-least-once messages to other
+        members.
 
         Returns:
-            What each stage found and left; true if everything was finished in time.
+            A report of the stages. It is true if all work finished in time.
         """
         self._check_running()
         self._draining = True
@@ -200,8 +208,9 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         return report
 
     async def stop(self) -> None:
-        """Drain, leave the cluster, and release everything. Bounded by `drain_timeout_s + stop_timeout_s`.
-        Idempotent.
+        """Drain, leave the cluster, and release all resources, within `drain_timeout_s + stop_timeout_s`.
+
+        Repeated calls are harmless.
         """
         if self._guard.forked or self._state in ("new", "stopped"):
             return
@@ -215,7 +224,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         await asyncio.shield(self._stopping)
 
     async def leave(self) -> None:
-        """The same as `stop`: a node that is stopped has left, and is not held dead."""
+        """Alias of `stop`. The members record a stopped node as `left`, not as `dead`."""
         await self.stop()
 
     async def close(self) -> None:
@@ -227,11 +236,11 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         await self.stop()
 
     async def wait_stopped(self) -> None:
-        """Return when the node has stopped, for whatever reason (`fdn leave` among them).
+        """Wait until the node has stopped for any reason, including `fdn leave`.
 
         Raises:
             Conflict: Another process runs with this node's identity.
-            Error: The reason is that a lifespan of an app ended by itself.
+            Error: An app's lifespan ended by itself.
         """
         if self._stopped is not None:
             await self._stopped.wait()
@@ -239,10 +248,12 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
             raise failure
 
     async def join(self, *seeds: str) -> None:
-        """Find further members through any of `seeds` (base addresses).
+        """Join the cluster of `seeds`, which are base addresses.
 
         Raises:
-            As `start`.
+            Unreachable: No seed answered.
+            ConfigError: A seed belongs to another cluster, or an address is unusable.
+            VersionMismatch: The two sides share no protocol version.
         """
         self._check_running()
         joined = Settings(join=seeds, cluster=self.settings.cluster).join
@@ -266,11 +277,11 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         checks: Sequence[Looking] = (),
         retries: int = 0,
     ) -> None:
-        """Serve a class, an instance or a function under `name`, as `App.service` does.
+        """Serve a class, an instance or a function under `name`. `fdn.App.service` describes the options.
 
         Raises:
-            ConfigError: It cannot be served, or the name is served already.
-            Overloaded: This node offers more than members accept.
+            ConfigError: `target` cannot be served, or this node already serves `name`.
+            Overloaded: The node's offers exceed the size that members accept.
         """
         self._check_running()
         description, looking = Description(name, labels or {}, weight, endpoint), checks_of(name, checks)
@@ -286,10 +297,10 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
             raise
 
     async def withdraw(self, name: str) -> None:
-        """Stop serving `name`; what runs is cancelled.
+        """Stop serving `name`, and cancel its running handlers.
 
         Raises:
-            NotFound: It is not served here.
+            NotFound: This node does not serve `name`.
         """
         self._check_running()
         ending = self._dispatcher.remove(name)

@@ -13,7 +13,15 @@ def _name(name: str) -> str:
 
 
 class Kind(enum.StrEnum):
-    """Whom of those in line to let in. Each kind has names of its own."""
+    """The kind of a coordination primitive. Each kind has its own namespace.
+
+    Attributes:
+        LOCK: One exclusive holder, or several readers.
+        ELECTION: One leader.
+        SEMAPHORE: Holders up to the number of permits.
+        BARRIER: All participants at once.
+        QUEUE: One consumer for each item.
+    """
 
     LOCK = "lock"  # one, or all first ones that share
     ELECTION = "election"  # one
@@ -102,12 +110,12 @@ LineOperation: TypeAlias = Enter | Leave | Tell | Push | Resize
 
 
 class Item(msgspec.Struct, frozen=True, array_like=True):
-    """Something in a queue.
+    """An item of a job queue.
 
     Attributes:
-        number: The index of the command that put it there: its place.
-        value: What it is.
-        attempt: How often it was handed out, this time included.
+        number: The log index of the `put`, which orders the queue.
+        value: The content of the item.
+        attempt: The number of deliveries of a queue item, including this delivery.
     """
 
     number: int
@@ -116,17 +124,20 @@ class Item(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Claim(msgspec.Struct, frozen=True, array_like=True, tag=_name):
-    """A place in a line.
+    """A holder or waiter of a lock, semaphore, election, barrier or queue.
 
     Attributes:
-        number: The index of the command that made it.
-        session: Whose it is.
-        token: 0 while it waits. Then an index of the log that is larger than that of any earlier holder whom this one
-            excludes, to be checked by what the line protects. It is the number, unless somebody who came later was let
-            in before. Those who share a lock have the same; those who meet at a barrier have, too, and it tells one
-            meeting from the next. Negative: its holder has ended, and it is held until the lock-delay is over.
-        permits: See `Enter`, as for what follows.
-        item: What a queue handed out.
+        number: The log index of the request.
+        session: The session that owns the claim.
+        token: The fencing token: 0 while waiting, and negative during a lock delay. Readers of one lock share a token,
+            as does a barrier's round.
+        permits: The number of semaphore permits.
+        item: The delivered queue item; None on a client.
+        shared: Whether the claim is a read lock.
+        first: Whether the claim overtakes waiting readers.
+        party: The name of a barrier's participant.
+        value: The value that the holder publishes.
+        asked_ms: The time of the request, in milliseconds since 1970.
     """
 
     number: int

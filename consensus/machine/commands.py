@@ -48,7 +48,14 @@ def _name(name: str) -> str:
 
 
 class Property(enum.IntEnum):
-    """Of a key, to compare with."""
+    """The property of a key that `fdn.Compare` tests.
+
+    Attributes:
+        VALUE: The stored bytes.
+        CREATED: The revision that created the key; 0 for a missing key.
+        MODIFIED: The revision of the last write; 0 for a missing key.
+        VERSION: The number of writes since creation, from 1; 0 for a missing key.
+    """
 
     VALUE = 0
     CREATED = 1  # revision; ABSENT if there is no such key
@@ -57,7 +64,14 @@ class Property(enum.IntEnum):
 
 
 class Operator(enum.IntEnum):
-    """How to compare: the key's property on the left."""
+    """The operator of `fdn.Compare`.
+
+    Attributes:
+        EQUAL: The property equals the operand.
+        UNEQUAL: The property differs from the operand.
+        LESS: The property is less than the operand.
+        GREATER: The property is greater than the operand.
+    """
 
     EQUAL = 0
     UNEQUAL = 1
@@ -69,10 +83,12 @@ ABSENT: Final = 0  # the revisions and version of a key that there is not
 
 
 class Put(msgspec.Struct, frozen=True, array_like=True, tag=_name):
-    """Set a key.
+    """A transaction operation that sets a key.
 
     Attributes:
-        ephemeral: It is deleted when the session that put it ends.
+        ephemeral: Delete the key when the writer's session ends.
+        key: The key.
+        value: The stored bytes.
     """
 
     key: str
@@ -81,17 +97,25 @@ class Put(msgspec.Struct, frozen=True, array_like=True, tag=_name):
 
 
 class Delete(msgspec.Struct, frozen=True, array_like=True, tag=_name):
-    """Remove a key, or all that begin with it."""
+    """A transaction operation that deletes a key or prefix.
+
+    Attributes:
+        key: The key.
+        prefix: Select all keys that begin with `key`.
+    """
 
     key: str
     prefix: bool = False
 
 
 class Get(msgspec.Struct, frozen=True, array_like=True, tag=_name):
-    """Read a key, or those that begin with it, in the order of their code points, from `start` on.
+    """A transaction operation that reads a key or prefix, in code point order.
 
     Attributes:
-        limit: Rows at most; 0 for as many as the machine's `rows_max`.
+        limit: The maximum number of rows; 0 uses the store's limit of 1000.
+        key: The key.
+        prefix: Select all keys that begin with `key`.
+        start: The first key to return.
     """
 
     key: str
@@ -101,14 +125,27 @@ class Get(msgspec.Struct, frozen=True, array_like=True, tag=_name):
 
 
 class Add(msgspec.Struct, frozen=True, array_like=True, tag=_name):
-    """Add to a number, which is kept in decimal digits; a key that there is not counts as 0."""
+    """A transaction operation that adds to a decimal number. A missing key counts as 0.
+
+    Attributes:
+        key: The key.
+        amount: The number to add, which may be negative.
+    """
 
     key: str
     amount: int = 1
 
 
 class Compare(msgspec.Struct, frozen=True, array_like=True):
-    """One condition. A VALUE of a key that there is not is equal to nothing."""
+    """A condition of a transaction. The value of a missing key equals no value.
+
+    Attributes:
+        key: The key.
+        property: The property to test.
+        operator: The comparison operator.
+        number: The operand for a revision or version.
+        value: The operand for `Property.VALUE`.
+    """
 
     key: str
     property: Property
@@ -118,7 +155,13 @@ class Compare(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Guard(msgspec.Struct, frozen=True, array_like=True):
-    """A lock, or something else with holders, that must be held with this token when the transaction is carried out."""
+    """A fencing condition: the transaction runs only while this token holds the primitive.
+
+    Attributes:
+        kind: The kind of primitive.
+        name: The name of the primitive.
+        token: The fencing token. It exceeds the token of every earlier holder that this holder excludes.
+    """
 
     kind: Kind
     name: str
@@ -231,10 +274,15 @@ class Subscriptable(msgspec.Struct, frozen=True):
 
 
 class KeyValue(Subscriptable, frozen=True, array_like=True):
-    """A key as it is at a revision. Revisions are indexes of the log.
+    """A row of the key-value store. `row.value` and `row["value"]` are equivalent.
 
     Attributes:
-        session: Whose it is, if it is ephemeral; else 0.
+        session: The session that owns an ephemeral key; otherwise 0.
+        key: The key.
+        value: The stored bytes.
+        created: The revision that created the key. Revisions are Raft log indexes.
+        modified: The revision of the last write.
+        version: The number of writes since creation, from 1.
     """
 
     key: str
@@ -267,13 +315,13 @@ class CutRows(tuple[KeyValue, ...]):
 
 
 class TxnResult(Subscriptable, frozen=True, array_like=True, tag=_name):
-    """What a transaction did.
+    """The result of a transaction.
 
     Attributes:
-        succeeded: Whether its conditions held.
-        rows: For each operation that was carried out: of a Get what was read, of a Put and a Delete what was there, and
-            of an Add what is there now.
-        revision: At which it was carried out.
+        succeeded: Whether all conditions held.
+        rows: The rows of each executed operation. `Get` gives the rows read, `Put` and `Delete` the previous rows, and
+            `Add` the new row.
+        revision: The revision of the transaction.
     """
 
     succeeded: bool

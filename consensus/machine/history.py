@@ -14,12 +14,13 @@ __all__ = ("Compacted", "History", "KeyChange")
 
 
 class KeyChange(Subscriptable, frozen=True, array_like=True):
-    """One key changed.
+    """A change of one key, from `kv.watch`.
 
     Attributes:
-        revision: Of the change; those of one transaction have the same.
-        now: As it is from then on; None if it was removed.
-        before: As it was; None if it was created.
+        revision: The revision of the change. All changes of a transaction share it.
+        now: The new row; None after a deletion.
+        before: The previous row; None for a new key.
+        key: The key.
     """
 
     revision: int

@@ -32,15 +32,15 @@ def _with_retries_alias(cls: Any) -> Any:
 @_with_retries_alias
 @dataclasses.dataclass(frozen=True, slots=True)
 class Retry:
-    """Up to `attempts` further tries of a call that failed in a way that may pass (`Error.transient`).
+    """Retry settings for a call that fails with a transient error: `fdn.Retry(retries=3)`.
 
-    A call whose node was lost may have run there: retry only what may run twice. The deadline covers all tries.
+    A lost node may already have run the call, so retry only idempotent calls. The deadline covers all attempts.
 
     Attributes:
-        attempts: Further tries after the first.
-        pause_s: Pause before the second further try; the first goes out at once, to another node if there is one.
-            It doubles up to `pause_max_s`, with full jitter.
-        pause_max_s: The cap.
+        attempts: The number of retries after the first attempt. Pass it by position or as `retries=`.
+        pause_s: The pause before the second retry. It doubles for each later retry, with full jitter. The first retry
+            is immediate, and prefers another node.
+        pause_max_s: The longest pause between retries.
     """
 
     attempts: int
@@ -73,11 +73,11 @@ class Retry:
         return self.attempts
 
     def pause_before(self, attempt: int, error: Error, rng: random.Random) -> float | None:
-        """Seconds to wait before further try number `attempt` (from 1), or None to give up."""
+        """Return the seconds to wait before retry number `attempt` (from 1), or None to give up."""
         return None if attempt > self.attempts or not error.transient else self.pause(attempt, rng)
 
     def pause(self, attempt: int, rng: random.Random) -> float:
-        """Seconds to wait before further try number `attempt` (from 1)."""
+        """Return the seconds to wait before retry number `attempt` (from 1)."""
         if attempt == 1:
             return 0.0
         return rng.uniform(0.0, min(self.pause_max_s, self.pause_s * 2.0 ** (attempt - 2)))

@@ -21,20 +21,21 @@ _ITEMS_PER_PASS_MAX: Final = 256  # read without waiting before the loop gets it
 
 
 class Stream(Generic[T]):
-    """What `node.stream(...)` gives: iterate over it, in one task.
+    """A streamed reply from `node.stream`. Read it from one task.
 
     ```python
     async for n in node.stream("math.countdown", 3, returns=int):
         ...
     ```
 
-    Items come in the order in which the handler yielded them, none twice and none left out: a stream that loses one
-    ends with an error. The producer is at most a window ahead of its reader (`calls.stream_window_items` and
-    `calls.stream_window_bytes`).
+    Items arrive in order, without gaps or duplicates. A lost item ends the stream with an error. Flow control limits
+    the handler's lead to `calls.stream_window_items` and `calls.stream_window_bytes`.
 
-    Leaving the loop early closes the generator at the other side: at once where the stream is an async context manager
-    or `aclose` is awaited, else when the stream is garbage. So does an error, and the cancellation of whoever waits for
-    the next item: `asyncio.timeout` around the loop ends it; for the longest silence there is `timeout=`.
+    `async with` and `aclose` close the remote generator at once. Otherwise garbage collection closes it. An error or a
+    cancelled read also ends the stream.
+
+    Attributes:
+        target: The called name.
     """
 
     def __init__(
@@ -103,7 +104,7 @@ class Stream(Generic[T]):
             raise does_not_fit(misfit) from misfit
 
     async def aclose(self) -> None:
-        """Want no more items. Returns when a request stream has been left, its cleanup included. Idempotent."""
+        """Close the stream, and wait for the cleanup of its request stream. Repeated calls are harmless."""
         self._closed = True
         if self._call is not None:
             self._call.close()

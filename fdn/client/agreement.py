@@ -65,30 +65,28 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         shared: bool = False,
         delay: Duration = 0.0,
     ) -> _Claim:
-        """A lock of the whole cluster: `with client.lock("nightly-job") as lock`, or `async with`.
-
-        What it protects should look at `lock.token`: see `fdn.coordination.lock.Lock` for what is guaranteed.
+        """Return a cluster-wide lock for `with` or `async with`. `fdn.Lock` describes the guarantees.
 
         Args:
-            name: Its name.
-            ttl: Seconds that this client may be silent before it loses the lock.
-            timeout: Seconds to wait for it; None takes the client's.
-            shared: Hold it together with others who share it.
+            name: The cluster-wide name.
+            ttl: The length of the lease. The client loses the lock after this much silence.
+            timeout: The longest wait for the lock. None uses the client's timeout.
+            shared: Take a read lock, which other readers may hold too.
+            delay: The lock delay: the time for which the lock stays unavailable after its lease expires.
         """
         return self.claim("lock", name, ttl=ttl, timeout=timeout, shared=shared, delay=delay)
 
     def claim(
         self, kind: str, name: str, *, ttl: Duration = 15.0, timeout: Duration | None = None, **fields: Any
     ) -> _Claim:
-        """The same for a `semaphore`, an `election`, a `barrier` or a `queue`.
+        """Return a low-level claim. Prefer `lock`, `semaphore`, `election`, `barrier` and `queue`.
 
         Args:
-            kind: One of these.
-            name: Its name.
-            ttl: As in `lock`.
-            timeout: As in `lock`.
-            **fields: What `fdn.line.enter` takes: see docs/spec/0001-wire.md. A queue also takes `tries`, as
-                `fdn.Node.queue` does.
+            kind: `lock`, `semaphore`, `election`, `barrier` or `queue`.
+            name: The cluster-wide name.
+            ttl: The length of the lease. The client loses the lock after this much silence.
+            timeout: The longest wait for the lock. None uses the client's timeout.
+            **fields: The fields of the system request `fdn.line.enter`. A queue also takes `tries`.
         """
         return self._held(self._claim_steps(kind, name, ttl, fields), timeout)
 
@@ -203,14 +201,14 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         return proxy
 
     def quorum(self, name: str, replicas: Collection[str], *, r: int = 0, w: int = 0, sloppy: bool = False) -> Any:
-        """Registers on members that you choose, without a leader. See `fdn.coordination.quorum.QuorumRegisters`."""
+        """Return leaderless registers with quorum reads and writes. See `fdn.Node.quorum`."""
         from fdn.coordination.quorum import QuorumRegisters
 
         return self._in_our_way(QuorumRegisters(self._ask_node, name, replicas, r=r, w=w, sloppy=sloppy))
 
     @functools.cached_property
     def eventual(self) -> Any:
-        """Counters, sets and maps of the node that this client talks to. See `fdn.coordination.eventual.Eventual`."""
+        """The CRDT counters, sets and maps of the connected node. See `fdn.Eventual`."""
         from fdn.coordination.eventual import Eventual
 
         return self._in_our_way(Eventual(self._ask_node))

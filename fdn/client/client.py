@@ -42,29 +42,32 @@ _open: "weakref.WeakSet[Client]" = weakref.WeakSet()
 
 
 class Client(AgreeingDriver["ClientClaim"]):
-    """A client of a cluster, on asyncio: it joins nothing and binds nothing.
+    """An asyncio client of a cluster. It is not a member, and binds no port.
 
     ```python
     async with fdn.Client("tcp://127.0.0.1:7400") as client:
         assert await client.call("math.add", [2, 3]) == 5
     ```
 
-    It talks to one node. When that is lost, it goes on at another: a seed, or a member that the node told of. Calls
-    that were under way then fail with `Unreachable`, unless `retry=` was given; new ones wait for the next node, within
-    their timeout. Subscriptions and services are made again, and the next event tells with `missed` of -1 that some may
-    be missing. It is for tasks of one event loop.
+    The client connects to one node. After losing that node, it reconnects to a seed or another member. Calls in flight
+    then fail with `Unreachable`, unless they have `retry=`. New calls wait for the connection within their timeout. The
+    client restores its subscriptions and services. The next event has `missed == -1`, because events may be missing.
+
+    Use a client on one event loop only.
 
     Args:
-        *seeds: Coordination endpoints of nodes, `tcp://HOST:PORT` (their base ports), tried in this order.
+        *seeds: Base addresses of nodes, `tcp://HOST:PORT`, tried in order.
         cluster: The cluster's name.
-        timeout: Seconds for the handshake, and for verbs that are given no timeout.
-        reconnect: Whether to go on when the node is lost. Without, everything fails at once; the next verb dials the
-            seeds again.
-        key_file: Our secret key (`fdn keys issue`), for a cluster that has keys; who may be talked to is read from
-            `authorized` beside it.
+        timeout: The time limit of the handshake, and the default time limit of every method.
+        reconnect: Reconnect after losing the node. If false, pending work fails at once, and the next call dials the
+            seeds.
+        key_file: The client's secret key from `fdn keys issue`. The file `authorized` beside it lists the trusted
+            nodes.
 
     Attributes:
         id: This client's id.
+        cluster: The cluster's name.
+        key_file: The path of the secret key, or empty.
     """
 
     def __init__(
@@ -102,17 +105,17 @@ class Client(AgreeingDriver["ClientClaim"]):
         await self.close()
 
     async def connect(self) -> None:
-        """Say HELLO to the first seed that answers. Idempotent; every other verb does it too.
+        """Connect to the first seed that answers. Every other method also connects on demand.
 
         Raises:
-            Unreachable: None answers. Names them, and why.
-            ConfigError: They belong to another cluster, or an address is none.
-            VersionMismatch: There is no common version of the protocol.
+            Unreachable: No seed answered. The error gives the reason for each seed.
+            ConfigError: A seed belongs to another cluster, or an address is invalid.
+            VersionMismatch: The two sides share no protocol version.
         """
         await self._do(self._verbs.connect())
 
     async def close(self) -> None:
-        """Send what is to be sent, say goodbye and close. Idempotent; a verb after it dials anew."""
+        """Send the queued messages, and disconnect. Repeated calls are harmless. A later request reconnects."""
         if self._loop is None or self._pid != os.getpid():
             return
         try:
@@ -160,28 +163,28 @@ class Client(AgreeingDriver["ClientClaim"]):
         match: str | None = None,
         returns: Any = None,
     ) -> Any:
-        """Call `service.method` somewhere in the cluster, or `fdn.*` of the node itself on the coordination channel.
+        """Call a service anywhere in the cluster, and return the result.
 
         Args:
-            target: As in `Node.call`.
-            payload: Anything MessagePack holds, a dataclass or a Struct.
-            items: The request stream, for a handler that takes one; not together with `retry`.
-            timeout: Seconds for everything.
-            headers: Baggage, for the handler and everything that it calls.
-            retry: Further tries after errors that may pass, a lost node among them; the call may then run twice.
-            channel: `data` for services, `coordination` for the node itself, which answers there even while its user's
-                code is stuck.
-            key: As in `Node.cast`: from the node on; up to it everything is in order.
-            priority: As in `Node.cast`; likewise.
-
-        Returns:
-            The result, in plain values.
+            target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
+            payload: The handler's argument: plain values, a dataclass or a `msgspec.Struct`.
+            items: A request stream for the handler. A call with `items` is never retried.
+            timeout: The time limit for all attempts together. None uses the client's timeout.
+            headers: Baggage for the handler and for every message that the handler sends.
+            retry: Retries after transient errors, including a lost node. The handler may then run more than once.
+            channel: `data` for services. `coordination` sends an `fdn.*` request to the connected node, which answers
+                even while its user code is stuck.
+            key: A partition key. Messages with one key reach one instance in order, while the set of instances is
+                stable.
+            priority: -4 to 4. Higher priorities leave the connected node first. The client itself sends in order.
+            match: Selects instances, such as `gpu & version>=1.2 & zone=eu`. `fdn.Registry.find` describes the syntax.
+            returns: The type of the result. None returns plain values.
 
         Raises:
-            Error: What the handler or the cluster answered.
-            DeadlineExceeded: No answer in time; the work is cancelled over there.
-            Unreachable: The node was lost meanwhile, and no other found in time. Its fact `maybe_carried_out` tells
-                whether the call had been sent.
+            Error: The handler or the cluster reported an error.
+            DeadlineExceeded: No reply came in time. The handler is cancelled.
+            Unreachable: The connection was lost. `facts["maybe_carried_out"]` is true if the call had been sent.
+            VersionMismatch: The connected node is too old for `match`.
         """
         convert = None if returns is None else converter(returns)
         wishes = meta_of(key, priority, match)
@@ -226,16 +229,19 @@ class Client(AgreeingDriver["ClientClaim"]):
         match: str | None = None,
         returns: Any = None,
     ) -> "ClientStream":
-        """Call a handler that answers with a stream: `async for item in client.stream(...)`.
+        """Call a streaming handler, and iterate over its items: `async for item in client.stream(...)`.
 
         Args:
-            target: As in `call`.
-            payload: As in `call`.
-            items: The request stream, for a handler that takes one.
-            timeout: The longest silence before an item, in seconds.
-            headers: As in `call`.
-            key: As in `call`.
-            priority: As in `call`.
+            target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
+            payload: The handler's argument: plain values, a dataclass or a `msgspec.Struct`.
+            items: A request stream, which a task sends while the reply is read.
+            timeout: The longest wait for each item. None uses the client's timeout.
+            headers: Baggage for the handler and for every message that the handler sends.
+            key: A partition key. Messages with one key reach one instance in order, while the set of instances is
+                stable.
+            priority: -4 to 4. Higher priorities leave the connected node first. The client itself sends in order.
+            match: Selects instances, such as `gpu & version>=1.2 & zone=eu`. `fdn.Registry.find` describes the syntax.
+            returns: The type of each item. None yields plain values.
         """
         opening = self._verbs.open(
             target,
@@ -259,7 +265,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         priority: int = 0,
         match: str | None = None,
     ) -> None:
-        """Send without waiting for an answer; at most once, in order."""
+        """Send a one-way message, at most once and in order. `call` describes the arguments."""
         await self._do(self._verbs.cast(target, payload, headers, meta_of(key, priority, match)))
 
     async def publish(
@@ -272,16 +278,16 @@ class Client(AgreeingDriver["ClientClaim"]):
         priority: int = 0,
         delivery: str | None = None,
     ) -> None:
-        """Publish to everybody in the cluster who wants the subject; at most once, in order. See `flush`.
+        """Publish an event to all subscribers of `subject`, in order. The default delivery is at most once.
 
-        With `delivery="at_least_once"` or `"effectively_once"` it returns when a node has taken the event over: from
-        then on that node sees to it, as long as it lives. When the connection is lost before, it is sent to the next
-        node; with `effectively_once` it is handed over once even so. See docs/explanation/delivery.md.
+        With `delivery="at_least_once"` or `"effectively_once"`, the call waits until a node has accepted the event.
+        That node resends the event while it lives. After a lost connection, the client sends an unaccepted event to the
+        next node. `effectively_once` removes the duplicate. See docs/explanation/delivery.md.
 
         Raises:
-            BadRequest: The subject is none, or the payload cannot be sent.
-            DeadlineExceeded: The node took nothing in time; with `delivery`: none has said in time that it has it.
-            Overloaded: With `delivery`: the node keeps too much already.
+            BadRequest: An argument is invalid, or the payload cannot be encoded.
+            DeadlineExceeded: No node accepted the event in time.
+            Overloaded: With `delivery`, the node's resend buffer is full.
         """
         wishes = meta_of(key, priority)
         if delivery is not None:
@@ -290,11 +296,11 @@ class Client(AgreeingDriver["ClientClaim"]):
         await self._do(self._verbs.publish(subject, payload, headers, wishes))
 
     async def flush(self, timeout: Duration | None = None) -> None:
-        """Return when the node has received all that was published here.
+        """Wait until the node has received every event that this client has published.
 
         Raises:
-            Unreachable: The node was lost since the last flush, and maybe some of the events with it.
-            Denied: This client may not publish, or cast, something that it has sent since.
+            Unreachable: The connection was lost since the last flush, so events may be missing.
+            Denied: The node has refused an event or cast since the last flush.
         """
         await self._do(self._verbs.flush(timeout))
 
@@ -308,21 +314,23 @@ class Client(AgreeingDriver["ClientClaim"]):
         retries: int = 0,
         timeout: Duration | None = None,
     ) -> "ClientSubscription":
-        """Get the events of a subject, or of all that match a pattern: `async for event in subscription`.
+        """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`.
 
-        What this client is too slow to read is dropped, the oldest first, and counted in the next event's `missed`.
+        A slow reader loses the oldest events. The next event's `missed` counts them.
 
         Args:
-            pattern: `*` stands for one token, `>` at the end for the rest.
-            handler: Called with each event, one after the other, instead of iterating; a `def` or an `async def`. What
-                it raises is logged.
-            queue: A queue group: one member of it in the whole cluster gets each event.
-            retries: How often a handler that raises runs again, after pauses that double from 0.1 s to 5 s.
-            timeout: Seconds to wait until the members know of it; None takes the node's setting.
+            pattern: A subject. `*` matches one token, and a final `>` matches one or more tokens.
+            handler: A `def` or `async def` that receives each event in turn. Its exceptions are logged.
+            payload: The payload type for iteration. None yields plain values. Events of another type are logged and
+                dropped.
+            queue: A consumer group. Each event reaches one member of the group in the whole cluster.
+            retries: The number of reruns after the handler raises. The pauses double from 0.1 s to 5 s.
+            timeout: The time limit for the members' confirmations. None uses the node's `events.subscribe_timeout_s`; 0
+                does not wait.
 
         Raises:
-            ConfigError: The pattern or the group is not possible.
-            Overloaded: The node has too many subscriptions.
+            ConfigError: The pattern, the handler or an option is invalid.
+            Overloaded: The node has too many subscriptions, or their names exceed its record.
         """
         valid_retries(retries, handler)
         convert = None if payload is None else converter(payload)
@@ -338,19 +346,20 @@ class Client(AgreeingDriver["ClientClaim"]):
         capabilities: Collection[str] = (),
         concurrency: int = 64,
     ) -> "ClientService":
-        """Serve a name to the whole cluster; the node offers it in this client's stead.
+        """Serve one function to the whole cluster through the connected node.
 
         Args:
             name: `service.method`, or a plain name.
-            handler: A `def`, an `async def` or an async generator, which answers with a stream; its arguments as in
-                `fdn.client.handlers.Handler`.
-            version: The service's own.
-            capabilities: Labels.
-            concurrency: Calls under way at once; further ones wait.
+            handler: A `def`, an `async def` or an async generator. A single parameter receives the payload; several
+                parameters receive a dict or list. Annotate a parameter as `fdn.ClientContext` for the context, or as
+                `AsyncIterator` for a request stream.
+            version: The version of the service.
+            capabilities: Capabilities that callers can select with `match`.
+            concurrency: The maximum number of concurrent calls. Further calls wait.
 
         Raises:
-            ConfigError: It cannot be served.
-            Conflict: This client serves it already.
+            ConfigError: The handler or an option is invalid.
+            Conflict: This client already serves `name`.
         """
         from fdn.client.handlers import Handler
 

@@ -59,7 +59,7 @@ class Driver:
 
     @property
     def node(self) -> dict[str, Any]:
-        """The identity of the node that it talks to, or talked to last."""
+        """The identity of the current or last connected node, as a dict."""
         return self._core.connection.node
 
     @property
@@ -74,12 +74,12 @@ class Driver:
 
     @property
     def endpoint(self) -> str:
-        """Where that is; the first seed before it was connected."""
+        """The address of the current or last connected node; the first seed before any connection."""
         return self._core.connection.endpoint or self._seeds[0]
 
     @property
     def timeout(self) -> float:
-        """Seconds for verbs that are given no timeout."""
+        """The default time limit of every method, in seconds. It can be assigned."""
         return self._verbs.timeout_s
 
     @timeout.setter
@@ -88,7 +88,7 @@ class Driver:
 
     @property
     def connections(self) -> int:
-        """How often a node has let this client in: above 1, it has been lost in between."""
+        """The number of successful connections. A value above 1 means that the client has reconnected."""
         return self._core.connection.connected
 
 

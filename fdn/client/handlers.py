@@ -21,13 +21,13 @@ _VARIADIC = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
 
 class ClientContext(NamedTuple):
-    """What a client's handler learns of the call it serves, where it asks by annotation.
+    """The context of a call to a client's handler. Annotate a parameter with this class to receive it.
 
     Attributes:
         target: The name that was called.
-        caller: Node id (or client id) of the one that called.
-        headers: The caller's.
-        deadline_at: `time.monotonic` seconds by which the caller needs the answer, or 0.0.
+        caller: The id of the calling node or client.
+        headers: The sender's headers.
+        deadline_at: The caller's deadline in `time.monotonic` seconds, or 0.0.
     """
 
     target: str

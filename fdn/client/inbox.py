@@ -26,16 +26,16 @@ class _EventFields(NamedTuple):
 
 
 class ClientEvent(_EventFields):
-    """One event.
+    """An event that a client has received.
 
     Attributes:
-        subject: What it was published to.
-        payload: Plain values.
+        subject: The subject of the event.
+        payload: The payload, as plain values or as the subscription's `payload` type.
         origin: Node id of the publisher's node.
-        missed: Events of this subscription that were dropped just before this one, because they came faster than they
-            were read or could not be decoded. It is -1 after a reconnect, when their number is not known.
-        headers: What the publisher gave along.
-        redelivered: It was sent before, and somebody may have handled it.
+        missed: The number of events dropped just before this event, by overflow or decoding errors. It is -1 after a
+            reconnect.
+        headers: The sender's headers.
+        redelivered: Whether the message was delivered before. A handler may already have processed it.
         attempt: 1 for the first run; each retransmission, redelivery and retry adds 1.
     """
 

@@ -22,10 +22,10 @@ __all__ = ("ClientService", "ClientStream", "ClientSubscription", "end_task")
 
 
 class ClientService:
-    """What `Client.serve` gives: it serves until it is withdrawn.
+    """A service of a client. It serves until `withdraw`.
 
     Attributes:
-        name: What it serves.
+        name: The name that callers use.
     """
 
     def __init__(self, client: "Client", service: Service) -> None:
@@ -44,11 +44,11 @@ class ClientService:
 
     @property
     def running(self) -> int:
-        """Calls under way."""
+        """The number of running calls."""
         return self._service.running
 
     async def withdraw(self) -> None:
-        """Serve no more; what runs goes on. Idempotent."""
+        """Stop accepting calls, and let running calls finish. Repeated calls are harmless."""
         self._client._now(self._client._core.withdraw, self._service)
 
     async def aclose(self) -> None:
@@ -56,18 +56,22 @@ class ClientService:
         await self.withdraw()
 
     async def wait(self) -> None:
-        """Return when it is withdrawn.
+        """Wait until the service is withdrawn.
 
         Raises:
-            Error: The node has ended it, or is lost and the client does not reconnect.
+            Error: The node ended the service, or the client lost the node and has `reconnect=False`.
         """
         await self._client._do(self._client._verbs.ended(self._service))
 
 
 class ClientStream:
-    """A streamed reply. Iterate; left early with `async with` or `aclose()`, the generator over there is closed.
+    """A streamed reply to a client. Read it from one task.
 
-    It is opened when it is first read. Errors of the handler come after the items before them.
+    The first read sends the call. A handler's error follows its last item. Use `async with` or `aclose()` to stop the
+    remote generator early.
+
+    Attributes:
+        target: The called name.
     """
 
     def __init__(
@@ -127,7 +131,7 @@ class ClientStream:
         return self._stream is not None and self._stream.one
 
     async def aclose(self) -> None:
-        """Want no more items: what produces them is stopped. Idempotent."""
+        """Close the stream, and stop its handler. Repeated calls are harmless."""
         self._closed = True
         self._forget()
         if self._feed is not None:
@@ -155,11 +159,11 @@ class ClientStream:
 
 
 class ClientSubscription:
-    """What `Client.subscribe` gives. Iterating waits for the next event; it ends when it is closed.
+    """A client's subscription. Iteration waits for each event, and ends when a task calls `close`.
 
     Attributes:
-        pattern: Subject or pattern.
-        queue: The queue group, or empty.
+        pattern: The subject or pattern.
+        queue: The consumer group, or empty.
     """
 
     def __init__(
@@ -201,20 +205,20 @@ class ClientSubscription:
 
     @property
     def unaware(self) -> tuple[str, ...]:
-        """Names of the members that had not confirmed that they know of it when the node answered."""
+        """The names of the members that had not confirmed the subscription when `subscribe` returned."""
         return self._inbox.unaware
 
     async def next(self, timeout: Duration) -> ClientEvent | None:
-        """The next event, or None if none comes in so many seconds.
+        """Return the next event, or None after `timeout`.
 
         Raises:
-            Error: The node has ended the subscription, or is lost and the client does not reconnect.
+            Error: The node ended the subscription, or the client lost the node and has `reconnect=False`.
         """
         timeout = to_seconds("timeout", timeout, required=True)
         return await self._next(time.monotonic() + timeout)
 
     async def close(self) -> None:
-        """Want no more. Idempotent."""
+        """End the subscription. Repeated calls are harmless."""
         self._client._now(self._client._core.unsubscribe, self._inbox)
         if self._task is not None:
             await end_task(self._task)

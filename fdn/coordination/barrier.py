@@ -12,7 +12,7 @@ __all__ = ("Barrier",)
 
 
 class Barrier(Claimable):
-    """A place where so many meet, again and again.
+    """A reusable barrier that blocks until `parties` participants have arrived.
 
     ```python
     barrier = node.barrier("phase", 3, party="worker-1")
@@ -21,18 +21,9 @@ class Barrier(Claimable):
         ...
     ```
 
-    Each meeting has a number (`token`), larger than the one before, and nobody is in two: who comes again waits until
-    all have left the last one. Who dies while he waits is not counted any more, and the others go on waiting for a
-    third; who dies inside counts as having left. Both take up to `ttl` to be noticed.
-
-    Args:
-        desk: This node's.
-        name: Its name.
-        parties: How many meet. All must say the same.
-        party: Who comes. Who comes again under the same name, as after a crash, takes his old place: he is not counted
-            twice, and is inside if the others are. Empty: each comer counts.
-        ttl: See `Lock`.
-        timeout: Seconds to wait; None takes `calls.timeout_s`.
+    Each round has an increasing number, its `token`. A returning participant waits until the previous round is empty. A
+    participant that dies while waiting stops counting. A participant that dies inside counts as having left. Detecting
+    a death takes up to `ttl`.
     """
 
     def __init__(
@@ -48,11 +39,10 @@ class Barrier(Claimable):
         super().__init__(desk, Enter(Kind.BARRIER, name, parties, party=party), ttl=ttl, timeout=timeout)
 
     async def wait(self, *, timeout: Duration | None = None) -> int:
-        """Return when all are there, with the number of the meeting.
+        """Wait until all participants have arrived, and return the number of the round.
 
         Raises:
-            DeadlineExceeded: They were not in time. This one is not counted any more.
-            Error: As `acquire`.
+            DeadlineExceeded: Participants were missing after `timeout`. The caller stops counting as arrived.
         """
         hold = await self.acquire(timeout=timeout)
         with contextlib.suppress(Error):  # it is given back later; the others have gone on, so this one does
@@ -60,11 +50,10 @@ class Barrier(Claimable):
         return hold.token
 
     async def end(self, hold: Hold, error: BaseException | None = None) -> None:
-        """The same, and return when all have left; who failed does not wait.
+        """Leave the barrier. Without `error`, wait until all participants have left.
 
         Raises:
-            DeadlineExceeded: Others were still there when the time was over.
-            Error: As `acquire`.
+            DeadlineExceeded: Participants were still inside after the barrier's timeout.
         """
         await super().end(hold, error)
         if error is None:

@@ -20,16 +20,7 @@ _log = logging.getLogger(__name__)
 
 
 class Claimable:
-    """See the module. One object may be used by many tasks at a time, each of which waits for its own turn.
-
-    Args:
-        desk: This node's.
-        wanted: What is asked for each time.
-        ttl: Seconds that this node may be silent before it loses what it holds; None takes `consensus.session_ttl_s`.
-        delay: Seconds for which nobody else gets it after it was lost so.
-        timeout: Seconds that `async with` waits; None takes `calls.timeout_s`.
-        beside: Another one that no task may have at the same time.
-    """
+    """The base of locks, semaphores, elections, barriers and queues. Many tasks may share one object."""
 
     def __init__(
         self,
@@ -53,15 +44,15 @@ class Claimable:
         return f"<{self._wanted.kind} {self._wanted.name!r}>"
 
     async def acquire(self, *, timeout: Duration | None = None) -> Hold:
-        """Wait for one's turn, in the order of requests; `release` what is returned.
+        """Wait in first-come order, and return the hold. Use the result in `async with`, or release it.
 
         Args:
-            timeout: Seconds to wait; None takes what was said before.
+            timeout: The longest wait. None uses this object's timeout.
 
         Raises:
-            DeadlineExceeded: It was not to be had in time; says who holds it. Nothing is left behind.
-            NoQuorum: No majority can be reached.
-            Conflict: Others use it in another way.
+            DeadlineExceeded: The wait timed out. The error names the holders, and the request is withdrawn.
+            NoQuorum: No majority of the voters is reachable.
+            Conflict: Other users give this name different parameters.
         """
         wait = self._timeout if timeout is None else to_seconds("timeout", timeout)
         hold = await self._desk.enter(self._wanted, ttl=self._ttl, delay=self._delay, timeout=wait)
@@ -70,11 +61,7 @@ class Claimable:
         return hold
 
     async def try_acquire(self) -> Hold | None:
-        """Acquire without waiting; None if another holder has it. Use the result in `async with`, or release it.
-
-        Raises:
-            Error: As `acquire`.
-        """
+        """Acquire without waiting, or return None. Use the result in `async with`, or release it."""
         wanted = msgspec.structs.replace(self._wanted, waits=False)
         hold = await self._desk.enter(wanted, ttl=self._ttl, delay=self._delay)
         if hold is not None:
@@ -82,11 +69,7 @@ class Claimable:
         return hold
 
     async def look(self) -> LineShown | None:
-        """Who holds it, and who waits; None if nobody does.
-
-        Raises:
-            Error: As `acquire`.
-        """
+        """Return the holders and waiters, or None if the name is unused."""
         found = await self._desk.look(self._wanted.kind, self._wanted.name)
         return found[0] if found else None
 
@@ -106,14 +89,10 @@ class Claimable:
         await self.end(self._held.pop(asyncio.current_task()), error)
 
     async def end(self, hold: Hold, error: BaseException | None = None) -> None:
-        """What the end of an `async with` block does: give it back, and say so if it was lost meanwhile.
-
-        Args:
-            hold: What was acquired.
-            error: What the work under it has raised.
+        """Release `hold` as the end of an `async with` block does. Pass the block's exception as `error`.
 
         Raises:
-            Conflict: It was lost, and there was no error that would be hidden by that.
+            Conflict: The hold was lost, and `error` is None.
         """
         was_held = hold.state is not LeaseState.EXPIRED  # which is known without a majority, too
         try:

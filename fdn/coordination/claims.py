@@ -40,17 +40,17 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Hold:
-    """Something that was acquired, until it is released or lost. `async with hold:` releases it at the end.
+    """An acquired lock, permit, leadership, barrier place or queue item. `async with hold:` releases it.
 
-    It is a lease and a token, not mutual exclusion: a process that is stopped for longer than the lease, and goes on,
-    does not know yet that somebody else holds it. So let what it protects look at the token: `guard=` of `node.kv`
-    does, and a database can refuse tokens that are smaller than one it has seen.
+    A hold is a lease with a fencing token. A process that pauses beyond its lease can resume while another process
+    holds the lock. Protect writes with `kv.put(..., guard=hold)`, or make your database reject tokens below the highest
+    that it has seen.
 
     Attributes:
-        name: Of the lock, or whatever it is.
-        token: An index of the log; larger than that of every earlier holder whom this one excludes.
-        value: What came with it: of a queue the item.
-        attempt: Of a queue, how often the item was handed out, this time included.
+        name: The name of the lock, semaphore, election, barrier or queue.
+        token: The fencing token. It exceeds the token of every earlier holder that this holder excludes.
+        value: The queue item, or the value that the holder has published.
+        attempt: The number of deliveries of a queue item, including this delivery.
     """
 
     _on_exit: "Callable[[Hold, BaseException | None], Awaitable[None]]"  # set by the `Claimable` that acquired it
@@ -81,21 +81,22 @@ class Hold:
 
     @property
     def state(self) -> LeaseState:
-        """`safe`; `jeopardy` when the cluster has not answered for a while: finish, or stop; `expired`: it is lost."""
+        """`safe`, `jeopardy` (renewals get no answer: finish or stop) or `expired` (lost or released)."""
         return LeaseState.EXPIRED if self._is_over else self._lease.state
 
     @property
     def guard(self) -> Guard:
-        """For `guard=` of `node.kv`: what is written so is refused once this is lost.
+        """The fencing condition that `kv.put(..., guard=hold)` sends with a write.
 
-        Of a lock that is shared: once all who shared it have gone. Before that nobody else can have written.
+        The guard of a shared lock stays valid until the last of its readers has left.
         """
         return Guard(self._kind, self.name, self.token)
 
     async def states(self) -> AsyncIterator[LeaseState]:
-        """Each state when it comes, beginning with the present one; `expired` is the last.
+        """Yield the current state and each change, up to `expired`.
 
-        `expired` comes before anybody else can have it, unless an operator took it away, or this process was stopped.
+        `expired` precedes the next holder's acquisition, unless an operator forces the release or this process is
+        paused.
         """
         gone = asyncio.ensure_future(self._desk.wait_gone(self._kind, self.name, self._claim))
         told = None
@@ -112,33 +113,34 @@ class Hold:
             gone.cancel()
 
     async def wait_lost(self) -> None:
-        """Return when it is lost, or was released."""
+        """Wait until the hold is lost or released."""
         async for _ in self.states():
             pass
 
     async def release(self, *, done: bool = True) -> bool:
-        """Give it back. Idempotent: it says the same again.
+        """Release the hold. Repeated calls return the first result.
+
+        After an error, the hold ends at the latest when its lease expires.
 
         Args:
-            done: Of a queue: the item is dealt with. False: hand it out again.
+            done: Pass False to return an item to its queue.
 
         Returns:
-            Whether it was held up to now. False: it was lost before, and somebody else may have had it meanwhile.
+            False if the hold was already lost, so that another holder may have acted.
 
         Raises:
-            NoQuorum: No majority answers. It is given back as soon as one does, or when the lease ends.
-            DeadlineExceeded: There was no answer in time; the same.
-            Conflict: This node was not heard for so long that the answer is forgotten; the same.
+            NoQuorum: No majority of the voters is reachable.
+            DeadlineExceeded: No answer came in time.
+            Conflict: The session expired, so the outcome is unknown.
         """
         left = await self._desk.wait_answer(self._leave(done))
         return left is not None and left.token > 0
 
     async def proclaim(self, value: bytes | str) -> None:
-        """Change what others read of this holder.
+        """Change the value that this holder publishes.
 
         Raises:
-            Conflict: It is lost.
-            Error: As `release`.
+            Conflict: The hold is lost.
         """
         said = value.encode() if isinstance(value, str) else value
         if await self._desk.do(Tell(self._kind, self.name, self._claim, said)) is None:

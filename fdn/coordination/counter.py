@@ -11,13 +11,10 @@ __all__ = ("Counter", "Sequence")
 
 
 class Counter:
-    """A number in the key-value store, under `fdn.counter/NAME`: nothing added is lost, and nothing counts twice.
+    """A cluster-wide atomic counter, stored under the key `fdn.counter/NAME`.
 
-    Each `add` goes through consensus. For figures that are only looked at, a metric costs nothing.
-
-    Args:
-        kv: This node's.
-        name: Its name.
+    Each `add` passes through consensus, and applies once. Use a metric for values that you only monitor. Methods raise
+    the errors of `fdn.Kv`.
     """
 
     def __init__(self, kv: Kv, name: str) -> None:
@@ -28,32 +25,18 @@ class Counter:
         return f"<counter {self._key!r}>"
 
     async def add(self, amount: int = 1, *, timeout: Duration | None = None) -> int:
-        """Add to it, and return what it is then. It begins with 0.
-
-        Raises:
-            Error: As `Kv.put`.
-        """
+        """Add `amount`, and return the new value. A counter starts at 0."""
         result = await self._kv.txn(then=[Add(self._key, amount)], timeout=timeout)
         return int(result.rows[0][0].value)
 
     async def get(self, *, timeout: Duration | None = None) -> int:
-        """What it is.
-
-        Raises:
-            Error: As `Kv.get`.
-        """
+        """Return the current value."""
         row = await self._kv.get(self._key, timeout=timeout)
         return 0 if row is None else int(row.value)
 
 
 class Sequence:
-    """Numbers that nobody else gets: 1, 2, 3 and so on, with gaps where a node stopped before it used all of its own.
-
-    Args:
-        kv: This node's.
-        name: The same on all nodes; it shares its number with the `Counter` of this name.
-        block: How many this node takes at a time. 1 gives them out in order over all nodes, and asks each time.
-    """
+    """A generator of unique numbers from 1. A stopped process leaves the rest of its block as a gap."""
 
     def __init__(self, kv: Kv, name: str, block: int = 100) -> None:
         if block < 1:
@@ -67,11 +50,7 @@ class Sequence:
         return f"<sequence {self._counter._key!r} block={self._block}>"
 
     async def next(self) -> int:
-        """The next one of this node.
-
-        Raises:
-            Error: As `Kv.put`.
-        """
+        """Return the next number. Reserving a block can raise the errors of `fdn.Kv`."""
         if self._block == 1:
             return await self._counter.add()
         async with self._taking:

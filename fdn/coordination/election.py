@@ -15,12 +15,12 @@ __all__ = ("Election", "Leader")
 
 
 class Leader(msgspec.Struct, frozen=True):
-    """Who leads.
+    """The leader of an election.
 
     Attributes:
-        node: The name of the node.
-        value: What it proclaims.
-        token: Larger than that of every leader before.
+        node: The name of the leader's node, or a client's host and process id.
+        value: The value that the leader publishes.
+        token: The fencing token. It exceeds the token of every earlier holder that this holder excludes.
     """
 
     node: str
@@ -34,7 +34,7 @@ class Leader(msgspec.Struct, frozen=True):
 
 
 class Election(Claimable):
-    """One leader at a time, with a word for the others.
+    """A leader election in which the leader publishes a value.
 
     ```python
     async with node.election("scheduler", value="tcp://10.0.0.7:8000") as leadership:
@@ -44,16 +44,9 @@ class Election(Claimable):
         ...
     ```
 
-    Candidates wait for as long as it takes, and lead in the order in which they came. To resign is to leave the block;
-    `leadership.proclaim` changes the word. What holds of a `Lock` holds here: the old leader is told to step down
-    before the next one is elected, and if he was stopped just then only his token tells; so use `guard=leadership`.
-
-    Args:
-        desk: This node's.
-        name: Its name.
-        value: What others read of this candidate once he leads.
-        ttl: See `Lock`.
-        timeout: Seconds that `async with` waits; None: as long as it takes.
+    Candidates lead in request order. Leave the block to resign, and call `leadership.proclaim` to change the value.
+    Leadership has the guarantees of `fdn.Lock`. A paused leader can miss its replacement, so write with
+    `guard=leadership`.
     """
 
     def __init__(
@@ -70,15 +63,11 @@ class Election(Claimable):
         super().__init__(desk, Enter(Kind.ELECTION, name, value=said), ttl=ttl, timeout=wait)
 
     async def leader(self) -> Leader | None:
-        """Who leads now, as far as a majority knows; None if nobody does.
-
-        Raises:
-            Error: As `acquire`.
-        """
+        """Return the current leader from a linearizable read, or None."""
         return _leader_of(await self.look())
 
     async def observe(self) -> AsyncIterator[Leader | None]:
-        """Who leads, and then each change of that. A leader who led for a moment only may be left out."""
+        """Yield the current leader or None, and each change. A short leadership may be skipped."""
         told: Leader | object | None = self
         async for line in self._desk.watch(Kind.ELECTION, self._wanted.name):
             leader = _leader_of(line)

@@ -9,7 +9,7 @@ Ask = Callable[[str, dict[str, Any], float | None], Awaitable[Any]]
 
 
 class Eventual:
-    """Data that is on every member, changed and read on this one without asking anybody: `node.eventual`.
+    """CRDTs that every member replicates: `node.eventual`. Reads and writes are local.
 
     ```python
     await node.eventual.counter("visits").add()
@@ -17,16 +17,12 @@ class Eventual:
     await node.eventual.map("flags").put("banner", "on")
     ```
 
-    Guaranteed: it works on a node that is cut off, or alone. A change is on this node's disk when it returns, if the
-    node has a `data_dir`; without one it is lost if the node dies before it has told anybody. Whoever is connected
-    hears of it at once, everybody else after healing; when nothing changes any more, all hold the same.
+    A partitioned node can still read and write. With `data_dir`, a change is on the local disk when the call returns.
+    Without it, a crash loses unreplicated changes. Connected members receive a change at once, and other members after
+    the partition heals. All replicas converge.
 
-    Not guaranteed: that others know already, or that all see changes in one order. Nothing may depend on being the only
-    one: two nodes can both find a name free and take it. `node.kv`, locks and counters of the cluster are for that, and
-    refuse when they cannot promise it.
-
-    Args:
-        ask: Asks this node's control plane.
+    Members can see changes late and in different orders. Two nodes can both find a name free and take it. Use `node.kv`
+    or a lock for uniqueness.
     """
 
     def __init__(self, ask: Ask) -> None:
@@ -36,15 +32,15 @@ class Eventual:
         return "<CRDTs: counter, set, map>"
 
     def counter(self, name: str) -> "EventualCounter":
-        """A number that all add to."""
+        """Return a CRDT counter."""
         return EventualCounter(self._ask, "counter", name)
 
     def set(self, name: str) -> "EventualSet":
-        """Elements that all add and discard."""
+        """Return an add-wins CRDT set."""
         return EventualSet(self._ask, "set", name)
 
     def map(self, name: str) -> "EventualMap":
-        """Keys with values; the last writer wins."""
+        """Return a last-writer-wins CRDT map."""
         return EventualMap(self._ask, "map", name)
 
 
@@ -64,41 +60,42 @@ class _Object:
 
 
 class EventualCounter(_Object):
-    """See `Eventual`: nothing added is lost or counts twice, but `value` is what this node knows. It may go down again
-    when somebody has subtracted: a limit that must not be passed needs `node.counter` or a semaphore.
+    """A CRDT counter. Each change counts once, but the local value can be stale.
+
+    Use `node.counter` or a semaphore to enforce a limit.
     """
 
     async def add(self, amount: int = 1) -> None:
-        """Add to it; a negative amount subtracts.
+        """Add `amount`, which may be negative.
 
         Raises:
-            Overloaded: There is no room for another counter.
+            Overloaded: The CRDT store is full.
         """
         await self._change(amount=amount)
 
     async def value(self) -> int:
-        """The sum of all that this node has heard of."""
+        """Return the sum of the changes that this node has received."""
         value: int = await self._read()
         return value
 
 
 class EventualSet(_Object):
-    """See `Eventual`: of one who adds an element and one who discards it at the same time, the one who adds wins."""
+    """A CRDT set of strings. An add wins over a concurrent discard."""
 
     async def add(self, element: str) -> None:
-        """Add an element. Idempotent.
+        """Add `element` to the set.
 
         Raises:
-            Overloaded: There is no room for another one.
+            Overloaded: The CRDT store is full.
         """
         await self._change(key=element)
 
     async def discard(self, element: str) -> None:
-        """Remove an element as far as this node has heard of it. Idempotent."""
+        """Remove `element`, if present. Adds that this node has not yet received survive."""
         await self._change(key=element, gone=True)
 
     async def has(self, element: str) -> bool:
-        """Whether this node knows that it is there."""
+        """Return whether the local replica contains `element`."""
         return bool(await self._read(key=element))
 
     async def elements(self) -> set[str]:
@@ -107,15 +104,17 @@ class EventualSet(_Object):
 
 
 class EventualMap(_Object):
-    """See `Eventual`: of several who write a key, the last one wins, and what the others wrote is lost. Who is last is
-    decided by hybrid clocks: whoever has seen a value and writes is later; else the clocks of the machines say.
+    """A last-writer-wins CRDT map.
+
+    Hybrid logical clocks order the writes. A write wins over every value that its node has seen. Wall clocks decide
+    between concurrent writes, and the losing values are discarded.
     """
 
     async def put(self, key: str, value: bytes | str) -> None:
-        """Set a key.
+        """Set `key` to `value`.
 
         Raises:
-            Overloaded: There is no room for another one, or the value is too large.
+            Overloaded: The CRDT store is full, or the value is too large.
         """
         await self._change(key=key, value=value)
 

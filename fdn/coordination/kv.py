@@ -45,9 +45,9 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Compacted(Error):
-    """Changes of so long ago are not kept any more: read what there is, and watch from its revision on.
+    """A watch asked for changes that the store has discarded. Read the keys again, and watch from that revision.
 
-    `facts["oldest"]` is the first revision from which on all changes are known.
+    `facts["oldest"]` is the oldest revision that a watch can start from.
     """
 
 
@@ -59,12 +59,13 @@ class Guarding(Protocol):
 
 
 class Kv:
-    """See the module. It belongs to the loop of its node.
+    """The cluster's key-value store: `node.kv`. Use it on the node's event loop.
 
-    Args:
-        bridge: To consensus.
-        check: Raises if the node cannot be used now, or here.
-        timeout_s: Of whoever does not say.
+    An acknowledged write survives the loss of any minority of voters. Keys are strings, and values are bytes. Every
+    change has a revision, which increases across all keys.
+
+    Methods raise `NoQuorum` without a reachable majority, and `DeadlineExceeded` after `timeout`. After a failed write,
+    `facts["maybe_carried_out"]` tells whether the write may still take effect.
     """
 
     def __init__(self, bridge: Bridge, check: Callable[[], None], timeout_s: float) -> None:
@@ -83,29 +84,20 @@ class Kv:
         max_age: Duration | None = None,
         timeout: Duration | None = None,
     ) -> KeyValue | None:
-        """A key's row, or None if there is none.
+        """Return the row of `key`, or None.
 
         Args:
-            key: Its name.
-            consistency: `linearizable` sees everything that was answered before; `lease` trusts that clocks drift by no
-                more than a bound, and saves a round trip where the leader has a lease; `local` is what this node holds,
-                or a copy that it keeps while there are such reads: see `age`.
-            max_age: Seconds that a `local` answer may be old, at most.
-            timeout: Seconds; None takes `calls.timeout_s`.
-
-        Raises:
-            NoQuorum: No majority can be reached; names who is missing.
-            DeadlineExceeded: There was no answer in time.
+            key: The key, up to 1 KiB.
+            consistency: `linearizable` sees every acknowledged write. `lease` saves a round trip, and assumes bounded
+                clock drift. `local` reads this node's copy, which may be stale.
+            max_age: The maximum staleness of a `local` read.
+            timeout: The time limit. None uses `calls.timeout_s`.
         """
         rows = await self._read(Get(key), consistency, max_age, timeout)
         return rows[0] if rows else None
 
     async def age(self, *, timeout: Duration | None = None) -> float:
-        """How old, at most, that is which `consistency="local"` answers here, in seconds; infinity if nobody knows.
-
-        Raises:
-            As `get`.
-        """
+        """Return the maximum staleness of `local` reads on this node, in seconds; infinity if unknown."""
         self._check()
         answer = await self._bridge.ask(Ask.LOCAL_READ, _encode(Get("")), self._timeout(timeout))
         return answer.age_s
@@ -120,20 +112,18 @@ class Kv:
         max_age: Duration | None = None,
         timeout: Duration | None = None,
     ) -> tuple[KeyValue, ...]:
-        """The rows of all keys that begin with `prefix`, by the order of their code points.
+        """Return the rows whose keys begin with `prefix`, in code point order.
 
-        It reads pages of up to 1000 rows. Each page is one consistent read; writes may happen between pages.
+        The store is read in pages of up to 1000 rows. Each page is consistent; writes may happen between pages.
 
         Args:
-            prefix: Empty for all.
-            start: The first key of interest: the last one of the former page, and a zero character.
-            limit: Rows at most; 0 for all.
-            consistency: As for `get`.
-            max_age: As for `get`.
-            timeout: Time limit for each page.
-
-        Raises:
-            Error: As `get`.
+            prefix: The key prefix. An empty prefix selects all keys.
+            start: The first key. To continue a listing, pass its last key plus a NUL character.
+            limit: The maximum number of rows; 0 means no limit.
+            consistency: `linearizable` sees every acknowledged write. `lease` saves a round trip, and assumes bounded
+                clock drift. `local` reads this node's copy, which may be stale.
+            max_age: The maximum staleness of a `local` read.
+            timeout: The time limit for each page.
         """
         pager = Pager(start, limit)
         rows: list[KeyValue] = []
@@ -156,21 +146,18 @@ class Kv:
         guard: "Guarding | None" = None,
         timeout: Duration | None = None,
     ) -> int:
-        """Set a key; returns the revision of the change. When it returns, a majority has it on its disks.
+        """Set `key`, and return the revision of the change once a majority has stored it.
 
         Args:
-            key: Its name, up to 1 KiB.
-            value: Up to 1 MiB; a string is kept in UTF-8.
-            ephemeral: It goes when this node stops, or was not heard for `consensus.session_ttl_s`.
-            guard: A lock, or something else that is held: nothing is written if it is not held any more when the write
-                is carried out, however long that was under way.
-            timeout: As for `get`.
+            key: The key, up to 1 KiB.
+            value: The value, up to 1 MiB. A string is stored as UTF-8.
+            ephemeral: Delete the key when this node stops, or is silent for `consensus.session_ttl_s`.
+            guard: A held lock or other hold, for fencing. The store refuses the write if the hold has ended by then.
+            timeout: The time limit. None uses `calls.timeout_s`.
 
         Raises:
             Conflict: `guard` was lost.
-            NoQuorum: No majority can be reached. `facts["maybe_carried_out"]` tells whether it may yet be done.
-            DeadlineExceeded: There was no answer in time; the same.
-            BadRequest: Key or value are too large.
+            BadRequest: The key or value is too large.
         """
         result = await self._do(Txn(then=(Put(key, _bytes(value), ephemeral),), guards=_guards(guard)), timeout)
         return result.revision
@@ -178,10 +165,13 @@ class Kv:
     async def delete(
         self, key: str, *, prefix: bool = False, guard: "Guarding | None" = None, timeout: Duration | None = None
     ) -> int:
-        """Remove a key, or all that begin with it; returns how many there were.
+        """Delete `key`, or with `prefix` all keys that begin with it. Return the number of deleted keys.
+
+        `client.kv.delete` returns the revision instead. On both, `txn(then=[fdn.Delete(key)])` returns `count` and
+        `revision`.
 
         Raises:
-            As `put`.
+            Conflict: `guard` was lost.
         """
         try:
             result = await self._do(Txn(then=(Delete(key, prefix),), guards=_guards(guard)), timeout)
@@ -201,20 +191,20 @@ class Kv:
         guard: "Guarding | None" = None,
         timeout: Duration | None = None,
     ) -> int:
-        """Compare and set: change a key only if it is what it was; returns the new revision.
+        """Compare and set: write `key` only if it is unchanged. Return the new revision.
 
         Args:
-            key: Its name.
-            value: The new one.
-            revision: `modified` of the row that was read; 0: only if there is no such key.
-            expected: Or the value that it must have.
-            guard: As for `put`.
-            timeout: As for `get`.
+            key: The key, up to 1 KiB.
+            value: The value, up to 1 MiB. A string is stored as UTF-8.
+            revision: The row's expected `modified` revision. Pass 0 to require a missing key.
+            expected: The expected value, instead of `revision`.
+            guard: A held lock or other hold, for fencing. The store refuses the write if the hold has ended by then.
+            timeout: The time limit. None uses `calls.timeout_s`.
 
         Raises:
-            Conflict: It is something else by now; `facts["row"]` is what it is, or None.
-            BadRequest: Neither or both of `revision` and `expected` are given.
-            Error: As `put`.
+            Conflict: The comparison failed, or `guard` was lost. After a failed comparison, `facts["row"]` is the
+                current row or None.
+            BadRequest: The call has both or neither of `revision` and `expected`.
         """
         if (revision is None) == (expected is None):
             raise BadRequest(f"cas({key!r}) needs either revision= or expected=")
@@ -238,29 +228,35 @@ class Kv:
         guard: "Guarding | None" = None,
         timeout: Duration | None = None,
     ) -> TxnResult:
-        """If all conditions hold, do these in their order, else those; nothing else happens in between.
+        """Run an atomic transaction. Conditions and operations may also be dicts, as `fdn kv txn` takes them.
 
-        The parts are those of `fdn.consensus.machine`: `Compare`, `Put`, `Delete`, `Get`, `Add`. `guard` is as for
-        `put`.
+        Args:
+            when: `fdn.Compare` conditions.
+            then: The operations to run in order if all conditions hold: `fdn.Put`, `fdn.Delete`, `fdn.Get`, `fdn.Add`.
+            otherwise: The operations to run if a condition fails.
+            guard: A held lock or other hold, for fencing. The store refuses the write if the hold has ended by then.
+            timeout: The time limit. None uses `calls.timeout_s`.
 
         Raises:
-            As `put`.
+            Conflict: `guard` was lost.
+            BadRequest: The key or value is too large.
         """
         branches = tuple(map(operation_of, then)), tuple(map(operation_of, otherwise))
         return await self._do(Txn(tuple(map(condition_of, when)), *branches, _guards(guard)), timeout)
 
     async def watch(self, key: str = "", *, prefix: bool = True, since: int = 0) -> AsyncGenerator[KeyChange, None]:
-        """Follow the changes of a key, or of all that begin with it; all watchers see the same in the same order.
+        """Iterate over the changes of a key or prefix.
 
-        It goes on when nodes die. None is missed and none comes twice.
+        All watchers see the changes in one order, without gaps or duplicates. The watch survives node failures.
 
         Args:
-            key: Its name, or the beginning.
-            prefix: False for this key only.
-            since: The first revision of interest: that of what was read, plus one; 0: from now on.
+            key: The key or prefix.
+            prefix: Pass False to watch only `key` itself.
+            since: The first revision to report, usually the revision of a read plus 1. With 0, the watch starts at the
+                first read.
 
         Raises:
-            Compacted: Changes of so long ago are not kept.
+            Compacted: The store has discarded the changes at `since`.
         """
         while True:
             self._check()
@@ -283,11 +279,10 @@ class Kv:
     async def wait(
         self, key: str, wanted: Callable[[KeyValue | None], bool], *, timeout: Duration | None = None
     ) -> KeyValue | None:
-        """Return a key's row as soon as it is as wanted, at once if it is; None stands for no such key.
+        """Return the row of `key` as soon as `wanted(row)` is true. The row of a missing key is None.
 
         Raises:
-            DeadlineExceeded: It was not in time.
-            Error: As `get`.
+            DeadlineExceeded: The condition did not hold within `timeout`.
         """
         self._check()
         limit, answer = self._timeout(timeout), None

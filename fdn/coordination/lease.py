@@ -17,7 +17,13 @@ _CALM: Final = 0.6  # of the time; renewals go out at a third of it, so the seco
 
 
 class LeaseState(enum.StrEnum):
-    """What the owner of a session may take for granted."""
+    """The state of a lease, as its holder knows it.
+
+    Attributes:
+        SAFE: The cluster confirms the renewals.
+        JEOPARDY: Renewals get no answer, but the lease is still valid.
+        EXPIRED: The lease has ended for good. Another holder may exist.
+    """
 
     SAFE = "safe"
     JEOPARDY = "jeopardy"  # renewals are not answered; nobody else holds anything of it yet

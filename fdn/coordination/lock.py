@@ -11,27 +11,25 @@ __all__ = ("Lock", "RwLock")
 
 
 class Lock(Claimable):
-    """One holder at a time in the whole cluster, as far as a lease can tell.
+    """A cluster-wide lock with a lease and a fencing token.
 
     ```python
     async with node.lock("nightly-job", ttl=10) as lock:
         await node.kv.put("report/latest", report, guard=lock)
     ```
 
-    Guaranteed: turns come in the order of requests; a lock whose holder died is free after its `ttl` at the latest; a
-    holder who can look (`lock.state`) knows that he lost it before anybody else gets it; each holder's token is larger
-    than that of the one before.
+    Waiters acquire the lock in request order. A dead holder's lock is free after `ttl` at the latest. `lock.state`
+    turns `expired` before the next holder acquires the lock. Tokens increase from holder to holder.
 
-    Not guaranteed: that a holder who was stopped, or whose message was under way for long, does not write beside the
-    next one. No lock service can. Writes with `guard=lock` are refused then; give `lock.token` to whatever else the
-    lock protects, and have it refuse smaller ones than it has seen.
+    A paused holder or a delayed message can still write after the lease expires. Pass `guard=lock` to make the store
+    refuse such writes. Pass `lock.token` to other protected systems, and make them reject older tokens.
 
-    It does not let the same task in twice. Its holder is this node, so it is the node's silence that counts.
+    The lock is not reentrant. Its lease depends on the node's liveness, not on the task's.
     """
 
 
 class RwLock:
-    """A lock that many readers may share, or one writer has: see `Lock` for what holds of both.
+    """A read-write lock: many readers or one writer. Both sides have the guarantees of `fdn.Lock`.
 
     ```python
     lock = node.rwlock("catalogue")
@@ -41,15 +39,7 @@ class RwLock:
         ...
     ```
 
-    Readers who come after a waiting writer wait for him; with `prefer_writers` he also passes those who waited before.
-
-    Args:
-        desk: This node's.
-        name: The same as of `Lock`s of this name: it is one lock.
-        ttl: See `Lock`.
-        delay: See `Lock`.
-        timeout: See `Lock`.
-        prefer_writers: See above.
+    New readers queue behind a waiting writer. With `prefer_writers`, a writer also overtakes waiting readers.
     """
 
     def __init__(
@@ -70,9 +60,9 @@ class RwLock:
         return f"<rwlock {self._shared._wanted.name!r}>"
 
     def shared(self) -> Lock:
-        """For readers."""
+        """Return the read lock."""
         return self._shared
 
     def exclusive(self) -> Lock:
-        """For a writer. Whoever reads gives that back first."""
+        """Return the write lock. Release the read lock before acquiring it."""
         return self._exclusive

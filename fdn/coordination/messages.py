@@ -137,16 +137,19 @@ class LineFor(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LineShown(msgspec.Struct, frozen=True, array_like=True):
-    """A line for those who look at it.
+    """The holders and waiters of a lock, semaphore, election, barrier or queue.
 
     Attributes:
-        holders: The first ones, in the order in which they came; items of a queue without their values.
-        waiting: The first ones.
-        held: How many hold.
-        waits: How many wait.
-        items: Of a queue, how many nobody holds.
-        owners: The names of their sessions.
-        changed: The revision of the last change.
+        holders: The first holders, in arrival order. Queue items omit their values.
+        waiting: The first waiters.
+        held: The total number of holders.
+        waits: The total number of waiters.
+        items: The number of queue items that wait for a consumer.
+        owners: The owner's name for each claim's `session`.
+        changed: The revision of the last change; 0 on a client.
+        kind: The kind of primitive.
+        name: The name of the primitive.
+        size: The permits of a semaphore, or the parties of a barrier.
     """
 
     kind: Kind

@@ -18,7 +18,7 @@ _log = logging.getLogger(__name__)
 
 
 class Queue(Claimable):
-    """Items in order, each handed to one taker at a time until somebody is done with it.
+    """A durable, ordered job queue. Each item goes to one consumer at a time.
 
     ```python
     queue = node.queue("invoices")
@@ -27,16 +27,9 @@ class Queue(Claimable):
         await send(item.value)       # an exception puts it back to where it was
     ```
 
-    An item is on a majority's disks when `put` returns, and stays there until its taker is done. If he dies, it is
-    handed out again after `ttl`: so work may be done twice (`item.attempt` tells), and never not at all. Every item
-    goes through consensus: this is for jobs, not for streams of events.
-
-    Args:
-        desk: This node's.
-        name: Its name.
-        ttl: See `Lock`.
-        timeout: Seconds to wait for an item; None takes `calls.timeout_s`.
-        tries: How often an item is handed out before it moves to the queue `NAME.failed`; 0 means no limit.
+    A majority has stored an item when `put` returns. The item stays until a consumer finishes it. A dead consumer's
+    item is redelivered after `ttl`, so a job can run twice; check `item.attempt`. Every item passes through consensus,
+    so use events for high rates.
     """
 
     def __init__(
@@ -52,11 +45,10 @@ class Queue(Claimable):
         self._tries = valid_tries(tries)
 
     async def put(self, value: bytes | str, *, timeout: Duration | None = None) -> int:
-        """Add an item at the end; returns its number, which rises.
+        """Append an item, and return its increasing number.
 
         Raises:
-            BadRequest: It is too large, or there is no room left.
-            Error: As `acquire`.
+            BadRequest: The item is too large, or the queue is full.
         """
         if not isinstance(value, bytes | str):
             raise BadRequest(f"an item of type {type(value).__name__}", hint="expected bytes, or a string")
@@ -65,11 +57,7 @@ class Queue(Claimable):
         return number
 
     async def size(self) -> int:
-        """How many items nobody has taken.
-
-        Raises:
-            Error: As `acquire`.
-        """
+        """Return the number of items that wait for a consumer."""
         line = await self.look()
         return 0 if line is None else line.items
 

@@ -9,12 +9,12 @@ __all__ = ("QuorumRegisters", "QuorumRow")
 
 
 class QuorumRow(NamedTuple):
-    """What was read.
+    """The result of a quorum read.
 
     Attributes:
-        value: See there.
-        version: Of the write that made it; later ones are larger.
-        said: What each replica held that answered in time, by name: (0, 0) is nothing.
+        value: The register's value.
+        version: The version of the write. Later writes have larger versions.
+        said: The version on each replica that answered, by name; `(0, 0)` means no value.
     """
 
     value: bytes
@@ -26,7 +26,7 @@ class QuorumRow(NamedTuple):
 
 
 class QuorumRegisters:
-    """Values on N members, of which R must answer before a read and W must have a value before a write returns.
+    """Leaderless registers on N replicas, with a read quorum `r` and a write quorum `w`.
 
     ```python
     carts = node.quorum("carts", ["n1", "n2", "n3"])  # R = W = 2: a majority
@@ -34,27 +34,17 @@ class QuorumRegisters:
     row = await carts.read("4711")
     ```
 
-    There is no leader: it goes on while R and W of the replicas can be reached, without a pause when one dies.
+    A replica's failure causes no pause while the quorums stay reachable.
 
-    Guaranteed where `r + w > N`: reads and writes are linearizable. A read sees each write that was over before it
-    began, and no later read sees less. What was answered is on the disks of W replicas, as far as they have a
-    `data_dir`; one without forgets when it is restarted, and W - 1 others must not.
+    With `r + w > N`, reads and writes are linearizable. An acknowledged write is on `w` replicas. A replica without
+    `data_dir` loses its copy on restart.
 
-    Not guaranteed: anything that depends on what was there before. There is no compare-and-set, no lock and no counter
-    to be made of this: two who read and then write overwrite each other. `node.kv` can do that.
+    Registers have no compare-and-set, so concurrent read-modify-write cycles overwrite each other. Use `node.kv` for
+    locks and counters.
 
-    Where `r + w <= N` a read may miss the last writes; which replicas are behind is found out, and repaired. With
-    `sloppy` others stand in for replicas that cannot be reached and hand over what they keep for them afterwards: then
-    one can write on both sides of a partition, as long as so many members are left at all. A read may miss what was
-    written on the other side; afterwards the last write wins, by the clocks of the machines, and others are lost.
-
-    Args:
-        ask: Asks this node's control plane.
-        name: Of these registers; a key means another register under another name.
-        replicas: Names of members. All who use `name` must say the same; to move, copy to another name.
-        r: How many must answer before a read; 0 takes a majority.
-        w: How many must have a value before a write returns; the same.
-        sloppy: See above.
+    With `r + w <= N`, a read can miss recent writes, and stale replicas are repaired later. With `sloppy`, other
+    members stand in for unreachable replicas, with hinted handoff. Each side of a partition with enough members can
+    then write. Reads can miss the other side's writes, and the last write by wall clock wins.
     """
 
     def __init__(
@@ -74,16 +64,12 @@ class QuorumRegisters:
         return f"<quorum registers {self._fields['name']!r} on {self._fields['replicas']}>"
 
     async def read(self, key: str, *, timeout: Duration | None = None) -> QuorumRow | None:
-        """A register, or None if it was never written, or deleted.
-
-        Args:
-            key: Its key.
-            timeout: Seconds; None takes `calls.timeout_s`.
+        """Read a register from `r` replicas. Return None if it is unwritten or deleted.
 
         Raises:
-            NoQuorum: Too few replicas answered in time; `facts["missing"]` names the others.
-            Conflict: Others have named other replicas for these registers.
-            BadRequest: There can be no such quorum.
+            NoQuorum: Too few replicas answered within `timeout`. `facts["missing"]` names the silent replicas.
+            Conflict: Another user has given these registers different replicas.
+            BadRequest: The quorum sizes are impossible.
         """
         found = await self._ask("fdn.quorum.read", self._fields | {"key": key}, to_seconds("timeout", timeout))
         if found["value"] is None:
@@ -92,12 +78,12 @@ class QuorumRegisters:
         return QuorumRow(found["value"], (found["version"][0], found["version"][1]), said)
 
     async def write(self, key: str, value: bytes | str, *, timeout: Duration | None = None) -> tuple[int, int]:
-        """Write a register; returns the version.
+        """Write a register to `w` replicas, and return its version.
 
         Raises:
-            NoQuorum: As `read`. `facts["maybe_carried_out"]` tells whether others may see it yet.
-            Conflict: As `read`.
-            BadRequest: As `read`; or the value is too large.
+            NoQuorum: Too few replicas answered. `facts["maybe_carried_out"]` tells whether the write may still appear.
+            Conflict: Another user has given these registers different replicas.
+            BadRequest: The quorum sizes are impossible, or the value is too large.
         """
         high, low = await self._ask(
             "fdn.quorum.write", self._fields | {"key": key, "value": value}, to_seconds("timeout", timeout)
@@ -105,9 +91,5 @@ class QuorumRegisters:
         return high, low
 
     async def delete(self, key: str, *, timeout: Duration | None = None) -> None:
-        """Delete a register. Its replicas remember that, so it goes on taking a little room.
-
-        Raises:
-            As `write`.
-        """
+        """Delete a register. The replicas keep a small tombstone. Raises the errors of `write`."""
         await self._ask("fdn.quorum.write", self._fields | {"key": key, "value": None}, to_seconds("timeout", timeout))

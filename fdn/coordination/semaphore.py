@@ -9,24 +9,16 @@ __all__ = ("Semaphore",)
 
 
 class Semaphore(Claimable):
-    """Permits to be held for a while, as for connections to a service that takes only so many.
+    """A cluster-wide counting semaphore.
 
     ```python
     async with node.semaphore("payment-api", 10):
         ...
     ```
 
-    Turns come in the order of requests: who wants many permits gets them all or waits, and those behind him wait too.
-    Permits of a node that died come back after `ttl`. As with a `Lock`, a holder who was stopped for that long does not
-    know: then there are more than so many for a moment, and his token tells.
-
-    Args:
-        desk: This node's.
-        name: Its name.
-        permits: How many there are. All who use it must say the same, unless `resize` was called.
-        take: How many are wanted at a time.
-        ttl: See `Lock`.
-        timeout: See `Lock`.
+    Waiters get permits in request order. A request for several permits gets all at once, and blocks later requests
+    meanwhile. A dead node's permits return after `ttl`. A holder that pauses beyond `ttl` can briefly exceed the limit;
+    its fencing token reveals this.
     """
 
     def __init__(
@@ -42,12 +34,11 @@ class Semaphore(Claimable):
         super().__init__(desk, Enter(Kind.SEMAPHORE, name, permits, take), ttl=ttl, timeout=timeout)
 
     async def resize(self, permits: int) -> None:
-        """Say how many there are from now on, whatever those who use it say; 0 takes that back.
+        """Set the number of permits, overriding every user's `permits`. Pass 0 to remove the override.
 
-        Nobody loses what he holds: if there are fewer now, none is given out until enough came back.
+        Holders keep their permits. After a reduction, waiters block until enough permits return.
 
         Raises:
-            Conflict: Somebody waits for more than that.
-            Error: As `acquire`.
+            Conflict: A waiter needs more than `permits`.
         """
         await self._desk.do(Resize(self._wanted.name, permits))

@@ -34,7 +34,11 @@ class Policy(enum.StrEnum):
 
 
 class Gap(msgspec.Struct, frozen=True):
-    """In the place of `count` events that were dropped here because the reader was too slow."""
+    """A marker for events that a subscription dropped because its reader was too slow.
+
+    Attributes:
+        count: The number of dropped events.
+    """
 
     count: int
 

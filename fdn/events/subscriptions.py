@@ -41,16 +41,16 @@ _reader_var: "contextvars.ContextVar[asyncio.Task[Any] | None]" = contextvars.Co
 
 
 class Event(msgspec.Struct, Generic[T], frozen=True):
-    """One event.
+    """An event that a node has received.
 
     Attributes:
-        subject: What it was published to.
-        payload: As it was published: plain values, or the type that the subscription names.
+        subject: The subject of the event.
+        payload: The payload, as plain values or as the subscription's `payload` type.
         origin: Node id of the publisher's node.
-        trace_id: Of the work that published it, 32 hex digits, or empty.
-        headers: What that gave along: see `fdn.headers`.
-        redelivered: It was sent before, to this node or another, and somebody may have handled it (`at_least_once`).
-        clusters: Names of the other clusters that it has come through, the first of them first.
+        trace_id: The trace id as 32 hex digits, or empty.
+        headers: The sender's headers, including inherited baggage.
+        redelivered: Whether the message was delivered before. A handler may already have processed it.
+        clusters: The names of the other clusters that the event passed through, in order.
         attempt: 1 for the first run; each retransmission, redelivery and retry adds 1.
         parent_id: The span that published it, 16 hex digits, or empty.
         trace_flags: The W3C trace flags of the publisher.
@@ -94,7 +94,7 @@ def meta_to_forward(event: Event[Any]) -> dict[int, Any]:
 
 
 class Subscription(Generic[I_co]):
-    """What `await node.subscribe(...)` gives: iterate over it, and close it, or use it as an async context manager.
+    """A node's subscription. Iterate over it, and close it or use `async with`.
 
     ```python
     async with await node.subscribe("orders.*.created") as orders:
@@ -102,21 +102,21 @@ class Subscription(Generic[I_co]):
             ...
     ```
 
-    Events of one publishing task come in the order of publishing. With a policy that drops, and only then, a `Gap`
-    stands in the place of what was dropped. An event whose payload is not of the type is dropped, counted in `failed`
-    and logged.
-    When the node stops, what has arrived can still be read, and then the iteration ends.
+    Events from one publishing task arrive in order. With a dropping policy, a `Gap` marks dropped events. An event with
+    the wrong payload type is dropped, logged and counted in `failed`. After the node stops, iteration yields the queued
+    events and ends.
 
     An at-least-once event is handled when its task requests the next event, or calls `mark_handled`.
 
     Attributes:
-        pattern: Subject or pattern.
-        queue: The queue group, or empty.
-        policy: What happens when its queue is full.
-        unaware: Names of the members that are alive, and had not confirmed that they know of this subscription when
-            `subscribe` returned. They learn of it as soon as they can be reached.
+        pattern: The subject or pattern.
+        queue: The consumer group, or empty.
+        policy: The action when the queue is full.
+        unaware: The names of the living members that had not confirmed the subscription when `subscribe` returned. They
+            learn of it once reachable.
         failed: Events whose payload did not fit, or whose handler raised.
         expired: Events dropped because the publisher's deadline had passed before they were read.
+        deliver: The callback through which the node queues an event. Applications do not call it.
     """
 
     def __init__(
@@ -251,9 +251,9 @@ class Subscription(Generic[I_co]):
         return self._unhandled.pop(asyncio.current_task(), None) if self._unhandled else None
 
     async def close(self) -> None:
-        """End the subscription, and tell the cluster. Idempotent.
+        """End the subscription, and notify the cluster. Repeated calls are harmless.
 
-        In a queue group, unhandled at-least-once events go to another member. Other waiting events are dropped.
+        In a consumer group, unhandled at-least-once events go to another member. Other queued events are dropped.
         """
         if not self._closed:
             self.end()
@@ -267,9 +267,9 @@ class Subscription(Generic[I_co]):
         await self.close()
 
     async def drain(self) -> None:
-        """Want no more events, and lose none: return when the members know, and no further event comes.
+        """End the subscription without losing events. Return when the members have stopped sending.
 
-        What has come can still be read; then the iteration ends. With a handler it has been handled.
+        An iterator can still read the queued events. A handler has finished them when this call returns.
         """
         if not self._closed:
             await self._withdraw(self)
@@ -278,7 +278,7 @@ class Subscription(Generic[I_co]):
             self._detach(self)
 
     def end(self) -> None:
-        """The node stops: no further event, but those that have arrived may still be read."""
+        """Stop accepting events, and keep the queued events readable. The node calls this when it stops."""
         self._closed = True
         self.deliver = _ignore
         self._queue.release()
@@ -296,7 +296,7 @@ class Subscription(Generic[I_co]):
         return self._queue.full and self.policy is Policy.WAIT and not self._closed
 
     async def wait_room(self) -> None:
-        """Return when it is not `full`."""
+        """Wait until `full` is false."""
         while self.full:
             await self._wait(self._senders)
 

@@ -31,13 +31,13 @@ class Stage(msgspec.Struct, frozen=True):
 
 
 class DrainStage(msgspec.Struct, frozen=True):
-    """What became of one stage.
+    """The result of one stage of a drain.
 
     Attributes:
-        name: Of the stage: `members`, `timers`, `calls`, `clients`, `events`, `deliveries`, `sends`.
-        before: How much there was to finish when it began.
-        left: What is left unfinished of it; 0 when it was finished in time.
-        seconds: How long it took.
+        name: The stage's name, such as `calls` or `events`.
+        before: The number of unfinished items at the start of the stage.
+        left: The number of unfinished items at the end of the stage.
+        seconds: The duration of the stage.
     """
 
     name: str
@@ -47,7 +47,11 @@ class DrainStage(msgspec.Struct, frozen=True):
 
 
 class DrainReport(msgspec.Struct, frozen=True):
-    """The stages in their order. True when every one was finished in time."""
+    """The result of `node.drain()`. It is true if every stage finished in time.
+
+    Attributes:
+        stages: The stages in execution order.
+    """
 
     stages: tuple[DrainStage, ...]
 

@@ -28,10 +28,10 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def idempotent(function: F) -> F:
-    """Mark a handler that may run twice for one call, and does no more harm than once: a read, or "set it to 3".
+    """Mark a handler as idempotent: safe to run twice for one call.
 
-    Callers learn it with the service. Only then do they repeat a call that may have been carried out (a `Policy` with
-    `retries`), or make it at two instances at once (`hedge_after_s`).
+    A `Policy` hedges only idempotent calls (`hedge_after_s`). Its `retries` repeat a possibly executed call only if the
+    handler is idempotent.
 
     ```python
     @app.service("stock")

@@ -41,7 +41,7 @@ def homes_of(loop: AbstractEventLoop) -> list[BlobHome]:
 
 
 class Blob:
-    """A reference to a large object, which may be sent in any message; the bytes are fetched by whoever wants them.
+    """A reference to a large object. Send it in any message; the receiver fetches the bytes on demand.
 
     ```python
     blob = await node.blob("model.bin")  # held by this node until it is released, or stops
@@ -51,11 +51,11 @@ class Blob:
         await blob.save("/var/cache/model.bin", progress=lambda done, size: ...)
     ```
 
-    Equal content is an equal blob, whoever made it. A received one fetches by way of the node that runs on the current
-    event loop; if several do, by one that sees a holder.
+    Blobs with equal content are equal. A received blob fetches through a node on the current event loop that sees a
+    holder.
 
     Attributes:
-        reference: What travels.
+        reference: The part of the blob that messages carry.
     """
 
     __slots__ = ("_home", "_times", "reference")
@@ -67,7 +67,7 @@ class Blob:
 
     @property
     def id(self) -> str:
-        """BLAKE3-256 of the content, as 64 hex digits: what `b3sum` says."""
+        """The BLAKE3-256 digest of the content, as 64 hex digits. It equals the output of `b3sum`."""
         return self.reference.id.hex()
 
     @property
@@ -77,7 +77,7 @@ class Blob:
 
     @property
     def holders(self) -> tuple[str, ...]:
-        """Ids of the nodes that are known to hold it."""
+        """The ids of the nodes that are known to hold the content."""
         return self.reference.holders
 
     def __eq__(self, other: object) -> bool:
@@ -96,9 +96,9 @@ class Blob:
         self.release()
 
     def release(self) -> None:
-        """Hold it no longer on this object's account. Transfers of it that are under way go elsewhere, or fail.
+        """Release this object's hold on the content, if any. Repeated calls are harmless.
 
-        For a blob that was received and not held, nothing. Idempotent.
+        After the last release, running transfers switch to another holder or fail.
         """
         while self._times and self._home is not None:
             self._times -= 1
@@ -109,43 +109,40 @@ class Blob:
         self.release()
 
     def pieces(self) -> AsyncIterator[Buffer]:
-        """The content in order, piece by piece, each checked. Leaving the loop ends the transfer.
+        """Iterate over the verified pieces of the content, in order. Leaving the loop ends the transfer.
 
-        Raises (when it is read):
-            NotFound: Nobody holds it any more.
-            Unreachable: No holder could be reached for `blobs.patience_s`.
-            DeadlineExceeded: The scope's deadline passed.
-            Corrupt: What every holder sent was not the blob.
+        Raises:
+            NotFound: No node holds the blob.
+            Unreachable: No holder was reachable for `blobs.patience_s`.
+            DeadlineExceeded: The current `fdn.deadline` passed.
+            Corrupt: Every holder sent wrong content.
         """
         return self._node().pieces(self.reference)
 
     async def read(self, progress: Progress | None = None) -> memoryview:
-        """The content in memory, checked; read only.
+        """Fetch and verify the content, and return a read-only buffer. Also raises the errors of `pieces`.
 
         Args:
-            progress: Called on the event loop with the bytes that are there and the size, after each piece.
+            progress: Called on the event loop after each piece, with the bytes present and the total size.
 
         Raises:
-            BadRequest: It is larger than `blobs.read_bytes_max`.
-            As `pieces`.
+            BadRequest: The blob exceeds `blobs.read_bytes_max`.
         """
         return await self._node().read(self.reference, progress)
 
     async def save(self, path: str | os.PathLike[str], progress: Progress | None = None, hold: bool = False) -> None:
-        """Fetch it into a file. `path` is replaced in one step when everything has come and was checked.
+        """Fetch and verify the content, then replace `path` atomically. Also raises the errors of `pieces`.
 
-        What has come before a failure, a cancellation or a crash stays beside it as `NAME.<id>.part`, and is the
-        beginning of the next attempt.
+        An interrupted transfer leaves `NAME.<id>.part` beside `path`. The next attempt resumes from that file.
 
         Args:
-            path: The target; its folder must exist.
-            progress: As for `read`; what an earlier attempt left counts.
-            hold: Hold the file here from then on, as a further source, until `release`.
+            path: The target file. Its folder must exist.
+            progress: Called on the event loop after each piece, with the bytes present and the total size.
+            hold: Serve the saved file to other nodes until `release`.
 
         Raises:
-            Conflict: Another transfer saves it there.
-            OSError: It cannot be written.
-            As `pieces`.
+            Conflict: Another transfer is saving this blob to `path`.
+            OSError: The file cannot be written.
         """
         home = self._node()
         await home.save(self.reference, path, progress, hold)
@@ -154,7 +151,7 @@ class Blob:
             self._times += 1
 
     def held_by(self, *nodes: str) -> "Blob":
-        """The same blob, with further holders in its reference."""
+        """Return a copy of this blob that also lists `nodes` as holders."""
         holders = tuple(dict.fromkeys((*self.holders, *nodes)))[:HOLDERS_MAX]
         reference = Reference(
             self.reference.id, self.reference.size, self.reference.piece, self.reference.outline, holders

@@ -16,7 +16,18 @@ __all__ = ("Dispatch", "Incoming", "Interceptor", "Outgoing", "Send", "compose_d
 
 @dataclasses.dataclass(slots=True)
 class Outgoing:
-    """A call, cast or event about to be sent. An interceptor may change it."""
+    """A call, cast or event about to be sent. An interceptor may change it.
+
+    Attributes:
+        target: The called name or the subject.
+        is_call: Whether the sender waits for a reply.
+        payload: The payload before encoding.
+        timeout_s: The caller's timeout in seconds; None for the default.
+        is_event: Whether the message is an event.
+        is_stream: Whether the call streams its request or reply. `proceed` then returns the opened call; return that
+            unchanged.
+        options: The key, priority and other send options, or None.
+    """
 
     target: str
     payload: Any
@@ -29,7 +40,15 @@ class Outgoing:
 
 @dataclasses.dataclass(slots=True)
 class Incoming:
-    """A call, cast or event about to be handled. An interceptor may change its arguments."""
+    """A call, cast or event about to be handled. An interceptor may change its arguments.
+
+    Attributes:
+        target: The called name or the subject.
+        arguments: The decoded arguments of the handler.
+        is_call: Whether the sender waits for a reply.
+        context: The sender, deadline, trace and headers.
+        handler: The function that will run.
+    """
 
     target: str
     arguments: tuple[Any, ...]
@@ -44,18 +63,18 @@ Dispatch = Callable[[Incoming], Awaitable[Any]]
 
 
 class Interceptor:
-    """Override either or both; call `proceed` once to go on, or raise an `fdn.Error` to refuse.
+    """Middleware around sends and handlers. Override `on_send`, `on_dispatch` or both.
 
-    `proceed` takes the `Outgoing` or `Incoming` that the method received, changed or not. Await it and return its
-    result.
+    Await `proceed` once with the message, changed or not, and return its result. Raise an `fdn.Error` to refuse the
+    message.
     """
 
     async def on_send(self, outgoing: Outgoing, proceed: Send) -> Any:
-        """Around a call (returns its result), a cast (None) or an event (a number), on the sending node."""
+        """Wrap a send. Return a call's result, None for a cast, or an event's number of receivers."""
         return await proceed(outgoing)
 
     async def on_dispatch(self, incoming: Incoming, proceed: Dispatch) -> Any:
-        """Around a handler, on the serving node, in the handler's own task and context."""
+        """Wrap a handler on the serving node, in the handler's task and context."""
         return await proceed(incoming)
 
 

@@ -23,12 +23,12 @@ _CUT: Final = 1000  # further than any cluster
 
 
 class Beyond(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Where a service of another cluster is, which a gateway offers here.
+    """The route through a gateway to a service of another cluster.
 
     Attributes:
         clusters: Names of the clusters that a call goes to, the nearest first.
-        transit: Whether calls from further clusters may go there, too.
-        cut: The gateway does not reach it at the moment.
+        transit: Whether calls from third clusters may use this route.
+        cut: Whether the gateway's link is down.
     """
 
     clusters: tuple[str, ...]
@@ -37,29 +37,29 @@ class Beyond(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def distance(self) -> int:
-        """By which gateways are chosen: the least first."""
+        """The rank of this route. Callers prefer the lowest rank."""
         return len(self.clusters) + (_CUT if self.cut else 0)
 
 
 class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One service of one node. Versions before the registry know the first four fields.
+    """One service, as its node gossips it.
 
     Attributes:
         name: The service's dotted name.
-        methods: Its methods; empty for a plain function, which is called by the service's name alone.
-        version: The service's own version.
-        capabilities: What it can do, for callers to ask for.
-        labels: What else is said of it.
-        weight: How much work it should get beside the others, 1 to 1000.
+        methods: The method names; empty for a function or an external service.
+        version: The version of the service.
+        capabilities: Capabilities that callers can select with `match`.
+        labels: Labels that callers can select with `match`.
+        weight: The load balancing weight, from 1 to 1000.
         health: `passing`, `warning` or `critical`.
         load: 0 idle to 10 full.
-        endpoint: `host:port` where the service itself listens, for those who do not speak fdn.
-        ready: Whether it takes new work.
-        external: It cannot be called by fdn.
-        revision: The count of changes of the node's offers with which this one last changed.
-        note: Why the health is what it is, for people.
-        beyond: For a service of another cluster. It is called only where no member of this one offers the name.
-        idempotent: Those of its methods that may run twice; its own name for a plain function.
+        endpoint: The service's own `host:port` for consumers outside fdn, or empty.
+        ready: Whether the instance accepts work. It is false while the instance starts, drains or is held.
+        external: Whether the service runs outside fdn, and cannot be called through it.
+        revision: The node's change count at this offer's last change.
+        note: A human-readable reason for the health.
+        beyond: The route to a federated service, or None. Instances in the local cluster take precedence.
+        idempotent: The names of the idempotent handlers.
     """
 
     name: str

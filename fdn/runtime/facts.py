@@ -44,7 +44,7 @@ __all__ = (
 
 
 class Fact(msgspec.Struct, frozen=True):
-    """Something that has happened. `at` is loop time, seconds."""
+    """A change of state that a node reports through `node.facts()`. `at` is the loop time in seconds."""
 
     at: float
 

@@ -36,20 +36,16 @@ _PASSED_ON: Final = frozenset(
 
 
 class SendOptions:
-    """Options of one message, checked.
+    """The validated send options of one message. The constructor raises `BadRequest` for invalid values.
 
-    Args:
-        key: Messages of one key to one node arrive in the order of sending, however many lanes there are.
-        priority: -4 to 4; 0 is usual, and higher departs first.
-        latest: Supersedes the message of this name that still waits to leave for the same node. Its key, if it has no
-            other.
-        refuse: Raise `Overloaded` where it would have to wait for room.
-        match: What an instance must be like to be asked, such as `gpu & version>=1.2`.
-        clusters: Names of the clusters that it has come through, the first of them first.
+    Attributes:
+        key: The partition key. Messages with one key stay in order across lanes.
+        priority: -4 to 4. Higher priorities leave first.
+        latest: The conflation name, which is also the default key.
+        refuse: Raise `Overloaded` instead of waiting for a full queue.
+        match: The expression that selects instances.
+        clusters: The names of the clusters that the message passed through, in order.
         reply_ms: The deadline of a stream call if its handler returns a single reply; 0 for none.
-
-    Raises:
-        BadRequest: One of them is not possible.
     """
 
     __slots__ = ("clusters", "key", "latest", "match", "priority", "refuse", "reply_ms")
@@ -85,13 +81,13 @@ class SendOptions:
         self.reply_ms = reply_ms
 
     def without_match(self) -> "SendOptions":
-        """The same for an instance that was chosen already."""
+        """Return these options without `match`, for an instance that is already chosen."""
         if not self.match:
             return self
         return SendOptions(self.key, self.priority, self.latest, self.refuse, "", self.clusters, self.reply_ms)
 
     def add_to(self, meta: dict[int, Any] | None) -> dict[int, Any] | None:
-        """`meta` with what of this the receiver is told."""
+        """Return `meta` with the options that the receiver needs."""
         if self.key is None and not self.priority and not self.clusters and not self.reply_ms:
             return meta
         meta = {} if meta is None else meta

@@ -13,7 +13,14 @@ __all__ = ("EMPTY_VIEW", "Member", "NodeRecord", "NodeState", "Standing", "View"
 
 
 class NodeState(enum.StrEnum):
-    """What a node says of itself in its record."""
+    """The state that a node reports about itself.
+
+    Attributes:
+        SERVING: The node accepts work.
+        STALLED: The event loop has been blocked for `data.stall_warn_s`. Callers avoid the node.
+        WEDGED: The event loop has been blocked for `data.stall_max_s`. The node counts as unreachable.
+        DRAINING: The node is about to leave, and accepts no new work.
+    """
 
     SERVING = "serving"
     STALLED = "stalled"  # its user loop has not turned for `data.stall_warn_s`: callers avoid it
@@ -22,19 +29,19 @@ class NodeState(enum.StrEnum):
 
 
 class Standing(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a node says of its part in consensus.
+    """A node's role in consensus, as the node reports it.
 
     Attributes:
-        cluster_id: Minted when the cluster's consensus began; empty while the node knows of none.
+        cluster_id: The id created when consensus was bootstrapped; empty while unknown.
         role: `leader`, `voter`, `witness` or `learner`; empty if it holds no log.
-        term: In which it leads.
-        voters: Node ids of those who vote, said by the leader.
+        term: The Raft term in which the node leads.
+        voters: The node ids of the voters. Only the leader reports them.
         founds: The node may found consensus alone, because it joins no other node.
-        expect: It waits for so many nodes to begin it with.
-        storage: `disk`, or `memory`: then it forgets when it stops, and comes back as a new member.
-        aside: It was told not to hold the log.
-        witness: It would vote, and hold no data.
-        copies: It keeps a copy of the keys, and wants to hear what is committed.
+        expect: The number of nodes that bootstrapping waits for.
+        storage: `disk` or `memory`. A node with memory storage restarts as a new member.
+        aside: Whether the node is configured to hold no log.
+        witness: Whether the node votes without storing data.
+        copies: Whether the node follows commits to keep a local copy of the keys.
         problems: Faults that need an operator's attention, by kind. Each text states the cause and the remedy.
     """
 
@@ -72,25 +79,25 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Member(msgspec.Struct, frozen=True):
-    """One member as this node sees it.
+    """A cluster member, as one node sees it.
 
     Attributes:
-        node: Node id.
-        name: Name for people.
+        node: The unique node id.
+        name: The human-readable node name.
         status: `alive`, `suspect`, `dead` or `left`, by SWIM.
-        incarnation: (boot generation, counter).
+        incarnation: SWIM's incarnation: the boot generation and a counter.
         endpoints: Channel name to endpoint.
         tags: The member's own labels.
-        state: What the member says of itself; `serving` until its record has come.
-        lag_ms: See `NodeRecord`.
-        reachable: Alive, not wedged, and our coordination link to it is open; where links are few, our link to any
-            neighbour. Always true of this node itself.
-        reason: Why the status is what it is.
+        state: The state that the member reports; `serving` until its record arrives.
+        lag_ms: The lag of the member's event loop, in milliseconds.
+        reachable: Whether the member is alive, not wedged, and connected. In a partial mesh, a link to any neighbour
+            suffices. A node always reaches itself.
+        reason: The evidence for `status`.
         rtt_us: Smoothed probe round trip in microseconds, or None.
         me: Whether this is the node that answers.
-        neighbour: Whether this node holds links to it; in a full mesh, to all that live.
-        via: Node ids of the relays that messages to it go over, in order; empty: directly.
-        standing: Its part in consensus, if its record has come and tells.
+        neighbour: Whether this node has direct links to the member.
+        via: The node ids of the relays on the route, in order; empty for a direct route.
+        standing: The member's role in consensus; None while unknown.
         pid: Process id of the member on its host; None until its record has come, and for older versions.
     """
 

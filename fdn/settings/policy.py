@@ -121,7 +121,7 @@ class Policy:
 
     @property
     def guards(self) -> bool:
-        """Whether there is more to do for a call than to choose an instance."""
+        """Whether the policy needs more than load balancing for each call."""
         return bool(
             self.retries
             or self.try_timeout_s

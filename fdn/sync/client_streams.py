@@ -21,10 +21,10 @@ __all__ = ("ClientService", "ClientStream", "ClientSubscription")
 
 
 class ClientService:
-    """What `Client.serve` gives: it serves until it is withdrawn.
+    """A service of a client. It serves until `withdraw`.
 
     Attributes:
-        name: What it serves.
+        name: The name that callers use.
     """
 
     def __init__(self, client: "Client", service: Service) -> None:
@@ -43,11 +43,11 @@ class ClientService:
 
     @property
     def running(self) -> int:
-        """Calls under way."""
+        """The number of running calls."""
         return self._service.running
 
     def withdraw(self) -> None:
-        """Serve no more; what runs goes on. Idempotent."""
+        """Stop accepting calls, and let running calls finish. Repeated calls are harmless."""
         self._client._now(self._client._core.withdraw, self._service)
 
     def close(self) -> None:
@@ -55,18 +55,22 @@ class ClientService:
         self.withdraw()
 
     def wait(self) -> None:
-        """Return when it is withdrawn; Ctrl-C interrupts.
+        """Wait until the service is withdrawn.
 
         Raises:
-            Error: The node has ended it, or is lost and the client does not reconnect.
+            Error: The node ended the service, or the client lost the node and has `reconnect=False`.
         """
         self._client._do(self._client._verbs.ended(self._service))
 
 
 class ClientStream:
-    """A streamed reply. Iterate; leave it early with `with` or `close()`, and the generator over there is closed.
+    """A streamed reply to a client. Read it from one thread.
 
-    It is opened when it is first read. Errors of the handler come after the items before them. For one thread.
+    The first read sends the call. A handler's error follows its last item. Use `with` or `close()` to stop the remote
+    generator early.
+
+    Attributes:
+        target: The called name.
     """
 
     def __init__(
@@ -121,7 +125,7 @@ class ClientStream:
             self._client._abandon(self._stream)
 
     def close(self) -> None:
-        """Want no more items: what produces them is stopped. Idempotent."""
+        """Close the stream, and stop its handler. Repeated calls are harmless."""
         if not self._closed:
             self._closed = True
             if self._stream is not None:
@@ -142,11 +146,11 @@ class ClientStream:
 
 
 class ClientSubscription:
-    """What `Client.subscribe` gives. Iterating waits for the next event; it ends when it is closed, by any thread.
+    """A client's subscription. Iteration waits for each event, and ends when any thread calls `close`.
 
     Attributes:
-        pattern: Subject or pattern.
-        queue: The queue group, or empty.
+        pattern: The subject or pattern.
+        queue: The consumer group, or empty.
     """
 
     def __init__(
@@ -187,20 +191,20 @@ class ClientSubscription:
 
     @property
     def unaware(self) -> tuple[str, ...]:
-        """Names of the members that had not confirmed that they know of it when the node answered."""
+        """The names of the members that had not confirmed the subscription when `subscribe` returned."""
         return self._inbox.unaware
 
     def next(self, timeout: Duration) -> ClientEvent | None:
-        """The next event, or None if none comes in so many seconds.
+        """Return the next event, or None after `timeout`.
 
         Raises:
-            Error: The node has ended the subscription, or is lost and the client does not reconnect.
+            Error: The node ended the subscription, or the client lost the node and has `reconnect=False`.
         """
         timeout = to_seconds("timeout", timeout, required=True)
         return self._next(time.monotonic() + timeout)
 
     def close(self) -> None:
-        """Want no more. Idempotent."""
+        """End the subscription. Repeated calls are harmless."""
         self._client._now(self._client._core.unsubscribe, self._inbox)
 
     def mark_handled(self) -> None:

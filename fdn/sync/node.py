@@ -52,20 +52,19 @@ _running: "weakref.WeakSet[Node]" = weakref.WeakSet()
 
 
 class Node(BlockingAgreement):
-    """A member of a cluster, for any thread.
+    """The blocking, thread-safe form of `fdn.Node`.
 
     ```python
     with fdn.sync.Node(app, join=["tcp://127.0.0.1:7400"]) as node:
         assert node.call("math.add", {"a": 2, "b": 3}) == 5
     ```
 
-    It has the verbs of `fdn.Node` without the `await`s. Handlers run as that node runs them: `async def` on its loop,
-    where nothing may block; those that `serve` and `subscribe` are given here, on threads. Ctrl-C interrupts whatever
-    waits, and gives it up.
+    `def` handlers run on the node's loop, and must not block. Plain functions passed to `serve` and `subscribe` run on
+    threads. Ctrl-C cancels a waiting call.
 
     Args:
-        *apps: Services, subscriptions, timers and lifespans from the start.
-        **settings: As for `fdn.Node`.
+        *apps: Apps whose services, subscriptions, timers and lifespans the node runs.
+        **settings: The keyword arguments of `fdn.Node`.
     """
 
     def __init__(self, *apps: App, **settings: Any) -> None:
@@ -91,11 +90,7 @@ class Node(BlockingAgreement):
     # -- life
 
     def start(self) -> None:
-        """Start the thread, and the node on it.
-
-        Raises:
-            Error: As `fdn.Node.start`.
-        """
+        """Start the node on a new thread. Raises the errors of `fdn.Node.start`."""
         if self._thread is not None:
             raise Error("this node was started already; a node starts once", hint="make a new Node")
         started = threading.Event()
@@ -123,7 +118,7 @@ class Node(BlockingAgreement):
             self._end()
 
     def leave(self) -> None:
-        """The same as `stop`: a node that is stopped has left, and is not held dead."""
+        """Alias of `stop`. The members record a stopped node as `left`, not as `dead`."""
         self.stop()
 
     def close(self) -> None:
@@ -131,15 +126,15 @@ class Node(BlockingAgreement):
         self.stop()
 
     def wait_stopped(self) -> None:
-        """Return when the node has stopped, for whatever reason (`fdn leave` among them); Ctrl-C interrupts."""
+        """Wait until the node has stopped for any reason, including `fdn leave`."""
         self._do(self._node.wait_stopped)
 
     def drain(self) -> DrainReport:
-        """Stop taking new work, and finish what has begun. See `fdn.Node.drain`."""
+        """Stop accepting work, and finish the running work. See `fdn.Node.drain`."""
         return self._do(self._node.drain)
 
     def join(self, *seeds: str) -> None:
-        """Find further members through any of `seeds` (base addresses)."""
+        """Join the cluster of `seeds`, which are base addresses."""
         self._do(lambda: self._node.join(*seeds))
 
     # -- messaging
@@ -192,7 +187,7 @@ class Node(BlockingAgreement):
         match: str | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> None:
-        """Send without waiting for an answer; at most once, unless `delivery` says more. See `fdn.Node.cast`."""
+        """Send a one-way message to one instance of a service. See `fdn.Node.cast`."""
 
         async def cast() -> None:
             await self._node.cast(
@@ -224,7 +219,7 @@ class Node(BlockingAgreement):
         when_full: WhenFull | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> int:
-        """Send to every node that wants the subject: to how many. See `fdn.Node.publish`."""
+        """Publish an event, and return the number of receiving nodes. See `fdn.Node.publish`."""
 
         async def publish() -> int:
             return await self._node.publish(
@@ -243,29 +238,29 @@ class Node(BlockingAgreement):
         return self._do(publish)
 
     def blob(self, source: BlobSource) -> Blob:
-        """Make a large object, and hold it for others to fetch. See `fdn.Node.blob`; `blob.release` ends it."""
+        """Create a blob that other nodes can fetch until `blob.release()`. See `fdn.Node.blob`."""
         return self._do(lambda: self._node.blob(source))
 
     def read_blob(self, blob: Blob, progress: Progress | None = None) -> memoryview:
-        """Its content in memory. See `fdn.Blob.read`; `progress` is called on the node's thread."""
+        """Fetch a blob into memory. `progress` runs on the node's thread. See `fdn.Blob.read`."""
         return self._do(lambda: blob.read(progress))
 
     def save_blob(
         self, blob: Blob, path: str | os.PathLike[str], progress: Progress | None = None, hold: bool = False
     ) -> None:
-        """Fetch it into a file. See `fdn.Blob.save`; `progress` is called on the node's thread."""
+        """Fetch a blob into a file. `progress` runs on the node's thread. See `fdn.Blob.save`."""
         self._do(lambda: blob.save(path, progress, hold))
 
     def shared_buffer(self, size: int) -> memoryview:
-        """Memory that nodes of this host get as a handle. See `fdn.Node.shared_buffer`."""
+        """Allocate shared memory for zero-copy sends on this host. See `fdn.Node.shared_buffer`."""
         return self._node.shared_buffer(size)
 
     def shared_array(self, shape: "int | tuple[int, ...]", dtype: Any = "float64") -> "numpy.ndarray[Any, Any]":
-        """An array in such memory. See `fdn.Node.shared_array`."""
+        """Allocate a numpy array in shared memory. See `fdn.Node.shared_array`."""
         return self._node.shared_array(shape, dtype)
 
     def flush(self, timeout: Duration | None = None) -> int:
-        """Return when all that was sent with `delivery=` is acknowledged or given up. See `fdn.Node.flush`."""
+        """Wait until every message sent with `delivery=` is acknowledged or abandoned. See `fdn.Node.flush`."""
         return self._do(lambda: self._node.flush(timeout))
 
     def stream(
@@ -316,18 +311,20 @@ class Node(BlockingAgreement):
         retries: int = 0,
         timeout: Duration | None = None,
     ) -> "NodeSubscription[T]":
-        """Get the events of a subject, or of all that match a pattern: `for event in subscription`.
+        """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`.
 
         Args:
-            pattern: As for `fdn.Node.subscribe`, as are the others.
-            handler: Called with each event (or `Gap`), one after the other, on a thread of its own, instead of
-                iterating. What it raises is logged.
-            payload: The type of the payload; None gives plain values.
-            queue: A queue group.
-            policy: What happens when `queue_max` events wait.
-            queue_max: None takes the setting.
-            retries: How often a handler that raises runs again, after pauses that double from 0.1 s to 5 s.
-            timeout: Seconds to wait until the members know.
+            pattern: A subject. `*` matches one token, and a final `>` matches one or more tokens.
+            handler: A function that receives each event or `Gap` in turn, on its own thread. Its exceptions are logged.
+            payload: The payload type for iteration. None yields plain values. Events of another type are logged and
+                dropped.
+            queue: A consumer group. Each event reaches one member of the group in the whole cluster.
+            policy: The action when the queue is full: `wait`, `drop_oldest` or `drop_newest`. `wait` delays all events
+                from the publishers' nodes to this node.
+            queue_max: The queue's capacity in events. None uses `events.queue_max`.
+            retries: The number of reruns after the handler raises. The pauses double from 0.1 s to 5 s.
+            timeout: The time limit for the members' confirmations. None uses the node's `events.subscribe_timeout_s`; 0
+                does not wait.
         """
 
         async def subscribe() -> Subscription[Any]:
@@ -360,17 +357,9 @@ class Node(BlockingAgreement):
         endpoint: str = "",
         checks: Sequence[Looking] = (),
     ) -> None:
-        """Serve a class, an instance or a function under `name`. See `fdn.Node.serve`.
+        """Serve a class, an instance or a function under `name`. `fdn.App.service` describes the options.
 
-        Args:
-            name: As there, as are the others.
-            target: What serves.
-            version: The service's own.
-            capabilities: Labels.
-            concurrency: None takes the setting.
-            mailbox_max: None takes the setting.
-            threads: For handlers that are plain functions, so that they may block; 0 runs them on the node's loop.
-            retries: How often the handler of a cast runs again after it has raised.
+        Plain functions run on `threads` threads, so they may block. Pass `threads=0` to run them on the node's loop.
         """
 
         async def serve() -> None:
@@ -392,7 +381,7 @@ class Node(BlockingAgreement):
         self._do(serve)
 
     def withdraw(self, name: str) -> None:
-        """Stop serving `name`; what runs is cancelled."""
+        """Stop serving `name`, and cancel its running handlers."""
         self._do(lambda: self._node.withdraw(name))
 
     # -- what is known
@@ -404,12 +393,12 @@ class Node(BlockingAgreement):
 
     @property
     def name(self) -> str:
-        """The name for people."""
+        """The human-readable node name."""
         return self._node.name
 
     @property
     def endpoint(self) -> str:
-        """What others join: the coordination endpoint."""
+        """The coordination endpoint, which other nodes join and clients connect to."""
         return self._node.endpoint
 
     @property
@@ -457,20 +446,20 @@ class Node(BlockingAgreement):
         return facts
 
     def members(self) -> tuple[Member, ...]:
-        """Everybody that is remembered, by name. See `fdn.Node.members`."""
+        """Return all remembered members, including dead and departed members, sorted by name."""
         return self._node.members()
 
     def reachable(self) -> tuple[Member, ...]:
-        """The members that can be talked to now."""
+        """Return the members that this node can reach, including itself."""
         return self._node.reachable()
 
     def offers(self) -> Mapping[str, tuple[Offer, ...]]:
-        """What each living member offers, by node id."""
+        """Return the services of each living member, by node id."""
         return self._on_loop(self._node.offers)
 
     @property
     def registry(self) -> Any:
-        """As `fdn.Node.registry`: `node.registry.find("gpu & zone=eu")`. `watch` is read by `for`."""
+        """Blocking form of `fdn.Node.registry`. Iterate over `watch()` with `for`."""
         return Blocking(self, self._on_loop(lambda: self._node.registry))
 
     @property

@@ -34,7 +34,7 @@ _END: Final = object()
 
 
 class NodeStream(Generic[T]):
-    """A streamed reply. Iterate; left early with `with` or `close()`, the generator over there is closed."""
+    """A streamed reply to a blocking node. Use `with` or `close()` to stop the remote generator early."""
 
     def __init__(self, node: "Node", stream: Stream[T]) -> None:
         self._node = node
@@ -63,15 +63,15 @@ class NodeStream(Generic[T]):
         return item  # type: ignore[no-any-return]  # what `anext` gives unless it is `_END`
 
     def close(self) -> None:
-        """Want no more items. Idempotent."""
+        """Close the stream, and stop its handler. Repeated calls are harmless."""
         if self._node._loop is not None and not self._node._loop.is_closed():
             self._node._do(self._stream.aclose)
 
 
 class NodeSubscription(Generic[T]):
-    """What `Node.subscribe` gives. Iterating waits for the next event, or `Gap`; it ends with the node, or when closed.
+    """A blocking node's subscription. It yields events and gaps until it is closed or the node stops.
 
-    For one thread; any thread may close it.
+    Read it from one thread. Any thread may close it.
     """
 
     def __init__(
@@ -121,18 +121,18 @@ class NodeSubscription(Generic[T]):
 
     @property
     def unaware(self) -> tuple[str, ...]:
-        """Names of the members that had not confirmed that they know of it."""
+        """The names of the members that had not confirmed the subscription when `subscribe` returned."""
         return self._subscription.unaware
 
     def next(self, timeout: Duration) -> Event[T] | Gap | None:
-        """The next event or gap, or None if none comes in so many seconds, or none will come any more."""
+        """Return the next event or gap, or None after `timeout` or at the end of the subscription."""
         timeout = to_seconds("timeout", timeout, required=True)
         if timeout < 0:
             raise BadRequest(f"timeout={timeout!r}", hint="expected seconds, not below 0")
         return self._next(timeout)
 
     def close(self) -> None:
-        """Want no more. Idempotent."""
+        """End the subscription. Repeated calls are harmless."""
         self._fetched.clear()
         if self._node._loop is not None and not self._node._loop.is_closed():
             self._node._do(self._close)

@@ -103,7 +103,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
 
 def virtual(test: Callable[_P, Awaitable[None]]) -> Callable[_P, None]:
-    """Make a test of a coroutine function: it runs on a `VirtualLoop`, and no fault of a callback goes unseen.
+    """Run an async test in virtual time. An exception in a loop callback fails the test.
 
     ```python
     @fdn.testing.virtual
@@ -129,10 +129,10 @@ def virtual(test: Callable[_P, Awaitable[None]]) -> Callable[_P, None]:
 
 
 async def until(condition: Callable[[], object], what: str = "", timeout_s: Duration = 60.0) -> None:
-    """Return when `condition()` is true. For virtual time.
+    """Wait in virtual time until `condition()` is true.
 
     Raises:
-        AssertionError: It was not within `timeout_s` virtual seconds.
+        AssertionError: The condition stayed false for `timeout_s` virtual seconds.
     """
     timeout_s = to_seconds("timeout_s", timeout_s, required=True)
     loop = asyncio.get_running_loop()

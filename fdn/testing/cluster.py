@@ -44,7 +44,7 @@ class _Plug(MemoryTransport):
 
 
 class Cluster:
-    """Nodes n1, n2, ... that see each other. An async context manager; the nodes are stopped in the end.
+    """An in-process test cluster of nodes n1, n2 and so on. `async with` starts and stops the nodes.
 
     ```python
     @fdn.testing.virtual
@@ -54,17 +54,17 @@ class Cluster:
             assert await cluster[0].call("orders.quote", [4]) == 10.0
     ```
 
-    To timers by cron it is midnight (UTC) of 1 January 2026, a Thursday, when the test begins.
+    For cron timers, each test starts at midnight UTC on Thursday, 1 January 2026.
 
     Args:
-        count: How many nodes to begin with.
-        app: What each serves: an app, or several.
-        seed: Decides all chance.
-        **settings: For every node, as for `fdn.Node`.
+        count: The initial number of nodes.
+        app: The app or apps of each node.
+        seed: The seed of all random choices.
+        **settings: The keyword arguments of `fdn.Node`.
 
     Attributes:
-        nodes: In the order of their start, those killed included, until they are started again.
-        network: What they are plugged into.
+        nodes: The nodes in start order. A killed node stays listed until its restart.
+        network: The in-memory network between the nodes.
     """
 
     def __init__(self, count: int = 0, *, app: App | Sequence[App] = (), seed: int = 0, **settings: Any) -> None:
@@ -126,14 +126,14 @@ class Cluster:
         interceptors: tuple[Interceptor, ...] = (),
         **settings: Any,
     ) -> Node:
-        """A node that is not started yet.
+        """Create a node without starting it.
 
         Args:
-            name: Its name; n1, n2, ... by default.
-            *apps: What it serves; the cluster's app by default.
-            join: Endpoints; None takes those of all that run.
-            interceptors: As for `fdn.Node`.
-            **settings: Over the cluster's.
+            name: The node's name. The default is the next of n1, n2 and so on.
+            *apps: The node's apps. The default is the cluster's app.
+            join: Seed endpoints. None uses all running nodes.
+            interceptors: The node's interceptors.
+            **settings: Overrides of the cluster's settings.
         """
         self._made += 1
         name = name or f"n{self._made}"
@@ -141,14 +141,14 @@ class Cluster:
         return self._make(name)
 
     async def start(self, which: Which = "", *apps: App, **settings: Any) -> Node:
-        """Start one more node, or one that was killed or stopped, again: as the same member, with what it had.
+        """Start a new node, or restart a killed or stopped node with its identity and apps.
 
-        It has joined when this returns; `settle` waits until everybody knows.
+        The node has joined when the call returns. Call `settle` to wait until all members know it.
 
         Args:
-            which: The name of a new one, or one there was.
-            *apps: As for `make`.
-            **settings: As for `make`.
+            which: A new name, or an earlier node.
+            *apps: The node's apps. The default is the cluster's app.
+            **settings: Overrides of the cluster's settings.
         """
         former = self._former(which)
         if former is None or former in self._running():  # which may be what is tested: two of one name
@@ -164,10 +164,9 @@ class Cluster:
         return node
 
     def kill(self, which: Which) -> None:
-        """What SIGKILL does: the node is gone from the network at once, without a goodbye, and its work is cancelled.
+        """Emulate SIGKILL: remove the node from the network without notice.
 
-        One process cannot take away half of itself: handlers of the killed node get a `CancelledError`, where with
-        SIGKILL they would get nothing.
+        Unlike under a real SIGKILL, the node's handlers receive `CancelledError`.
         """
         node = self._find(which)
         assert node not in self._killed, f"{node.name} was killed before"
@@ -178,10 +177,10 @@ class Cluster:
         self._killed[node] = asyncio.get_running_loop().create_task(node._tear_down(), name=f"kill {node.name}")
 
     async def settle(self, timeout_s: Duration = _SETTLE_S) -> None:
-        """Return when all nodes that run see each other, and what each offers.
+        """Wait until all running nodes see each other and each other's services.
 
         Raises:
-            AssertionError: They do not, within `timeout_s`.
+            AssertionError: The views did not converge within `timeout_s`.
         """
         running = self._running()
         offered = {node.id: node.offers().get(node.id, ()) for node in running}
@@ -193,15 +192,15 @@ class Cluster:
             )
 
     async def advance(self, seconds: Duration) -> None:
-        """Let time pass, and with it all that happens in it."""
+        """Run the cluster for `seconds`."""
         await asyncio.sleep(to_seconds("seconds", seconds, required=True))
 
     # -- a bad network
 
     def partition(self, *groups: Iterable[Which]) -> None:
-        """Cut every cable between nodes of different groups. Nobody is told, and nothing is lost yet.
+        """Cut all links between the groups silently. Messages are buffered until `heal`.
 
-        One group is cut off from all other nodes.
+        Pass one group to isolate it from all other nodes.
         """
         sides = [{self._find(which).name for which in group} for group in groups]
         if len(sides) == 1:
@@ -213,12 +212,12 @@ class Cluster:
                         self.cut(one, two)
 
     def cut(self, one: Which, other: Which) -> None:
-        """Pull the cable between two nodes."""
+        """Cut the link between two nodes silently."""
         for mine, theirs in self._cables(one, other):
             self.network.cut(mine, theirs)
 
     def heal(self, one: Which | None = None, other: Which | None = None) -> None:
-        """Mend the cable between two nodes, or all. What was held arrives, late and in order."""
+        """Restore the link between two nodes, or all links. Buffered messages arrive late and in order."""
         if one is not None and other is not None:
             pairs = [(one, other)]
         else:

@@ -29,10 +29,10 @@ _T = TypeVar("_T")
 
 
 def eventually(what: str, probe: Callable[[], _T], timeout_s: Duration = 60.0) -> _T:
-    """Ask until the answer is true, and return it. An `fdn.Error` counts as no.
+    """Poll `probe` until its result is true, and return that result. An `fdn.Error` counts as false.
 
     Raises:
-        AssertionError: It was not within `timeout_s`; says what the last answer was.
+        AssertionError: `timeout_s` passed. The message shows the last result.
     """
     timeout_s = to_seconds("timeout_s", timeout_s, required=True)
     give_up_at = time.monotonic() + timeout_s
@@ -50,7 +50,7 @@ def eventually(what: str, probe: Callable[[], _T], timeout_s: Duration = 60.0) -
 
 
 def first_line(process: "subprocess.Popen[str]", timeout_s: Duration = _READY_S) -> str:
-    """The next line of a command's standard output, or nothing when it ends, or takes too long."""
+    """Return the next line of a process's standard output; empty after its exit or `timeout_s`."""
     assert process.stdout is not None
     readable, _, _ = select.select([process.stdout], [], [], to_seconds("timeout_s", timeout_s))
     return process.stdout.readline() if readable else ""
@@ -80,12 +80,12 @@ class Plan:
 
 
 class NodeProcess:
-    """One node of a `ProcessCluster`, in whichever process it lives now.
+    """One node of a `ProcessCluster`, across restarts.
 
     Attributes:
-        name: Its name.
-        ready: What it said when it was ready, see `fdn node run --json`.
-        log_file: What all its processes wrote, standard output and error alike.
+        name: The node's name.
+        ready: The start report that `fdn node run --json` printed.
+        log_file: The file with the standard output and error of all the node's processes.
     """
 
     def __init__(self, name: str, plan: Plan, seeds: Callable[["NodeProcess"], Sequence[str]]) -> None:
@@ -104,31 +104,31 @@ class NodeProcess:
 
     @property
     def pid(self) -> int:
-        """The process that it lives in, or lived in last; 0 before the first."""
+        """The id of the current or last process; 0 before the first start."""
         return 0 if self._process is None else self._process.pid
 
     @property
     def id(self) -> str:
-        """The node id, the same after `restart`."""
+        """The node id, which survives `restart`."""
         return str(self.ready["node"])
 
     @property
     def endpoint(self) -> str:
-        """What others join: its coordination endpoint. New after a restart, but for a cluster with `faults`."""
+        """The node's coordination endpoint. A restart changes it, unless the cluster has `faults`."""
         return str(self.ready["endpoint"])
 
     @property
     def runs(self) -> bool:
-        """Whether its process has not ended. One that is paused runs."""
+        """Whether the process exists, even if paused."""
         return self._process is not None and self._process.poll() is None
 
     @property
     def log(self) -> str:
-        """What all its processes have written so far."""
+        """The output of all the node's processes so far."""
         return self.log_file.read_text(encoding="utf-8", errors="replace") if self.log_file.exists() else ""
 
     def wait_log(self, pattern: str, timeout_s: Duration = 60.0) -> str:
-        """Return the first line in its log that holds a match of the regular expression, once there is one."""
+        """Wait for a log line that matches the regular expression `pattern`, and return that line."""
         wanted = re.compile(pattern)
 
         def found() -> str | None:
@@ -141,28 +141,28 @@ class NodeProcess:
     # -- what it says
 
     def client(self, timeout_s: Duration = 20.0) -> Client:
-        """A blocking client of it, to be used as a context manager."""
+        """Return a blocking client of this node. Use it in `with`."""
         return Client(self.endpoint, cluster=self._plan.cluster, timeout=timeout_s, reconnect=False)
 
     def members(self, timeout_s: Duration = 20.0) -> dict[str, dict[str, Any]]:
-        """Its view of the cluster, by name; the living win a name."""
+        """Return the node's view of the members by name. A living member hides a dead namesake."""
         with self.client(timeout_s) as client:
             rows = client.call("fdn.node.members", channel="coordination")
         return {row["name"]: row for row in sorted(rows, key=lambda row: row["status"] in ("alive", "suspect"))}
 
     def statuses(self) -> dict[str, str]:
-        """Its view: name to `alive`, `suspect`, `dead` or `left`."""
+        """Return the node's view of each member's status: `alive`, `suspect`, `dead` or `left`."""
         return {name: member["status"] for name, member in self.members().items()}
 
     # -- what befalls it
 
     def kill(self) -> None:
-        """SIGKILL: it gets no chance to say goodbye. Returns when its process has ended."""
+        """Send SIGKILL, and wait for the process to exit."""
         self.send_signal(signal.SIGKILL)
         self.wait()
 
     def pause(self) -> None:
-        """SIGSTOP: its process exists and its sockets are open, and nothing in it moves."""
+        """Send SIGSTOP. The process freezes, and its sockets stay open."""
         self.send_signal(signal.SIGSTOP)
 
     def resume(self) -> None:
@@ -170,17 +170,18 @@ class NodeProcess:
         self.send_signal(signal.SIGCONT)
 
     def send_signal(self, number: int) -> None:
+        """Send the signal `number` to the process."""
         assert self._process is not None
         self._process.send_signal(number)
 
     def stop(self, timeout_s: Duration = _END_S) -> int:
-        """SIGTERM: drain, leave and end. Returns the exit status: 0 if all went well."""
+        """Send SIGTERM, wait for the node to drain and leave, and return its exit status."""
         self.send_signal(signal.SIGTERM)
         self.send_signal(signal.SIGCONT)  # one that is paused would never hear of it
         return self.wait(timeout_s)
 
     def wait(self, timeout_s: Duration = _END_S) -> int:
-        """Return when its process has ended: the exit status, or minus the signal."""
+        """Wait for the process to exit. Return its exit status, or the negated signal number."""
         assert self._process is not None
         status = self._process.wait(to_seconds("timeout_s", timeout_s))
         if self._process.stdin is not None:
@@ -188,21 +189,21 @@ class NodeProcess:
         return status
 
     def start(self) -> None:
-        """Start it again after its end, as the same member, and return when it is ready. See `settle`."""
+        """Start an exited node again with its identity, and wait until it is ready."""
         if self.runs:
             raise AssertionError(f"{self!r} runs already; kill or stop it first, or use restart()")
         self.launch(self._seeds(self))
         self.wait_ready()
 
     def restart(self) -> None:
-        """`stop` and `start`."""
+        """Stop the node gracefully, and start it again."""
         self.stop()
         self.start()
 
     # -- how it starts
 
     def launch(self, seeds: Sequence[str]) -> None:
-        """Start its process; it joins any of `seeds`, or nobody if there are none. See `wait_ready`."""
+        """Start the process with `seeds`, without waiting. Call `wait_ready` next."""
         plan = self._plan
         joins = [part for seed in seeds for part in ("--join", seed)] or ["--alone"]
         self.ready = {}
@@ -226,10 +227,10 @@ class NodeProcess:
             )
 
     def wait_ready(self) -> None:
-        """Return when it is ready; see `ready`.
+        """Wait until the node reports that it is ready.
 
         Raises:
-            AssertionError: It ended before, or takes too long; with the end of its log.
+            AssertionError: The process exited or timed out. The message shows the end of its log.
         """
         assert self._process is not None
         give_up_at = time.monotonic() + _READY_S
@@ -249,7 +250,7 @@ class NodeProcess:
         raise AssertionError(f"node {self.name} {what}:\n{tail_of(self.log, _TAIL_LINES)}")
 
     def close(self) -> None:
-        """Kill it if it runs. Idempotent."""
+        """Kill the process if it is running."""
         if self._process is not None:
             self.kill()
 

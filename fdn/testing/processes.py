@@ -30,7 +30,7 @@ Which = int | str | NodeProcess  # a node by its place in `nodes`, or by its nam
 
 
 class ProcessCluster:
-    """Starts nodes, and ends with `close` whatever it has started. Use it on the main thread, as a context manager.
+    """A test cluster of real processes. Use it in `with` on the main thread.
 
     ```python
     with fdn.testing.ProcessCluster() as cluster:
@@ -39,15 +39,17 @@ class ProcessCluster:
     ```
 
     Args:
-        folder: Holds logs and data directories, and is where the processes run: an `fdn.toml` there is theirs. None
-            makes a temporary one.
+        folder: The working directory, for logs, data and an optional `fdn.toml`. None uses a temporary folder.
         faults: Put a proxy between the nodes, for `cut`, `slow` and `lossy`.
         name: The cluster's name.
-        environment: Added to the processes' environment, which is this one's without `FDN_*`.
-        seed: Of the proxy's chance.
+        environment: Extra environment variables. The processes inherit all current variables except `FDN_*`.
+        seed: The seed for message loss and jitter.
 
     Attributes:
-        nodes: In the order of their start; n1 is `nodes[0]`.
+        nodes: The nodes in start order.
+        folder: The working directory of the processes.
+        environment: The environment of the processes.
+        name: The cluster's name.
     """
 
     def __init__(
@@ -98,18 +100,18 @@ class ProcessCluster:
         names: Sequence[str] = (),
         faults: bool = False,
     ) -> list[NodeProcess]:
-        """Start `n` more nodes, and return when all that run see each other.
+        """Start more nodes, and wait until all running nodes see each other.
 
         Args:
-            n: How many.
-            *arguments: Further ones for `fdn node run`.
-            app: MODULE:APP to serve; found where this process finds modules, and in `folder`.
-            join: Whom to join; None takes all that run, "" nobody.
-            names: Their names; n1, n2, ... by default.
-            faults: Put the proxy between these and all that follow.
+            n: The number of new nodes.
+            *arguments: Extra arguments for `fdn node run`.
+            app: The `MODULE:APP` to serve, from this process's module path or `folder`.
+            join: The seed. None uses all running nodes; an empty string joins no node.
+            names: The node names. The default is n1, n2 and so on.
+            faults: Put these nodes and all later nodes behind the fault proxy.
 
         Raises:
-            AssertionError: One did not start, or they do not find each other; with the end of its log.
+            AssertionError: A node failed to start or join. The message shows the end of its log.
         """
         if faults:
             self.with_faults()
@@ -128,7 +130,7 @@ class ProcessCluster:
         return fresh
 
     def settle(self, timeout_s: Duration = 60.0) -> None:
-        """Return when every node that runs sees exactly those that run alive and reachable."""
+        """Wait until each running node sees exactly the running nodes as alive and reachable."""
         running = self._running()
         wanted = [node.id for node in running]
         for node in running:
@@ -144,12 +146,12 @@ class ProcessCluster:
     # -- a bad network
 
     def cut(self, one: Iterable[Which], other: Iterable[Which] | None = None, *, reset: bool = False) -> None:
-        """Let nothing pass between two groups of nodes. Like a pulled cable: nobody is told, and nothing is lost yet.
+        """Partition two groups of nodes silently. Traffic is buffered until `heal`.
 
         Args:
-            one: The nodes on one side.
-            other: Those on the other; None takes all others.
-            reset: Close connections at once instead, and refuse new ones: a firewall that says no.
+            one: The nodes on the first side.
+            other: The nodes on the second side. None selects all remaining nodes.
+            reset: Close and refuse connections instead, as a rejecting firewall does.
         """
         here = {self._find(which).name for which in one}
         there = {node.name for node in self.nodes} - here if other is None else {self._find(w).name for w in other}
@@ -158,16 +160,16 @@ class ProcessCluster:
                 self._change(mine, theirs, cut=True, reset=reset)
 
     def cut_clients(self, *nodes: Which, reset: bool = False) -> None:
-        """Let nothing pass between nodes and their clients, gateways of other clusters among them; as `cut` does."""
+        """Partition `nodes` from their clients, including the gateways of other clusters."""
         for which in nodes:
             self._change("", self._find(which).name, cut=True, reset=reset)
 
     def slow_clients(self, node: Which, delay: Duration) -> None:
-        """Have every byte between a node and its clients take so much longer, each way: `"50ms"`, or seconds."""
+        """Add the one-way latency `delay` between a node and its clients."""
         self._change("", self._find(node).name, delay_s=to_seconds("delay", delay, error=ValueError, required=True))
 
     def heal(self) -> None:
-        """Undo `cut`, `slow` and `lossy`, everywhere. What was held arrives, late and in order."""
+        """Undo every `cut`, `slow` and `lossy`. Buffered messages arrive late and in order."""
         self._faults().heal()
 
     def slow(
@@ -180,15 +182,15 @@ class ProcessCluster:
         rate: str | float = 0,
         channel: str | None = None,
     ) -> None:
-        """Make the way between two nodes, both directions, long or narrow.
+        """Add latency or limit the bandwidth between two nodes, in both directions.
 
         Args:
-            one: A node.
-            other: Another.
-            delay: What every byte takes longer, each way: `"50ms"`, or seconds.
-            jitter: At most so much more, by chance; the order stays.
-            rate: What passes in a second, each way: `"1MiB/s"`, or bytes; 0 is no limit.
-            channel: `coordination`, `gossip`, `data` or `events`; None means all.
+            one: The first node.
+            other: The second node.
+            delay: The added one-way latency, such as `"50ms"`.
+            jitter: The maximum extra random delay. Messages stay in order.
+            rate: The bandwidth each way, as `"1MiB/s"` or bytes a second; 0 means no limit.
+            channel: `coordination`, `gossip`, `data` or `events`. None selects all channels.
         """
         self._change(
             self._find(one).name,
@@ -209,18 +211,18 @@ class ProcessCluster:
         reordering: float = 0.0,
         channel: str | None = None,
     ) -> None:
-        """Drop messages between two nodes, both directions, or let them come twice, or in another order: whole ones,
-        by chance, never a handshake.
+        """Drop, duplicate or reorder random messages between two nodes, in both directions.
 
-        TCP does none of this while a connection lasts: this is harder than any network, but for gossip.
+        Handshakes are exempt. A live TCP connection has none of these faults, so this test is harsher than a real
+        network.
 
         Args:
-            one: A node.
-            other: Another.
-            loss: Which share is dropped, 0 to 1.
-            duplication: Which share comes twice.
-            reordering: Which share is overtaken by the message behind it.
-            channel: As for `slow`.
+            one: The first node.
+            other: The second node.
+            loss: The share of dropped messages, from 0 to 1.
+            duplication: The share of duplicated messages.
+            reordering: The share of messages that the next message overtakes.
+            channel: `coordination`, `gossip`, `data` or `events`. None selects all channels.
         """
         shares = {"loss": loss, "duplication": duplication, "reordering": reordering}
         for name, share in shares.items():
@@ -229,7 +231,7 @@ class ProcessCluster:
         self._change(self._find(one).name, self._find(other).name, channel, **shares)
 
     def traffic(self) -> dict[tuple[str, str, str], Traffic]:
-        """What the proxy has passed on, by sender, receiver and channel."""
+        """Return the proxy's counters by sender, receiver and channel."""
         return self._faults().stats()
 
     # -- other commands
@@ -271,7 +273,7 @@ class ProcessCluster:
     # -- the end
 
     def close(self) -> None:
-        """Kill everything that was started, by its process id, and forget what it kept. Idempotent."""
+        """Kill all started processes, and remove temporary files. Repeated calls are harmless."""
         for command in self._commands:
             command.kill()
         for node in self._all_nodes:
@@ -285,7 +287,7 @@ class ProcessCluster:
         shutil.rmtree(self._home, ignore_errors=True)
 
     def logs(self, lines_max: int = _LOG_LINES) -> Iterator[tuple[str, str]]:
-        """For each node what it is, and the end of its log: for the report of a test that failed."""
+        """Yield each node's description and the end of its log, for a failure report."""
         for node in self._all_nodes:
             yield repr(node), tail_of(node.log, lines_max)
 

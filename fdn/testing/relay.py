@@ -33,17 +33,17 @@ _RESET_ON_CLOSE: Final = struct.pack("ii", 1, 0)  # SO_LINGER
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Fault:
-    """What befalls the traffic from one node to another on one channel.
+    """The faults on one channel from one node to another.
 
     Attributes:
-        cut: Nothing passes, and nobody is told.
-        reset: Connections are closed at once, new ones too.
-        delay_s: Seconds that everything takes longer.
-        jitter_s: At most so many seconds more, by chance; the order stays.
-        bytes_per_s: At most so much passes; 0 is no limit.
-        loss: Which share of the messages is dropped, 0 to 1. A connection's first, the handshake, is not.
-        duplication: Which share comes twice.
-        reordering: Which share is overtaken by the message behind it, or held up if there is none.
+        cut: Block all traffic silently.
+        reset: Close current and new connections at once.
+        delay_s: The added latency in seconds.
+        jitter_s: The maximum extra random delay in seconds. Messages stay in order.
+        bytes_per_s: The bandwidth limit; 0 means no limit.
+        loss: The share of dropped messages, from 0 to 1. Handshakes are exempt.
+        duplication: The share of duplicated messages.
+        reordering: The share of messages that are held back for the next message to overtake.
     """
 
     cut: bool = False
@@ -58,7 +58,13 @@ class Fault:
 
 @dataclasses.dataclass(slots=True)
 class Traffic:
-    """What went from one node to another on one channel: counters since the start."""
+    """The counters of one channel from one node to another.
+
+    Attributes:
+        dropped: The number of dropped messages.
+        duplicated: The number of duplicated messages.
+        reordered: The number of reordered messages.
+    """
 
     connections: int = 0  # those that the first dialled
     messages: int = 0  # ZeroMQ messages, the dropped ones included

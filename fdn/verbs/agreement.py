@@ -32,7 +32,7 @@ class AgreementVerbs(Assembly):
 
     @functools.cached_property
     def kv(self) -> "Kv":
-        """The cluster's key-value store; see `fdn.coordination.kv.Kv`."""
+        """The cluster's linearizable key-value store."""
         from fdn.coordination.kv import Kv
 
         return Kv(self._bridge, self._check_running, self.settings.calls.timeout_s)
@@ -40,13 +40,14 @@ class AgreementVerbs(Assembly):
     def lock(
         self, name: str, *, ttl: Duration | None = None, delay: Duration = 0.0, timeout: Duration | None = None
     ) -> "Lock":
-        """A lock of the whole cluster, for `async with`: a lease and a token. See `fdn.coordination.lock.Lock`.
+        """Return a cluster-wide lock for `async with`. `fdn.Lock` describes the guarantees.
 
         Args:
-            name: Its name.
-            ttl: Seconds that this node may be silent before it loses the lock; None takes `consensus.session_ttl_s`.
-            delay: Seconds for which nobody else gets it after it was lost so.
-            timeout: Seconds to wait for it; None takes `calls.timeout_s`.
+            name: The cluster-wide name.
+            ttl: The length of the lease. A holder loses its claim after this much silence. None uses
+                `consensus.session_ttl_s`, or 15 s on a client.
+            delay: The lock delay: the time for which the lock stays unavailable after its lease expires.
+            timeout: The longest wait. None uses `calls.timeout_s`.
         """
         from fdn.consensus.claims import Enter, Kind
         from fdn.coordination.lock import Lock
@@ -62,7 +63,16 @@ class AgreementVerbs(Assembly):
         timeout: Duration | None = None,
         prefer_writers: bool = False,
     ) -> "RwLock":
-        """A lock that readers share. See `fdn.coordination.lock.RwLock`."""
+        """Return a read-write lock. `lock(name)` is the exclusive side of `rwlock(name)`.
+
+        Args:
+            name: The cluster-wide name.
+            ttl: The length of the lease. A holder loses its claim after this much silence. None uses
+                `consensus.session_ttl_s`, or 15 s on a client.
+            delay: The lock delay: the time for which the lock stays unavailable after its lease expires.
+            timeout: The longest wait. None uses `calls.timeout_s`.
+            prefer_writers: Let a writer overtake waiting readers.
+        """
         from fdn.coordination.lock import RwLock
 
         return RwLock(self._desk, name, ttl=ttl, delay=delay, timeout=timeout, prefer_writers=prefer_writers)
@@ -70,7 +80,16 @@ class AgreementVerbs(Assembly):
     def semaphore(
         self, name: str, permits: int, *, take: int = 1, ttl: Duration | None = None, timeout: Duration | None = None
     ) -> "Semaphore":
-        """So many at a time in the whole cluster. See `fdn.coordination.semaphore.Semaphore`."""
+        """Return a cluster-wide semaphore for `async with`.
+
+        Args:
+            name: The cluster-wide name.
+            permits: The total number of permits. All users must pass one value, unless `resize` has set it.
+            take: The number of permits for each acquisition.
+            ttl: The length of the lease. A holder loses its claim after this much silence. None uses
+                `consensus.session_ttl_s`, or 15 s on a client.
+            timeout: The longest wait. None uses `calls.timeout_s`.
+        """
         from fdn.coordination.semaphore import Semaphore
 
         return Semaphore(self._desk, name, permits, take=take, ttl=ttl, timeout=timeout)
@@ -78,7 +97,15 @@ class AgreementVerbs(Assembly):
     def election(
         self, name: str, *, value: bytes | str = b"", ttl: Duration | None = None, timeout: Duration | None = None
     ) -> "Election":
-        """One leader at a time, whom all can ask for. See `fdn.coordination.election.Election`."""
+        """Return a leader election. `async with` waits for the leadership.
+
+        Args:
+            name: The cluster-wide name.
+            value: The value that this candidate publishes as leader, such as its address.
+            ttl: The length of the lease. A holder loses its claim after this much silence. None uses
+                `consensus.session_ttl_s`, or 15 s on a client.
+            timeout: The longest wait for the leadership. None waits without limit.
+        """
         from fdn.coordination.election import Election
 
         return Election(self._desk, name, value=value, ttl=ttl, timeout=timeout)
@@ -86,7 +113,17 @@ class AgreementVerbs(Assembly):
     def barrier(
         self, name: str, parties: int, *, party: str = "", ttl: Duration | None = None, timeout: Duration | None = None
     ) -> "Barrier":
-        """A place where so many meet, again and again. See `fdn.coordination.barrier.Barrier`."""
+        """Return a reusable barrier.
+
+        Args:
+            name: The cluster-wide name.
+            parties: The number of participants. All participants must pass one value.
+            party: This participant's name. A restarted participant with this name resumes its place, and counts once.
+                Without a name, each arrival counts.
+            ttl: The length of the lease. A holder loses its claim after this much silence. None uses
+                `consensus.session_ttl_s`, or 15 s on a client.
+            timeout: The longest wait. None uses `calls.timeout_s`.
+        """
         from fdn.coordination.barrier import Barrier
 
         return Barrier(self._desk, name, parties, party=party, ttl=ttl, timeout=timeout)
@@ -94,31 +131,46 @@ class AgreementVerbs(Assembly):
     def queue(
         self, name: str, *, ttl: Duration | None = None, timeout: Duration | None = None, tries: int = TRIES
     ) -> "Queue":
-        """A durable job queue that sets an item aside after `tries`. See `fdn.coordination.queue.Queue`."""
+        """Return a durable job queue.
+
+        Args:
+            name: The cluster-wide name.
+            ttl: The length of the lease. A holder loses its claim after this much silence. None uses
+                `consensus.session_ttl_s`, or 15 s on a client.
+            timeout: The longest wait. None uses `calls.timeout_s`.
+            tries: The number of deliveries before an item moves to the dead-letter queue `NAME.failed`; 0 means no
+                limit.
+        """
         from fdn.coordination.queue import Queue
 
         return Queue(self._desk, name, ttl=ttl, timeout=timeout, tries=tries)
 
     def counter(self, name: str) -> "Counter":
-        """A number that all count on. See `fdn.coordination.counter.Counter`."""
+        """Return a cluster-wide atomic counter."""
         from fdn.coordination.counter import Counter
 
         return Counter(self.kv, name)
 
     def sequence(self, name: str, *, block: int = 100) -> "Sequence":
-        """Numbers that nobody else gets. See `fdn.coordination.counter.Sequence`."""
+        """Return a generator of unique numbers. It draws from `counter(name)`.
+
+        Args:
+            name: The cluster-wide name.
+            block: The count of numbers reserved at once. Pass 1 for cluster-wide order, at one consensus round for each
+                number.
+        """
         from fdn.coordination.counter import Sequence
 
         return Sequence(self.kv, name, block)
 
     def latch(self, name: str, count: int) -> "Latch":
-        """Opens when it was counted down so often. See `fdn.coordination.latch.Latch`."""
+        """Return a latch that opens after `count` countdowns. All users must pass one `count`."""
         from fdn.coordination.latch import Latch
 
         return Latch(self.kv, name, count)
 
     def gate(self, name: str) -> "Gate":
-        """Open until somebody closes it. See `fdn.coordination.latch.Gate`."""
+        """Return a gate that blocks waiters while it is closed."""
         from fdn.coordination.latch import Gate
 
         return Gate(self.kv, name)
@@ -131,7 +183,14 @@ class AgreementVerbs(Assembly):
         ttl: Duration | None = None,
         timeout: Duration = 60.0,
     ) -> bytes:
-        """Run `work` on one node, and return its result to every caller. See `fdn.coordination.run_once.once`."""
+        """Run `work` once in the cluster, under a lock, and return its result to every caller.
+
+        The key `fdn.once/NAME` stores the result. If `work` raises or its node dies, the next caller runs it again.
+
+        Raises:
+            DeadlineExceeded: Another caller's run did not finish within `timeout`.
+            Conflict: The lock was lost, so another caller may be running `work`.
+        """
         from fdn.coordination.run_once import once
 
         return await once(self.kv, self.lock(f"fdn.once/{name}", ttl=ttl, timeout=timeout), name, work)
@@ -139,14 +198,23 @@ class AgreementVerbs(Assembly):
     def quorum(
         self, name: str, replicas: Collection[str], *, r: int = 0, w: int = 0, sloppy: bool = False
     ) -> "QuorumRegisters":
-        """Registers on members that you choose, without a leader. See `fdn.coordination.quorum.QuorumRegisters`."""
+        """Return leaderless registers with quorum reads and writes.
+
+        Args:
+            name: The namespace of the registers.
+            replicas: Member names. All users of `name` must pass one set. To change the set, copy the data to another
+                name.
+            r: The read quorum; 0 means a majority.
+            w: The write quorum; 0 means a majority.
+            sloppy: Use a sloppy quorum with hinted handoff.
+        """
         from fdn.coordination.quorum import QuorumRegisters
 
         return QuorumRegisters(self._ask_leaderless, name, replicas, r=r, w=w, sloppy=sloppy)
 
     @functools.cached_property
     def eventual(self) -> "Eventual":
-        """Counters, sets and maps that go on without the others. See `fdn.coordination.eventual.Eventual`."""
+        """CRDT counters, sets and maps, which stay writable during a partition."""
         from fdn.coordination.eventual import Eventual
 
         return Eventual(self._ask_leaderless)

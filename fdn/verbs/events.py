@@ -47,39 +47,41 @@ class EventVerbs(Assembly):
     ) -> Awaitable[int]: ...
 
     def publish(self, subject: str, payload: Any = None, **options: Any) -> Awaitable[int]:
-        """Await it to send to every node that wants the subject: at most once, unless `delivery` says more.
+        """Publish an event to all subscribers of `subject`. The default delivery is at most once.
 
-        Events from one task to one subscription arrive in order, as long as there is one lane (`events.parallelism`),
-        nobody gives a priority and none goes in pieces (`data.chunk_bytes`); those of one key and one priority always
-        do. It waits while a receiver grants no credit, which is while a subscription there that waits
-        (`policy="wait"`) is full; the others have got the event before that.
+        Events with one key and priority arrive in order. Other events from one task also keep their order by default.
+        Several lanes (`events.parallelism`), priorities and chunking (`data.chunk_bytes`) can reorder them.
+
+        A full subscription with `policy="wait"` applies back-pressure to the publisher. The other nodes get the event
+        first.
 
         Args:
-            subject: Tokens joined by dots: `orders.eu.created`.
-            payload: As for `call`.
-            delivery: `at_most_once`; `at_least_once`: kept here, and sent again, until every node that wants it
-                now has handled it, or is dead, or the deadline has passed; `effectively_once`: and handed over there
-                once. It returns when it is kept. See docs/explanation/delivery.md for what that promises, and what not.
-            causal: A label: handed over behind every event of the label that this node had been handed, or had
-                published, before. At least once.
-            confirm: Return only when all receivers have queued it. At least once.
-            key: Events of one key arrive in the order of publishing; within a queue group they go to the same node, as
-                long as the group's nodes stay the same.
-            priority: As for `cast`.
-            latest: As for `cast`: the event of this name and subject that has not left yet is replaced.
-            when_full: `wait` for room in the queues to the nodes, or `refuse`; None waits, with `delivery` it takes
-                `delivery.when_full`: that is about what waits for its acknowledgement here.
+            subject: Tokens joined by dots, such as `orders.eu.created`.
+            payload: Plain values, a dataclass or a `msgspec.Struct`.
+            delivery: `at_least_once` buffers the event on this node, and returns. The node resends it until each
+                current subscriber handles it or dies, or the deadline passes. `effectively_once` adds deduplication.
+                See docs/explanation/delivery.md.
+            causal: A label for causal order. The event follows every event with this label that this node has received
+                or published. Implies at-least-once delivery.
+            confirm: Wait until every receiver has queued the message. Implies at-least-once delivery.
+            key: A partition key. Events with one key stay in order. They reach one node of a consumer group while the
+                group is stable.
+            priority: -4 to 4. Higher priorities leave the send queue first, without starving lower priorities.
+            latest: A conflation name. The message replaces an unsent message with this name and the same destination.
+            when_full: `wait` or `refuse` when a send queue is full. None waits. With `delivery`, it concerns the resend
+                buffer, and None uses `delivery.when_full`.
+            headers: Baggage for the handler and for every message that the handler sends.
 
         Returns:
-            To how many nodes it was sent, this one included; 0, and no error, if nobody is interested. With `delivery`
-            to how many nodes and members of queue groups.
+            The number of receiving nodes, including this node; 0 without subscribers. With `delivery`, members of
+            consumer groups count too.
 
         Raises:
-            BadRequest: The subject is none, or the payload cannot be sent.
-            DeadlineExceeded: A receiver granted no credit in time; with `confirm`: not all have accepted it in time.
-            Overloaded: There is no room to a receiver, and it should not wait; the others have got it. With `delivery`:
-                nobody has.
-            Unreachable: With `confirm`: some were lost, and had not accepted it; it names them.
+            BadRequest: An argument is invalid, or the payload cannot be encoded.
+            DeadlineExceeded: Back-pressure or confirmation outlasted the deadline.
+            Overloaded: A queue is full, and `when_full` is `refuse`. The other receivers have the event, except with
+                `delivery`.
+            Unreachable: With `confirm`, receivers were lost before they accepted the event. The error names them.
         """
         if get_ident() != self._thread:
             raise self._out_of_place()
@@ -90,17 +92,17 @@ class EventVerbs(Assembly):
         return self._publish(subject, payload)
 
     async def flush(self, timeout: Duration | None = None) -> int:
-        """Return when all that was sent with `delivery=` is acknowledged, or was given up.
+        """Wait until every message sent with `delivery=` is acknowledged or abandoned.
 
         Args:
-            timeout: Seconds; None takes `calls.timeout_s`.
+            timeout: The time limit. None uses `calls.timeout_s`.
 
         Returns:
-            How many copies of messages were given up since the last flush, because their nodes died or their deadlines
-            had passed; `DeliveryGivenUp` facts tell more.
+            The number of copies abandoned since the last flush, because a receiver died or a deadline passed.
+            `DeliveryGivenUp` facts give the details.
 
         Raises:
-            DeadlineExceeded: Some have not acknowledged in time; it names them.
+            DeadlineExceeded: Receivers did not acknowledge in time. The error names them.
         """
         timeout = check_timeout(timeout)
         self._check_running()
@@ -152,30 +154,32 @@ class EventVerbs(Assembly):
         retries: int = 0,
         timeout: Duration | None = None,
     ) -> Subscription[Any]:
-        """Get the events of a subject, or of all that match a pattern; `async for event in subscription`.
+        """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`.
 
-        When it returns, every member that can be reached knows of it, so that what is published anywhere from then on
-        arrives; those that do not know are named in its `unaware`.
+        The call returns when all reachable members know of the subscription, so later events arrive. The result's
+        `unaware` names the members that did not confirm.
 
         Args:
-            pattern: A subject; `*` stands for one token, `>` at the end for the rest, at least one.
-            handler: Run it for each event, instead of iterating: its payload typed by its annotation, as a service's.
-                A plain `def` runs where the event arrives, an `async def` one event after the other.
-            payload: The type of the payload, for an iterator; None gives plain values.
-            queue: A queue group: one member of it in the whole cluster gets each event.
-            policy: When `queue_max` events wait: `wait` (the publishers' nodes wait, for everything that they publish
-                to this node), `drop_oldest` or `drop_newest`.
-            queue_max: None takes `events.queue_max`.
-            concurrency: Events that an `async def` handler may work on at once; above 1 they only begin in order.
-            ordered_by: Then those with the same key are still handled one after the other: the name of an attribute of
-                the payload (or of a key, where it is a map; or of one of several parameters), or a function of the
-                handler's arguments.
-            retries: How often a handler that raises runs again, after pauses that double from 0.1 s to 5 s.
-            timeout: Seconds to wait for the members; None takes `events.subscribe_timeout_s`, 0 does not wait.
+            pattern: A subject. `*` matches one token, and a final `>` matches one or more tokens.
+            handler: Runs for each event, with the payload decoded by its annotation. A plain `def` runs inline on the
+                event loop.
+            payload: The payload type for iteration. None yields plain values. Events of another type are logged and
+                dropped.
+            queue: A consumer group. Each event reaches one member of the group in the whole cluster.
+            policy: The action when the queue is full: `wait`, `drop_oldest` or `drop_newest`. `wait` delays all events
+                from the publishers' nodes to this node.
+            queue_max: The queue's capacity in events. None uses `events.queue_max`.
+            concurrency: The number of concurrent runs of an `async def` handler. Above 1, events start in order and may
+                finish in any order.
+            ordered_by: Keeps events with one key sequential under `concurrency`. Pass the name of a payload field or
+                handler parameter, or a function of the handler's arguments.
+            retries: The number of reruns after the handler raises. The pauses double from 0.1 s to 5 s.
+            timeout: The time limit for the members' confirmations. None uses the node's `events.subscribe_timeout_s`; 0
+                does not wait.
 
         Raises:
-            ConfigError: The pattern, policy, group or handler is not possible.
-            Overloaded: There are too many subscriptions, or their names do not fit into the node's record.
+            ConfigError: The pattern, the handler or an option is invalid.
+            Overloaded: The node has too many subscriptions, or their names exceed its record.
         """
         timeout = to_seconds("timeout", timeout, error=ConfigError)
         self._check_running()

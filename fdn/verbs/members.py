@@ -59,7 +59,7 @@ class MemberVerbs(Assembly):
 
     @property
     def endpoint(self) -> str:
-        """What others join: the coordination endpoint."""
+        """The coordination endpoint, which other nodes join and clients connect to."""
         return self._endpoints.get(Channel.COORDINATION.value, "")
 
     @property
@@ -83,40 +83,40 @@ class MemberVerbs(Assembly):
 
     @property
     def http(self) -> str:
-        """Where this node answers HTTP, as `http://HOST:PORT`; empty if it does not."""
+        """The node's HTTP address as `http://HOST:PORT`; empty if HTTP is off."""
         part = self._parts.get("http_dns")
         return "" if part is None else str(part.http)
 
     @property
     def dns(self) -> str:
-        """Where this node answers DNS, as `HOST:PORT`; empty if it does not."""
+        """The node's DNS address as `HOST:PORT`; empty if DNS is off."""
         part = self._parts.get("http_dns")
         return "" if part is None else str(part.dns)
 
     def members(self) -> tuple[Member, ...]:
-        """Everybody that is remembered, the dead and those who left included, by name. See `reachable`."""
+        """Return all remembered members, including dead and departed members, sorted by name."""
         return TableTuple(sorted(self._view.members.values(), key=lambda member: (member.name, member.node)))
 
     def reachable(self) -> tuple[Member, ...]:
-        """The members that can be talked to now: alive, not wedged, with an open link; this node included."""
+        """Return the members that are alive, not wedged, and connected, including this node."""
         return TableTuple(member for member in self.members() if member.reachable)
 
     def neighbours(self) -> tuple[Member, ...]:
-        """The members that this node holds links to, by the topology; in a full mesh all that live."""
+        """Return the members to which this node has direct links. A full mesh links all living members."""
         return TableTuple(member for member in self.members() if member.neighbour)
 
     @property
     def topology(self) -> Topology:
-        """Which members hold links to one another, and how to change that while the cluster runs."""
+        """The cluster's topology, which can be inspected and changed at run time."""
         return Topology(functools.partial(self.ask, self.id))
 
     def offers(self) -> Mapping[str, tuple[Offer, ...]]:
-        """What each living member offers, by node id."""
+        """Return the services of each living member, by node id."""
         return self._directory.offers()
 
     @property
     def registry(self) -> Registry:
-        """Every instance of every service in the cluster, to be looked up here and now."""
+        """The local copy of the cluster's service registry."""
         if self._registry is None:
             raise self._out_of_place()
         return self._registry
@@ -138,16 +138,16 @@ class MemberVerbs(Assembly):
         return result
 
     def facts(self) -> AsyncIterator[Fact]:
-        """What changes from now on: members, links, refusals. Bounded, see `FactsMissed`; ends with the node."""
+        """Iterate over changes of members and links until the node stops. A slow reader gets `FactsMissed`."""
         return self._facts.read()
 
     async def ping(self, node: str, channel: str = "data", timeout: Duration = 1.0) -> float:
-        """Round trip to a member on one channel, in seconds.
+        """Return the round-trip time to a member on one channel, in seconds.
 
         Raises:
-            NotFound: No such member; or on `gossip`, one that has not been probed yet.
-            Unreachable: No way there on that channel.
-            DeadlineExceeded: No answer.
+            NotFound: The member is unknown, or has not yet been probed on `gossip`.
+            Unreachable: The channel has no route to the member.
+            DeadlineExceeded: No answer came in time.
         """
         timeout = to_seconds("timeout", timeout, required=True)
         self._check_running()
@@ -170,13 +170,14 @@ class MemberVerbs(Assembly):
         return self._loop.time() - started
 
     async def ask(self, node: str, request: str, payload: Any = None, *, timeout: Duration | None = None) -> Any:
-        """Ask a member's control plane a system request (`fdn.node.info` and the like): answered even while user code
-        over there is stuck.
+        """Send a system request, such as `fdn.node.info`, to one member.
+
+        The member's control plane answers even while its user code is stuck.
 
         Raises:
-            NotFound: No such member, or no such request.
-            Unreachable: There is no open link to it.
-            DeadlineExceeded: No answer in time.
+            NotFound: The member or the request is unknown.
+            Unreachable: The channel has no route to the member.
+            DeadlineExceeded: No answer came in time.
         """
         self._check_running()
         member = self._view.named(node)

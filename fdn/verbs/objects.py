@@ -20,37 +20,37 @@ class ObjectVerbs(Assembly):
     __slots__ = ()
 
     async def blob(self, source: BlobSource) -> Blob:
-        """Make a large object of a file, a buffer, or whatever yields buffers, and hold it for others to fetch.
+        """Create a blob: a large object that other nodes fetch on demand.
 
-        It is held until it is released (`async with`, or `release`) as often as it was made, or the node stops; that
-        nobody here refers to the `Blob` any more does not end it. A file is read where it lies, and must stay as it is.
-        A buffer is not copied, and must not be changed. What an iterable yields is kept in a file without a name.
+        The node holds the content until each blob made from it is released, or the node stops. Garbage collection does
+        not release a blob. Files and buffers are not copied, so do not modify them. An iterable is spooled to a
+        temporary file.
 
         Args:
             source: A path; a contiguous buffer; or an iterable or async iterable of buffers.
 
         Raises:
-            OSError: The file cannot be read, or what comes cannot be kept.
+            OSError: Reading or spooling failed.
             Conflict: The file changed while it was read.
-            Overloaded: This node holds `blobs.held_max`, or too much in memory.
-            BadRequest: It is none of these, or too large.
+            Overloaded: The node has reached `blobs.held_max` or its memory limit for blobs.
+            BadRequest: `source` has an unsupported type, or is too large.
         """
         self._check_running()
         return await self._blobs.make(source)
 
     def shared_buffer(self, size: int) -> memoryview:
-        """Memory to be filled and sent: nodes of this host get it, and slices of it, as a handle, without a copy.
+        """Allocate shared memory. Nodes on this host receive the buffer and its slices without a copy.
 
-        What is sent must not be changed afterwards: receivers see the same memory. It is given back when nothing in any
-        process refers to it. Nodes elsewhere get the bytes in frames; so does everybody where there is no shared
-        memory (macOS), it is full, or `shared.bytes_max` is reached: this is then memory of the process's own, and
-        `stats().shared.refused` counts.
+        Do not modify the buffer after sending it. The memory is freed when no process refers to it. Nodes on other
+        hosts receive a copy.
 
-        May be called from any thread. A GiB of new memory takes about a third of a second; for large ones, prefer
-        `await asyncio.to_thread(node.shared_buffer, size)`.
+        The node falls back to private memory on macOS, when shared memory is full, or beyond `shared.bytes_max`.
+        `stats().shared.refused` counts these cases.
+
+        This method is thread-safe. Allocating 1 GiB takes about 0.3 s, so use `asyncio.to_thread` for large buffers.
 
         Args:
-            size: Bytes. Less than 64 KiB always goes inside the message.
+            size: The size in bytes. A buffer under 64 KiB is always copied into the message.
 
         Raises:
             BadRequest: The size is negative.
@@ -63,16 +63,16 @@ class ObjectVerbs(Assembly):
         return self._sharing.allocate(size)
 
     def shared_array(self, shape: "int | tuple[int, ...]", dtype: Any = "float64") -> "numpy.ndarray[Any, Any]":
-        """A numpy array in memory as `shared_buffer` gives it; its content is anything at first.
+        """Allocate an uninitialised numpy array in a `shared_buffer`.
 
-        Slices that are contiguous go as handles too; others, and those of arrays of objects, as anywhere else.
+        Contiguous slices are also sent without a copy.
 
         Args:
-            shape: As for `numpy.empty`.
-            dtype: As for `numpy.empty`.
+            shape: The dimensions of the array.
+            dtype: The numpy element type. Object types are not allowed.
 
         Raises:
-            BadRequest: There can be no such array.
+            BadRequest: `shape` or `dtype` is invalid.
         """
         import numpy  # whoever does not use it does not pay for it
 

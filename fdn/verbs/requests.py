@@ -62,32 +62,32 @@ class RequestVerbs(Assembly):
     ) -> Awaitable[None]: ...
 
     def cast(self, target: str, payload: Any = None, **options: Any) -> Awaitable[None]:
-        """Await it to send without waiting for an answer. See `fdn.calls.caller.Caller.cast`.
+        """Send a one-way message to one instance of a service. The default delivery is at most once.
 
-        At most once, unless `delivery` says more. Casts from one task to one node arrive in order, as long as there is
-        one lane (`data.parallelism`), nobody gives a priority and none is so large that it goes in pieces
-        (`data.chunk_bytes`); those of one key and one priority always do. It waits while the receiver grants no credit.
+        Casts with one key and priority arrive in order. Other casts from one task to one node also keep their order by
+        default. Several lanes (`data.parallelism`), priorities and chunking (`data.chunk_bytes`) can reorder them. The
+        sender waits under back-pressure.
 
         Args:
-            target: As for `call`.
-            payload: As for `call`.
-            delivery: As for `publish`: with `at_least_once` one of the nodes that offer `target` gets it, and another
-                one when that dies or leaves before it has handled it.
-            confirm: As for `publish`.
-            key: Messages of one key go to the same node, as long as the nodes that offer `target` stay the same, and
-                arrive there in the order of sending.
-            priority: -4 to 4. Higher leaves the queue to the node first; lower ones are not starved.
-            latest: Takes the place of the cast of this name to the same target and node that has not left yet: for
-                values of which only the newest counts.
-            when_full: `wait` for room in the queue to the node, or `refuse`; None takes `data.when_full`, or with
-                `delivery` what `delivery.when_full` says.
-            match: As for `call`; not with `delivery`.
+            target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
+            payload: The handler's argument. Pass a dict or list to a handler with several parameters.
+            delivery: `at_most_once`, `at_least_once` or `effectively_once`. The last two redeliver an unhandled cast to
+                another instance when its receiver dies or leaves.
+            confirm: Wait until every receiver has queued the message. Implies at-least-once delivery.
+            key: A partition key. Messages with one key reach one instance in order, while the set of instances is
+                stable.
+            priority: -4 to 4. Higher priorities leave the send queue first, without starving lower priorities.
+            latest: A conflation name. The message replaces an unsent message with this name and the same destination.
+            when_full: `wait` or `refuse` when the send queue is full. None uses `data.when_full`, or
+                `delivery.when_full` with `delivery`.
+            match: Selects instances, such as `gpu & zone=eu`. Do not combine it with `delivery`.
+            headers: Baggage for the handler and for every message that the handler sends.
 
         Raises:
-            NotFound: Nobody offers `target`.
-            Unreachable: Nobody that offers it can be reached.
-            BadRequest: The payload cannot be sent.
-            Overloaded: There is no room, and it should not wait.
+            NotFound: No node offers `target`.
+            Unreachable: No instance is reachable, or the chosen node was lost.
+            BadRequest: An argument is invalid, or the payload cannot be encoded.
+            Overloaded: The send queue is full, and `when_full` is `refuse`.
         """
         if get_ident() != self._thread:
             raise self._out_of_place()
@@ -113,33 +113,34 @@ class RequestVerbs(Assembly):
         policy: Policy | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> Coroutine[Any, Any, T]:
-        """Call `service.method`, or a plain function by its service's name, on one of the nodes that offer it.
-
-        Nodes take turns. `@node` behind the target picks one by name or id.
+        """Call a service on one of its instances, and return the result. Calls are load-balanced.
 
         Args:
-            target: `math.add`, `math.add@n2`.
-            payload: The argument; a map or list for a handler that takes several.
-            returns: The type of the result; None gives plain values.
-            timeout: Seconds for everything; None takes `calls.timeout_s`. A tighter `fdn.deadline` wins.
-            retry: Further tries elsewhere after errors that may pass; the call may then run more than once. With a
-                policy they take the place of its `retries`, and keep to its budget.
-            items: A request stream: any iterable or async iterable, taken as fast as the handler reads, and closed in
-                the end if it is a generator. A plain iterable that blocks holds up the loop. If it raises, so does this
-                call, and the handler is cancelled. Such a call is made once, whatever `retry` says.
-            key: As for `cast`; the first try only, if there are several.
-            priority: As for `cast`.
-            when_full: As for `cast`.
-            match: Only instances of which this is true are asked: `gpu & version>=1.2 & zone=eu`. See `Registry.find`.
-            policy: How the service is treated, in place of what the settings say of it. Not for a request stream.
+            target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
+            payload: The handler's argument. Pass a dict or list to a handler with several parameters.
+            returns: The type of the result. None returns plain values.
+            timeout: The time limit for all attempts together. None uses `calls.timeout_s`. An earlier `fdn.deadline`
+                wins.
+            retry: Retries on other instances after transient errors. The handler may then run more than once. The value
+                replaces a policy's `retries`, within the policy's budget.
+            items: A request stream: an iterable or async iterable, read as fast as the handler reads. A generator is
+                closed at the end. A blocking iterable blocks the loop. An exception from `items` fails the call and
+                cancels the handler. A call with `items` is never retried.
+            key: A partition key. Messages with one key reach one instance in order, while the set of instances is
+                stable. Retries ignore the key.
+            priority: -4 to 4. Higher priorities leave the send queue first, without starving lower priorities.
+            when_full: `wait` or `refuse` when the send queue is full. None uses `data.when_full`.
+            match: Selects instances, such as `gpu & version>=1.2 & zone=eu`. `fdn.Registry.find` describes the syntax.
+            policy: Replaces the service's configured policy. Calls with `items` ignore it.
+            headers: Baggage for the handler and for every message that the handler sends.
 
         Raises:
-            DeadlineExceeded: No answer in time; the work is cancelled over there.
-            RemoteError: The handler raised; the remote traceback is shown as a note.
-            NotFound: Nobody offers `target`.
-            Unreachable: Nobody that offers it can be reached, or the node was lost meanwhile.
-            Overloaded: Too much is waiting, there or here.
-            BadRequest: The payload or the result does not fit its type.
+            DeadlineExceeded: No reply came in time. The handler is cancelled.
+            RemoteError: The handler raised. A note holds the remote traceback.
+            NotFound: No node offers `target`.
+            Unreachable: No instance is reachable, or the chosen node was lost.
+            Overloaded: A queue on the sender or receiver is full.
+            BadRequest: An argument, the payload or the result is invalid.
         """
         if get_ident() != self._thread:
             raise self._out_of_place()
@@ -174,28 +175,27 @@ class RequestVerbs(Assembly):
         match: str | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> Stream[T]:
-        """Iterate over the streamed reply of a handler that is an async generator; see `Stream`.
+        """Call an async generator handler, and iterate over its items.
 
         ```python
         async for n in node.stream("math.countdown", 3, returns=int): ...
         ```
 
-        Nothing is sent before it is first read. A handler with one answer is a stream of one.
+        The first read sends the call. Reads raise the errors of `call`. A handler with a single reply yields one item.
 
         Args:
-            target: As for `call`.
-            payload: As for `call`.
-            items: A request stream as for `call`, sent while the reply is read.
-            returns: The type of the items; None gives plain values.
-            timeout: The longest silence, in seconds, before the first item and between two; None takes
-                `calls.timeout_s`. `fdn.deadline` bounds the whole.
-            key: As for `cast`. The items of both directions go the same way.
-            priority: As for `cast`, of the call itself.
-            when_full: As for `cast`, of the call itself.
-            match: As for `call`.
-
-        Raises (when it is read):
-            As `call`; and `DeadlineExceeded` when nothing came for that long.
+            target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
+            payload: The handler's argument. Pass a dict or list to a handler with several parameters.
+            items: A request stream, which is sent while the reply is read.
+            returns: The type of each item. None yields plain values.
+            timeout: The longest wait for each item. None uses `calls.timeout_s`. Use `fdn.deadline` to limit the whole
+                stream.
+            key: A partition key. Messages with one key reach one instance in order, while the set of instances is
+                stable.
+            priority: -4 to 4. Higher priorities leave the send queue first, without starving lower priorities.
+            when_full: `wait` or `refuse` when the send queue is full. None uses `data.when_full`.
+            match: Selects instances, such as `gpu & version>=1.2 & zone=eu`. `fdn.Registry.find` describes the syntax.
+            headers: Baggage for the handler and for every message that the handler sends.
         """
         timeout = check_timeout(timeout)
         self._check_running()
@@ -220,7 +220,7 @@ class RequestVerbs(Assembly):
         policy: Policy | None = None,
         match: str | None = None,
     ) -> T:
-        """A service as an object: what `protocol` declares is called at `name`, and typed as it says there.
+        """Return a typed proxy whose methods call the service `name`.
 
         ```python
         class Math(Protocol):
@@ -233,21 +233,22 @@ class RequestVerbs(Assembly):
         async for n in math.countdown(3): ...
         ```
 
-        A method that returns an `AsyncIterator` is a `stream`, and one that takes an `AsyncIterator` sends a request
-        stream. A Protocol with `__call__` is for a service that is a function. Nothing is sent before a call.
+        A method that returns an `AsyncIterator` streams its reply. A parameter of that type sends a request stream.
+        Declare `__call__` for a function service. Creating a proxy sends nothing.
 
         Args:
             protocol: A Protocol, or any class with annotated methods.
-            name: The service; `math@n2` asks that node only.
-            retry: As for `call`.
-            timeout: As for `call` and `stream`.
-            balance: Who is asked next, as in `Policy`, where that is all that is to be different.
-            policy: As for `call`.
-            match: As for `call`.
+            name: The service. Append `@NODE` to pick a node.
+            retry: Retries on other instances after transient errors. The handler may then run more than once. The value
+                replaces a policy's `retries`, within the policy's budget.
+            timeout: The time limit for each call or stream item. None uses `calls.timeout_s`.
+            balance: The load balancing strategy. It overrides the policy's `balance`.
+            policy: Replaces the service's configured policy. Calls with `items` ignore it.
+            match: Selects instances, such as `gpu & version>=1.2 & zone=eu`. `fdn.Registry.find` describes the syntax.
 
         Raises:
-            BadRequest: The match cannot be read.
-            ConfigError: The protocol has something that cannot be called from afar, or the balance is none.
+            BadRequest: `match` has a syntax error.
+            ConfigError: A member of `protocol` cannot be called remotely, or `balance` is unknown.
         """
         return self._proxy(self, protocol, name, retry, timeout, balance, policy, match)
 

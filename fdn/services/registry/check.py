@@ -21,32 +21,31 @@ _CHECKS_MAX: Final = 16  # of one service
 
 @dataclasses.dataclass(frozen=True)
 class Check:
-    """How a node finds out whether one of its services is well.
+    """A health check of a service.
 
-    It calls a function, or does what a text says:
+    A check is a function or one of these strings:
 
-    - `call:METHOD` calls a method of the service itself, without arguments: it waits in the same queue as every other
-      call. `call:` calls a service that is a function.
-    - `tcp:HOST:PORT` connects. `tcp:` connects to the service's `endpoint`.
-    - `http://HOST:PORT/PATH`, or https: a status of 2xx is passing, 429 a warning, everything else critical.
-      `http:/PATH` asks the service's `endpoint`.
-    - `script:COMMAND` runs a program, without a shell: exit status 0 is passing, 1 a warning, everything else critical.
-    - `heartbeat` waits for the service to say by itself, with `node.registry.beat(SERVICE)`, that it is well.
+    - `call:METHOD` calls the service's method without arguments, through its normal queue. `call:` calls a function
+      service.
+    - `tcp:HOST:PORT` opens a connection. `tcp:` uses the service's `endpoint`.
+    - `http://HOST:PORT/PATH` or `https://...` passes on 2xx, warns on 429, and is critical otherwise. `http:/PATH` uses
+      the service's `endpoint`.
+    - `script:COMMAND` runs a program without a shell. Exit status 0 passes, 1 warns, and any other status is critical.
+    - `heartbeat` expects regular calls of `node.registry.beat(SERVICE)`.
 
     Attributes:
-        what: One of these texts, or a function, `async` or quick. It may return a `fdn.Health`; False or an exception
-            is critical, and everything else passing.
-        every: Seconds, or text such as "10s", between two looks; a fifth of it while results differ from what is held.
-            For a heartbeat, the longest silence.
-        timeout: Past it, a look has failed.
-        fall: Results in a row that have to be worse before the service is.
-        rise: Results in a row that have to be better before the service is.
-        readiness: It tells whether the service can take work now, not whether it is well: while it does not pass, the
-            service gets none, and nobody is alarmed.
-        name: For people; None takes `what`.
+        what: A check string, or an async or non-blocking function. The function may return `fdn.Health`. False or an
+            exception is critical; other results pass.
+        every: The interval between checks, or a heartbeat's longest silence. Checks run five times as often while
+            results contradict the current health.
+        timeout: The time after which one check fails.
+        fall: The number of consecutive worse results that lower the health.
+        rise: The number of consecutive better results that raise the health.
+        readiness: Make this a readiness check. A failure then stops new work without changing the health.
+        name: A human-readable name. None uses `what`.
 
     Raises:
-        ConfigError: It is none of these.
+        ConfigError: A field is invalid.
     """
 
     what: str | Callable[..., Any]
@@ -74,12 +73,12 @@ class Check:
 
     @property
     def every_s(self) -> float:
-        """`every` as a number."""
+        """The check interval in seconds."""
         return float(self.every)
 
     @property
     def timeout_s(self) -> float:
-        """`timeout` as a number."""
+        """The check timeout in seconds."""
         return float(self.timeout)
 
     @property

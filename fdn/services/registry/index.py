@@ -18,14 +18,19 @@ __all__ = ("Change", "Index")
 
 
 class Change(msgspec.Struct, frozen=True):
-    """An instance has come (`before` is None), gone (`after` is None), or is not as it was."""
+    """A change of one service instance.
+
+    Attributes:
+        before: The previous state; None for a new instance.
+        after: The new state; None for a removed instance.
+    """
 
     before: Instance | None
     after: Instance | None
 
     @property
     def instance(self) -> Instance:
-        """As it is, or as it was last."""
+        """The latest known state of the instance."""
         found = self.after or self.before
         assert found is not None
         return found

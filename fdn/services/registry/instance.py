@@ -13,7 +13,13 @@ __all__ = ("HEALTH_RANK", "Health", "Instance", "instance_of", "targets_of", "wh
 
 
 class Health(enum.StrEnum):
-    """How an instance is, by its owner's checks."""
+    """The result of an instance's health checks.
+
+    Attributes:
+        PASSING: The instance is healthy.
+        WARNING: The instance works, but needs attention.
+        CRITICAL: The instance gets calls only if no healthier instance exists.
+    """
 
     PASSING = "passing"
     WARNING = "warning"  # it works, and somebody should look
@@ -24,27 +30,27 @@ HEALTH_RANK: Final = {health: rank for rank, health in enumerate(Health)}  # the
 
 
 class Instance(msgspec.Struct, frozen=True):
-    """One service on one node. Its owner alone speaks for it.
+    """One service on one node, as that node reports it.
 
     Attributes:
-        service: Dotted name.
-        node: Node id of the owner.
-        node_name: The owner's name for people.
-        methods: Empty for a plain function, and for an external service.
-        version: The service's own.
-        capabilities: What it can do.
-        labels: What else is said of it.
-        weight: How much work it should get beside the others, 1 to 1000.
-        health: See `Health`. A node whose user loop stands still is critical, whatever its checks said last.
+        service: The service's dotted name.
+        node: The id of the instance's node.
+        node_name: The name of the instance's node.
+        methods: The method names; empty for a function or an external service.
+        version: The version of the service.
+        capabilities: Capabilities that callers can select with `match`.
+        labels: Labels that callers can select with `match`.
+        weight: The load balancing weight, from 1 to 1000.
+        health: The result of the health checks. A stalled event loop makes the instance critical.
         load: 0 idle to 1 full, in steps of a tenth.
-        endpoint: `host:port` where the service itself listens, for whoever does not speak fdn; empty: only by fdn.
-        ready: Whether it takes new work: not while it starts, drains, or is told not to.
-        status: The owner's, `alive` or `suspect`.
-        external: It is no fdn service: the owner only tells of it and looks after it.
-        revision: (life, count) of the owner when it last said something else of this instance.
-        note: Why the health is what it is, for people.
-        beyond: For a service of another cluster, which the node is a gateway to.
-        idempotent: What can be called there and may run twice.
+        endpoint: The service's own `host:port` for consumers outside fdn, or empty.
+        ready: Whether the instance accepts work. It is false while the instance starts, drains or is held.
+        status: The node's membership status: `alive` or `suspect`.
+        external: Whether the service runs outside fdn, and cannot be called through it.
+        revision: The node's boot generation and change count at the instance's last change.
+        note: A human-readable reason for the health.
+        beyond: The route to a federated service, or None. Instances in the local cluster take precedence.
+        idempotent: The names of the idempotent handlers.
     """
 
     service: str
@@ -70,7 +76,7 @@ class Instance(msgspec.Struct, frozen=True):
 
     @property
     def is_well(self) -> bool:
-        """Whether it should be asked before others."""
+        """Whether the instance is ready, alive and not critical. Load balancing prefers such instances."""
         return self.ready and self.status == "alive" and self.health is not Health.CRITICAL
 
     @property

@@ -16,7 +16,7 @@ __all__ = ("Registry",)
 
 
 class Registry:
-    """Every instance of every service in the cluster. What is read is local, and at most moments old."""
+    """The service registry: `node.registry`. Reads use a local, eventually consistent copy."""
 
     def __init__(self, directory: RegistryDirectory, upkeep: OwnServices, check_running: Callable[[], None]) -> None:
         self._directory = directory
@@ -31,7 +31,7 @@ class Registry:
 
     @property
     def revision(self) -> int:
-        """Grows with every change that is seen here."""
+        """A number that increases with every change of the local copy."""
         return self._index.revision
 
     def services(self) -> Mapping[str, tuple[Instance, ...]]:
@@ -39,40 +39,35 @@ class Registry:
         return self._index.services()
 
     def instances(self, service: str, *, match: str | None = None) -> tuple[Instance, ...]:
-        """The instances of a service, by node id, however they are; with `match` those that match, best first.
+        """Return the instances of `service` in any health, sorted by node id. An unknown service has none.
 
-        Args:
-            service: Dotted name; of one that nobody has there are none.
-            match: Such as `gpu & version>=1.2 & zone=eu`; see `find`.
+        Pass `match` to filter and rank the instances as `find` does.
 
         Raises:
-            BadRequest: The match cannot be read.
+            BadRequest: `match` has a syntax error. A caret marks the position.
         """
         if match is None:
             return self._index.instances(service)
         return self._directory.queries.find(match, service)
 
     def find(self, match: str) -> tuple[Instance, ...]:
-        """Instances of any service by what they can do: those that can take work first, then by wishes, health, load.
+        """Return the matching instances of all services, ranked by availability, preferences, health and load.
 
         ```python
         node.registry.find("gpu & version>=1.2 & (zone=eu | zone=us) & ssd?")
         ```
 
-        A word is a capability, or a label of that name. `=`, `!=`, `<`, `<=`, `>`, `>=` compare a label, or `version`,
-        `weight`, `load`, `health`, `status`, `node`, `service`; `*` in a value stands for anything. `&` is and, `|` or,
-        `!` not; a `?` behind a term makes it a wish.
+        A word tests for a capability or label. `=`, `!=`, `<`, `<=`, `>` and `>=` compare a label or field. The fields
+        are `version`, `weight`, `load`, `health`, `status`, `node` and `service`. `*` is a wildcard in values. `&`, `|`
+        and `!` mean and, or and not. A trailing `?` turns a term into a preference.
 
         Raises:
-            BadRequest: The match cannot be read; a caret shows where.
+            BadRequest: `match` has a syntax error. A caret marks the position.
         """
         return self._directory.queries.find(match)
 
     def watch(self, service: str = "") -> Watch:
-        """Follow the instances of a service, or of all: `async for change in ...` with `before` and `after`.
-
-        It begins with those that there are. See `Watch`.
-        """
+        """Iterate over the current instances of `service`, then over each change. An empty name selects all."""
         return self._directory.watches.add(
             Watch(service, self._index.instances(service) if service else self._index.every())
         )
@@ -90,24 +85,24 @@ class Registry:
         weight: int = 1,
         checks: Sequence[Looking] = (),
     ) -> None:
-        """Tell the cluster of a service that is no fdn service: a database, say. This node looks after it.
+        """Register an external service, such as a database. This node runs its health checks.
 
-        It is gone when this node is. To register it again replaces what was said.
+        The registration ends with this node. Registering the name again replaces the entry.
 
         Args:
-            service: Dotted name; not one that this node serves itself.
-            endpoint: `host:port` where it listens.
-            version: Its own.
-            capabilities: What it can do.
-            labels: What else is to be said of it.
-            weight: 1 to 1000.
-            checks: See `fdn.Check`.
+            service: A dotted name that this node does not serve.
+            endpoint: The service's own `host:port`, for consumers outside fdn.
+            version: The version of the service.
+            capabilities: Capabilities that callers can select with `match`.
+            labels: Labels that callers can select with `match`, such as `{"zone": "eu"}`.
+            weight: The load balancing weight, from 1 to 1000.
+            checks: Health checks, as `fdn.Check` objects, strings or functions.
 
         Raises:
-            ConfigError: One of them is not possible.
+            ConfigError: An argument is invalid.
             Conflict: This node serves a service of this name.
-            BadRequest: There are too many.
-            Overloaded: All that this node offers is more than members accept.
+            BadRequest: The node has too many external services, or a check needs an fdn service.
+            Overloaded: The node's offers exceed the size that members accept.
         """
         looking = checks_of(service, checks)
         if any(check.scheme in ("call", "heartbeat") for check in looking):
@@ -119,15 +114,15 @@ class Registry:
         self._own().register(offer, description, looking)
 
     def deregister(self, service: str) -> None:
-        """Tell no more of an external service.
+        """Remove an external service.
 
         Raises:
-            NotFound: It was not registered here.
+            NotFound: This node has no such service.
         """
         self._own().deregister(service)
 
     def hold(self, service: str) -> None:
-        """Take no new calls to one service of this node; `resume` ends it. What has begun, or still comes, is done.
+        """Take a local service out of load balancing until `resume`. Running and late calls still finish.
 
         Raises:
             NotFound: This node has no such service.
@@ -135,7 +130,7 @@ class Registry:
         self._own().set_held(service, True)
 
     def resume(self, service: str) -> None:
-        """Take calls again.
+        """Return a held service to load balancing.
 
         Raises:
             NotFound: This node has no such service.
@@ -143,18 +138,18 @@ class Registry:
         self._own().set_held(service, False)
 
     def beat(self, service: str) -> None:
-        """Say that a service with the check `heartbeat` is well.
+        """Send a heartbeat to the service's `heartbeat` check.
 
         Raises:
-            NotFound: It has none.
+            NotFound: The service has no heartbeat check.
         """
         self._own().checking.beat(service)
 
     def look(self, service: str) -> None:
-        """Have the checks of a service run now, and not only when they are due.
+        """Run the health checks of `service` immediately.
 
         Raises:
-            NotFound: It has none.
+            NotFound: The service has no checks.
         """
         self._own().checking.look(service)
 

@@ -11,10 +11,13 @@ __all__ = ("Watch", "Watches")
 
 
 class Watch:
-    """Changes of instances, to be iterated over; it begins with those that there are.
+    """An iterator over the current service instances and their changes. It ends when the node stops.
 
-    Whoever reads slowly misses steps between, never the end: what is unread is at most one change for each instance.
-    It ends with the node. One that is dropped costs nothing more.
+    A slow reader skips intermediate states, but always gets each instance's latest state. A discarded watch costs
+    nothing.
+
+    Attributes:
+        service: The watched service; empty for all services.
     """
 
     def __init__(self, service: str, instances: Iterable[Instance]) -> None:
@@ -40,7 +43,7 @@ class Watch:
         return self._unread.pop(next(iter(self._unread)))
 
     def put(self, change: Change) -> None:
-        """Take in a change of this service."""
+        """Queue a change. The registry calls this method."""
         if self._ended:
             return
         key = change.instance.service, change.instance.node
@@ -53,7 +56,7 @@ class Watch:
         self._ready.set()
 
     def end(self) -> None:
-        """There will be no more."""
+        """End the iteration after the queued changes."""
         self._ended = True
         self._ready.set()
 

@@ -21,11 +21,7 @@ Ask = Callable[..., Awaitable[Any]]
 
 
 class Topology:
-    """What a node's `topology` is.
-
-    Args:
-        ask: Asks this node's own control plane: a request, a payload and `timeout=`.
-    """
+    """The cluster's overlay topology: `node.topology`."""
 
     def __init__(self, ask: Ask) -> None:
         self._ask = ask
@@ -34,42 +30,40 @@ class Topology:
         return "<topology: show, set, plan, history>"
 
     async def show(self) -> dict[str, Any]:
-        """What runs, and this node's links.
+        """Return the current topology and this node's links.
 
         Returns:
-            A map of `topology`, `epoch`, `preparing` (what it is being changed to, or empty), `coordinator`, `members`,
-            `neighbours`, and `links`, each with `name`, `neighbour`, `open` and `why`.
+            A dict of `topology`, `epoch`, `preparing` (the next topology, or empty), `coordinator`, `members`,
+            `neighbours` and `links`. Each link has `name`, `neighbour`, `open` and `why`.
         """
         return dict(await self._ask(_SHOW, None, timeout=None))
 
     async def set(self, name: str, timeout: Duration = _TIMEOUT_S) -> dict[str, Any]:
-        """Change the topology of the whole cluster, while it works on. Returns when it has been done or given up.
+        """Switch the running cluster to another topology, and wait for the outcome.
 
-        The new links are made before the old ones go; if they cannot be, everything stays as it is.
+        New links open before old links close. If a new link fails, the old topology stays.
 
         Args:
             name: "full-mesh", "hyparview", "client-server" or "static".
-            timeout: Seconds to wait; the change goes on regardless.
+            timeout: The longest wait. The switch continues after a timeout.
 
         Returns:
-            A map of `topology` (which runs now), `epoch`, `why_not` (empty if it is the new one), `late` (names of
-            members that had not confirmed) and `took_s`.
+            A dict of the resulting `topology`, `epoch`, `why_not` (empty on success), `late` (unconfirmed members) and
+            `took_s`.
 
         Raises:
-            BadRequest: There is no such topology.
-            Conflict: It runs already, or is being changed.
-            DeadlineExceeded: Nothing was heard in time.
+            BadRequest: `name` is unknown.
+            Conflict: The topology is already active, or another switch is running.
+            DeadlineExceeded: No outcome came in time.
         """
         return dict(await self._ask(_SET, name, timeout=timeout))
 
     async def plan(self) -> dict[str, Any]:
-        """What the advisor makes of the cluster: `recommended`, and the `costs` of each topology. See
-        `fdn.topologies.advisor` for the model.
-        """
+        """Return the advisor's `recommended` topology, and the estimated `costs` of each topology."""
         return dict(await self._ask(_PLAN, None, timeout=None))
 
     async def history(self) -> list[dict[str, Any]]:
-        """What has become of this node's topology, oldest first: maps of `age_s`, `epoch`, `topology` and `said`."""
+        """Return this node's topology changes, oldest first: dicts of `age_s`, `epoch`, `topology` and `said`."""
         return list(await self._ask(_HISTORY, None, timeout=None))
 
 
