@@ -72,7 +72,8 @@ def _fold_ns(samples: list[float]) -> float:
 async def _memory_mb(parts: dict[str, Any], calls: int) -> float:
     async with Node(parts=parts) as node:
         node.serve("def", _echo)
-        await _call_ns(node, "def", calls)
+        for _ in range(calls // _CALLS):
+            await _call_ns(node, "def", _CALLS)
         if not parts:
             await node.metrics.query()
         return _rss_mb()
@@ -85,12 +86,14 @@ async def _added_ns() -> dict[str, float]:
         for name, handler in (("def", _echo), ("async", _echo_async)):
             for node in (off, on):
                 node.serve(name, handler)
+                await _call_ns(node, name, 2 * _TURNS * _CALLS)  # until the batches have their full size
             turns = [[await _call_ns(node, name, _CALLS) for node in (off, on, on, off)] for _ in range(_TURNS)]
             added[name] = statistics.median((b + c - a - d) / 4 for a, b, c, d in turns)  # two blocks, two sides
     return added
 
 
 async def _call_ns(node: Node, target: str, calls: int) -> float:
+    await asyncio.sleep(0)  # local calls never yield, and the loop must answer its beats
     began = time.thread_time_ns()
     for number in range(calls):
         await node.call(target, number)

@@ -216,7 +216,8 @@ class Metrics:
 
     def _declare(self, kind: MetricKind, name: str, help: str, labels: Sequence[str] | None) -> Any:
         wanted = (labels,) if isinstance(labels, str) else tuple(labels or ())
-        for each in (name, *wanted):
+        given: tuple[object, ...] = (name, *wanted)
+        for each in given:
             if not isinstance(each, str) or not _NAME.fullmatch(each):
                 raise ConfigError(
                     f"{each!r} is not a name for a metric or label",

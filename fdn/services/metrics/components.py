@@ -82,7 +82,7 @@ class ChannelTotals:
     def read(self, listeners: Mapping[str, Any], links: Mapping[str, Any]) -> Readings:
         """Take the listeners' counters by channel, and the links' counters by "node channel [lane]"."""
         last, self._last = self._last, {}
-        readings = {}
+        readings: Readings = {}
         for table, sources in ((_LISTENERS, listeners), (_LINKS, links)):
             for name, (attribute, text) in table.items():
                 sums = self._totals if name.endswith("_total") else collections.Counter()
@@ -147,7 +147,7 @@ def recorded_readings(kernel: "Kernel") -> Readings:
 
 
 def _from_table(table: _Table, stats: Any) -> Readings:
-    readings = {}
+    readings: Readings = {}
     for name, (attribute, text) in table.items():
         readings |= _metric(name, text, {(): operator.attrgetter(attribute)(stats)})
     return readings

@@ -34,7 +34,7 @@ def with_coverage(result: MetricsResult) -> list[MetricSeries]:
 
 def as_text(series: Iterable[MetricSeries], scale: int = 0) -> str:
     """Encode with `2 ** scale` buckets in each doubling. Scale 6 loses nothing."""
-    lines = []
+    lines: list[str] = []
     for name, family in _families(series):
         lines += (f"# HELP {name} {_escaped(family[0].help.strip() or name)}", f"# TYPE {name} {family[0].kind}")
         for each, buckets in zip(family, _classic_buckets(family, scale), strict=True):
@@ -51,7 +51,7 @@ def as_text(series: Iterable[MetricSeries], scale: int = 0) -> str:
 
 def as_protobuf(series: Iterable[MetricSeries], scale: int = 0) -> bytes:
     """Encode each histogram both in native form, without loss, and with the classic buckets of `scale`."""
-    messages = []
+    messages: list[bytes] = []
     for name, family in _families(series):
         kind, number = _TYPES[family[0].kind]
         fields = [_field(1, name.encode()), _field(2, (family[0].help or name).encode()), _field(3, kind)]

@@ -24,8 +24,8 @@ def test_prometheus_reads_the_cluster_in_both_formats(tmp_path):
         pytest.skip(missing)
     program = Path(components.program("prometheus", ROOT))
 
-    async def scraped(session, node, name, query, *flags):
-        port, config = free_base(groups=1), tmp_path / f"{name}.yml"
+    async def scraped(session, node, port, name, query, *flags):
+        config = tmp_path / f"{name}.yml"
         job = {"job_name": "fdn", "scrape_interval": "1s", "params": {"cluster": ["1"]}}
         job["static_configs"] = [{"targets": [node.http.removeprefix("http://")]}]
         config.write_text(json.dumps({"scrape_configs": [job]}))
@@ -53,12 +53,13 @@ def test_prometheus_reads_the_cluster_in_both_formats(tmp_path):
                 async with session.get(f"{first.http}/metrics?{query}") as answer:
                     command, page = [program.with_name("promtool"), "check", "metrics"], await answer.read()
                 await asyncio.to_thread(subprocess.run, command, input=page, check=True)
+            port = free_base(groups=1)
             return await asyncio.gather(
-                scraped(session, first, "text", 'size_bucket{le="1.0"}'),
-                scraped(session, first, "native", "size", "--enable-feature=native-histograms"),
+                scraped(session, first, port, "text", 'size_bucket{le="1.0"}'),
+                scraped(session, first, port + 1, "native", "size", "--enable-feature=native-histograms"),
             )
 
-    text, native = asyncio.run(main())
+    text, native = asyncio.run(asyncio.wait_for(main(), 90))
     assert {each["metric"]["node"]: each["value"][1] for each in text} == {"a": "5", "b": "5"}
     buckets = native[0]["histogram"][1]["buckets"]
     assert [count for *_, count in buckets] == ["1", "1", "1", "2", "1", "1"]
