@@ -116,7 +116,7 @@ class Parcel:
             ValueError: The body names an attachment that is not there, or is no body.
         """
         view = memoryview(self.body)
-        if len(view) not in (4, 5) or bytes(view[:-2]) not in _NAMES_BODY:
+        if len(view) > 8 or bytes(view[:-2]) not in _NAMES_BODY:
             return self
         index = index_of(view[-2:])
         if index >= len(self.attachments):
@@ -247,7 +247,7 @@ def _put_back(code: int, data: memoryview, take: Callable[[int], Buffer]) -> Any
 Body = msgspec.Raw | Parcel  # of a received envelope
 
 _FIXEXT2: Final = 0xD5
-_EXT8: Final = 0xC7
-_NAMES_BODY: Final = (bytes((_FIXEXT2, EXT_BODY)), bytes((_EXT8, 2, EXT_BODY)))  # the second is longer than need be
+# The header of extension 3 in each form that MessagePack allows: fixext 2, ext 8, ext 16 and ext 32.
+_NAMES_BODY: Final = tuple(map(bytes.fromhex, ("d503", "c70203", "c8000203", "c90000000203")))
 _ONE_BUFFER: Final = msgspec.Raw(bytes((_FIXEXT2, EXT_BUFFER, 0, 0)))
 _ONE_BODY: Final = msgspec.Raw(bytes((_FIXEXT2, EXT_BODY, 0, 0)))
