@@ -169,6 +169,10 @@ class FaultProxy:
         return accept
 
     async def _close(self) -> None:
+        # asyncio leaks a socket that is accepted but has no transport yet when its server closes.
+        for server in self._servers:
+            self._loop.remove_reader(server.sockets[0])
+        await asyncio.sleep(0)
         for server in self._servers:
             server.close()
         dials = list(self._dials)
