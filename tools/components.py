@@ -97,6 +97,7 @@ SCRIPTS: Final = {
     "ruby": Script("Ruby", "ruby", ("ruby", "-rfiddle", "-e", "Fiddle.dlopen('libzmq.so.5')"), ("ruby", "libzmq5")),
     "php": Script("PHP", "php", ("php", "-r", "FFI::cdef('', 'libzmq.so.5');"), ("php-cli", "libzmq5")),
     "erlang": Script("Erlang", "erlc", ("true",), ("erlang-base",)),
+    "lua": Script("Lua", "luajit", ("luajit", "-e", "require('ffi').load('libzmq.so.5')"), ("luajit", "libzmq5")),
 }
 
 

@@ -135,7 +135,7 @@ class Keyed:
 
 
 def handshake(peer: Peer, scene: Scene) -> None:
-    """is welcome, and says so when another cluster refuses it"""
+    """completes the handshake, and reports a refusal"""
     scene.leave(peer)
     with pytest.raises(Failure, match="test") as refused:
         peer.ask("connect", endpoints=[scene.first.endpoint], cluster="other")
@@ -145,7 +145,7 @@ def handshake(peer: Peer, scene: Scene) -> None:
 
 
 def call(peer: Peer, scene: Scene) -> None:
-    """calls, and hears why a call failed"""
+    """calls a service, and receives its errors"""
     scene.meet(peer)
     assert peer.ask("call", to="math.add", body={"a": 2, "b": 3}) == 5
     values = {"text": "Zoë", "bytes": b"\0\xff", "list": [None, True, -1.5, 2**40, -(2**40)], "x" * 40: {}}
@@ -216,7 +216,7 @@ def publish(peer: Peer, scene: Scene) -> None:
 
 
 def subscribe(peer: Peer, scene: Scene) -> None:
-    """hears events by wildcards, and in a queue group"""
+    """subscribes with wildcards, and in a queue group"""
     scene.meet(peer)
     root = peer.name("orders")
     wild = peer.tell("subscribe", to=f"{root}.*.created")
@@ -283,7 +283,7 @@ def watch(peer: Peer, scene: Scene) -> None:
 
 
 def attachment(peer: Peer, scene: Scene) -> None:
-    """sends and takes large payloads beside the batch"""
+    """sends and receives attachments"""
     scene.leave(peer)
     with Listener() as listener:
         connected = peer.tell("connect", endpoints=[listener.endpoint], cluster="bytes")
@@ -301,13 +301,13 @@ def attachment(peer: Peer, scene: Scene) -> None:
 
 
 def reconnect(peer: Peer, scene: Scene) -> None:
-    """comes back when its node was killed and starts again"""
+    """reconnects after its node is killed and restarted"""
     assert peer.news("connected")["connected"]["node"] == scene.reborn.id
     assert peer.ask("call", to="math.add", body={"a": 2, "b": 3}) == 5
 
 
 def keys(peer: Peer, scene: Scene) -> None:
-    """encrypts, proves who it is (CURVE), and may do what it was allowed"""
+    """authenticates with CURVE, and is subject to permissions"""
     scene.leave(peer)
     connect(peer, endpoints=[scene.keyed.endpoint], cluster="test", name="shop", keys=scene.keyed.keys())
     assert peer.ask("call", to="math.add", body={"a": 2, "b": 3}) == 5
@@ -330,7 +330,7 @@ def wrong_key(peer: Peer, scene: Scene) -> None:
 
 
 def goodbye(peer: Peer, scene: Scene) -> None:
-    """says goodbye, and what it served is withdrawn at once"""
+    """says BYE, which withdraws its services"""
     scene.meet(peer)
     name = peer.name("last")
     peer.ask("serve", to=name, **{"as": "echo"})

@@ -91,6 +91,7 @@ LANGUAGES: Final = {
     "ruby": _scripted("ruby", _script("ruby", "ruby/peer.rb")),
     "php": _scripted("php", _script("php", "php/peer.php")),
     "erlang": _scripted("erlang", _erlang, keys=_BARE, wrong_key=_BARE),
+    "lua": _scripted("lua", _script("luajit", "lua/peer.lua")),
 }
 
 

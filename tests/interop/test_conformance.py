@@ -11,7 +11,7 @@ import pytest
 from fdn.testing import NodeProcess
 from tests.interop import table
 from tests.interop.conformance import CAPABILITIES, Scene
-from tests.interop.peers import LANGUAGES, ROOT, Peer, why_not
+from tests.interop.peers import LANGUAGES, ROOT, Failure, Peer, why_not
 
 # The first test builds the programs and starts them all, and the nodes: on a busy machine that takes its time.
 pytestmark = pytest.mark.timeout(600)
@@ -64,7 +64,7 @@ def test_the_page_shows_the_table() -> None:
 def example(language: str, node: NodeProcess) -> str:
     """The program that the page shows, for this node."""
     [code] = re.findall(rf"```{language}\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)
-    return str(code).replace("tcp://127.0.0.1:7400", node.endpoint).replace('"fdn"', '"test"')
+    return re.sub(r'(?<!require\()"fdn"', '"test"', code).replace("tcp://127.0.0.1:7400", node.endpoint)
 
 
 @pytest.mark.slow
@@ -89,3 +89,23 @@ def test_the_example_in_c_runs(scene: Scene, tmp_path: Path, prepared: Callable[
     assert subprocess.run(build, capture_output=True, text=True, timeout=60, check=False).stderr == ""
     done = subprocess.run([tmp_path / "example"], capture_output=True, text=True, timeout=60, check=False)
     assert done.stdout == "5\n", done.stderr
+
+
+@pytest.mark.slow
+def test_the_example_in_lua_runs(scene: Scene) -> None:
+    if why_not("lua"):
+        pytest.skip(why_not("lua"))
+    command = ["luajit", "-e", example("lua", scene.first)]
+    done = subprocess.run(command, cwd=HERE / "lua", capture_output=True, text=True, timeout=60, check=False)
+    assert (done.returncode, done.stdout) == (0, "5\n"), done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("language", ["lua"])
+def test_an_invalid_name_gets_the_specified_code(scene: Scene, start: Callable[..., Peer]) -> None:
+    peer = start()
+    scene.meet(peer)
+    for verb, name in (("serve", "zoë"), ("serve", "fdn.mine"), ("serve", "x" * 201), ("subscribe", "a.>.b")):
+        with pytest.raises(Failure) as refused:
+            peer.ask(verb, to=name)
+        assert refused.value.code == "config", name

@@ -1,4 +1,4 @@
-"""What members tell one another about members, as docs/spec/0001-wire.md, section 4.21, has it."""
+"""What members tell one another about members, as docs/spec/0002-members.md, section 4.21, has it."""
 
 import hashlib
 import json

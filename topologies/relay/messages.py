@@ -1,6 +1,6 @@
 """What nodes say to one another about paths. MessagePack arrays that begin with their name; fields are only appended.
 
-Wire format: `docs/spec/0001-wire.md`, section 4.13.
+Wire format: `docs/spec/0002-members.md`, section 4.13.
 """
 
 from typing import Annotated, Final

@@ -8,7 +8,7 @@ for one piece at most.
 The receiver acknowledges each piece with the number of bytes that it holds. That total is absolute, so a piece or an
 Ack that is lost, repeated or late does no harm, and a transfer goes on where it was after a reconnect, or from the
 beginning when the receiver has forgotten it. The last piece carries the BLAKE3 of the whole. Wire format:
-`docs/spec/0001-wire.md`, section 4.9.
+`docs/spec/0002-members.md`, section 4.9.
 """
 
 from fdn.runtime.bulk.messages import Ack, BulkMessage, Piece, Refuse, RefuseCode, decode, encode

@@ -10,6 +10,7 @@ import zmq
 
 from fdn.transports.channel import Channel
 from fdn.transports.transport import Batch, Listener
+from fdn.transports.wire.batch import encode_batch
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Hello, Identity, Role, Welcome, common_version
 from tests.unit.transports.harness import Inbox, Rig, scenario
@@ -28,14 +29,26 @@ async def test_it_says_hello_calls_and_is_answered(rig: Rig):
 
     def serve(batch: Batch) -> None:
         log(batch)
-        listener.send(batch.source, answer(batch.envelopes[0]))
+        listener.send(batch.source, answer(batch.envelopes[0], listener.endpoint))
 
     listener: Listener = rig.transport().listen(Channel.DATA, rig.fresh, serve)
-    [code] = re.findall(r"```python\n(.*?)```", SPECIFICATION.read_text(encoding="utf-8"), re.DOTALL)
-    assert "tcp://127.0.0.1:7402" in code
-    names = await asyncio.to_thread(run, code.replace("tcp://127.0.0.1:7402", listener.endpoint))
+    _, code = shown("python")
+    assert "tcp://127.0.0.1:7400" in code
+    names = await asyncio.to_thread(run, code.replace("tcp://127.0.0.1:7400", listener.endpoint))
     assert (names["kind"], names["id"], names["body"]) == (Kind.REPLY, 1, 5)
-    assert log.envelopes[1].deadline_ms == 5000
+    hello, _, call = log.envelopes
+    [digits] = shown("hex")
+    frames = [bytes.fromhex(frame) for frame in re.sub(r"#.*", "", digits).split("\n\n")]
+    assert frames == [encode_batch([envelope]) for envelope in (hello, call, answer(call, ""))]
+
+
+def test_the_printed_app_is_the_app_that_the_docs_run():
+    app, _ = shown("python")
+    assert (SPECIFICATION.parents[2] / "tests/docs/beside/adder.py").read_text(encoding="utf-8").endswith(app)
+
+
+def shown(language: str) -> list[str]:
+    return re.findall(rf"```{language}\n(.*?)```", SPECIFICATION.read_text(encoding="utf-8"), re.DOTALL)
 
 
 def run(code: str) -> dict[str, object]:
@@ -47,14 +60,14 @@ def run(code: str) -> dict[str, object]:
     return names
 
 
-def answer(envelope: Envelope) -> Envelope:
+def answer(envelope: Envelope, endpoint: str) -> Envelope:
     if envelope.kind == Kind.HELLO:
         hello = msgspec.msgpack.decode(envelope.body, type=Hello)
         assert hello.role is Role.CLIENT
-        assert hello.channel == Channel.DATA
+        assert hello.channel == {1: Channel.COORDINATION, 2: Channel.DATA}[hello.epoch]
         version = common_version(hello.versions)
         assert version
-        welcome = Welcome(version, hello.cluster, Identity("n1-0000000000000000"), hello.epoch)
+        welcome = Welcome(version, hello.cluster, Identity("n1-0", endpoints={"data": endpoint}), hello.epoch)
         return Envelope(Kind.WELCOME, body=msgspec.Raw(msgspec.msgpack.encode(welcome)))
     request = msgspec.msgpack.decode(envelope.body)
     return Envelope(Kind.REPLY, "", envelope.id, body=msgspec.Raw(msgspec.msgpack.encode(request["a"] + request["b"])))

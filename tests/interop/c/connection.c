@@ -132,7 +132,7 @@ void dial(connection *to, const char *endpoint, size_t size)
 {
     fdn *client = to->client;
     char monitor[64];
-    int none = -1, linger = 0, ping = PING_MS, silence = SILENCE_MS, unlimited = 0;
+    int never = INT32_MAX, linger = 0, ping = PING_MS, silence = SILENCE_MS, unlimited = 0;
     snprintf(monitor, sizeof monitor, "inproc://monitor-%" PRIu64, ++client->monitors);
     to->endpoint = text_copy(endpoint, size);
     to->state = GREETING;
@@ -142,7 +142,7 @@ void dial(connection *to, const char *endpoint, size_t size)
     to->deaf = to->takes_attachments = false;
     to->socket = zmq_socket(client->context, ZMQ_DEALER);
     /* What is queued for this life of the node must never reach the next. */
-    zmq_setsockopt(to->socket, ZMQ_RECONNECT_IVL, &none, sizeof none);
+    zmq_setsockopt(to->socket, ZMQ_RECONNECT_IVL, &never, sizeof never);
     zmq_setsockopt(to->socket, ZMQ_LINGER, &linger, sizeof linger);
     if (to->channel == COORDINATION) { /* which tells for all of them that the node is silent */
         zmq_setsockopt(to->socket, ZMQ_RCVHWM, &unlimited, sizeof unlimited); /* pings and a full queue end a process */

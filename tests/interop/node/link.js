@@ -53,7 +53,7 @@ export class Link {
     this.closed = false;
     this.listening = Promise.resolve(); // a test takes its time by putting another promise here
     this.socket = new Dealer({
-      reconnectInterval: -1, // what is queued for this life of the node must never reach the next
+      reconnectInterval: 2 ** 31 - 1, // never; with -1, libzmq discards unread messages when the node closes
       linger: LINGER_MS, // for BYE; a node that is gone keeps nobody waiting longer
       ...(channel === "coordination" && PINGS),
       ...curve,

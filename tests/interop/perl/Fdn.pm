@@ -102,7 +102,7 @@ sub dial ( $self, $channel, $endpoint ) {
     my ( $socket, $watch ) = map { zmq_socket( $self->{context}, $_ ) } DEALER, PAIR;
     option( $socket, SNDHWM,            0 );    # so that sending fails for one reason only: the connection is gone
     option( $socket, LINGER,            1000 );
-    option( $socket, RECONNECT_IVL,     -1 );
+    option( $socket, RECONNECT_IVL,     2**31 - 1 );
     if ( $channel eq 'coordination' ) {           # which tells for all of them that the node is silent
         option( $socket, RCVHWM,            0 );  # pings and a full queue would end this process
         option( $socket, HEARTBEAT_IVL,     1000 );

@@ -108,7 +108,7 @@ final class Link
         $options = [
             Zmq::SNDHWM => 0, // so that sending fails for one reason only: the connection is gone
             Zmq::LINGER => 1000,
-            Zmq::RECONNECT_IVL => -1,
+            Zmq::RECONNECT_IVL => 2 ** 31 - 1,
         ];
         if ($hello['channel'] === 'coordination') { // which tells for all of them that the node is silent
             // Pings and a full queue would end this process.

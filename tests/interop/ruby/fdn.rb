@@ -104,7 +104,7 @@ module Fdn
       @granted = [0, 0]
       @waiting = []
       # Without a limit, sending fails for one reason only: the connection is gone.
-      options = { sndhwm: 0, linger: 1000, reconnect_ivl: -1, **curve }
+      options = { sndhwm: 0, linger: 1000, reconnect_ivl: 2**31 - 1, **curve }
       # That one tells for all that the node is silent. Pings and a full queue would end this process.
       options.merge!(rcvhwm: 0, heartbeat_ivl: 1000, heartbeat_timeout: 5000) if hello[:channel] == "coordination"
       options.each { |name, value| Zmq.option(@socket, name, value) }

@@ -18,7 +18,7 @@ def test_what_is_said_is_read(message):
 
 
 def test_a_question_in_bytes():
-    """The example of docs/spec/0001-wire.md, section 4.13."""
+    """The example of docs/spec/0002-members.md, section 4.13."""
     assert encode(Ask(7, C, 2, (A,))).hex(" ") == "95 a3 41 73 6b 07 a1 63 02 91 a1 61"
 
 

@@ -14,7 +14,7 @@ def test_what_is_said_is_read(message):
 
 
 def test_a_piece_in_bytes():
-    """The example of docs/spec/0001-wire.md, section 4.9."""
+    """The example of docs/spec/0002-members.md, section 4.9."""
     assert encode(Piece(1, "fdn.swim", 9, 0, b"ab")).hex(" ") == (
         "97 a5 50 69 65 63 65 01 a8 66 64 6e 2e 73 77 69 6d 09 00 c4 02 61 62 c4 00"
     )
