@@ -301,7 +301,7 @@ class DataLinks:
     def _adopt(self, node: str, relays: Relays) -> None:
         """A member has reached us over relays: it is answered over them."""
         if self._routes.adopt(node, relays):
-            self._take_way(node)
+            self._take_way(node, at_once=True)
         self.on_reached(node, relays)
 
     def choose_way(self, node: str, relays: Relays) -> None:
@@ -311,7 +311,12 @@ class DataLinks:
             self._take_way(node)
 
     def on_reachable(self, node: str) -> None:
-        """A member answers again. Replace each connection to it that would wait long for TCP's next retransmission."""
+        """A member answers again: forget the dials that failed meanwhile, and wait for no long back-off of TCP."""
+        if node not in self._routes:
+            self._routes.attempted(node, True)
+            for link in self.to(node):
+                if link.connection is None and link.losses:
+                    link.reroute(self._transport)
         self._replace_stalled(self.to(node), self._settings.links.handshake_timeout_s)
 
     def _replace_stalled(self, links: Iterator[Link], backoff_s_max: float) -> None:
@@ -320,7 +325,7 @@ class DataLinks:
             if member and member.reachable and link.connection and link.connection.backoff_s > backoff_s_max:
                 link.reconnect("the member answers, but this connection does not")
 
-    def _take_way(self, node: str) -> None:
+    def _take_way(self, node: str, *, at_once: bool = False) -> None:
         """Move all links to a member to its current route."""
         if node not in self._routes:
             self._end_trial(node)
@@ -328,7 +333,7 @@ class DataLinks:
             self.relaying.on_hop_lost(node, channel)  # only direct links carry relayed connections
             first = self.first.get((node, channel))
             for link in () if first is None else (first, *first.siblings):
-                link.reroute(self._transport_to(node))
+                link.reroute(self._transport_to(node), at_once=at_once)
 
     def _end_trial(self, node: str) -> None:
         trial = self._trials.pop(node, None)

@@ -238,13 +238,17 @@ class Link:
         if self.state is not LinkState.CLOSED:
             self.state = LinkState.IDLE
 
-    def reroute(self, transport: Transport) -> None:
-        """Continue over another transport. Nothing is lost or reordered if the current connection still delivers."""
+    def reroute(self, transport: Transport, *, at_once: bool = False) -> None:
+        """Continue over another transport. Nothing is lost or reordered if the current connection still delivers.
+
+        Args:
+            at_once: If the queue is empty, even the messages of this pass of the loop take the new transport.
+        """
         self._transport = transport
         self._attempts, self._not_before = 0, 0.0
         if self.state is LinkState.OPEN:
             self._cancel_timer()
-            self._drain()
+            self._drain(was_empty=at_once)
         elif self.state in (LinkState.DIALING, LinkState.WAITING):
             self._hang_up("")
             self._dial()

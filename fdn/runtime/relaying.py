@@ -265,6 +265,8 @@ class Relaying:
             self._tell_lost(channel, envelope.id, origin, relays, f"node {self.node}: {why}")
             return
         inbound.heard = sequence
+        if sequence == 2:  # the origin has read our WELCOME; a HELLO alone may have waited in a cut link for long
+            self._on_reached(origin, relays[::-1])
         self._inbound.move_to_end(source)
         try:
             frame = frame_of(envelope)
@@ -290,7 +292,6 @@ class Relaying:
         self._inbound[source] = inbound
         if len(self._inbound) > self._inbound_max:
             self._inbound.popitem(last=False)
-        self._on_reached(origin, relays[::-1])
         return inbound
 
     def _on_answer(self, envelope: Envelope, origin: str, relays: Relays, last: str, sequence: int) -> None:

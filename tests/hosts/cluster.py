@@ -81,7 +81,8 @@ class Hosts:
             time.sleep(_POLL_S)
 
     def run_until(self, moment):
-        self.wait(lambda: time.monotonic() < moment)
+        time.sleep(max(0.0, moment - time.monotonic()))
+        self._read()
 
     def wait_working(self, moment, names=NAMES):
         """Wait until each host has called all others and has written, after `moment`. Returns when the last did."""

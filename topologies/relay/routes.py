@@ -154,7 +154,7 @@ class _Target:
         self.route = _DIRECT
         self.since: float | None = None  # for so long another way has been better
         self.down_since: float | None = None
-        self.relays_from = 0.0  # when it may serve as our relay again, after our link to it was down
+        self.relays_from = 0.0  # when our link to it may be part of a path again, after it was down
         self.why = "nothing speaks against it"
 
 
@@ -318,7 +318,7 @@ class RelayRoutes:
         if not target.used:
             # As many as ask already cannot be on the path; nobody reads a question that names more.
             target.ttl, target.avoid = min(ask.ttl - 1, RELAYS_MAX - len(ask.avoid)), (*ask.avoid, sender)
-        if not (target.route or self._is_down(node, target)):
+        if self._may_relay(node, now) and not self._is_down(node, target):
             self._send(sender, Path(ask.seq, node, True, (), _us(target.direct.worst_s)))
         elif target.route and len(target.route) < ask.ttl and avoid.isdisjoint(target.route):
             offer = target.offers.get(target.route[0])
@@ -442,7 +442,7 @@ class RelayRoutes:
             self._weigh(node, target, current, best, down, now)
 
     def _may_relay(self, neighbour: NodeId, now: float) -> bool:
-        """Whether a path may begin at this neighbour: only a direct link carries relayed connections."""
+        """Whether our link to this neighbour may be part of a path: it must be direct, and not only just back."""
         known = self._targets.get(neighbour)
         return known is None or (not known.route and now >= known.relays_from)
 

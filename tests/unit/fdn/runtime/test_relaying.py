@@ -224,6 +224,7 @@ async def test_its_ttl_ends_it_and_a_node_may_decline():
 async def test_a_session_begins_with_the_hello_of_its_origin():
     rig = Rig("c")
     rig.hear("b", dial(greeting()))
+    assert rig.reached == [], "a stale HELLO would change the route"
     rig.hear("b", dial(Envelope(Kind.CAST, "t.x"), n=2))
     assert [batch.envelopes[0].kind for _, batch in rig.received] == [Kind.HELLO, Kind.CAST]
     assert rig.reached == [("a", ("b",))]
