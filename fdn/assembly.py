@@ -153,12 +153,12 @@ class Assembly:
 
     @property
     def id(self) -> str:
-        """The node id: the name and 64 random bits."""
+        """The unique node id: the name and 64 random bits."""
         return "" if self._identity is None else self._identity.node
 
     @property
     def name(self) -> str:
-        """The name for people."""
+        """The human-readable node name."""
         return self.settings.name if self._identity is None else self._identity.name
 
     # -- the planes

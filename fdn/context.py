@@ -102,20 +102,21 @@ def current_scope() -> Scope | None:
 
 
 class Context(msgspec.Struct, frozen=True):
-    """What a handler learns of the call it serves, where it asks by annotation (`context: fdn.Context`).
+    """The context of the message that a handler serves. Annotate a parameter with this class to receive it.
 
     Attributes:
-        node: Name of the node that serves.
-        caller: Node id (or client id) of the one that called.
+        node: The name of the node that runs the handler.
+        caller: The id of the calling node or client.
         target: The name that was called, `service.method`.
-        trace_id: 32 hex digits, or empty.
-        span_id: 16 hex digits, or empty.
+        trace_id: The trace id as 32 hex digits, or empty.
+        span_id: The handler's span id as 16 hex digits, or empty.
         deadline_at: Loop time in seconds by which the caller needs the answer.
-        headers: What the caller, or whoever called it, gave along: see `fdn.headers`.
-        missed: Events dropped just before this one, because the handler was too slow (a policy that drops).
-        redelivered: It was sent before, to this node or another, and somebody may have handled it (`at_least_once`).
+        headers: The sender's headers, including inherited baggage.
+        missed: The number of events that a dropping policy discarded just before this event.
+        redelivered: Whether the message was delivered before. A handler may already have processed it.
         attempt: 1 for the first run; each retransmission, redelivery and retry adds 1.
         parent_id: The `span_id` of the sender; empty at the root of a trace.
+        node_id: The unique id of the node that runs the handler.
     """
 
     node: str
@@ -143,10 +144,10 @@ class Context(msgspec.Struct, frozen=True):
 
 @contextlib.contextmanager
 def deadline(seconds: Duration) -> Iterator[None]:
-    """Give everything called inside at most this long, at this node and at those it calls in turn.
+    """Set a deadline for all calls inside the block, including the calls that their handlers make.
 
-    Deadlines only shrink: inside a tighter one, a wider one changes nothing. When it passes, the waiting call raises
-    `DeadlineExceeded` and the work at the far side is cancelled. It works on any thread.
+    A nested deadline can only shorten the outer deadline. On expiry, the waiting call raises `DeadlineExceeded`, and
+    its handler is cancelled. Deadlines work on any thread.
 
     Raises:
         ValueError: `seconds` is not a duration above 0.
@@ -168,13 +169,12 @@ def deadline(seconds: Duration) -> Iterator[None]:
 
 @contextlib.contextmanager
 def headers(added: Mapping[str, str]) -> Iterator[None]:
-    """Send these with every call, cast, event and stream inside, and with what those send in turn (baggage).
+    """Add headers to every message that a node sends inside the block. Handlers pass them on as baggage.
 
-    They add to those that the running code has itself got; a name given again takes the new value. A handler reads them
-    in `Context.headers`.
+    The headers extend and override the inherited headers. A handler reads them from `Context.headers`.
 
     Raises:
-        BadRequest: A name or value is no str, or all together exceed `HEADERS_BYTES_MAX` bytes.
+        BadRequest: A name or value is not a string, or the headers exceed 8 KiB.
     """
     outer = scope_var.get() or Scope()
     merged: dict[Any, Any] = {**(outer.headers or _NONE), **added}

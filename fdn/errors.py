@@ -27,6 +27,7 @@ shows it. When that error leaves the next node's handler too, its note is part o
 stitched.
 """
 
+import functools
 import traceback
 from collections.abc import Mapping
 from typing import Any, ClassVar, Final, TypeVar
@@ -92,6 +93,16 @@ class Error(Exception):
     def transient(self) -> bool:
         """Whether the same request may succeed later. Unless the error is `retryable`, it may then run twice."""
         return self.retryable or type(self).retryable or self.facts.get("transient") is True
+
+    @functools.cached_property
+    def node_id(self) -> str:
+        """The id of the node that reported the error, or empty. Alias of `node`."""
+        return self.node
+
+    @functools.cached_property
+    def node_name(self) -> str:
+        """The name of the node that reported the error, or empty."""
+        return self.node.rpartition("-")[0] or self.node
 
     def __str__(self) -> str:
         return f"{self.message}; {self.hint}" if self.hint else self.message

@@ -1,103 +1,224 @@
-"""The public API, from its own docstrings: what `import fdn` gives, and the rooms beside it that users import.
+"""Generates the API reference from signatures and docstrings.
 
-Google-style sections become lists; code in a docstring is shown as it stands there.
+The page covers every exported name, and every class that a public method or field can return.
 """
 
-import dataclasses
+import ast
 import enum
+import functools
 import importlib
 import inspect
 import re
+import sys
+import textwrap
 import typing
-from collections.abc import Awaitable, Coroutine, Iterator
-from typing import Any, Final
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
 
 import fdn
-from fdn.services.registry.service import Registry
 
-__all__ = ("page",)
+__all__ = ("FieldEntry", "entries", "fields_of", "members_of", "page")
 
-_ROOMS: Final = ("fdn.sync", "fdn.testing")
-_SECTIONS: Final = ("Args", "Returns", "Raises", "Attributes", "Yields")
+_PACKAGES: Final = ("fdn", "fdn.sync", "fdn.testing")
+_SECTIONS: Final = ("Args", "Returns", "Raises", "Yields")
 _ENTRY: Final = re.compile(r"^(\*{0,2}[\w.]+): (.*)$")
-# What every class, dataclass or exception has, and nobody looks up.
-_KEPT_DUNDERS: Final = {"__aenter__", "__enter__", "__aiter__", "__iter__"}
+_ATTRIBUTES: Final = re.compile(r"\n+Attributes:((?:\n {4}.*)+)")
+_PROTOCOLS: Final = {"__aenter__": "async with", "__enter__": "with", "__aiter__": "async for", "__next__": "for"}
+_OWN_PAGES: Final = {"Settings": "settings.md", "NodeStats": "stats.md", "Fact": "facts.md"}
+_PROPERTIES: Final = (property, functools.cached_property)
+_HEAD: Final = """# API
+
+This page lists every public class, function, method and field. A duration is a number of seconds, or text such as
+`"250ms"`. [Nodes and clients](nodes-and-clients.md) compares the four entry points. [Errors](errors.md),
+[settings](settings.md), [facts](facts.md) and [counters](stats.md) have their own pages.
+"""
+
+
+class FieldEntry(NamedTuple):
+    """A field of a class, as its source spells it."""
+
+    annotation: str = ""
+    default: str = ""
+    text: str = ""
 
 
 def page() -> Iterator[str]:
-    """The page, line by line."""
-    yield "# API\n\nWhat `import fdn` gives, with its docstrings. Errors have [a page of their own](errors.md)."
-    for name in sorted(fdn.__all__, key=str.lower):
-        value = getattr(fdn, name)
-        if not (inspect.isclass(value) and issubclass(value, fdn.Error)):
-            yield from _entry(f"fdn.{name}", value)
-    yield from _entry("node.registry", Registry)
-    for room in _ROOMS:
-        module = importlib.import_module(room)
-        yield f"\n## `{room}`\n\n{_prose(module.__doc__ or '')}"
+    """Yield the page in pieces."""
+    yield _HEAD
+    yield "| Name | Summary |\n|---|---|"
+    for name, value in entries().items():
+        summary = " ".join(_doc(value).partition("\n\n")[0].split()).partition(". ")[0].removesuffix(".")
+        yield f"| [`{name}`](#{name.lower().replace('.', '')}) | {_cell(summary)}. |"
+    for name, value in entries().items():
+        yield f"\n## `{name}`"
+        if inspect.isclass(value):
+            yield from _class(name, value)
+        else:
+            yield f"\n`{_call(name, value)}`\n\n{_prose(_doc(value))}"
+
+
+@functools.cache
+def entries() -> dict[str, Any]:
+    """Return all documented objects by import path: the exported names, then the classes that they return."""
+    found = {}
+    for package in _PACKAGES:
+        module = importlib.import_module(package)
         for name in sorted(module.__all__, key=str.lower):
-            yield from _entry(f"{room}.{name}", getattr(module, name))
+            value = getattr(module, name)
+            if value is fdn.Error or not (inspect.isclass(value) and issubclass(value, fdn.Error)):
+                found[f"{package}.{name}"] = value
+    known = [*found.values()]
+    for value in known:  # the list grows
+        if inspect.isclass(value) and value.__name__ not in _OWN_PAGES and value is not fdn.App:
+            known += [each for each in dict.fromkeys(_returned_by(value)) if each not in known]
+    return found | dict(sorted((f"{cls.__module__}.{cls.__name__}", cls) for cls in known[len(found) :]))
 
 
-def _entry(name: str, value: Any) -> Iterator[str]:
-    if not inspect.isclass(value):
-        yield f"\n## `{name}{_signature(value)}`\n\n{_prose(inspect.getdoc(value) or '')}"
-        return
-    yield f"\n## `{name}`\n\n{_prose(_own_doc(value))}"
-    if issubclass(value, enum.Enum):
-        yield "\n" + "\n".join(f"- `{name}.{each.name}`: `{each.value!r}`" for each in value)
-        return
-    for attribute, member in sorted(inspect.getmembers_static(value)):
-        if attribute.startswith("_") and attribute not in _KEPT_DUNDERS:
-            continue
-        if issubclass(value, str) and hasattr(str, attribute):  # an enum of words
-            continue
-        found = getattr(value, attribute, None)
-        if inspect.ismethoddescriptor(found):  # what `str` gives an enum
-            continue
-        doc = inspect.getdoc(found) or ""
-        if isinstance(member, property):
-            yield f"\n### `{name}.{attribute}`\n\n{_prose(inspect.getdoc(member) or '')}"
-        elif inspect.isroutine(found) and doc and attribute not in _KEPT_DUNDERS:
-            prefix = "async " if _is_awaited(found) else ""
-            yield f"\n### `{prefix}{name}.{attribute}{_signature(found)}`\n\n{_prose(doc)}"
+def members_of(cls: type) -> dict[str, Any]:
+    """Return the public methods and properties of a class, including those that it inherits from fdn."""
+    found = {name: member for base in _bases(cls) for name, member in vars(base).items() if name[0] != "_"}
+    return {
+        name: member if isinstance(member, _PROPERTIES) else getattr(cls, name)
+        for name, member in sorted(found.items())
+        if inspect.isfunction(member) or isinstance(member, (*_PROPERTIES, classmethod, staticmethod))
+    }
 
 
-def _is_awaited(function: Any) -> bool:
-    """Whether what it returns is for `await`; a plain function may hand out a coroutine or a future."""
-    if inspect.iscoroutinefunction(function):
-        return True
-    returned = typing.get_origin(getattr(function, "__annotations__", {}).get("return"))
-    return returned in (Awaitable, Coroutine)
+def fields_of(cls: type) -> dict[str, FieldEntry]:
+    """Return the declared fields, the enum members, and the attributes that `__init__` sets."""
+    found: dict[str, FieldEntry] = {}
+    for base in _bases(cls):
+        lines, tree = _source(base.__module__)
+        body = next(node.body for node in tree.body if isinstance(node, ast.ClassDef) and node.name == base.__name__)
+        for node in body:
+            if isinstance(node, ast.AnnAssign | ast.Assign):
+                name = ast.unparse(node.target if isinstance(node, ast.AnnAssign) else node.targets[0])
+                annotation = ast.unparse(node.annotation).strip("'") if isinstance(node, ast.AnnAssign) else ""
+                found[name] = FieldEntry(annotation, _default(base, name, node.value), _comment(lines, node.lineno))
+            elif isinstance(node, ast.FunctionDef) and node.name == "__init__":
+                for each in ast.walk(node):
+                    match each:
+                        case ast.Attribute(value=ast.Name(id="self"), ctx=ast.Store()):
+                            found.setdefault(each.attr, FieldEntry())
+        if section := _ATTRIBUTES.search(_doc(base)):
+            for name, text in re.findall(r"^ {4}(\w+): (.*(?:\n {8}.*)*)", section[1], re.MULTILINE):
+                found[name] = found.get(name, FieldEntry())._replace(text=" ".join(text.split()))
+    members = members_of(cls)
+    return {name: field for name, field in found.items() if name[0] != "_" and name not in members and name != "KEY"}
 
 
-def _own_doc(cls: type) -> str:
-    doc = inspect.getdoc(cls) or ""
-    made_up = dataclasses.is_dataclass(cls) and doc.startswith(f"{cls.__name__}(")
-    return "" if made_up else doc
+def _class(name: str, cls: type) -> Iterator[str]:
+    doc = _doc(cls)
+    if (
+        "\nArgs:" in doc and name.rpartition(".")[0] in _PACKAGES
+    ):  # only a class that users construct documents its arguments
+        yield f"\n`{_call(name, cls)}`"
+    yield f"\n{_prose(_ATTRIBUTES.sub('', doc))}"
+    if uses := [f"`{statement}`" for method, statement in _PROTOCOLS.items() if hasattr(cls, method)]:
+        yield f"\nSupports {' and '.join(uses)}."
+    if own_page := _OWN_PAGES.get(cls.__name__):
+        yield f"\n[{own_page}]({own_page}) lists the fields."
+    elif fields := fields_of(cls):
+        is_enum = issubclass(cls, enum.Enum)
+        yield "\n| Member | Value | Meaning |" if is_enum else "\n| Field | Type | Default | Meaning |"
+        yield "|---" * (4 - is_enum) + "|"
+        for field, (annotation, default, text) in fields.items():
+            code = (field, default) if is_enum else (field, annotation, default)
+            yield "| " + " | ".join(map(_cell, [*(each and f"`{each}`" for each in code), text])) + " |"
+    for attribute, member in members_of(cls).items():
+        yield f"\n### `{_call(f'{name}.{attribute}', member)}`\n\n{_prose(inspect.getdoc(member) or '')}"
 
 
-def _signature(function: Any) -> str:
-    try:
-        signature = inspect.signature(function)
-        overloads = [inspect.signature(each) for each in typing.get_overloads(function)]
-        if any(parameter.kind is parameter.VAR_KEYWORD for parameter in signature.parameters.values()):
-            # Its own is for speed; the widest that it stands for is for people.
-            signature = max(overloads, key=lambda each: len(each.parameters), default=signature)
-    except (TypeError, ValueError):
-        return "()"
-    kept = [
-        parameter.replace(annotation=inspect.Parameter.empty)
-        for name, parameter in signature.parameters.items()
-        if name not in ("self", "cls")
-    ]
-    return re.sub(
-        r" at 0x[0-9a-f]+", "", str(signature.replace(parameters=kept, return_annotation=inspect.Signature.empty))
-    )
+def _call(name: str, member: Any) -> str:
+    """Format a signature with its defaults and result type."""
+    result = "" if inspect.isclass(member) else _result(member)
+    if isinstance(member, _PROPERTIES):
+        return name if result in ("", "Any") else f"{name}: {result}"
+    signature = inspect.signature(member)
+    if any(each.kind is each.VAR_KEYWORD for each in signature.parameters.values()):
+        # `**options` stands for the widest overload, or for the parameters of the asyncio node's method.
+        forms = [*typing.get_overloads(member)]
+        if name.startswith("fdn.sync.Node."):
+            forms.append(getattr(fdn.Node, member.__name__, member))
+        signature = max(map(inspect.signature, forms), key=lambda each: len(each.parameters), default=signature)
+    kept = [each.replace(annotation=each.empty) for key, each in signature.parameters.items() if key != "self"]
+    parameters = re.sub(r" at 0x[0-9a-f]+", "", str(inspect.Signature(kept)))
+    result, awaited = re.subn(r"^(?:Awaitable\[|Coroutine\[Any, Any, )(.*)\]$", r"\1", result)
+    prefix = "async " if awaited or inspect.iscoroutinefunction(member) else ""
+    is_plain = result in ("", "Any", "None") or hasattr(member, "__wrapped__")
+    return f"{prefix}{name}{parameters}" + ("" if is_plain else f" -> {result}")
+
+
+def _function(member: Any) -> Any:
+    return inspect.unwrap(getattr(member, "fget", None) or getattr(member, "func", member))
+
+
+def _result(member: Any) -> str:
+    """Return the result annotation as the source spells it, which is equal on all Python versions."""
+    node = ast.parse(textwrap.dedent(inspect.getsource(_function(member)))).body[0]
+    returns = getattr(node, "returns", None)
+    return "" if returns is None else ast.unparse(returns).strip("'")
+
+
+def _returned_by(cls: type) -> Iterator[type]:
+    members = [*members_of(cls).values(), *filter(None, [getattr(cls, "__anext__", None)])]
+    members += [form for member in members for form in typing.get_overloads(_function(member))]
+    annotations = [(_function(member).__module__, _result(member)) for member in members]
+    annotations += [(cls.__module__, field.annotation) for field in fields_of(cls).values()]
+    for module, annotation in annotations:
+        for word in re.findall(r"\b[A-Z]\w+", annotation):
+            found = _resolve(module, word)
+            if inspect.isclass(found) and found.__module__.startswith("fdn.") and not issubclass(found, Exception):
+                yield found
+
+
+def _resolve(module: str, name: str) -> Any:
+    """Look a name up in a module, or among its imports for type checkers."""
+    if hasattr(sys.modules[module], name):
+        return getattr(sys.modules[module], name)
+    for node in ast.walk(_source(module)[1]):
+        if isinstance(node, ast.ImportFrom) and node.module and any(each.name == name for each in node.names):
+            return getattr(importlib.import_module(node.module), name)
+    return None
+
+
+def _bases(cls: type) -> list[type]:
+    return [base for base in reversed(cls.__mro__) if base.__module__.startswith("fdn.")]
+
+
+@functools.cache
+def _source(module: str) -> tuple[list[str], ast.Module]:
+    text = inspect.getsource(sys.modules[module])
+    return text.splitlines(), ast.parse(text)
+
+
+def _default(cls: type, name: str, written: ast.expr | None) -> str:
+    if isinstance(written, ast.Name):
+        value = getattr(sys.modules[cls.__module__], written.id)
+        return repr(dict(value) if hasattr(value, "keys") else value)
+    if isinstance(written, ast.Call) and (field := getattr(cls, "__dataclass_fields__", {}).get(name)):
+        return repr(field.default_factory() if callable(field.default_factory) else field.default)
+    return "" if written is None else ast.unparse(written)
+
+
+def _comment(lines: list[str], number: int) -> str:
+    """Return the comment at the end of a line, or else the comment lines above it."""
+    first = number - 1
+    while lines[first - 1].lstrip().startswith("#"):
+        first -= 1
+    return lines[number - 1].partition("  # ")[2] or " ".join(line.lstrip("# ") for line in lines[first : number - 1])
+
+
+def _doc(value: Any) -> str:
+    return inspect.cleandoc(value.__doc__ or "")
+
+
+def _cell(text: str) -> str:
+    return text.replace("|", "\\|")
 
 
 def _prose(doc: str) -> str:
-    """A docstring as Markdown."""
+    """Convert a docstring to Markdown. Its examples are fragments, so the page shows them as text."""
     lines: list[str] = []
     section = ""
     for line in doc.replace("```python", "```text").splitlines():

@@ -58,9 +58,9 @@ class Property(enum.IntEnum):
     """
 
     VALUE = 0
-    CREATED = 1  # revision; ABSENT if there is no such key
-    MODIFIED = 2  # revision; ABSENT if there is no such key
-    VERSION = 3  # changes since it was created, which counts as the first; ABSENT if there is no such key
+    CREATED = 1
+    MODIFIED = 2
+    VERSION = 3
 
 
 class Operator(enum.IntEnum):

@@ -27,6 +27,8 @@ __all__ = (
     "header_option",
     "items_of",
     "items_option",
+    "key_option",
+    "priority_option",
     "read_body",
     "read_payload",
     "write_value",
@@ -56,6 +58,10 @@ header_option = click.option(
     callback=_headers,
     help="A header that travels along, over all hops; may be repeated.",
 )
+key_option = click.option("--key", help="Partition key: messages with one key reach one instance, in order.")
+priority_option = click.option(
+    "--priority", type=click.IntRange(-4, 4), default=0, help="From -4 to 4; higher priorities leave the node first."
+)
 items_option = click.option(
     "--items", metavar="FILE", help="NDJSON: one item a line, sent as they are read; - reads standard input."
 )
@@ -68,6 +74,9 @@ def call_options(command: _Command) -> _Command:
         click.argument("body", required=False),
         click.argument("target", shell_complete=complete_targets),
         header_option,
+        key_option,
+        priority_option,
+        click.option("--match", metavar="EXPRESSION", help="Call only matching instances, such as 'gpu & zone=eu'."),
         items_option,
         click.option("--count", type=click.IntRange(1), default=1, help="Call so many times, one after the other."),
         click.option("--bytes", "as_bytes", is_flag=True, help="BODY is bytes as they are, not JSON."),
@@ -88,6 +97,9 @@ def call(
     as_bytes: bool,
     raw: bool,
     fields: Sequence[str] = (),
+    key: str | None = None,
+    priority: int = 0,
+    match: str | None = None,
 ) -> None:
     """Make the call, or several, and print each item that comes back."""
     if items == body == _STDIN:
@@ -100,7 +112,14 @@ def call(
             sent = None if items is None else _Kept(items_of(items))
             try:
                 with client.stream(
-                    target, payload, items=sent, headers=headers, timeout=invocation.timeout_s
+                    target,
+                    payload,
+                    items=sent,
+                    headers=headers,
+                    key=key,
+                    priority=priority,
+                    match=match,
+                    timeout=invocation.timeout_s,
                 ) as results:
                     for result in results:
                         write_value(invocation, result, raw or as_bytes)

@@ -2,7 +2,7 @@
 
 import click
 
-from fdn.cli.calling import header_option, items_of, items_option, read_payload
+from fdn.cli.calling import header_option, items_of, items_option, key_option, priority_option, read_payload
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
@@ -24,6 +24,8 @@ __all__ = ("command",)
 @click.argument("body", required=False)
 @click.argument("fields", nargs=-1, metavar="[NAME=VALUE]...")
 @header_option
+@key_option
+@priority_option
 @items_option
 @click.option("--count", default=1, type=click.IntRange(min=1), help="Publish it so many times.")
 @click.option("--bytes", "as_bytes", is_flag=True, help="BODY is bytes as they are, not JSON.")
@@ -44,6 +46,8 @@ def command(
     count: int,
     as_bytes: bool,
     delivery: str | None,
+    key: str | None,
+    priority: int,
 ) -> None:
     """Publish events.
 
@@ -59,7 +63,7 @@ def command(
     published = 0
     with connected(invocation) as client:
         for each in [payload] * count if items is None else items_of(items):
-            client.publish(subject, each, headers=headers, delivery=delivery)
+            client.publish(subject, each, headers=headers, key=key, priority=priority, delivery=delivery)
             published += 1
         client.flush()
     invocation.emit({"subject": subject, "published": published})

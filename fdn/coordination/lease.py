@@ -26,8 +26,8 @@ class LeaseState(enum.StrEnum):
     """
 
     SAFE = "safe"
-    JEOPARDY = "jeopardy"  # renewals are not answered; nobody else holds anything of it yet
-    EXPIRED = "expired"  # for good: somebody else may hold what it held
+    JEOPARDY = "jeopardy"
+    EXPIRED = "expired"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

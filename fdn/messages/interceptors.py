@@ -33,9 +33,9 @@ class Outgoing:
     payload: Any
     is_call: bool
     timeout_s: float | None
-    is_event: bool = False  # `target` is a subject, and the result the number of nodes it was sent to
-    is_stream: bool = False  # what `proceed` returns is the open call, from which the items are read after the chain
-    options: SendOptions | None = None  # key, priority and the like
+    is_event: bool = False
+    is_stream: bool = False
+    options: SendOptions | None = None
 
 
 @dataclasses.dataclass(slots=True)
@@ -48,6 +48,7 @@ class Incoming:
         is_call: Whether the sender waits for a reply.
         context: The sender, deadline, trace and headers.
         handler: The function that will run.
+        is_event: Whether the message is an event. Interceptors wrap subscription handlers, not iterators.
     """
 
     target: str
@@ -55,7 +56,7 @@ class Incoming:
     is_call: bool
     context: Context
     handler: Callable[..., Any]
-    is_event: bool = False  # for a subscription with a handler; an iterator has none to be around
+    is_event: bool = False
 
 
 Send = Callable[[Outgoing], Awaitable[Any]]

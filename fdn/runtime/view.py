@@ -23,9 +23,9 @@ class NodeState(enum.StrEnum):
     """
 
     SERVING = "serving"
-    STALLED = "stalled"  # its user loop has not turned for `data.stall_warn_s`: callers avoid it
-    WEDGED = "wedged"  # ... nor for `data.stall_max_s`: alive, but not reachable
-    DRAINING = "draining"  # it is about to leave: no new work
+    STALLED = "stalled"
+    WEDGED = "wedged"
+    DRAINING = "draining"
 
 
 class Standing(msgspec.Struct, frozen=True, omit_defaults=True):

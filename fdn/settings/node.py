@@ -228,22 +228,22 @@ class Settings:
 
     @property
     def tag_map(self) -> dict[str, str]:
-        """`tags`, taken apart: a bare one has an empty value."""
+        """The `tags` setting as a dict. A tag without `=` has an empty value."""
         return {key: value for key, _, value in (tag.partition("=") for tag in self.tags)}
 
     @property
     def bind_address(self) -> Bind:
-        """`bind`, taken apart."""
+        """The parsed `bind` setting."""
         return parse_bind(self.bind)
 
     @property
     def advertise_address(self) -> str | dict[Channel, str]:
-        """`advertise`, taken apart: a host, a map of every channel, or empty."""
+        """The parsed `advertise` setting: a host, an endpoint for each channel, or empty."""
         return parse_advertise(self.advertise) if self.advertise else ""
 
     @property
     def joins(self) -> bool:
-        """Whether there is anybody to join: then others decide what this node would decide alone."""
+        """Whether the node has seeds or discovery configured."""
         return bool(self.join) or self.discovery.looks
 
     @property

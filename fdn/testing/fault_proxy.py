@@ -30,10 +30,15 @@ _T = TypeVar("_T")
 
 
 class FaultProxy:
-    """Stands between nodes until it is closed. Its methods may be called from any thread; they return when it is so.
+    """A proxy that injects network faults between nodes.
+
+    Its methods are thread-safe, and return after the change takes effect.
 
     Args:
-        seed: Decides which messages are lost, and the jitter.
+        seed: The seed for message loss and jitter.
+
+    Attributes:
+        rng: The random source of the faults.
     """
 
     def __init__(self, seed: int = 0) -> None:
@@ -54,25 +59,25 @@ class FaultProxy:
         self.close()
 
     def listen(self, name: str, targets: Mapping[str, str]) -> dict[str, str]:
-        """Stand before a node, which need not run yet.
+        """Open proxy ports for a node, which may start later.
 
         Args:
-            name: The node's name, as its HELLO says it.
-            targets: For each channel where the node really listens: `tcp://HOST:PORT` or `ipc://PATH`.
+            name: The node's name.
+            targets: The node's real endpoint for each channel: `tcp://HOST:PORT` or `ipc://PATH`.
 
         Returns:
-            For each channel what it shall advertise.
+            The endpoint that the node must advertise for each channel.
         """
         return self._on_loop(self._listen(name, targets))
 
     def change(self, source: str, target: str, channel: str | None = None, **changes: Any) -> None:
-        """Change what befalls traffic from one node to another.
+        """Change the faults on the traffic from one node to another.
 
         Args:
-            source: The node that sends, whoever dialled.
-            target: The node that receives.
-            channel: None changes all four.
-            **changes: Fields of `Fault`; the others stay.
+            source: The sending node, regardless of which side connected.
+            target: The receiving node.
+            channel: `coordination`, `gossip`, `data` or `events`. None selects all channels.
+            **changes: The fields of `Fault` to change.
         """
         changes |= {name: to_seconds(name, changes[name]) for name in changes.keys() & {"delay_s", "jitter_s"}}
 
@@ -87,7 +92,7 @@ class FaultProxy:
         self._on_loop(apply())
 
     def heal(self) -> None:
-        """Undo every fault. What was held arrives, late and in order."""
+        """Remove all faults. Buffered messages arrive late and in order."""
 
         async def apply() -> None:
             self._faults.clear()
@@ -97,7 +102,7 @@ class FaultProxy:
         self._on_loop(apply())
 
     def stats(self) -> dict[tuple[str, str, str], Traffic]:
-        """Counters by sender, receiver and channel; clients, and who has not said HELLO, have the name ""."""
+        """Return the counters by sender, receiver and channel. Clients and unidentified peers have an empty name."""
 
         async def copy() -> dict[tuple[str, str, str], Traffic]:
             return {key: dataclasses.replace(traffic) for key, traffic in self._traffic.items()}
@@ -116,15 +121,15 @@ class FaultProxy:
     # -- for the relays
 
     def fault(self, source: str, target: str, channel: str) -> Fault:
-        """What befalls this traffic now."""
+        """Return the current faults of one direction and channel."""
         return self._faults.get((source, target, channel), _HEALTHY)
 
     def traffic(self, source: str, target: str, channel: str) -> Traffic:
-        """Where this traffic is counted."""
+        """Return the live counters of one direction and channel."""
         return self._traffic.setdefault((source, target, channel), Traffic())
 
     def relay_ended(self, relay: Relay) -> None:
-        """A connection is over."""
+        """Forget a closed connection. The proxy's relays call this method."""
         self._relays.discard(relay)
 
     # -- on the loop

@@ -61,17 +61,20 @@ class Traffic:
     """The counters of one channel from one node to another.
 
     Attributes:
+        connections: The number of connections that the sender opened.
+        messages: The number of ZeroMQ messages, including dropped messages.
+        bytes: The number of forwarded bytes.
         dropped: The number of dropped messages.
         duplicated: The number of duplicated messages.
         reordered: The number of reordered messages.
     """
 
-    connections: int = 0  # those that the first dialled
-    messages: int = 0  # ZeroMQ messages, the dropped ones included
+    connections: int = 0
+    messages: int = 0
     dropped: int = 0
     duplicated: int = 0
     reordered: int = 0
-    bytes: int = 0  # passed on
+    bytes: int = 0
 
 
 class Switchboard(Protocol):

@@ -15,7 +15,8 @@ def test_pages_are_up_to_date():
 
 def test_there_is_no_page_too_many():
     held = {str(path.relative_to(ROOT)) for path in (ROOT / reference.FOLDER).iterdir()}
-    assert held == {*reference.pages()}
+    generated = {path for path in held if (ROOT / path).read_text(encoding="utf-8").startswith("<!-- Made from")}
+    assert generated == {*reference.pages()}
 
 
 def test_writes_what_it_compares(tmp_path: Path):

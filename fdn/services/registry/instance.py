@@ -22,8 +22,8 @@ class Health(enum.StrEnum):
     """
 
     PASSING = "passing"
-    WARNING = "warning"  # it works, and somebody should look
-    CRITICAL = "critical"  # asked only when no other is better
+    WARNING = "warning"
+    CRITICAL = "critical"
 
 
 HEALTH_RANK: Final = {health: rank for rank, health in enumerate(Health)}  # the best first

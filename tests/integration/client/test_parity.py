@@ -5,6 +5,9 @@ import contextlib
 import dataclasses
 import inspect
 import itertools
+import json
+import subprocess
+import sys
 import typing
 from collections.abc import AsyncIterator
 
@@ -177,6 +180,9 @@ def test_messages_take_headers_returns_and_match(run, cluster):
         assert await done(api.call("shapes.point", 1, returns=Point, retry=fdn.Retry(retries=1))) == Point(1)
         assert await first(api.stream("shapes.points", 2, returns=Point)) == Point(0)
         assert await done(api.proxy(Shapes, "shapes").point(3)) == Point(3)
+        with pytest.raises(fdn.BadRequest) as remote:
+            await done(api.call("shapes.point@us", "text"))
+        assert (remote.value.node_name, remote.value.node_id) == ("us", cluster[1].id)
         for error, options in [
             (fdn.BadRequest, {"returns": int}),
             (fdn.BadRequest, {"match": "zone=="}),
@@ -185,6 +191,12 @@ def test_messages_take_headers_returns_and_match(run, cluster):
         ]:
             with pytest.raises(error):
                 await done(api.call("shapes.point", 1, **options))
+
+
+def test_the_command_line_takes_headers_and_match(cluster):
+    words = f"call shapes.about --match zone=us -H a:b --key k --priority 1 --timeout 20s -j {cluster[0].endpoint}"
+    printed = subprocess.check_output([sys.executable, "-m", "fdn", *words.split()], timeout=60)
+    assert json.loads(printed) == ["us", cluster[1].id, {"a": "b"}]
 
 
 def test_the_store_has_rows_watches_and_guards(run):

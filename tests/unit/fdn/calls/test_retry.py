@@ -55,3 +55,10 @@ def test_what_was_not_begun():
     assert not was_not_begun(of(Overloaded("somebody behind it"), "n3"), "n2")
     assert not was_not_begun(of(Unreachable("somebody behind it"), "n2"), "n2")
     assert not was_not_begun(DeadlineExceeded("no answer"), "n2")
+
+
+def test_retries_is_an_alias_of_attempts():
+    assert Retry(retries=3) == Retry(3) == Retry(attempts=3)
+    assert Retry(retries=0, pause_s="50ms").retries == 0
+    with pytest.raises(ConfigError, match="both"):
+        Retry(1, retries=2)
