@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NoReturn
 
-from tools import bench, checks, components, environment, release
+from tools import bench, checks, components, environment, release, words
 from tools.progress import StepFailedError
 
 __all__ = ("VERBS", "Verb", "main", "usage")
@@ -52,7 +52,16 @@ def test(root: Path, arguments: Sequence[str]) -> int:
 
 
 def docs(root: Path, arguments: Sequence[str]) -> int:
-    """Write the pages that are made from the code, or become the tests that hold all documents to it."""
+    """Run the tests of the manual, or the task that an option selects."""
+    match arguments:
+        case ["--words", *revision] if len(revision) <= 1:
+            print(words.report(root, *revision))
+            return 0
+        case ["--picture"]:
+            from tools import picture  # here, because it imports fdn, which is only in .venv
+
+            print(picture.write(root))
+            return 0
     if [*arguments] != ["--write"]:
         return checks.become_pytest(root, ["tests/docs", *arguments])
     from tools import overlays, performance, reference  # here, because it imports fdn, which is only in .venv
@@ -121,6 +130,11 @@ _TEST_OPTIONS: Final = """
 
 Without a flag, the command lists the missing Debian packages and asks. Without a terminal, the answer is no.
 """
+_DOCS_OPTIONS: Final = f"""
+  --write             regenerate the reference pages and the tables of figures
+  --picture           record the README's picture from three real processes
+  --words [REVISION]  count hard-to-read sentences at REVISION (default {words.RELEASE}) and in the working tree
+"""
 
 VERBS: Final = {
     "demo": Verb(
@@ -139,9 +153,7 @@ VERBS: Final = {
         soak,
     ),
     "fuzz": Verb("a hostile peer with real sockets against real nodes: crashes, memory, latency; --help", _RUN, fuzz),
-    "docs": Verb(
-        "the tests that hold the documents to the code; --write makes the pages that are made", _DEV, docs, ""
-    ),
+    "docs": Verb("run every snippet and check every link; arguments go to pytest; --help", _DEV, docs, _DOCS_OPTIONS),
     "release": Verb(
         "wheel and source archive in dist/, the wheel tested in an empty environment", _DEV, release.release, ""
     ),

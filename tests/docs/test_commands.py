@@ -59,7 +59,7 @@ def test_command_exists(document: Path, line: str):
         name = arguments[-1 if arguments[:2] == ["-m", "pytest"] else 0]
         assert name in {block.name for block in blocks(document)} or (ROOT / name).is_file()
     else:
-        assert SHELL.fullmatch(line), f"{line}: a reader is told to type what no test knows"
+        assert SHELL.fullmatch(re.sub(r" +# .*", "", line)), f"{line}: a reader is told to type what no test knows"
 
 
 @pytest.mark.parametrize("arguments", INLINE)

@@ -1,0 +1,72 @@
+"""The README leads to each answer in one click, and the manual's tables agree with their sources."""
+
+import operator
+import re
+
+import pytest
+
+import fdn
+from tests.docs.snippets import DOCUMENTS, ROOT, name_of
+
+INDEX = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Documentation")[2]
+LINKS = dict(re.findall(r"\[([^\]]+)\]\(([^)#]+)", INDEX))
+
+# The reader's task, the link to click, the page that opens, and the answer on that page.
+TASKS = [
+    ("compare fdn with Celery", "Is fdn for you?", "is-fdn-for-you", "| Celery |"),
+    ("write a service", "Services and RPC", "write-a-service", "@app.service("),
+    ("call from a script", "Clients and scripts", "call-from-a-script", "fdn.sync.Client("),
+    ("call from a Django view", "FastAPI and Django", "fastapi-and-django", "urlpatterns"),
+    ("balance load", "Load balancing", "spread-calls", "least-loaded"),
+    ("add a circuit breaker", "Retries and circuit breakers", "survive-failing-services", "breaker_share"),
+    ("allow a slow call more time", "Timeouts", "timeouts", "calls.timeout_s"),
+    ("share events among workers", "Publish and subscribe", "publish-and-subscribe", "## Consumer groups"),
+    ("run a cron job on one node", "Timers and cron jobs", "run-something-regularly", "singleton=True"),
+    ("send a numpy array", "Large messages and numpy", "send-large-things", "numpy.ndarray"),
+    ("take a lock", "Locks", "take-a-lock", "async with node.lock("),
+    ("elect a leader", "Leader election", "elect-a-leader", "node.election("),
+    ("limit concurrent work", "Semaphores", "limit-how-many", "node.semaphore("),
+    ("retry failed jobs", "Job queues", "queue-jobs", "retry_failed()"),
+    ("watch a key", "Key-value store", "keep-shared-state", "kv.watch("),
+    ("test a partition", "Testing", "test-your-services", "cluster.partition("),
+    ("deploy to Kubernetes", "Deployment", "deploy", "fdn deploy k8s"),
+    ("why does my node not join", "Troubleshooting", "troubleshooting", "## A node does not start or join"),
+    ("open the firewall", "Ports, disk and logs", "operations", "| 7403 |"),
+    ("back up the data", "Backup and restore", "operations", "## Backup"),
+    ("upgrade without downtime", "Upgrades", "operations", "one node at a time"),
+    ("encrypt the traffic", "Encryption and keys", "run-with-keys", "fdn keys init"),
+    ("restrict a client", "Permissions", "say-who-may-do-what", "fdn acl set allow"),
+    ("list refused connections", "Audit log", "see-who-was-refused", "fdn audit tail"),
+    ("look up the word wedged", "Glossary", "glossary", "[wedged]"),
+]
+
+
+@pytest.mark.parametrize(("task", "link", "page", "answer"), TASKS, ids=[row[0] for row in TASKS])
+def test_task_takes_one_click(task, link, page, answer):
+    target = ROOT / LINKS[link]
+    assert target.stem == page
+    assert answer in target.read_text(encoding="utf-8"), f"{page} does not answer: {task}"
+
+
+def test_readme_links_every_page():
+    pages = {name for name in map(name_of, DOCUMENTS) if not name.startswith(("README", "docs/adr/0"))}
+    assert not {page for page in pages if f"]({page}" not in INDEX}
+
+
+def test_every_comparison_cell_cites_a_version_and_page():
+    text = (ROOT / "docs/explanation/is-fdn-for-you.md").read_text(encoding="utf-8")
+    comparison, sources = (
+        [line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("| ")][1:]
+        for section in text.partition("## Comparison")[2].split("## Sources")
+    )
+    cited = [re.findall(r"\[([A-Z]\d)\]", cell) for row in comparison for cell in row[1:]]
+    assert cited
+    assert all(cited)
+    versioned = {key for key, version, page in sources if page and re.search(r"\d\.\d|[0-9a-f]{10}", version)}
+    assert {key for keys in cited for key in keys} == versioned
+
+
+def test_timeouts_page_gives_the_real_defaults():
+    rows = re.findall(r"\| `([\w.]+)` \| ([\d.]+) s \|", (ROOT / "docs/how-to/timeouts.md").read_text(encoding="utf-8"))
+    assert rows
+    assert rows == [(name, f"{operator.attrgetter(name)(fdn.Settings()):g}") for name, _ in rows]
