@@ -23,9 +23,9 @@ from typing import Final
 
 from fdn.consensus.identity import NodeId
 from fdn.consensus.raft.configuration import Configuration
-from fdn.consensus.raft.interface import RaftStatus, Role
+from fdn.consensus.raft.interface import RaftRole, RaftStatus
 
-__all__ = ("Autopilot", "AutopilotSettings", "Candidate", "Plan")
+__all__ = ("Autopilot", "AutopilotSettings", "Candidate", "MembershipPlan")
 
 _LOOKS_APART_MAX_S: Final = 3.0
 
@@ -81,7 +81,7 @@ class Candidate:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Plan:
+class MembershipPlan:
     """A change of members to ask Raft for, and why. `witnesses` are those of the new voters that shall hold no data."""
 
     voters: frozenset[NodeId]
@@ -100,7 +100,7 @@ class Autopilot:
         self._term = -1
         self._asked_at = -math.inf
 
-    def decide(self, status: RaftStatus, candidates: Mapping[NodeId, Candidate], now: float) -> Plan | None:
+    def decide(self, status: RaftStatus, candidates: Mapping[NodeId, Candidate], now: float) -> MembershipPlan | None:
         """The next change, if there should be one. To be asked every second or so, on every member.
 
         Args:
@@ -112,12 +112,12 @@ class Autopilot:
             self._dead_since.clear()
         self._asked_at = now
         if (
-            status.term != self._term or status.role is not Role.LEADER
+            status.term != self._term or status.role is not RaftRole.LEADER
         ):  # of whom others are in contact with, nothing is known
             self._term = status.term
             self._well_since.clear()
         self._observe(status, candidates, now)
-        if status.role is not Role.LEADER:
+        if status.role is not RaftRole.LEADER:
             return None
         if status.configuration.is_joint:
             return None
@@ -184,17 +184,17 @@ class _Chooser:
         self._voters = frozenset(status.configuration.voters)
         self._learners = frozenset(status.configuration.learners)
 
-    def choose(self) -> Plan | None:
+    def choose(self) -> MembershipPlan | None:
         """The first of these that is called for."""
         if not self._is_majority(self._voters):
             return None  # nothing could be committed anyway
         return self._without_dead_learners() or self._replace() or self._promote() or self._recruit()
 
-    def _without_dead_learners(self) -> Plan | None:
+    def _without_dead_learners(self) -> MembershipPlan | None:
         gone = frozenset(node for node in self._learners if self._is_gone(node))
-        return Plan(self._voters, self._learners - gone, f"dead spares go: {_named(gone)}") if gone else None
+        return MembershipPlan(self._voters, self._learners - gone, f"dead spares go: {_named(gone)}") if gone else None
 
-    def _replace(self) -> Plan | None:
+    def _replace(self) -> MembershipPlan | None:
         dead = sorted(
             (node for node in self._voters if self._is_gone(node)), key=lambda it: (not self._has_left(it), it)
         )
@@ -217,9 +217,9 @@ class _Chooser:
         if not self._is_majority(voters):
             return None
         by = f", for them {_named(added)}" if added else ", and no spare is ready"
-        return Plan(voters, self._learners - added, f"dead voters go: {_named(taken)}{by}")
+        return MembershipPlan(voters, self._learners - added, f"dead voters go: {_named(taken)}{by}")
 
-    def _promote(self) -> Plan | None:
+    def _promote(self) -> MembershipPlan | None:
         if any(not self._is_alive(node) for node in self._voters):
             return None  # a spare is for the dead one's place
         missing = self._settings.voters_target - len(self._voters)
@@ -233,7 +233,7 @@ class _Chooser:
         if not added | witness:
             return None
         reason = f"{len(self._voters)} of {self._settings.voters_target} vote: {_named(added | witness)} will, too"
-        return Plan(self._voters | added | witness, self._learners - added, reason, witness)
+        return MembershipPlan(self._voters | added | witness, self._learners - added, reason, witness)
 
     def _witness(self) -> frozenset[NodeId]:
         """One that may become a witness, if there is none."""
@@ -241,7 +241,7 @@ class _Chooser:
         able = [node for node in able if node not in self._voters | self._learners]
         return frozenset(() if self._configuration.witnesses else sorted(able)[:1])
 
-    def _recruit(self) -> Plan | None:
+    def _recruit(self) -> MembershipPlan | None:
         members = self._voters | self._learners
         missing = self._settings.voters_target + self._settings.learners_target - len(members)
         able = [node for node, it in self._candidates.items() if it.alive and not it.is_witness]
@@ -249,7 +249,7 @@ class _Chooser:
         added = frozenset(self._spread(outside, members, missing)) if missing > 0 else frozenset()
         if not added:
             return None
-        return Plan(self._voters, self._learners | added, f"spares are wanted: {_named(added)}")
+        return MembershipPlan(self._voters, self._learners | added, f"spares are wanted: {_named(added)}")
 
     def _spares(self, beside: frozenset[NodeId], count: int) -> list[NodeId]:
         ready = [

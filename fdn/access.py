@@ -11,7 +11,7 @@ from typing import Any
 
 from fdn.coordination.lazy_consensus import LazyConsensus
 from fdn.errors import ConfigError, Denied
-from fdn.handlers.guard import Guard
+from fdn.handlers.guard import AccessGuard
 from fdn.keys.acts import AUDITED, READS, acts_of
 from fdn.keys.audit import AuditLog
 from fdn.keys.keyring import Keyring, KeyWatch
@@ -80,9 +80,9 @@ class Access:
             self._note("peer denied", node, why)
         return why
 
-    def guard(self, node: str) -> Guard:
+    def guard(self, node: str) -> AccessGuard:
         """What stands before messaging."""
-        return Guard(node, self.permissions.objection)
+        return AccessGuard(node, self.permissions.objection)
 
     def follow(
         self,

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fdn.bench.plan import ANSWER_S, in_turn
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 from tools.progress import StepFailedError
 
 __all__ = ("compare", "run", "unpacked")
@@ -80,13 +80,13 @@ def _round(trees: Mapping[str, Path], number: int) -> dict[str, dict[str, float]
     }
 
 
-def _start(stack: contextlib.ExitStack, tree: Path) -> tuple[Worker, Worker]:
+def _start(stack: contextlib.ExitStack, tree: Path) -> tuple[BenchProcess, BenchProcess]:
     """A sender with its receiver, and a writer with three voters; all run the code of `tree`."""
     program = ("env", f"PYTHONPATH={tree}", sys.executable, "-P", "-m", "fdn.bench.worker")
     folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-bench-"))
 
-    def start(role: str, **arguments: Any) -> Worker:
-        return stack.enter_context(Worker(role, program, endpoint=_ANY_PORT, **arguments))
+    def start(role: str, **arguments: Any) -> BenchProcess:
+        return stack.enter_context(BenchProcess(role, program, endpoint=_ANY_PORT, **arguments))
 
     sender = start("node-sender", join=start("node-receiver").ready["endpoint"])
     join = ""
@@ -97,7 +97,7 @@ def _start(stack: contextlib.ExitStack, tree: Path) -> tuple[Worker, Worker]:
     return sender, start("kv-writer", join=join, voters=3)
 
 
-def _turn(sender: Worker, writer: Worker) -> dict[str, float]:
+def _turn(sender: BenchProcess, writer: BenchProcess) -> dict[str, float]:
     amount = {"handler": "def", "size": 64, "seconds": _TURN_S, "count": None}
     casts = sender.ask("cast", ANSWER_S, **amount)
     calls = sender.ask("calls", ANSWER_S, in_flight=256, **amount)

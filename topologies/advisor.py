@@ -13,8 +13,8 @@ stated in `AdvisorSettings`; size, news and round trips are measured.
 
 The driver's duties, in order:
 
-1. `News` for each piece of news, `Looked` in answer to the effect `Look`.
-2. On `Recommend` switch, if that is wanted; say so with `Changed` when the overlay has changed, whoever did it.
+1. `BroadcastHeard` for each piece of news, `Looked` in answer to the effect `Survey`.
+2. On `Recommend`, switch if that is wanted. Report every change of the overlay with `TopologyInstalled`.
 3. Call `handle(Tick(), now)` when `next_deadline()` has come.
 """
 
@@ -25,7 +25,18 @@ from typing import assert_never
 from fdn.topologies.swim.interface import Tick
 from fdn.topologies.switching.shapes import Shape
 
-__all__ = ("Advisor", "AdvisorSettings", "Changed", "Cost", "Look", "Looked", "News", "Recommend", "Seen", "costs")
+__all__ = (
+    "Advisor",
+    "AdvisorSettings",
+    "BroadcastHeard",
+    "Cost",
+    "Looked",
+    "Recommend",
+    "Seen",
+    "Survey",
+    "TopologyInstalled",
+    "costs",
+)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -123,12 +134,12 @@ def _cost(shape: Shape, peers: float, copies: float, hops: float, seen: Seen, se
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class News:
+class BroadcastHeard:
     """An input: something that all members hear."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Changed:
+class TopologyInstalled:
     """An input: the overlay is another."""
 
 
@@ -141,7 +152,7 @@ class Looked:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Look:
+class Survey:
     """An effect: look at the cluster, and say what is seen."""
 
 
@@ -164,13 +175,13 @@ class Advisor:
         self._quiet_until = now + settings.cooldown_s  # a cluster that forms is not judged
         self._better: tuple[Shape, float] | None = None  # which one is, and since when
 
-    def handle(self, input: News | Changed | Looked | Tick, now: float) -> list[Look | Recommend]:
+    def handle(self, input: BroadcastHeard | TopologyInstalled | Looked | Tick, now: float) -> list[Survey | Recommend]:
         """Take in one input."""
         match input:
-            case News():
+            case BroadcastHeard():
                 self._news = self._decayed(now) + 1
                 self._news_at = now
-            case Changed():
+            case TopologyInstalled():
                 self._quiet_until = now + self._settings.cooldown_s
                 self._better = None
             case Looked(shape, seen):
@@ -178,7 +189,7 @@ class Advisor:
             case Tick():
                 if now >= self._look_at:
                     self._look_at = now + self._settings.interval_s
-                    return [Look()]
+                    return [Survey()]
             case _:
                 assert_never(input)
         return []
@@ -193,7 +204,7 @@ class Advisor:
     def _decayed(self, now: float) -> float:
         return self._news * math.exp(-(now - self._news_at) / self._settings.news_s)
 
-    def _on_looked(self, shape: Shape, seen: Seen, now: float) -> list[Look | Recommend]:
+    def _on_looked(self, shape: Shape, seen: Seen, now: float) -> list[Survey | Recommend]:
         ranked = costs(seen, self._settings)
         best = ranked[0]
         runs = next((cost for cost in ranked if cost.shape is shape), None)

@@ -11,7 +11,7 @@ from typing import assert_never
 from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import (
     Connect,
-    Disconnect,
+    DropLink,
     LinkDown,
     LinkUp,
     OverlayEffect,
@@ -54,9 +54,9 @@ class FullMesh:
                 return []
             del self._neighbours[peer]
             reason = "forgotten" if after is None else f"{after.status.value}: {after.reason}"
-            return [Disconnect(peer, reason)]
+            return [DropLink(peer, reason)]
         if linked == after.endpoints:
             return []
         self._neighbours[peer] = after.endpoints
         connect = Connect(peer, after.endpoints)
-        return [connect] if linked is None else [Disconnect(peer, "it moved"), connect]
+        return [connect] if linked is None else [DropLink(peer, "it moved"), connect]

@@ -4,7 +4,7 @@ import dataclasses
 from collections.abc import Mapping
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.overlay import Connect, Disconnect, OverlayEffect
+from fdn.topologies.overlay import Connect, DropLink, OverlayEffect
 
 __all__ = ("HeldLinks",)
 
@@ -51,7 +51,7 @@ class HeldLinks:
             return []
         self._links[node] = _Link(endpoints)
         connect = Connect(node, endpoints)
-        return [connect] if link is None else [Disconnect(node, "it moved"), connect]
+        return [connect] if link is None else [DropLink(node, "it moved"), connect]
 
     def shrink(self) -> None:
         """Give back the memory of links that are held no more."""
@@ -59,4 +59,4 @@ class HeldLinks:
 
     def release(self, node: NodeId, why: str) -> list[OverlayEffect]:
         """Want it no more."""
-        return [] if self._links.pop(node, None) is None else [Disconnect(node, why)]
+        return [] if self._links.pop(node, None) is None else [DropLink(node, why)]

@@ -3,7 +3,7 @@
 The driver's duties, in order:
 
 1. Hand each `MemberChanged` of SWIM to the overlay, and carry out the effects in their order. `Connect` means: keep a
-   link there, dialling again when it is lost, until `Disconnect`.
+   link there, dialling again when it is lost, until `DropLink`.
 2. Tell it what becomes of those links: `LinkUp` each time one opens, `LinkDown` each time one is lost or a dial fails.
 3. Carry `OverlaySend` over the link to that peer, behind what went before it; while the link is still being dialled the
    message waits for it. Without a link it goes over a connection made for it. It may be lost.
@@ -25,7 +25,7 @@ from fdn.topologies.swim.interface import MemberChanged, Tick
 
 __all__ = (
     "Connect",
-    "Disconnect",
+    "DropLink",
     "LinkDown",
     "LinkUp",
     "Overlay",
@@ -94,7 +94,7 @@ class Connect:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Disconnect:
+class DropLink:
     """Give up the link to this peer, and what is queued on it."""
 
     peer: NodeId
@@ -110,7 +110,7 @@ class OverlaySend:
     endpoints: Mapping[str, str]
 
 
-OverlayEffect = Connect | Disconnect  # what every overlay asks of the links; those that talk ask for `OverlaySend` too
+OverlayEffect = Connect | DropLink  # what every overlay asks of the links; those that talk ask for `OverlaySend` too
 
 
 class Overlay(Protocol):

@@ -42,12 +42,12 @@ from fdn.topologies.anti_entropy import (
     AntiEntropySettings,
     Drop,
     Entries,
-    Entry,
     EntryChanged,
+    LearnEntry,
     Message,
     Peers,
-    Put,
     Sync,
+    VersionedEntry,
     decode,
     encode,
 )
@@ -328,7 +328,7 @@ class Records:
 
     def _publish_above(self, version: Version, payload: bytes) -> None:
         self._version = (version[0], version[1] + 1)
-        self._feed(Put(Entry(self._me.encode(), self._version, payload)))
+        self._feed(LearnEntry(VersionedEntry(self._me.encode(), self._version, payload)))
         self._held[self._me] = Record(self._me, self._version, payload)
         message = self.published()
         assert message is not None
@@ -344,7 +344,7 @@ class Records:
         self._alive[peer] = None
         self._choose_partners()
         if record is not None:
-            self._take(peer, (Entry(peer.encode(), record.version, record.payload),))
+            self._take(peer, (VersionedEntry(peer.encode(), record.version, record.payload),))
 
     def _on_peer_gone(self, peer: NodeId) -> None:
         self._peers.pop(peer, None)
@@ -385,7 +385,7 @@ class Records:
         else:
             self._feed(AntiEntropyReceived(sender, message))
 
-    def _take(self, sender: NodeId, entries: tuple[Entry, ...]) -> None:
+    def _take(self, sender: NodeId, entries: tuple[VersionedEntry, ...]) -> None:
         """Hold these, if there is room; for those of living members it is made."""
         self._feed(AntiEntropyReceived(sender, Entries(entries)))
         refused = tuple(filter(self._is_missing, entries))
@@ -396,13 +396,13 @@ class Records:
             if strangers:
                 self._feed(AntiEntropyReceived(sender, Entries(refused)))
 
-    def _is_missing(self, entry: Entry) -> bool:
+    def _is_missing(self, entry: VersionedEntry) -> bool:
         """Whether a living member has said this, and we do not hold it."""
         owner = NodeId(entry.key.decode())
         held = self._held.get(owner)
         return owner in self._alive and (held is None or held.version < entry.version)
 
-    def _is_welcome(self, sender: NodeId, entry: Entry) -> bool:
+    def _is_welcome(self, sender: NodeId, entry: VersionedEntry) -> bool:
         """Whether to hold what somebody else says of a node."""
         owner = self._owner(entry)
         if owner is None or owner in self._gone:
@@ -431,7 +431,7 @@ class Records:
                 self._publish_above(entry.version, own.payload)
         return False
 
-    def _owner(self, entry: Entry) -> NodeId | None:
+    def _owner(self, entry: VersionedEntry) -> NodeId | None:
         """Whose record it is; None if it is absurd."""
         if (
             not 0 < len(entry.key) <= _ID_BYTES_MAX

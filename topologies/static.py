@@ -14,10 +14,10 @@ from fdn.topologies.overlay import LinkDown, LinkUp, OverlayEffect, OverlayInput
 from fdn.topologies.swim.interface import MemberChanged, Tick
 from fdn.topologies.swim.messages import Status
 
-__all__ = ("Static",)
+__all__ = ("StaticOverlay",)
 
 
-class Static:
+class StaticOverlay:
     """An `Overlay` that connects whom it was told to.
 
     Args:

@@ -19,7 +19,7 @@ from fdn.transports.parcel import Buffer, Parcel, encode_alone
 from fdn.transports.wire.batch import encode_envelope, join_batch
 from fdn.transports.wire.envelope import Envelope, Kind
 
-__all__ = ("HELD_S_MAX", "ListenerSender", "Outcome")
+__all__ = ("HELD_S_MAX", "ListenerSender", "SendOutcome")
 
 HELD_S_MAX: Final = 30.0
 _PAUSE_S: Final = 0.002  # before a batch that was refused is tried again; doubles
@@ -31,7 +31,7 @@ _BATCH_MESSAGES_MAX: Final = 64
 _NEVER_LATE: Final = frozenset({Kind.WELCOME, Kind.REFUSED, Kind.BYE})
 
 
-class Outcome(enum.Enum):
+class SendOutcome(enum.Enum):
     """What became of an attempt to send."""
 
     SENT = enum.auto()
@@ -39,7 +39,7 @@ class Outcome(enum.Enum):
     GONE = enum.auto()  # there is no such connection
 
 
-Write = Callable[[bytes, bytes, Sequence[Buffer]], Outcome]
+Write = Callable[[bytes, bytes, Sequence[Buffer]], SendOutcome]
 
 
 class _Lane:
@@ -83,7 +83,7 @@ class ListenerSender:
         self._closed = False
         self.refused = 0
 
-    def send(self, source: bytes, envelope: Envelope) -> Outcome:
+    def send(self, source: bytes, envelope: Envelope) -> SendOutcome:
         """Send one envelope, at once or with this pass. SENT means that it was accepted.
 
         Raises:
@@ -97,12 +97,12 @@ class ListenerSender:
             self._flush(source, lane)
         if lane.held is not None:
             self.refused += 1
-            return Outcome.FULL
+            return SendOutcome.FULL
         lane.packed.append(packed)
         lane.size += len(packed)
         if len(lane.packed) >= _BATCH_MESSAGES_MAX:
             self._flush(source, lane)
-        return Outcome.SENT
+        return SendOutcome.SENT
 
     def close(self) -> None:
         """Let go what waits for the end of the pass; nothing is tried again. Idempotent."""
@@ -118,14 +118,14 @@ class ListenerSender:
             return True
         return body is not None and len(body) >= _BATCH_BYTES_MAX
 
-    def _send_now(self, source: bytes, lane: _Lane | None, envelope: Envelope) -> Outcome:
+    def _send_now(self, source: bytes, lane: _Lane | None, envelope: Envelope) -> SendOutcome:
         frame, attachments = encode_alone(envelope, self._frame_bytes_max)
-        outcome = Outcome.SENT
+        outcome = SendOutcome.SENT
         if lane is not None:
             outcome = self._flush(source, lane)
-        if outcome is Outcome.SENT:
+        if outcome is SendOutcome.SENT:
             outcome = self._write(source, frame, attachments)
-        if outcome is not Outcome.SENT:
+        if outcome is not SendOutcome.SENT:
             self.refused += 1
         elif lane is None and not self._closed:
             self._lanes[source] = _Lane()
@@ -145,20 +145,20 @@ class ListenerSender:
         if self._pass_ends:
             self._loop.call_soon(self._end_pass)
 
-    def _flush(self, source: bytes, lane: _Lane) -> Outcome:
+    def _flush(self, source: bytes, lane: _Lane) -> SendOutcome:
         if lane.held is not None:
-            return Outcome.FULL
+            return SendOutcome.FULL
         if not lane.packed:
-            return Outcome.SENT
+            return SendOutcome.SENT
         frame, count = join_batch(lane.packed), len(lane.packed)
         lane.packed.clear()
         lane.size = 0
         outcome = self._write(source, frame, ())
-        if outcome is Outcome.FULL and not self._closed:
+        if outcome is SendOutcome.FULL and not self._closed:
             lane.held = frame, count
             lane.until = self._loop.time() + HELD_S_MAX
             self._loop.call_later(lane.pause, self._try_again, source, lane)
-        elif outcome is not Outcome.SENT:
+        elif outcome is not SendOutcome.SENT:
             self.refused += count
         return outcome
 
@@ -167,10 +167,10 @@ class ListenerSender:
             return
         frame, count = lane.held
         outcome = self._write(source, frame, ())
-        if outcome is Outcome.FULL and self._loop.time() < lane.until:
+        if outcome is SendOutcome.FULL and self._loop.time() < lane.until:
             lane.pause = min(2 * lane.pause, _PAUSE_S_MAX)
             self._loop.call_later(lane.pause, self._try_again, source, lane)
             return
-        if outcome is not Outcome.SENT:
+        if outcome is not SendOutcome.SENT:
             self.refused += count
         del self._lanes[source]  # it is idle: nothing was accepted meanwhile

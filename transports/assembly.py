@@ -28,7 +28,7 @@ from fdn.transports.parcel import Body, Buffer, Parcel, whole
 from fdn.transports.wire.batch import WIRE_VERSION, decode_batch
 from fdn.transports.wire.envelope import NIL, Envelope
 
-__all__ = ("Assembled", "Assembly", "AssemblyStats", "BufferPool", "Refusal")
+__all__ = ("Assembled", "AssemblyStats", "BufferPool", "Reassembly", "TransferRefusal")
 
 _piece = msgspec.msgpack.Decoder(tuple[int, int, int, int])
 _end = msgspec.msgpack.Decoder(bytes | None)
@@ -112,7 +112,7 @@ class Assembled:
     """A message that is whole.
 
     Attributes:
-        size: Octets to be given back with `Assembly.consumed` when it was taken up.
+        size: Octets to be given back with `Reassembly.consumed` when it was taken up.
     """
 
     envelope: Envelope
@@ -120,7 +120,7 @@ class Assembled:
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class TransferRefusal:
     """A transfer that will not be taken; its sender is to be told."""
 
     transfer: int
@@ -154,7 +154,7 @@ class _Incoming:
         return sum(map(len, self.parts)) + self.filled
 
 
-class Assembly:
+class Reassembly:
     """What one peer sends in pieces, on one connection.
 
     Args:
@@ -177,7 +177,7 @@ class Assembly:
         self.granted = self._window
         self._whole = self._refused = self._given_up = self._lost = self._malformed = 0
 
-    def on_chunk(self, transfer: int, body: Body) -> Assembled | Refusal | None:
+    def on_chunk(self, transfer: int, body: Body) -> Assembled | TransferRefusal | None:
         """Take a CHUNK in.
 
         Args:
@@ -226,11 +226,11 @@ class Assembly:
         ]
         return [each for each in paces if each[0] < _DAWDLES_PER_S]
 
-    def oust(self, transfer: int) -> Refusal:
+    def oust(self, transfer: int) -> TransferRefusal:
         """Drop a transfer to make room for others."""
         self._refused += 1
         self._drop(self._incoming.pop(transfer))
-        return Refusal(transfer, "there is no room for all, and it came too slowly")
+        return TransferRefusal(transfer, "there is no room for all, and it came too slowly")
 
     def close(self) -> None:
         """The connection is gone, and with it what had not come whole."""
@@ -251,7 +251,7 @@ class Assembly:
             malformed=self._malformed,
         )
 
-    def _on_piece(self, transfer: int, piece: Parcel) -> Refusal | None:
+    def _on_piece(self, transfer: int, piece: Parcel) -> TransferRefusal | None:
         try:
             total, part, size, offset = _piece.decode(piece.body)
         except (ValueError, RecursionError):
@@ -271,7 +271,7 @@ class Assembly:
             self._drop(incoming, malformed=True)
         return None
 
-    def _begin(self, transfer: int, total: int) -> Refusal | None:
+    def _begin(self, transfer: int, total: int) -> TransferRefusal | None:
         limits = self._limits
         reason = ""
         if not 0 < total <= limits.transfer_bytes_max:
@@ -289,7 +289,7 @@ class Assembly:
         if reason:
             self._refused += 1
             self._consumed += max(total, 0)
-            return Refusal(transfer, reason)
+            return TransferRefusal(transfer, reason)
         self._incoming[transfer] = _Incoming(total, self._clock())
         return None
 

@@ -28,7 +28,7 @@ from fdn.transports.parcel import Buffer, Parcel, lay_out
 from fdn.transports.wire.batch import encode_batch
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
-__all__ = ("Bulk", "Piece", "Transfer", "is_bulk", "order_key")
+__all__ = ("Bulk", "Transfer", "TransferChunk", "is_bulk", "order_key")
 
 OnExpired = Callable[[Envelope], None]
 Follower = tuple[Envelope, float, OnExpired | None]
@@ -102,7 +102,7 @@ class Transfer:
         self.pieces = _pieces(parts, self.size, chunk_bytes)
 
 
-class Piece(NamedTuple):
+class TransferChunk(NamedTuple):
     """One ZeroMQ message of a transfer.
 
     Attributes:
@@ -243,14 +243,14 @@ class Bulk:
         self.expired += len(late)
         return late
 
-    def next_piece(self, now: float, departed: int) -> Piece | None:
+    def next_piece(self, now: float, departed: int) -> TransferChunk | None:
         """The next message to send, which the caller then does send; None while nothing may leave.
 
         Args:
             departed: How many sealed batches of small messages have left.
         """
         if self._aborted:
-            return Piece(encode_batch((Envelope(Kind.CHUNK, "", self._aborted.popleft()),)), ())
+            return TransferChunk(encode_batch((Envelope(Kind.CHUNK, "", self._aborted.popleft()),)), ())
         if now < self._resumes_at:
             return None
         while (beginner := self._beginner()) is not None:
@@ -272,10 +272,12 @@ class Bulk:
                 self._resumes_at = max(now, self._resumes_at) + len(view) * self._s_per_byte
             self._see_to_full()
             body = msgspec.Raw(_encode(head))
-            return Piece(encode_batch((Envelope(Kind.CHUNK, "", transfer.id, 0, _ONE_ATTACHMENT, body),)), (view,))
+            return TransferChunk(
+                encode_batch((Envelope(Kind.CHUNK, "", transfer.id, 0, _ONE_ATTACHMENT, body),)), (view,)
+            )
         return self._end(transfer, now)
 
-    def _end(self, transfer: Transfer, now: float) -> Piece:
+    def _end(self, transfer: Transfer, now: float) -> TransferChunk:
         envelope = transfer.envelope
         if transfer.deadline_at:
             envelope.deadline_ms = max(1, int((transfer.deadline_at - now) * 1000))
@@ -289,7 +291,9 @@ class Bulk:
             inner = encode_batch((envelope,))[2:]  # without the version octet and the header of the array
         except LocalProtocolError as error:
             failure = str(error)
-        return Piece(encode_batch((Envelope(Kind.CHUNK, "", transfer.id, 0, None, inner),)), (), transfer, failure)
+        return TransferChunk(
+            encode_batch((Envelope(Kind.CHUNK, "", transfer.id, 0, None, inner),)), (), transfer, failure
+        )
 
     def _pick(self, departed: int) -> Transfer | None:
         """The one whose turn it is; its end may have to wait for what came before."""

@@ -15,7 +15,7 @@ import threading
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
-from fdn.transports.answers import ListenerSender, Outcome
+from fdn.transports.answers import ListenerSender, SendOutcome
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.errors import EndpointInUse, EndpointInvalid, TransportClosed
@@ -139,8 +139,8 @@ class MemoryListener:
             LocalProtocolError: The envelope cannot be encoded, or does not fit into one frame.
         """
         outcome = self._answers.send(source, envelope)
-        self._gone = outcome is Outcome.GONE
-        return outcome is Outcome.SENT
+        self._gone = outcome is SendOutcome.GONE
+        return outcome is SendOutcome.SENT
 
     @property
     def gone(self) -> bool:
@@ -182,16 +182,16 @@ class MemoryListener:
         for link in links.values():
             link.post(link.on_cable)
 
-    def _write(self, source: bytes, frame: bytes, attachments: Sequence[Buffer]) -> Outcome:
+    def _write(self, source: bytes, frame: bytes, attachments: Sequence[Buffer]) -> SendOutcome:
         link = self.links.get(source)
         under_way = self._under_way.get(source, 0)
         if link is None:
-            return Outcome.GONE
+            return SendOutcome.GONE
         if under_way >= self.transport.limits.answers_hwm:
-            return Outcome.FULL
+            return SendOutcome.FULL
         self._under_way[source] = under_way + 1
         link.post(link.on_frame, frame, _copied(attachments))
-        return Outcome.SENT
+        return SendOutcome.SENT
 
     def post(self, callback: Callable[..., None], *arguments: Any) -> None:
         """Run a callback on this listener's loop."""

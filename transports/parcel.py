@@ -12,7 +12,7 @@ from typing import Any, Final, final
 import msgspec
 
 from fdn.transports.errors import LocalProtocolError, OversizedEnvelope
-from fdn.transports.shm.handles import Received, read_handle
+from fdn.transports.shm.handles import ReceivedHandle, read_handle
 from fdn.transports.wire.batch import encode_batch
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
@@ -81,16 +81,16 @@ class Parcel:
         return self._size
 
     @property
-    def handles(self) -> list[Received]:
+    def handles(self) -> list[ReceivedHandle]:
         """The attachments that are still to be looked for in shared memory."""
         attachments: Sequence[object] = self.attachments  # before they are mapped
-        return [each for each in attachments if isinstance(each, Received)]
+        return [each for each in attachments if isinstance(each, ReceivedHandle)]
 
     def mapped(self, receive: Callable[[str, int, int], memoryview]) -> "Parcel":
         """The same with these attachments as buffers. Raises what `receive(name, offset, length)` raises."""
         found: list[Any] = list(self.attachments)
         for place, each in enumerate(found):
-            if isinstance(each, Received):
+            if isinstance(each, ReceivedHandle):
                 found[place] = receive(each.name, each.offset, each.length)
         return Parcel(self.body, found)
 

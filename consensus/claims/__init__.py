@@ -5,13 +5,25 @@ rule: whom of those first in line to let in. `ClaimTable` is a part of `fdn.cons
 through the log alone.
 """
 
-from fdn.consensus.claims.operations import Claim, Enter, Item, Kind, Leave, LineOperation, Push, Refused, Resize, Tell
+from fdn.consensus.claims.operations import (
+    Claim,
+    ClaimRefused,
+    Enter,
+    Item,
+    Kind,
+    Leave,
+    LineOperation,
+    Push,
+    Resize,
+    Tell,
+)
 from fdn.consensus.claims.queue import ClaimQueue
 from fdn.consensus.claims.table import ClaimTable, OnLine
 
 __all__ = (
     "Claim",
     "ClaimQueue",
+    "ClaimRefused",
     "ClaimTable",
     "Enter",
     "Item",
@@ -20,7 +32,6 @@ __all__ = (
     "LineOperation",
     "OnLine",
     "Push",
-    "Refused",
     "Resize",
     "Tell",
 )

@@ -5,7 +5,7 @@ from typing import TypeAlias
 
 import msgspec
 
-__all__ = ("Claim", "Enter", "Item", "Kind", "Leave", "LineOperation", "Push", "Refused", "Resize", "Tell")
+__all__ = ("Claim", "ClaimRefused", "Enter", "Item", "Kind", "Leave", "LineOperation", "Push", "Resize", "Tell")
 
 
 def _name(name: str) -> str:
@@ -152,7 +152,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     item: Item | None = None
 
 
-class Refused(Exception):
+class ClaimRefused(Exception):
     """It cannot be done, and nothing was.
 
     Attributes:

@@ -5,7 +5,18 @@ from typing import Final
 
 import msgspec
 
-from fdn.consensus.claims.operations import Claim, Enter, Item, Kind, Leave, LineOperation, Push, Refused, Resize, Tell
+from fdn.consensus.claims.operations import (
+    Claim,
+    ClaimRefused,
+    Enter,
+    Item,
+    Kind,
+    Leave,
+    LineOperation,
+    Push,
+    Resize,
+    Tell,
+)
 from fdn.consensus.claims.queue import ClaimQueue
 
 __all__ = ("ClaimTable", "OnLine")
@@ -66,7 +77,7 @@ class ClaimTable:
         """Do it; what is answered is said with each operation.
 
         Raises:
-            Refused: It cannot be done, and nothing was.
+            ClaimRefused: It cannot be done, and nothing was.
         """
         match operation:
             case Enter():
@@ -156,11 +167,13 @@ class ClaimTable:
         if line is None:
             line = ClaimQueue(wanted.kind, wanted.name, wanted.size if sized else 0)
         elif sized and not line.is_fixed and line.size != wanted.size:
-            raise Refused(f"{wanted.kind} {wanted.name!r} is in use with a size of {line.size}, not {wanted.size}")
+            raise ClaimRefused(f"{wanted.kind} {wanted.name!r} is in use with a size of {line.size}, not {wanted.size}")
         if sized and line.size <= 0:
-            raise Refused(f"{wanted.kind} {wanted.name!r} needs a size; 1 is the least")
+            raise ClaimRefused(f"{wanted.kind} {wanted.name!r} needs a size; 1 is the least")
         if wanted.kind is Kind.SEMAPHORE and not 0 < wanted.permits <= line.size:
-            raise Refused(f"semaphore {wanted.name!r} has {line.size} permits; {wanted.permits} cannot be had of it")
+            raise ClaimRefused(
+                f"semaphore {wanted.name!r} has {line.size} permits; {wanted.permits} cannot be had of it"
+            )
         return line
 
     def _succeed(self, line: ClaimQueue, before: Claim, claim: Claim) -> None:
@@ -209,13 +222,13 @@ class ClaimTable:
 
     def _resize(self, resize: Resize, index: int) -> int:
         if resize.size < 0:
-            raise Refused(f"a semaphore of {resize.size} permits makes no sense")
+            raise ClaimRefused(f"a semaphore of {resize.size} permits makes no sense")
         line = self._lines.get((Kind.SEMAPHORE, resize.name)) or ClaimQueue(Kind.SEMAPHORE, resize.name)
         self._check(line, b"", 0)
         size = resize.size or line.said or line.size
         wanted = max((claim.permits for claim in line.waiting), default=0)
         if size < wanted:
-            raise Refused(f"somebody waits for {wanted} permits of semaphore {resize.name!r}, and would for ever")
+            raise ClaimRefused(f"somebody waits for {wanted} permits of semaphore {resize.name!r}, and would for ever")
         self._hold(line)
         line.size, line.is_fixed = size, resize.size > 0
         self._admit(line, index)
@@ -254,11 +267,11 @@ class ClaimTable:
         if (line.kind, name) not in self._lines:
             added += _weight(line)
         if not 0 < len(name.encode()) <= self._name_bytes_max:
-            raise Refused(f"a name may have 1 to {self._name_bytes_max} bytes: {name[:40]!r}", is_limit=True)
+            raise ClaimRefused(f"a name may have 1 to {self._name_bytes_max} bytes: {name[:40]!r}", is_limit=True)
         if len(value) > self._value_bytes_max:
-            raise Refused(f"a value of {len(value)} bytes exceeds {self._value_bytes_max}", is_limit=True)
+            raise ClaimRefused(f"a value of {len(value)} bytes exceeds {self._value_bytes_max}", is_limit=True)
         if added > 0 and self._bytes + added > self._bytes_max:
-            raise Refused(
+            raise ClaimRefused(
                 f"{self._bytes} bytes are held in lines, {added} more exceed {self._bytes_max}", is_limit=True
             )
 

@@ -32,7 +32,7 @@ from fdn.consensus.machine.commands import (
 from fdn.consensus.machine.history import Compacted, History, KeyChange
 from fdn.consensus.machine.leases import Leases
 from fdn.consensus.machine.limits import MachineLimits
-from fdn.consensus.machine.machine import Machine, State, read_state
+from fdn.consensus.machine.machine import Machine, MachineState, read_state
 from fdn.consensus.machine.sessions import HANDLE_BITS
 from fdn.consensus.machine.store import Store
 
@@ -57,13 +57,13 @@ __all__ = (
     "Leases",
     "Machine",
     "MachineLimits",
+    "MachineState",
     "OpenSession",
     "Operation",
     "Operator",
     "Property",
     "Put",
     "Result",
-    "State",
     "Store",
     "Txn",
     "TxnResult",

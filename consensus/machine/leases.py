@@ -10,7 +10,7 @@ import heapq
 from collections.abc import Iterable
 
 from fdn.consensus.identity import LogIndex
-from fdn.consensus.machine.sessions import Session
+from fdn.consensus.machine.sessions import MachineSession
 
 __all__ = ("Leases",)
 
@@ -24,7 +24,7 @@ class Leases:
         self._heap: list[tuple[float, LogIndex]] = []  # may hold earlier ends than `_ends`: found when they come up
         self._doomed: set[LogIndex] = set()
 
-    def lead(self, sessions: Iterable[Session], now: float) -> None:
+    def lead(self, sessions: Iterable[MachineSession], now: float) -> None:
         """This node leads from now on."""
         self.follow()
         for session in sessions:

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from fdn.consensus.claims import ClaimQueue, ClaimTable, Enter, OnLine, Refused
+from fdn.consensus.claims import ClaimQueue, ClaimRefused, ClaimTable, Enter, OnLine
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine.commands import (
@@ -26,11 +26,11 @@ from fdn.consensus.machine.commands import (
 )
 from fdn.consensus.machine.history import History, KeyChange
 from fdn.consensus.machine.limits import MachineLimits
-from fdn.consensus.machine.sessions import Session, Sessions
+from fdn.consensus.machine.sessions import MachineSession, MachineSessions
 from fdn.consensus.machine.store import Store, TooMuch
 from fdn.consensus.raft.messages import Entry, EntryKind
 
-__all__ = ("Machine", "State", "read_state")
+__all__ = ("Machine", "MachineState", "read_state")
 
 _FORMAT: Final = 1
 _PIECE_BYTES: Final = 64 * 1024
@@ -47,22 +47,22 @@ class _Head(msgspec.Struct, frozen=True, array_like=True):
 
 
 _heads = msgspec.msgpack.Decoder(_Head)
-_sessions = msgspec.msgpack.Decoder(Session)
+_sessions = msgspec.msgpack.Decoder(MachineSession)
 _rows = msgspec.msgpack.Decoder(KeyValue)
 _lines = msgspec.msgpack.Decoder(ClaimQueue)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class State:
+class MachineState:
     """What a snapshot holds."""
 
     index: LogIndex
-    sessions: list[Session]
+    sessions: list[MachineSession]
     lines: list[ClaimQueue]
     store: Store
 
 
-def read_state(pieces: Iterable[bytes], limits: MachineLimits) -> State:
+def read_state(pieces: Iterable[bytes], limits: MachineLimits) -> MachineState:
     """Read a snapshot for `Machine.take`. It takes long if there is much, so do it on another thread.
 
     Raises:
@@ -83,7 +83,7 @@ def read_state(pieces: Iterable[bytes], limits: MachineLimits) -> State:
         raise RemoteProtocolError("the snapshot cannot be read: it ends too early") from None
     except (msgspec.MsgspecError, ValueError) as error:
         raise RemoteProtocolError(f"the snapshot cannot be read: {error}") from error
-    return State(head.index, sessions, lines, store)
+    return MachineState(head.index, sessions, lines, store)
 
 
 class Machine:
@@ -112,12 +112,12 @@ class Machine:
         self.history = History(changes_max)
         self._limits = limits
         self._store = Store(limits)
-        self._sessions = Sessions(limits)
+        self._sessions = MachineSessions(limits)
         self.lines = ClaimTable(limits.lines_bytes_max, limits.value_bytes_max, limits.key_bytes_max, on_line)
         self._on_session = on_session
 
     @property
-    def sessions(self) -> Sessions:
+    def sessions(self) -> MachineSessions:
         """Those that are open: to be read only."""
         return self._sessions
 
@@ -181,7 +181,7 @@ class Machine:
         """
         self.take(read_state(pieces, self._limits))
 
-    def take(self, state: State) -> None:
+    def take(self, state: MachineState) -> None:
         """Take over what `read_state` found, at once."""
         self._sessions.load(state.sessions)
         self.lines.load(state.lines)
@@ -209,7 +209,7 @@ class Machine:
             self._store.check(operation)
         except TooMuch as error:
             return Failure(FailureCode.TOO_MUCH, str(error)), []
-        except Refused as error:
+        except ClaimRefused as error:
             return Failure(FailureCode.TOO_MUCH if error.is_limit else FailureCode.CONFLICT, str(error)), []
         for guard in operation.guards:
             if not self.lines.holds(guard.kind, guard.name, guard.token):

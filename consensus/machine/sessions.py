@@ -13,14 +13,14 @@ from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine.commands import Do, Failure, FailureCode, OpenSession, Result, TxnResult
 from fdn.consensus.machine.limits import MachineLimits
 
-__all__ = ("HANDLE_BITS", "Session", "Sessions")
+__all__ = ("HANDLE_BITS", "MachineSession", "MachineSessions")
 
 HANDLE_BITS: Final = 53  # past every number, and whole in a double, for languages that have no more
 _SHORT_BYTES: Final = 4096  # of an answer that is kept in any case
 _NONE: Final = -1  # the handle of a session that nobody can speak for
 
 
-class Session(msgspec.Struct, array_like=True):
+class MachineSession(msgspec.Struct, array_like=True):
     """One session, as it is in the state.
 
     Attributes:
@@ -42,13 +42,13 @@ class Session(msgspec.Struct, array_like=True):
     handle: int = 0
 
 
-class Sessions:
+class MachineSessions:
     """All sessions of a machine."""
 
     def __init__(self, limits: MachineLimits) -> None:
         self._limits = limits
-        self._open: dict[LogIndex, Session] = {}
-        self._by_handle: dict[int, Session] = {}
+        self._open: dict[LogIndex, MachineSession] = {}
+        self._by_handle: dict[int, MachineSession] = {}
         self._kept_bytes = 0  # of all answers
 
     def __len__(self) -> int:
@@ -57,15 +57,15 @@ class Sessions:
     def __contains__(self, number: LogIndex) -> bool:
         return number in self._open
 
-    def get(self, number: LogIndex) -> Session | None:
+    def get(self, number: LogIndex) -> MachineSession | None:
         """The session of this number, if it is open."""
         return self._open.get(number)
 
-    def of(self, handle: int) -> Session | None:
+    def of(self, handle: int) -> MachineSession | None:
         """The session that goes by this handle, if it is open."""
         return self._by_handle.get(handle)
 
-    def __iter__(self) -> Iterator[Session]:
+    def __iter__(self) -> Iterator[MachineSession]:
         """In the order in which they were opened."""
         return iter(self._open.values())
 
@@ -87,19 +87,19 @@ class Sessions:
             return Failure(FailureCode.TOO_MUCH, f"an owner's name may have {self._limits.key_bytes_max} characters")
         if len(self._open) >= self._limits.sessions_max:
             return Failure(FailureCode.TOO_MUCH, f"{self._limits.sessions_max} sessions are open")
-        self._add(Session(index, command.owner, command.ttl_s, delay_s=command.delay_s, handle=command.handle))
+        self._add(MachineSession(index, command.owner, command.ttl_s, delay_s=command.delay_s, handle=command.handle))
         return command.handle or int(index)
 
     def inherit(self, index: LogIndex, owner: str, ttl_s: float) -> None:
         """Begin a session that goes by no handle: nobody can renew it, or end it before its time."""
-        self._add(Session(index, owner, ttl_s, handle=_NONE))
+        self._add(MachineSession(index, owner, ttl_s, handle=_NONE))
 
-    def _add(self, session: Session) -> None:
+    def _add(self, session: MachineSession) -> None:
         self._open[session.number] = session
         if session.handle != _NONE:
             self._by_handle[session.handle or session.number] = session
 
-    def close(self, number: LogIndex) -> Session | None:
+    def close(self, number: LogIndex) -> MachineSession | None:
         """End it; returns it if it was open."""
         session = self._open.pop(number, None)
         if session is None:
@@ -109,7 +109,7 @@ class Sessions:
             del self._by_handle[session.handle or session.number]
         return session
 
-    def before(self, command: Do) -> tuple[Session | None, Result]:
+    def before(self, command: Do) -> tuple[MachineSession | None, Result]:
         """The session if this request is to be carried out now; else its answer."""
         session = self._by_handle.get(command.session)
         if session is None:
@@ -132,7 +132,7 @@ class Sessions:
             )
         return session, None
 
-    def keep(self, session: Session, sequence: int, answer: Result) -> None:
+    def keep(self, session: MachineSession, sequence: int, answer: Result) -> None:
         """This was answered to a request that `before` let pass."""
         weight = _weight(answer)
         if weight > _SHORT_BYTES and self._kept_bytes + weight > self._limits.answers_bytes_max:
@@ -140,7 +140,7 @@ class Sessions:
         session.answers[sequence] = answer
         self._kept_bytes += weight
 
-    def load(self, sessions: Iterable[Session]) -> None:
+    def load(self, sessions: Iterable[MachineSession]) -> None:
         """Hold these and nothing else."""
         self._open, self._by_handle = {}, {}
         for session in sessions:

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from fdn.consensus.claims import Refused
+from fdn.consensus.claims import ClaimRefused
 from fdn.consensus.machine.commands import (
     ABSENT,
     Add,
@@ -57,7 +57,7 @@ class Store:
 
         Raises:
             TooMuch: A limit would be exceeded.
-            Refused: It makes no sense as things are.
+            ClaimRefused: It makes no sense as things are.
         """
         limits = self._limits
         if max(len(txn.when), len(txn.then), len(txn.otherwise)) > limits.operations_max:
@@ -200,9 +200,9 @@ class Store:
                 continue
             row = self._rows.get(each.key)
             if each.key in put:
-                raise Refused(f"a transaction may put a key or add to it, not both: {each.key[:40]!r}")
+                raise ClaimRefused(f"a transaction may put a key or add to it, not both: {each.key[:40]!r}")
             if row is not None and not _is_number(row.value):
-                raise Refused(f"nothing can be added to the value of {each.key[:40]!r}, which is no whole number")
+                raise ClaimRefused(f"nothing can be added to the value of {each.key[:40]!r}, which is no whole number")
 
     def _delete(self, delete: Delete, revision: int, changes: list[KeyChange]) -> tuple[KeyValue, ...]:
         keys = [delete.key] if delete.key in self._rows else []

@@ -21,7 +21,6 @@ __all__ = (
     "Durable",
     "Effect",
     "Input",
-    "Outcome",
     "PeerStatus",
     "Persist",
     "PersistFailed",
@@ -29,15 +28,16 @@ __all__ = (
     "ProgressState",
     "Proposal",
     "Propose",
+    "RaftRole",
     "RaftStatus",
     "Read",
     "ReadChunk",
     "Received",
     "Refusal",
+    "RequestOutcome",
     "RequestResult",
     "Restore",
     "Restored",
-    "Role",
     "Send",
     "SnapshotFailed",
     "SnapshotTaken",
@@ -53,7 +53,7 @@ _ZERO_TERM: Final = Term(0)
 _ZERO_INDEX: Final = LogIndex(0)
 
 
-class Role(enum.Enum):
+class RaftRole(enum.Enum):
     """What a node is in its group. A learner is a follower that does not vote."""
 
     FOLLOWER = "follower"
@@ -82,7 +82,7 @@ class Cause(enum.Enum):
     LOG_CONTRADICTED = "a leader contradicted what is committed"
 
 
-class Outcome(enum.Enum):
+class RequestOutcome(enum.Enum):
     """What became of a request."""
 
     DONE = "done"
@@ -315,7 +315,7 @@ class RequestResult:
     """
 
     request: int
-    outcome: Outcome
+    outcome: RequestOutcome
     refusal: Refusal | None = None
     leader: NodeId | None = None  # as far as we know
     index: LogIndex = _ZERO_INDEX
@@ -326,7 +326,7 @@ class RequestResult:
 class Changed:
     """Our role, term or leader is another one."""
 
-    role: Role
+    role: RaftRole
     term: Term
     leader: NodeId | None
     cause: Cause
@@ -410,7 +410,7 @@ class PeerStatus:
 class RaftStatus:
     """Where a node stands."""
 
-    role: Role
+    role: RaftRole
     term: Term
     leader: NodeId | None
     voted_for: NodeId | None

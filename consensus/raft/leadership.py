@@ -16,10 +16,10 @@ from fdn.consensus.raft.interface import (
     Cause,
     ChangeMembers,
     ChunkRead,
-    Outcome,
     PeerStatus,
     Proposal,
     Refusal,
+    RequestOutcome,
     RequestResult,
     TransferLeadership,
 )
@@ -240,7 +240,7 @@ class Leadership:
         elif self._change is not None or current.is_joint or not self._configuration_is_committed():
             state.refuse(change.request, Refusal.CHANGE_UNDER_WAY, "wait for it, then ask again")
         elif (change.voters, change.learners) == (frozenset(current.voters), frozenset(current.learners)):
-            state.answer(RequestResult(change.request, Outcome.DONE, leader=state.me, index=state.commit_index))
+            state.answer(RequestResult(change.request, RequestOutcome.DONE, leader=state.me, index=state.commit_index))
         else:
             newcomers = (
                 change.voters - frozenset(current.voters) - change.witnesses
@@ -285,7 +285,9 @@ class Leadership:
         if self._change is not None:
             request, self._change = self._change.wanted.request, None
             self._state.answer(
-                RequestResult(request, Outcome.DONE, leader=self._state.me, index=self._state.log.configuration_index)
+                RequestResult(
+                    request, RequestOutcome.DONE, leader=self._state.me, index=self._state.log.configuration_index
+                )
             )
 
     def _hand_over(self, cause: Cause) -> None:
@@ -335,7 +337,9 @@ class Leadership:
         request, is_told = self._transfer.request, self._transfer.is_told
         self._transfer = None
         if is_told:  # the message cannot be called back
-            self._state.answer(RequestResult(request, Outcome.UNKNOWN, refusal, self._state.leader, detail=detail))
+            self._state.answer(
+                RequestResult(request, RequestOutcome.UNKNOWN, refusal, self._state.leader, detail=detail)
+            )
         else:
             self._state.refuse(request, refusal, detail)
 
@@ -405,10 +409,12 @@ class Leadership:
             if read.origin is None:
                 state.refuse(read.number, Refusal.NOT_LEADER)
         for index in [index for index in state.requests if index > state.commit_index]:
-            state.answer(RequestResult(state.requests.pop(index), Outcome.UNKNOWN, Refusal.NOT_LEADER, state.leader))
+            state.answer(
+                RequestResult(state.requests.pop(index), RequestOutcome.UNKNOWN, Refusal.NOT_LEADER, state.leader)
+            )
         if self._change is not None:
             request = self._change.wanted.request
-            state.answer(RequestResult(request, Outcome.UNKNOWN, Refusal.NOT_LEADER, state.leader))
+            state.answer(RequestResult(request, RequestOutcome.UNKNOWN, Refusal.NOT_LEADER, state.leader))
         return (self._transfer.request, self._transfer.target) if self._transfer is not None else None
 
     def acknowledged(self) -> dict[NodeId, tuple[Term, LogIndex]]:

@@ -58,17 +58,17 @@ from fdn.consensus.raft.interface import (
     Durable,
     Effect,
     Input,
-    Outcome,
     Persisted,
     PersistFailed,
     Propose,
+    RaftRole,
     RaftStatus,
     Read,
     Received,
     Refusal,
+    RequestOutcome,
     RequestResult,
     Restored,
-    Role,
     SnapshotFailed,
     SnapshotTaken,
     SnapshotWanted,
@@ -137,7 +137,7 @@ class Raft:
         """Take one input; returns what is to be done, in order."""
         state = self._state
         state.now = now
-        if state.role is Role.STOPPED:
+        if state.role is RaftRole.STOPPED:
             self._refuse_as_stopped(item)
             return state.flush()
         match item:
@@ -191,7 +191,7 @@ class Raft:
     def next_deadline(self) -> float | None:
         """When `Tick` is due; None while nothing is."""
         state = self._state
-        if state.role is Role.STOPPED:
+        if state.role is RaftRole.STOPPED:
             return None
         if state.is_behind:
             return state.now
@@ -208,7 +208,7 @@ class Raft:
         return self._state.is_behind
 
     @property
-    def role(self) -> Role:
+    def role(self) -> RaftRole:
         """As in `status`, which costs much more; so are the next two."""
         return self._state.role
 
@@ -269,7 +269,7 @@ class Raft:
 
     def _on_persisted(self, token: int) -> None:
         self._state.on_persisted(token)
-        if self._state.role is Role.CANDIDATE and self._state.is_vote_stable:
+        if self._state.role is RaftRole.CANDIDATE and self._state.is_vote_stable:
             self._on_vote(self._state.me, True)
 
     def _on_propose(self, item: Propose) -> None:
@@ -306,7 +306,7 @@ class Raft:
             premature, self._premature = self._premature, {}
             for node, question in premature.items():  # they noticed first, and need not ask again
                 self._on_pre_vote(node, question)
-        elif state.role is Role.CANDIDATE:
+        elif state.role is RaftRole.CANDIDATE:
             self._conclude()
 
     def _on_tick(self) -> None:
@@ -344,7 +344,7 @@ class Raft:
             self._on_pre_vote(sender, message)
             return
         if isinstance(message, PreVoteReply) and message.granted:
-            if state.role is Role.PRE_CANDIDATE and message.term == state.term + 1:
+            if state.role is RaftRole.PRE_CANDIDATE and message.term == state.term + 1:
                 self._on_vote(sender, True)
             return
         if isinstance(message, RequestVote) and not message.transfer and self._is_loyal(sender):
@@ -369,15 +369,15 @@ class Raft:
             case RequestVote():
                 self._on_request_vote(sender, message)
             case RequestVoteReply():
-                if state.role is not Role.CANDIDATE:
+                if state.role is not RaftRole.CANDIDATE:
                     return False
                 self._on_vote(sender, message.granted)
             case PreVoteReply():  # a refusal
-                if state.role is not Role.PRE_CANDIDATE:
+                if state.role is not RaftRole.PRE_CANDIDATE:
                     return False
                 self._on_vote(sender, False)
             case TimeoutNow():
-                if state.role is not Role.FOLLOWER or state.leader != sender or not state.may_campaign:
+                if state.role is not RaftRole.FOLLOWER or state.leader != sender or not state.may_campaign:
                     return False
                 self._campaign(Cause.TRANSFER, by=sender)
             case ReadIndexReply():
@@ -396,7 +396,7 @@ class Raft:
                 state.send(sender, HeartbeatReply(state.term, 0, state.settings.priority))
             case RequestVote():
                 state.send(sender, RequestVoteReply(state.term, False))
-            case PreVoteReply() if state.role is Role.PRE_CANDIDATE:
+            case PreVoteReply() if state.role is RaftRole.PRE_CANDIDATE:
                 self._on_vote(sender, False)  # a voter that is behind us may refuse, too
             case _:
                 self._ignored += 1
@@ -408,7 +408,7 @@ class Raft:
         state = self._state
         if asker == state.leader:
             return False  # it started anew
-        if state.role is Role.LEADER or state.now < self._promised_until:
+        if state.role is RaftRole.LEADER or state.now < self._promised_until:
             return True
         return state.leader is not None and self._timer.is_fresh(state.now)
 
@@ -425,7 +425,7 @@ class Raft:
                 self._premature[sender] = message
         if granted and self._leadership is None:
             ours = (state.log.last_term, state.log.last_index, state.me)
-            has_asked = state.role is Role.PRE_CANDIDATE
+            has_asked = state.role is RaftRole.PRE_CANDIDATE
             if not has_asked or (message.last_term, message.last_index, sender) > ours:
                 self._timer.give_way(state.now, has_asked=has_asked)
         state.send(sender, PreVoteReply(message.term if granted else state.term, granted))
@@ -463,11 +463,11 @@ class Raft:
 
     def _pre_campaign(self) -> None:
         state = self._state
-        if state.role is not Role.PRE_CANDIDATE:
+        if state.role is not RaftRole.PRE_CANDIDATE:
             is_lost = state.history[-1].cause is Cause.CONNECTION_LOST
             cause = Cause.CONNECTION_LOST if is_lost else Cause.ELECTION_TIMEOUT
             self._votes = {state.me: True}
-            self._become(Role.PRE_CANDIDATE, cause)
+            self._become(RaftRole.PRE_CANDIDATE, cause)
         self._timer.retry(state.now)
         question = PreVote(Term(state.term + 1), state.log.last_index, state.log.last_term)
         for node in self._other_voters():
@@ -482,7 +482,7 @@ class Raft:
         state.set_term(Term(state.term + 1), state.me)
         self._votes = {}  # our own counts when it is on the disk
         self._timer.restart(state.now)
-        self._become(Role.CANDIDATE, cause, by)
+        self._become(RaftRole.CANDIDATE, cause, by)
         transfer = cause is Cause.TRANSFER
         question = RequestVote(state.term, state.log.last_index, state.log.last_term, transfer)
         for node in self._other_voters():
@@ -503,11 +503,11 @@ class Raft:
         state = self._state
         result = vote_result(state.configuration, self._votes)
         if result is VoteResult.WON:
-            if state.role is Role.CANDIDATE:
+            if state.role is RaftRole.CANDIDATE:
                 self._lead()
             elif state.now >= self._timer.gives_way_until:
                 self._campaign(Cause.PRE_VOTE_WON)
-        elif state.role is Role.CANDIDATE:
+        elif state.role is RaftRole.CANDIDATE:
             # Those whose connection is lost will hardly answer: if it cannot be won without them, do not wait for T.
             silent = {node: False for node in self._unreachable if node not in self._votes}
             if vote_result(state.configuration, {**self._votes, **silent}) is VoteResult.LOST:
@@ -521,16 +521,16 @@ class Raft:
 
     # -- roles
 
-    def _become(self, role: Role, cause: Cause, by: NodeId | None = None, detail: str = "") -> None:
+    def _become(self, role: RaftRole, cause: Cause, by: NodeId | None = None, detail: str = "") -> None:
         """A candidate of some kind, or a leader."""
         state = self._state
         state.role = role
-        self._set_leader(state.me if role is Role.LEADER else None)
+        self._set_leader(state.me if role is RaftRole.LEADER else None)
         state.note(cause, by, detail)
 
     def _lead(self) -> None:
         state = self._state
-        self._become(Role.LEADER, Cause.ELECTED, None, self._count_votes())
+        self._become(RaftRole.LEADER, Cause.ELECTED, None, self._count_votes())
         self._leadership = Leadership(state, self._unreachable)
 
     def _become_follower(
@@ -540,7 +540,7 @@ class Raft:
         before = (state.role, state.term, state.leader)
         if term > state.term:
             state.set_term(term, None)
-        state.role = Role.FOLLOWER
+        state.role = RaftRole.FOLLOWER
         state.durability.drop_candidacy()
         self._end_leadership()
         self._set_leader(leader)
@@ -563,16 +563,16 @@ class Raft:
         if changed:
             for request in self._forwarded.take_all():
                 state.refuse(request, Refusal.NO_ANSWER, "the leader changed; read again")
-        if self._handed_over is not None and (leader is not None or state.role is not Role.FOLLOWER):
+        if self._handed_over is not None and (leader is not None or state.role is not RaftRole.FOLLOWER):
             request, target = self._handed_over
             self._handed_over = None
-            outcome = Outcome.DONE if leader == target else Outcome.UNKNOWN
+            outcome = RequestOutcome.DONE if leader == target else RequestOutcome.UNKNOWN
             state.answer(RequestResult(request, outcome, leader=leader))
 
     def _stop(self, cause: Cause, detail: str, by: NodeId | None = None) -> None:
         """Take part in nothing any more. What waits for the disk never leaves."""
         state = self._state
-        state.role = Role.STOPPED
+        state.role = RaftRole.STOPPED
         self._end_leadership()
         self._set_leader(None)
         state.abandon()
@@ -592,10 +592,10 @@ class Raft:
 
     def _on_leader(self, sender: NodeId, message: AppendEntries | Heartbeat | InstallSnapshot) -> bool:
         state = self._state
-        if state.role is Role.LEADER or state.leader not in (None, sender):
+        if state.role is RaftRole.LEADER or state.leader not in (None, sender):
             return False  # two leaders in one term: not by this protocol
         if state.now >= self._timer.leftovers_until or (sender, state.term) != self._lost_leader:
-            if state.role is not Role.FOLLOWER or state.leader is None:
+            if state.role is not RaftRole.FOLLOWER or state.leader is None:
                 self._become_follower(state.term, sender, Cause.LEADER_HEARD, sender)
             if isinstance(message, Heartbeat):
                 self._timer.rank = message.rank

@@ -20,12 +20,12 @@ from fdn.consensus.raft.interface import (
     Changed,
     Durable,
     Effect,
-    Outcome,
     Persist,
+    RaftRole,
     Refusal,
+    RequestOutcome,
     RequestResult,
     Restore,
-    Role,
     Send,
     StoreChunk,
     TakeSnapshot,
@@ -56,7 +56,7 @@ class State:
         self.durability = Durability(self.log.last_index)
         self.term = durable.term
         self.voted_for = durable.voted_for
-        self.role = Role.FOLLOWER
+        self.role = RaftRole.FOLLOWER
         self.leader: NodeId | None = None
         self.applied_index = LogIndex(max(durable.snapshot.index, durable.applied_index))
         assert self.applied_index <= self.log.last_index, "the state machine is ahead of the log it was made from"
@@ -161,7 +161,7 @@ class State:
         self.commit_index = self.applied_index = self._loading_index = snapshot.index
         self._snapshot_asked, self._snapshot_from = LogIndex(0), snapshot.index
         for index in [index for index in self.requests if index <= snapshot.index]:
-            self.answer(RequestResult(self.requests.pop(index), Outcome.UNKNOWN, leader=self.leader))
+            self.answer(RequestResult(self.requests.pop(index), RequestOutcome.UNKNOWN, leader=self.leader))
         if self.is_witness:
             self._refuse_reads(Refusal.NOT_LEADER)  # there is nothing here to read
         token = self._issue(snapshot.index)
@@ -191,7 +191,7 @@ class State:
         self._effects.append(answer)
 
     def refuse(self, request: int, refusal: Refusal, detail: str = "") -> None:
-        self._effects.append(RequestResult(request, Outcome.REFUSED, refusal, self.leader, detail=detail))
+        self._effects.append(RequestResult(request, RequestOutcome.REFUSED, refusal, self.leader, detail=detail))
 
     def answer_when_applied(self, index: LogIndex, request: int) -> None:
         """A read: DONE as soon as `index` was handed over."""
@@ -200,7 +200,7 @@ class State:
     def abandon(self) -> None:
         """We stop: answer everybody who still waits for something to be applied."""
         for request in self.requests.values():
-            self.answer(RequestResult(request, Outcome.UNKNOWN, Refusal.STOPPED))
+            self.answer(RequestResult(request, RequestOutcome.UNKNOWN, Refusal.STOPPED))
         self.requests.clear()
         self._refuse_reads(Refusal.STOPPED)
 
@@ -254,7 +254,7 @@ class State:
             self.applied_index = entries[-1].index
         while self._reads and self._reads[0][0] <= self.applied_index:
             index, request = heapq.heappop(self._reads)
-            self.answer(RequestResult(request, Outcome.DONE, leader=self.leader, index=index))
+            self.answer(RequestResult(request, RequestOutcome.DONE, leader=self.leader, index=index))
         if self._has_grown():
             self.take_snapshot()
 

@@ -1,7 +1,7 @@
 """Registers on chosen replicas, without a leader. Start with `fdn.consensus.registers.operation`."""
 
 from fdn.consensus.registers.copies import NEVER, Copies, CopiesFull, Register, Stamp
-from fdn.consensus.registers.operation import Ask, Load, Operation, Store
+from fdn.consensus.registers.operation import Ask, Load, Operation, StoreCopy
 from fdn.consensus.registers.quorum import Quorum
 
 __all__ = (
@@ -14,5 +14,5 @@ __all__ = (
     "Quorum",
     "Register",
     "Stamp",
-    "Store",
+    "StoreCopy",
 )

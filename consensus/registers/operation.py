@@ -27,7 +27,7 @@ from collections.abc import Iterable, Mapping
 from fdn.consensus.registers.copies import NEVER, Register, Stamp
 from fdn.consensus.registers.quorum import Quorum
 
-__all__ = ("Ask", "Load", "Operation", "Store")
+__all__ = ("Ask", "Load", "Operation", "StoreCopy")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -44,7 +44,7 @@ class Load:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Store:
+class StoreCopy:
     """Have `node` hold this; the same of the other two."""
 
     node: str
@@ -52,7 +52,7 @@ class Store:
     register: Register
 
 
-Ask = Load | Store
+Ask = Load | StoreCopy
 
 
 class Operation:
@@ -105,7 +105,7 @@ class Operation:
             return [self._store_at(ask.replica)]
         return []
 
-    def stored(self, ask: Store) -> None:
+    def stored(self, ask: StoreCopy) -> None:
         """A replica holds what it was told to hold, or something later."""
         assert self._holders is not None
         self._holders.add(ask.replica)
@@ -157,5 +157,5 @@ class Operation:
         silent = [it for it in self._quorum.replicas if it not in self._said] if not self.is_done else []
         return [self._store_at(replica) for replica in (*behind, *silent)]
 
-    def _store_at(self, replica: str) -> Store:
-        return Store(self._instead.get(replica, replica), replica, self._latest)
+    def _store_at(self, replica: str) -> StoreCopy:
+        return StoreCopy(self._instead.get(replica, replica), replica, self._latest)

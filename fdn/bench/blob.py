@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from fdn.bench.memory import MemoryWatch
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 
 __all__ = ("BlobPlan", "measure_blob")
 
@@ -50,9 +50,9 @@ def _measure(plan: BlobPlan, way: str) -> dict[str, Any]:
     endpoint = "tcp://127.0.0.1:0"
     with contextlib.ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-bench-"))
-        holder = stack.enter_context(Worker("blob-holder", endpoint=endpoint, folder=folder, shared=shared))
+        holder = stack.enter_context(BenchProcess("blob-holder", endpoint=endpoint, folder=folder, shared=shared))
         join = holder.ready["endpoint"]
-        taker = stack.enter_context(Worker("blob-taker", endpoint=endpoint, join=join, shared=shared))
+        taker = stack.enter_context(BenchProcess("blob-taker", endpoint=endpoint, join=join, shared=shared))
         plan.say(f"{way}: making it")
         taker.ask("make", _ANSWER_S, size=plan.size)
         plan.say(f"{way}: fetching it")

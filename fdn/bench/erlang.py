@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 from fdn.errors import Error
 
 __all__ = ("SCRIPT", "missing", "pair")
@@ -35,7 +35,7 @@ def missing() -> str:
 
 
 @contextlib.contextmanager
-def pair(through: Callable[[str, int], int] | None = None) -> Iterator[tuple[Worker, Worker]]:
+def pair(through: Callable[[str, int], int] | None = None) -> Iterator[tuple[BenchProcess, BenchProcess]]:
     """A receiver and a sender that are connected; ended with the block.
 
     Args:
@@ -49,7 +49,7 @@ def pair(through: Callable[[str, int], int] | None = None) -> Iterator[tuple[Wor
     cookie = secrets.token_hex(16)
     with contextlib.ExitStack() as stack:
         port = stack.enter_context(_name_server())
-        receiver = stack.enter_context(Worker("receiver", _program(port, cookie)))
+        receiver = stack.enter_context(BenchProcess("receiver", _program(port, cookie)))
         peer = receiver.ready["node"]
         if through is not None:
             # A sender finds the receiver where its own name server says that it is.
@@ -57,7 +57,7 @@ def pair(through: Callable[[str, int], int] | None = None) -> Iterator[tuple[Wor
             there = through(name, _registered(port, name))
             port = stack.enter_context(_name_server())
             stack.enter_context(_register(port, name, there))
-        sender = Worker("sender", _program(port, cookie), peer=peer, python=sys.executable)
+        sender = BenchProcess("sender", _program(port, cookie), peer=peer, python=sys.executable)
         yield receiver, stack.enter_context(sender)
 
 

@@ -18,7 +18,7 @@ from fdn.bench.figures import latency
 from fdn.bench.worker import orders
 from fdn.errors import Error
 
-__all__ = ("Connection", "cluster", "fields_of", "missing", "put_request", "varint", "writer")
+__all__ = ("GrpcConnection", "cluster", "fields_of", "missing", "put_request", "varint", "writer")
 
 _HOST: Final = "127.0.0.1"
 _START_S: Final = 30.0
@@ -56,7 +56,7 @@ def cluster(folder: Path, members: int) -> Iterator[int]:
         give_up_at = time.monotonic() + _START_S
         while True:
             for number in range(members):
-                with contextlib.suppress(OSError, Error), Connection(ports[2 * number + 1]) as connection:
+                with contextlib.suppress(OSError, Error), GrpcConnection(ports[2 * number + 1]) as connection:
                     if connection.leads():
                         yield ports[2 * number + 1]
                         return
@@ -68,7 +68,7 @@ def cluster(folder: Path, members: int) -> Iterator[int]:
 
 def writer(port: int) -> None:
     """Write as ordered, in a process of its own."""
-    with Connection(port) as connection:
+    with GrpcConnection(port) as connection:
         work: dict[str, Callable[..., dict[str, Any]]] = {
             "latency": connection.one_at_a_time,
             "many": connection.many,
@@ -76,7 +76,7 @@ def writer(port: int) -> None:
         orders({}, lambda order: work[order.pop("order")](**order))
 
 
-class Connection:
+class GrpcConnection:
     """One HTTP/2 connection, with as many calls on it as wanted."""
 
     def __init__(self, port: int) -> None:
@@ -95,7 +95,7 @@ class Connection:
             b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + _frame(_SETTINGS, 0, 0, settings) + _frame(_WINDOW, 0, 0, grant)
         )
 
-    def __enter__(self) -> "Connection":
+    def __enter__(self) -> "GrpcConnection":
         return self
 
     def __exit__(self, *exception: object) -> None:

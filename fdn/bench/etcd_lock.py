@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
-from fdn.bench.etcd import Connection, fields_of, varint
+from fdn.bench.etcd import GrpcConnection, fields_of, varint
 from fdn.bench.figures import latency
 from fdn.bench.worker import orders
 from fdn.errors import Error
@@ -20,12 +20,12 @@ _TTL_S: Final = 600  # longer than any measurement, so that nobody has to renew
 
 def locker(port: int) -> None:
     """Take locks as ordered, in a process of its own."""
-    with Connection(port) as connection:
+    with GrpcConnection(port) as connection:
         work: dict[str, Callable[..., dict[str, Any]]] = {"alone": _alone, "contended": _contended}
         orders({}, lambda order: work[order.pop("order")](connection, **order))
 
 
-def _alone(connection: Connection, seconds: float) -> dict[str, Any]:
+def _alone(connection: GrpcConnection, seconds: float) -> dict[str, Any]:
     """One client takes a lock and gives it back, again and again; see `fdn.bench.lock_nodes`."""
     clock, taken_s, lock = time.perf_counter, list[float](), _lock_request("alone", _lease(connection))
     ends_at = clock() + seconds
@@ -38,7 +38,7 @@ def _alone(connection: Connection, seconds: float) -> dict[str, Any]:
     return latency(taken_s) | {"locks": len(taken_s)}
 
 
-def _contended(connection: Connection, seconds: float, contenders: int) -> dict[str, Any]:
+def _contended(connection: GrpcConnection, seconds: float, contenders: int) -> dict[str, Any]:
     """Many clients, each with a lease, want one lock all the time."""
     clock, handed_s, granted = time.perf_counter, list[float](), list[int]()
     requests = [_lock_request("contended", _lease(connection)) for _ in range(contenders)]
@@ -62,7 +62,7 @@ def _contended(connection: Connection, seconds: float, contenders: int) -> dict[
     return {"locks": len(granted), "elapsed_s": clock() - started, "fairness": fairness, **latency(handed_s)}
 
 
-def _lease(connection: Connection) -> int:
+def _lease(connection: GrpcConnection) -> int:
     connection.call(_GRANT, b"\x08" + varint(_TTL_S))
     lease: int = fields_of(connection.ended()[1])[2]
     return lease

@@ -16,7 +16,7 @@ from fdn.events.subscriptions import Subscription
 from fdn.node import Node
 from fdn.settings import Settings
 
-__all__ = ("FORMS", "Tally", "publisher", "subscriber")
+__all__ = ("FORMS", "EventTally", "publisher", "subscriber")
 
 FORMS: Final = ("iterator", "callback", "function")
 _SUBJECT: Final = "bench.events"
@@ -24,7 +24,7 @@ _STILL_S: Final = 5.0  # without a further event for this long, the missing ones
 _LOOK_S: Final = 0.0005
 
 
-class Tally:
+class EventTally:
     """How many events have come, and when the last of those that were expected did."""
 
     def __init__(self) -> None:
@@ -50,12 +50,12 @@ class _Readers:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._tally = Tally()
+        self._tally = EventTally()
         self._subscriptions: list[Subscription[Any]] = []
         self._tasks: list[asyncio.Task[None]] = []
 
     async def subscribe(self, form: str, count: int) -> dict[str, Any]:
-        self._tally = tally = Tally()
+        self._tally = tally = EventTally()
 
         async def callback(data: bytes) -> None:
             tally.count += 1

@@ -1,6 +1,6 @@
 """Events from one publisher to few and to many subscribers, read by iterators and by handlers, in turns within one run.
 
-Who is measured is a `Contestant`: a process that publishes and some that subscribe, over which the subscribers of a
+An `EventContestant` is a process that publishes and some that subscribe, over which the subscribers of a
 round are spread evenly. `tools/peers` puts other libraries in fdn's place.
 """
 
@@ -14,13 +14,13 @@ from typing import Any
 
 from fdn.bench.event_nodes import FORMS
 from fdn.bench.plan import ANSWER_S, ROUNDS, Plan, in_turn
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 
-__all__ = ("Contestant", "EventPlan", "Figure", "contestant", "measure_events", "one_round", "report", "rows")
+__all__ = ("EventContestant", "EventPlan", "Figure", "contestant", "measure_events", "one_round", "report", "rows")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Contestant:
+class EventContestant:
     """Connected processes of one library.
 
     Attributes:
@@ -28,8 +28,8 @@ class Contestant:
         subscribers: Carry out `subscribe`, `tally` and `unsubscribe`: see `fdn.bench.event_nodes`.
     """
 
-    publisher: Worker
-    subscribers: Sequence[Worker]
+    publisher: BenchProcess
+    subscribers: Sequence[BenchProcess]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -67,7 +67,7 @@ class Figure:
 
 
 @contextlib.contextmanager
-def contestant(transport: str, processes: int) -> Iterator[Contestant]:
+def contestant(transport: str, processes: int) -> Iterator[EventContestant]:
     """Nodes of fdn, one a process; ended with the block."""
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-bench-")))
@@ -75,14 +75,14 @@ def contestant(transport: str, processes: int) -> Iterator[Contestant]:
         def endpoint(name: str) -> str:
             return "tcp://127.0.0.1:0" if transport == "tcp" else f"ipc://{folder / name}"
 
-        publisher = stack.enter_context(Worker("event-publisher", endpoint=endpoint("p")))
+        publisher = stack.enter_context(BenchProcess("event-publisher", endpoint=endpoint("p")))
         subscribers = [
             stack.enter_context(
-                Worker("event-subscriber", endpoint=endpoint(f"s{number}"), join=publisher.ready["endpoint"])
+                BenchProcess("event-subscriber", endpoint=endpoint(f"s{number}"), join=publisher.ready["endpoint"])
             )
             for number in range(processes)
         ]
-        yield Contestant(publisher, subscribers)
+        yield EventContestant(publisher, subscribers)
 
 
 def measure_events(plan: EventPlan) -> dict[str, Any]:
@@ -99,7 +99,7 @@ def measure_events(plan: EventPlan) -> dict[str, Any]:
     return report(figures) | {"transport": plan.transport, "size": plan.size, "processes": plan.processes}
 
 
-def one_round(who: Contestant, n: int, form: str, amount: dict[str, Any]) -> Figure:
+def one_round(who: EventContestant, n: int, form: str, amount: dict[str, Any]) -> Figure:
     """Subscribe, publish for a while, count what arrives, and unsubscribe."""
     crowd = [
         (worker, share)

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from fdn.bench.figures import percentile
 from fdn.bench.plan import ANSWER_S
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 from fdn.errors import Error
 
 __all__ = ("FAULTS", "FailoverPlan", "measure_failover")
@@ -89,7 +89,7 @@ class _Cluster:
         self._count = count
         self._stack = contextlib.ExitStack()
         self._folder = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-bench-")))
-        self._voters: dict[int, Worker] = {}
+        self._voters: dict[int, BenchProcess] = {}
         self._chance = random.Random(count)
 
     def __enter__(self) -> "_Cluster":
@@ -97,7 +97,7 @@ class _Cluster:
             for number in range(self._count):
                 self._start(number)
             join = self._voters[0].ready["endpoint"]
-            writer = Worker("failover-writer", endpoint="tcp://127.0.0.1:0", join=join, voters=self._count)
+            writer = BenchProcess("failover-writer", endpoint="tcp://127.0.0.1:0", join=join, voters=self._count)
             self._writer = self._stack.enter_context(writer)
         except BaseException:
             self.__exit__(*sys.exc_info())
@@ -167,11 +167,11 @@ class _Cluster:
     def _start(self, number: int) -> None:
         join = next((it.ready["endpoint"] for each, it in self._voters.items() if each != number), "")
         data_dir = str(self._folder / f"n{number}")
-        self._voters[number] = Worker(
+        self._voters[number] = BenchProcess(
             "failover-voter", endpoint="tcp://127.0.0.1:0", join=join, voters=self._count, data_dir=data_dir
         )
 
-    def _known_at(self, others: Sequence[Worker], former: str, since: float) -> float:
+    def _known_at(self, others: Sequence[BenchProcess], former: str, since: float) -> float:
         """When a majority of all knew the same new leader."""
         while time.monotonic() < since + _LOST_S:
             told: dict[int, list[float]] = {}

@@ -16,7 +16,7 @@ from fdn.bench import etcd
 from fdn.bench.figures import median_of
 from fdn.bench.load import LoadPlan, LoadRun
 from fdn.bench.plan import ANSWER_S
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 
 __all__ = ("KvPlan", "measure_kv")
 
@@ -60,13 +60,13 @@ def measure_kv(plan: KvPlan) -> dict[str, Any]:
         plan.say(f"{plan.voters} voters begin")
         voters = _voters(stack, plan, folder)
         join = voters[0].ready["endpoint"]
-        writer = stack.enter_context(Worker("kv-writer", endpoint=_ENDPOINT, join=join, voters=plan.voters))
+        writer = stack.enter_context(BenchProcess("kv-writer", endpoint=_ENDPOINT, join=join, voters=plan.voters))
         writers = {"fdn": writer}
         if not reason:
             plan.say("so does etcd")
             (folder / "etcd").mkdir()
             port = stack.enter_context(etcd.cluster(folder / "etcd", plan.voters))
-            writers["etcd"] = stack.enter_context(Worker("etcd-writer", port=port))
+            writers["etcd"] = stack.enter_context(BenchProcess("etcd-writer", port=port))
         rounds: dict[str, list[dict[str, Any]]] = {name: [] for name in writers}
         for number in range(_ROUNDS):
             plan.say(f"round {number + 1} of {_ROUNDS}")
@@ -86,8 +86,8 @@ def measure_kv(plan: KvPlan) -> dict[str, Any]:
     }
 
 
-def _voters(stack: contextlib.ExitStack, plan: KvPlan, folder: Path) -> list[Worker]:
-    voters: list[Worker] = []
+def _voters(stack: contextlib.ExitStack, plan: KvPlan, folder: Path) -> list[BenchProcess]:
+    voters: list[BenchProcess] = []
     for seed, name in enumerate(_names(plan)):
         join = voters[0].ready["endpoint"] if voters else ""
         place: dict[str, Any] = {
@@ -96,7 +96,7 @@ def _voters(stack: contextlib.ExitStack, plan: KvPlan, folder: Path) -> list[Wor
             "voters": plan.voters,
             "data_dir": str(folder / name),
         }
-        voters.append(stack.enter_context(Worker("load-member", name=name, seed=seed, **place)))
+        voters.append(stack.enter_context(BenchProcess("load-member", name=name, seed=seed, **place)))
     return voters
 
 
@@ -104,7 +104,7 @@ def _names(plan: KvPlan) -> list[str]:
     return [f"node-{number}" for number in range(1, plan.voters + 1)]
 
 
-def _beside_calls(plan: KvPlan, voters: list[Worker], writer: Worker) -> dict[str, Any]:
+def _beside_calls(plan: KvPlan, voters: list[BenchProcess], writer: BenchProcess) -> dict[str, Any]:
     plan.say("half of the processor time goes to calls")
     for voter in voters:
         voter.ask("ready", ANSWER_S, names=_names(plan))
@@ -123,7 +123,7 @@ def _in_ms(one: dict[str, Any]) -> dict[str, float]:
     return {"p50_ms": round(one["p50_us"] / 1000, 3), "p99_ms": round(one["p99_us"] / 1000, 3)}
 
 
-def _round(plan: KvPlan, worker: Worker) -> dict[str, Any]:
+def _round(plan: KvPlan, worker: BenchProcess) -> dict[str, Any]:
     seconds = plan.duration_s / _ROUNDS
     one = worker.ask("latency", ANSWER_S, size=plan.size, seconds=seconds)
     many = worker.ask("many", ANSWER_S, size=plan.size, seconds=seconds, in_flight=plan.in_flight)

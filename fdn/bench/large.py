@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from fdn.bench.plan import ANSWER_S, ROUNDS, Pair, Plan, endpoints, in_turn
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 
 __all__ = ("KINDS", "SIZES", "LargePlan", "measure_large", "node_pair", "one_round", "rows")
 
@@ -42,8 +42,8 @@ def measure_large(plan: LargePlan) -> dict[str, Any]:
     with contextlib.ExitStack() as stack:
         endpoint = stack.enter_context(endpoints(plan.transport))
         nodes = stack.enter_context(node_pair(endpoint))
-        raw_receiver = stack.enter_context(Worker("raw-receiver", endpoint=endpoint("z").replace(":0", ":*")))
-        raw = Pair(raw_receiver, stack.enter_context(Worker("raw-sender", **raw_receiver.ready)))
+        raw_receiver = stack.enter_context(BenchProcess("raw-receiver", endpoint=endpoint("z").replace(":0", ":*")))
+        raw = Pair(raw_receiver, stack.enter_context(BenchProcess("raw-sender", **raw_receiver.ready)))
         plan.say("warming up")
         for size, kind in rounds:
             one_round(kind, nodes, raw, {**plan.warm_up(), "size": size, "seconds": 0.05}, plan.in_flight)
@@ -70,8 +70,8 @@ def measure_large(plan: LargePlan) -> dict[str, Any]:
 def node_pair(endpoint: Any) -> Iterator[Pair]:
     """Two fdn nodes that exchange large bodies; ended with the block."""
     with (
-        Worker("large-receiver", endpoint=endpoint("r")) as receiver,
-        Worker("large-sender", endpoint=endpoint("s"), join=receiver.ready["endpoint"]) as sender,
+        BenchProcess("large-receiver", endpoint=endpoint("r")) as receiver,
+        BenchProcess("large-sender", endpoint=endpoint("s"), join=receiver.ready["endpoint"]) as sender,
     ):
         yield Pair(receiver, sender)
 

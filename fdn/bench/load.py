@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from fdn.bench.figures import percentile, tail
 from fdn.bench.plan import ANSWER_S, ROUNDS, in_turn
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 
 __all__ = ("LoadPlan", "LoadRun", "measure_load")
 
@@ -101,7 +101,7 @@ class LoadRun:
         members: Processes of role `load-member`.
     """
 
-    def __init__(self, plan: LoadPlan, members: Sequence[Worker]) -> None:
+    def __init__(self, plan: LoadPlan, members: Sequence[BenchProcess]) -> None:
         self._plan = plan
         self._members = members
 
@@ -187,14 +187,14 @@ def _processors() -> int:
 
 
 @contextlib.contextmanager
-def _members(plan: LoadPlan) -> Iterator[list[Worker]]:
+def _members(plan: LoadPlan) -> Iterator[list[BenchProcess]]:
     with contextlib.ExitStack() as stack:
-        members: list[Worker] = []
+        members: list[BenchProcess] = []
         names = [f"node-{number}" for number in range(1, plan.nodes + 1)]
         for seed, name in enumerate(names):
             arguments: dict[str, Any] = {"endpoint": "tcp://127.0.0.1:0", "name": name, "seed": seed}
             join = {"join": members[0].ready["endpoint"]} if members else {}
-            members.append(stack.enter_context(Worker("load-member", **arguments, **join)))
+            members.append(stack.enter_context(BenchProcess("load-member", **arguments, **join)))
         for member in members:
             member.ask("ready", ANSWER_S, names=names)
         yield members

@@ -16,7 +16,7 @@ from typing import Any, Final
 from fdn.bench import etcd
 from fdn.bench.figures import median_of
 from fdn.bench.plan import ANSWER_S
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 
 __all__ = ("LockPlan", "measure_lock")
 
@@ -65,15 +65,15 @@ def measure_lock(plan: LockPlan) -> dict[str, Any]:
         join = ""
         for number in range(plan.voters):
             place = {"endpoint": "tcp://127.0.0.1:0", "join": join, "data_dir": str(folder / f"n{number}")}
-            voter = stack.enter_context(Worker("kv-voter", voters=plan.voters, **place))
+            voter = stack.enter_context(BenchProcess("kv-voter", voters=plan.voters, **place))
             join = join or voter.ready["endpoint"]
-        member = stack.enter_context(Worker("lock-member", join=join, voters=plan.voters))
+        member = stack.enter_context(BenchProcess("lock-member", join=join, voters=plan.voters))
         beside = None
         if not reason:
             plan.say("so does etcd")
             (folder / "etcd").mkdir()
             port = stack.enter_context(etcd.cluster(folder / "etcd", plan.voters))
-            beside = stack.enter_context(Worker("etcd-locker", port=port))
+            beside = stack.enter_context(BenchProcess("etcd-locker", port=port))
         rounds, theirs = list[dict[str, Any]](), list[dict[str, Any]]()
         for number in range(_ROUNDS):
             plan.say(f"round {number + 1} of {_ROUNDS}")
@@ -110,11 +110,11 @@ def _summary(plan: LockPlan, rounds: list[dict[str, Any]]) -> dict[str, Any]:
     }
 
 
-def _barriers(plan: LockPlan, member: Worker) -> dict[str, Any]:
+def _barriers(plan: LockPlan, member: BenchProcess) -> dict[str, Any]:
     return {str(size): _in_ms(member.ask("meet", ANSWER_S, times=_MEETINGS, parties=size)) for size in plan.parties}
 
 
-def _locks(plan: LockPlan, worker: Worker) -> dict[str, Any]:
+def _locks(plan: LockPlan, worker: BenchProcess) -> dict[str, Any]:
     seconds = plan.duration_s / _ROUNDS
     alone = worker.ask("alone", ANSWER_S, seconds=seconds)
     many = worker.ask("contended", ANSWER_S, seconds=seconds, contenders=plan.contenders)
@@ -129,8 +129,8 @@ def _locks(plan: LockPlan, worker: Worker) -> dict[str, Any]:
     }
 
 
-def _after_death(plan: LockPlan, member: Worker, join: str) -> float:
-    with Worker("lock-holder", join=join, ttl=plan.ttl_s) as holder:
+def _after_death(plan: LockPlan, member: BenchProcess, join: str) -> float:
+    with BenchProcess("lock-holder", join=join, ttl=plan.ttl_s) as holder:
         member.tell("inherit")
         time.sleep(_PAUSE_S)
         killed_at = time.monotonic()

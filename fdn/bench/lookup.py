@@ -182,6 +182,6 @@ def _offer(service: int, rng: random.Random) -> Offer:
     )
 
 
-def _claim(node: str) -> swim.Claim:
+def _claim(node: str) -> swim.MemberClaim:
     endpoints = {"coordination": "tcp://192.0.2.1:7400"}
-    return swim.Claim(NodeId(node), (1, 0), swim.Status.ALIVE, node, endpoints, by=NodeId(node))
+    return swim.MemberClaim(NodeId(node), (1, 0), swim.Status.ALIVE, node, endpoints, by=NodeId(node))

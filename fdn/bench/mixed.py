@@ -15,7 +15,7 @@ from fdn.bench import erlang
 from fdn.bench.figures import incidents, percentile, tail
 from fdn.bench.pauses import Pause, Pauses, within
 from fdn.bench.plan import ANSWER_S, ROUNDS, in_turn
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 
 __all__ = ("PEERS", "SCENARIOS", "Contestant", "MixedPlan", "measure_mixed")
 
@@ -63,7 +63,7 @@ class Contestant:
     """
 
     run: Callable[..., dict[str, Any]]
-    stopped: Worker | None = None
+    stopped: BenchProcess | None = None
     scenarios: tuple[str, ...] = ()
 
 
@@ -184,10 +184,10 @@ def _tail_of(rounds: Sequence[dict[str, Any]]) -> dict[str, Any]:
 def _fdn() -> Iterator[Contestant]:
     with contextlib.ExitStack() as stack:
         endpoint = "tcp://127.0.0.1:0"
-        receiver = stack.enter_context(Worker("mixed-receiver", endpoint=endpoint, name="receiver"))
+        receiver = stack.enter_context(BenchProcess("mixed-receiver", endpoint=endpoint, name="receiver"))
         join = receiver.ready["endpoint"]
-        stopped = stack.enter_context(Worker("mixed-receiver", endpoint=endpoint, name="stopped", join=join))
-        sender = stack.enter_context(Worker("mixed-sender", endpoint=endpoint, join=join))
+        stopped = stack.enter_context(BenchProcess("mixed-receiver", endpoint=endpoint, name="stopped", join=join))
+        sender = stack.enter_context(BenchProcess("mixed-sender", endpoint=endpoint, join=join))
 
         def run(order: str, **arguments: Any) -> dict[str, Any]:
             return sender.ask(order, ANSWER_S, **arguments)
@@ -199,8 +199,8 @@ def _fdn() -> Iterator[Contestant]:
 @contextlib.contextmanager
 def _b0() -> Iterator[Contestant]:
     with (
-        Worker("b0-receiver", endpoint="tcp://127.0.0.1:*") as receiver,
-        Worker("b0-sender", **receiver.ready) as sender,
+        BenchProcess("b0-receiver", endpoint="tcp://127.0.0.1:*") as receiver,
+        BenchProcess("b0-sender", **receiver.ready) as sender,
     ):
 
         def run(order: str, **arguments: Any) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from typing import Any, Final
 from fdn.bench.figures import tail
 from fdn.bench.memory import MemoryWatch
 from fdn.bench.plan import ANSWER_S
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 
 __all__ = ("OverloadPlan", "measure_overload")
 
@@ -77,7 +77,7 @@ def measure_overload(plan: OverloadPlan) -> dict[str, Any]:
     }
 
 
-def _measure(handler: str, plan: OverloadPlan, server: Worker, clients: Sequence[Worker]) -> dict[str, Any]:
+def _measure(handler: str, plan: OverloadPlan, server: BenchProcess, clients: Sequence[BenchProcess]) -> dict[str, Any]:
     run = _Run(handler, plan, clients)
     processes = {"server": server.pid} | {f"client {number}": one.pid for number, one in enumerate(clients, 1)}
     seconds = plan.duration_s / _ROUNDS
@@ -125,7 +125,7 @@ def _measure(handler: str, plan: OverloadPlan, server: Worker, clients: Sequence
 class _Run:
     """The orders of one kind of handler."""
 
-    def __init__(self, handler: str, plan: OverloadPlan, clients: Sequence[Worker]) -> None:
+    def __init__(self, handler: str, plan: OverloadPlan, clients: Sequence[BenchProcess]) -> None:
         self._handler = handler
         self._plan = plan
         self._clients = clients
@@ -182,13 +182,13 @@ def _outcomes(answers: Sequence[dict[str, Any]]) -> dict[str, int]:
 
 
 @contextlib.contextmanager
-def _cluster(plan: OverloadPlan) -> Iterator[tuple[Worker, list[Worker]]]:
+def _cluster(plan: OverloadPlan) -> Iterator[tuple[BenchProcess, list[BenchProcess]]]:
     with contextlib.ExitStack() as stack:
         endpoint = "tcp://127.0.0.1:0"
-        server = stack.enter_context(Worker("overload-server", endpoint=endpoint, work_s=plan.work_s))
+        server = stack.enter_context(BenchProcess("overload-server", endpoint=endpoint, work_s=plan.work_s))
         join = server.ready["endpoint"]
         clients = [
-            stack.enter_context(Worker("overload-client", endpoint=endpoint, join=join, seed=number))
+            stack.enter_context(BenchProcess("overload-client", endpoint=endpoint, join=join, seed=number))
             for number in range(plan.clients)
         ]
         yield server, clients

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from fdn.bench.worker import Worker
-from fdn.keys.authorized import Entry
+from fdn.bench.worker import BenchProcess
+from fdn.keys.authorized import AuthorizedKey
 from fdn.keys.files import KeyFolder
 from fdn.transports.zmq.keypair import new_keypair
 
@@ -76,8 +76,8 @@ def in_turn(kinds: Iterable[_T], number: int) -> list[_T]:
 class Pair:
     """Two connected processes."""
 
-    receiver: Worker
-    sender: Worker
+    receiver: BenchProcess
+    sender: BenchProcess
 
 
 @contextlib.contextmanager
@@ -92,13 +92,15 @@ def pairs(plan: Plan) -> Iterator[Mapping[str, Pair]]:
     """Two connected processes for each of the plan's kinds: nodes, nodes with keys, or bare pyzmq."""
     with contextlib.ExitStack() as stack:
         endpoint = stack.enter_context(endpoints(plan.transport))
-        receiver = stack.enter_context(Worker("node-receiver", endpoint=endpoint("r")))
-        sender = stack.enter_context(Worker("node-sender", endpoint=endpoint("s"), join=receiver.ready["endpoint"]))
+        receiver = stack.enter_context(BenchProcess("node-receiver", endpoint=endpoint("r")))
+        sender = stack.enter_context(
+            BenchProcess("node-sender", endpoint=endpoint("s"), join=receiver.ready["endpoint"])
+        )
         made = dict.fromkeys(plan.handlers, Pair(receiver, sender))
         if plan.keys:
             made["keys"] = _pair_with_keys(stack, endpoint)
-        raw_receiver = stack.enter_context(Worker("raw-receiver", endpoint=endpoint("z").replace(":0", ":*")))
-        raw_sender = stack.enter_context(Worker("raw-sender", **raw_receiver.ready))
+        raw_receiver = stack.enter_context(BenchProcess("raw-receiver", endpoint=endpoint("z").replace(":0", ":*")))
+        raw_sender = stack.enter_context(BenchProcess("raw-sender", **raw_receiver.ready))
         yield made | {"raw": Pair(raw_receiver, raw_sender)}
 
 
@@ -108,7 +110,7 @@ def _pair_with_keys(stack: contextlib.ExitStack, endpoint: Callable[[str], str])
     files = {}
     for name in ("receiver", "sender"):
         public, secret = new_keypair()
-        files[name] = str(folder.issue(Entry("node", name, public), secret))
-    receiver = stack.enter_context(Worker("node-receiver", endpoint=endpoint("kr"), key_file=files["receiver"]))
+        files[name] = str(folder.issue(AuthorizedKey("node", name, public), secret))
+    receiver = stack.enter_context(BenchProcess("node-receiver", endpoint=endpoint("kr"), key_file=files["receiver"]))
     joined = {"join": receiver.ready["endpoint"], "key_file": files["sender"]}
-    return Pair(receiver, stack.enter_context(Worker("node-sender", endpoint=endpoint("ks"), **joined)))
+    return Pair(receiver, stack.enter_context(BenchProcess("node-sender", endpoint=endpoint("ks"), **joined)))

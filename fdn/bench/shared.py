@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from fdn.bench.plan import ANSWER_S, ROUNDS, Pair, Plan, endpoints, in_turn
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 
 __all__ = ("HANDLE_SIZES", "KINDS", "SIZES", "SharedPlan", "measure_shared")
 
@@ -120,8 +120,10 @@ def _row(size: int, kind: str, of: list[dict[str, Any]], raw: list[dict[str, Any
 def _pairs() -> Iterator[tuple[Pair, Pair]]:
     with contextlib.ExitStack() as stack:
         endpoint = stack.enter_context(endpoints("ipc"))
-        receiver = stack.enter_context(Worker("shared-receiver", endpoint=endpoint("r")))
-        sender = stack.enter_context(Worker("shared-sender", endpoint=endpoint("s"), join=receiver.ready["endpoint"]))
-        raw_receiver = stack.enter_context(Worker("raw-receiver", endpoint=endpoint("z")))
-        raw_sender = stack.enter_context(Worker("raw-sender", **raw_receiver.ready))
+        receiver = stack.enter_context(BenchProcess("shared-receiver", endpoint=endpoint("r")))
+        sender = stack.enter_context(
+            BenchProcess("shared-sender", endpoint=endpoint("s"), join=receiver.ready["endpoint"])
+        )
+        raw_receiver = stack.enter_context(BenchProcess("raw-receiver", endpoint=endpoint("z")))
+        raw_sender = stack.enter_context(BenchProcess("raw-sender", **raw_receiver.ready))
         yield Pair(receiver, sender), Pair(raw_receiver, raw_sender)

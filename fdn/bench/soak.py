@@ -17,7 +17,7 @@ from typing import Any, Final
 import psutil
 
 from fdn.bench.figures import percentile
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 from fdn.errors import ConfigError
 
 __all__ = ("SoakPlan", "processes_needed", "soak")
@@ -102,7 +102,7 @@ def soak(plan: SoakPlan) -> dict[str, Any]:
         settings["preset"] = plan.preset
         settings["join_timeout_s"] = plan.timeout_s
         plan.say(f"starting {processes} processes")
-        hosts = [stack.enter_context(Worker("soak-host", settings=settings)) for _ in range(processes)]
+        hosts = [stack.enter_context(BenchProcess("soak-host", settings=settings)) for _ in range(processes)]
         result = _Run(plan, hosts, folder).measure()
         for host in hosts:
             host.close(at_once=True)  # an orderly end of so many takes longer than the measurement, and shows nothing
@@ -110,7 +110,7 @@ def soak(plan: SoakPlan) -> dict[str, Any]:
 
 
 class _Run:
-    def __init__(self, plan: SoakPlan, hosts: Sequence[Worker], folder: str) -> None:
+    def __init__(self, plan: SoakPlan, hosts: Sequence[BenchProcess], folder: str) -> None:
         self._plan = plan
         self._hosts = list(hosts)
         self._binds: list[dict[str, str]] = [{} for _ in hosts]

@@ -23,7 +23,7 @@ from fdn.errors import Error, Unreachable
 from fdn.node import Node
 from fdn.processes.cluster import ClusterPlan, LocalCluster
 
-__all__ = ("SCENARIOS", "Outcome", "app", "measure")
+__all__ = ("SCENARIOS", "ScenarioResult", "app", "measure")
 
 app = App("stall")
 _CALL_PAUSE_S = 0.01
@@ -82,7 +82,7 @@ class Stall:
 
 
 @dataclasses.dataclass
-class Outcome:
+class ScenarioResult:
     """What one scenario did.
 
     Attributes:
@@ -117,7 +117,7 @@ class Outcome:
 
 
 async def measure(folder: Path, names: Sequence[str], say: Callable[[str], None]) -> dict[str, Any]:
-    """Run scenarios one after another on a cluster of their own; returns name to `Outcome`, as plain values.
+    """Run scenarios one after another on a cluster of their own; returns name to `ScenarioResult`, as plain values.
 
     Args:
         folder: For the nodes' data and logs.
@@ -137,8 +137,8 @@ async def measure(folder: Path, names: Sequence[str], say: Callable[[str], None]
         await cluster.close(asyncio.Event())
 
 
-async def _run(driver: Node, method: str, argument: float) -> Outcome:
-    outcome = Outcome()
+async def _run(driver: Node, method: str, argument: float) -> ScenarioResult:
+    outcome = ScenarioResult()
     before = await _accusations(driver)
     call_s: list[float] = []
     ping_s: list[float] = []
@@ -163,7 +163,7 @@ async def _run(driver: Node, method: str, argument: float) -> Outcome:
     return outcome
 
 
-async def _call(driver: Node, outcome: Outcome, taken_s: list[float]) -> None:
+async def _call(driver: Node, outcome: ScenarioResult, taken_s: list[float]) -> None:
     loop = asyncio.get_running_loop()
     while True:
         started = loop.time()
@@ -186,7 +186,7 @@ async def _ping(driver: Node, taken_s: list[float]) -> None:
         await _pause(_PING_PAUSE_S)
 
 
-async def _watch(driver: Node, outcome: Outcome) -> None:
+async def _watch(driver: Node, outcome: ScenarioResult) -> None:
     loop = asyncio.get_running_loop()
     started = loop.time()
     while outcome.avoided_after_ms is None:

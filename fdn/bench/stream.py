@@ -10,7 +10,7 @@ from typing import Any, Final
 from fdn.bench.figures import median_of
 from fdn.bench.plan import ANSWER_S, ROUNDS, Plan, in_turn
 from fdn.bench.stream_nodes import KINDS
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 
 __all__ = ("measure_stream",)
 
@@ -48,18 +48,18 @@ def measure_stream(plan: Plan) -> dict[str, Any]:
 
 
 @contextlib.contextmanager
-def _client(transport: str) -> Iterator[Worker]:
+def _client(transport: str) -> Iterator[BenchProcess]:
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-bench-")))
 
         def endpoint(name: str) -> str:
             return "tcp://127.0.0.1:0" if transport == "tcp" else f"ipc://{folder / name}"
 
-        server = stack.enter_context(Worker("stream-server", endpoint=endpoint("s")))
-        yield stack.enter_context(Worker("stream-client", endpoint=endpoint("c"), join=server.ready["endpoint"]))
+        server = stack.enter_context(BenchProcess("stream-server", endpoint=endpoint("s")))
+        yield stack.enter_context(BenchProcess("stream-client", endpoint=endpoint("c"), join=server.ready["endpoint"]))
 
 
-def _one_round(client: Worker, kind: str, amount: dict[str, Any]) -> dict[str, Any]:
+def _one_round(client: BenchProcess, kind: str, amount: dict[str, Any]) -> dict[str, Any]:
     result = client.ask(kind, ANSWER_S, **amount)
     return {
         "items_per_s": round(result["items"] / result["elapsed_s"]),

@@ -18,7 +18,7 @@ import fdn
 from fdn.node import Node
 from fdn.settings import OverlaySettings
 
-__all__ = ("Ledger", "SwitchPlan", "measure_switches", "switch_under_traffic")
+__all__ = ("SequenceLedger", "SwitchPlan", "measure_switches", "switch_under_traffic")
 
 _ROUND: Final = ("hyparview", "client-server", "full-mesh")
 _STILL_S: Final = 5.0  # without a further message for this long, the missing ones are lost
@@ -42,7 +42,7 @@ class SwitchPlan:
     say: Callable[[str], None] = lambda text: None
 
 
-class Ledger:
+class SequenceLedger:
     """Numbers that came in by way and sender, each of which counts from 0."""
 
     def __init__(self) -> None:
@@ -73,7 +73,7 @@ class Ledger:
 class _Traffic:
     """Everything that is sent, and what becomes of it."""
 
-    ledger: Ledger = dataclasses.field(default_factory=Ledger)
+    ledger: SequenceLedger = dataclasses.field(default_factory=SequenceLedger)
     sent: dict[tuple[str, ...], int] = dataclasses.field(default_factory=dict)
     faults: list[str] = dataclasses.field(default_factory=list)
 
@@ -114,7 +114,7 @@ def _who_takes(node: Node) -> list[str]:
     return [other for other, offers in node.offers().items() if any(offer.name == _SINK for offer in offers)]
 
 
-async def _listen(node: Node, ledger: Ledger) -> None:
+async def _listen(node: Node, ledger: SequenceLedger) -> None:
     """Take what is sent to this node."""
     me = node.name
 

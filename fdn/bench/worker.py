@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from fdn.errors import Error
 
-__all__ = ("ROLES", "Worker", "exchange", "main", "orders", "orders_on_loop", "until")
+__all__ = ("ROLES", "BenchProcess", "exchange", "main", "orders", "orders_on_loop", "until")
 
 # Role -> where it lives: a function of its arguments and of `exchange`.
 ROLES: Final[Mapping[str, str]] = {
@@ -62,7 +62,7 @@ _END_S: Final = 3.0
 Exchange = Callable[[Mapping[str, Any]], dict[str, Any] | None]
 
 
-class Worker:
+class BenchProcess:
     """One measured process. A context manager: it is ended with the block, by its process id.
 
     Args:
@@ -89,7 +89,7 @@ class Worker:
             self.close(at_once=True)
             raise
 
-    def __enter__(self) -> "Worker":
+    def __enter__(self) -> "BenchProcess":
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *exception: object) -> None:

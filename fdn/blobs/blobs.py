@@ -13,7 +13,7 @@ from typing import Any
 import blake3
 
 from fdn.blobs.content import Content, FileContent, MemoryContent, Spool
-from fdn.blobs.fetching import Ask, Fetcher, FetchStats, Transfer
+from fdn.blobs.fetching import Ask, BlobFetch, Fetcher, FetchStats
 from fdn.blobs.holdings import BlobService, Holdings, HoldingStats
 from fdn.blobs.saving import PartFile, wrong_reference
 from fdn.blobs.threads import Threads
@@ -104,7 +104,7 @@ class Blobs:
         return any(self._knows(node) for node in reference.holders)
 
     async def pieces(self, reference: Reference) -> AsyncGenerator[Buffer, None]:
-        transfer = Transfer(self._fetcher, reference)
+        transfer = BlobFetch(self._fetcher, reference)
         whole = blake3.blake3()
         async with contextlib.aclosing(transfer.pieces(await transfer.outline())) as pieces:
             async for piece in pieces:
@@ -135,7 +135,7 @@ class Blobs:
     ) -> None:
         if hold:
             self._holdings.check_room()
-        transfer = Transfer(self._fetcher, reference)
+        transfer = BlobFetch(self._fetcher, reference)
         outline = await transfer.outline()
         part = await self._threads.run(PartFile, path, outline)
         try:

@@ -15,14 +15,14 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.blobs.holdings import OUTLINE_PIECES_MAX, OutlineOf, Read, Stat
+from fdn.blobs.holdings import OUTLINE_PIECES_MAX, BlobRead, OutlineOf, Stat
 from fdn.context import scope_var
 from fdn.errors import BadRequest, Conflict, Corrupt, Denied, Error, NotFound
 from fdn.messages.blob_outline import DIGEST_BYTES, Buffer, Outline, digest
 from fdn.messages.blob_reference import Reference
 from fdn.settings import BlobSettings
 
-__all__ = ("Ask", "FetchStats", "Fetcher", "Transfer")
+__all__ = ("Ask", "BlobFetch", "FetchStats", "Fetcher")
 
 Ask = Callable[[str, str, Any, float, Any], Awaitable[Any]]  # node, request, payload, seconds, type of the result
 _FINAL: Final = (
@@ -94,7 +94,7 @@ class Fetcher:
         return isinstance(answer, dict) and wanted.items() <= answer.items()
 
 
-class Transfer:
+class BlobFetch:
     """One blob on its way. It may be left and gone on with, at any piece."""
 
     def __init__(self, fetcher: Fetcher, reference: Reference) -> None:
@@ -158,7 +158,7 @@ class Transfer:
 
     async def _piece(self, outline: Outline, index: int) -> Buffer:
         offset, length = outline.span(index)
-        request = Read(outline.id, offset, length)
+        request = BlobRead(outline.id, offset, length)
         while True:
             piece, holder = await self._request("fdn.blob.read", request, length)
             if outline.matches(index, piece):

@@ -18,12 +18,12 @@ from fdn.messages.blob_outline import DIGEST_BYTES, Buffer, Outline
 __all__ = (
     "OUTLINE_PIECES_MAX",
     "READ_BYTES_MAX",
+    "BlobRead",
     "BlobService",
-    "Held",
+    "HeldBlob",
     "HoldingStats",
     "Holdings",
     "OutlineOf",
-    "Read",
     "Stat",
     "blob_requests",
 )
@@ -48,7 +48,7 @@ class OutlineOf(msgspec.Struct, frozen=True):
     count: int = OUTLINE_PIECES_MAX
 
 
-class Read(msgspec.Struct, frozen=True):
+class BlobRead(msgspec.Struct, frozen=True):
     """`fdn.blob.read`: bytes of it; at most `READ_BYTES_MAX`."""
 
     id: bytes
@@ -72,7 +72,7 @@ def blob_requests(service: "BlobService") -> Service:
     return Service("fdn.blob", service, concurrency=_CONCURRENCY, mailbox_max=_MAILBOX_MAX, system=True)
 
 
-class Held:
+class HeldBlob:
     """One blob, and who needs its content to stay open.
 
     Attributes:
@@ -105,7 +105,7 @@ class Holdings:
     def __init__(self, held_max: int, memory_bytes_max: int) -> None:
         self._held_max = held_max
         self._memory_bytes_max = memory_bytes_max
-        self._held: dict[bytes, Held] = {}
+        self._held: dict[bytes, HeldBlob] = {}
         self._memory = 0
         self.reads = self.bytes_read = 0
 
@@ -142,7 +142,7 @@ class Holdings:
         except Overloaded:
             content.close()
             raise
-        self._held[outline.id] = Held(outline, content)
+        self._held[outline.id] = HeldBlob(outline, content)
         self._memory += content.memory
 
     def release(self, blob_id: bytes) -> None:
@@ -156,7 +156,7 @@ class Holdings:
             self._memory -= held.content.memory
             held.close_unused()
 
-    def get(self, blob_id: bytes) -> Held | None:
+    def get(self, blob_id: bytes) -> HeldBlob | None:
         """What is held under this id."""
         return self._held.get(blob_id)
 
@@ -199,7 +199,7 @@ class BlobService:
             )
         return outline.pieces[request.first * DIGEST_BYTES : (request.first + request.count) * DIGEST_BYTES]
 
-    async def read(self, request: Read) -> Buffer:
+    async def read(self, request: BlobRead) -> Buffer:
         held = self._find(request.id)
         offset, length, size = request.offset, request.length, held.outline.size
         if offset < 0 or not 0 < length <= READ_BYTES_MAX or offset + length > size:
@@ -220,7 +220,7 @@ class BlobService:
         self._holdings.bytes_read += length
         return data
 
-    def _find(self, blob_id: bytes) -> Held:
+    def _find(self, blob_id: bytes) -> HeldBlob:
         found = self._holdings.get(blob_id)
         if found is None:
             raise NotFound(

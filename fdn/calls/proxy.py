@@ -38,14 +38,14 @@ from fdn.errors import ConfigError
 from fdn.handlers.services import valid_name
 from fdn.settings.policy import Policy
 
-__all__ = ("Verbs", "make_proxy")
+__all__ = ("ProxyTarget", "make_proxy")
 
 _STREAMS: Final = (AsyncIterator, AsyncIterable, AsyncGenerator, Stream)
 _REQUEST_STREAMS: Final = (AsyncIterator, AsyncIterable)
 _FUNCTION: Final = "__call__"  # a Protocol with this is for a service that is a function
 
 
-class Verbs(typing.Protocol):
+class ProxyTarget(typing.Protocol):
     """What of a node a proxy uses."""
 
     def call(
@@ -74,7 +74,7 @@ class Verbs(typing.Protocol):
 
 
 def make_proxy(
-    verbs: Verbs,
+    verbs: ProxyTarget,
     protocol: type,
     name: str,
     retry: Retry | int | None = None,
@@ -248,7 +248,7 @@ class _Method:
 
 
 def _caller(
-    verbs: Verbs,
+    verbs: ProxyTarget,
     method: _Method,
     target: str,
     retry: Retry | int | None,

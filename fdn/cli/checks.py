@@ -21,7 +21,7 @@ from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
 from fdn.units import format_size
 
-__all__ = ("Check", "Verdict", "examine")
+__all__ = ("CheckResult", "Verdict", "examine")
 
 _PYTHON: Final = (3, 11)
 _LIBZMQ: Final = (4, 3, 4)
@@ -40,7 +40,7 @@ class Verdict(enum.StrEnum):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Check:
+class CheckResult:
     """One answer.
 
     Attributes:
@@ -56,7 +56,7 @@ class Check:
     hint: str = ""
 
 
-def examine(invocation: Invocation) -> list[Check]:
+def examine(invocation: Invocation) -> list[CheckResult]:
     """Run every check, in the order in which a fault would matter."""
     return [
         _python(),
@@ -73,76 +73,76 @@ def examine(invocation: Invocation) -> list[Check]:
     ]
 
 
-def _python() -> Check:
+def _python() -> CheckResult:
     found = ".".join(map(str, sys.version_info[:3]))
     if sys.version_info[:2] < _PYTHON:
-        return Check("python", Verdict.FAIL, f"{found}, and fdn needs 3.11", "run fdn with a newer Python")
-    return Check("python", Verdict.OK, f"{found} at {sys.executable}")
+        return CheckResult("python", Verdict.FAIL, f"{found}, and fdn needs 3.11", "run fdn with a newer Python")
+    return CheckResult("python", Verdict.OK, f"{found} at {sys.executable}")
 
 
-def _libzmq() -> Check:
+def _libzmq() -> CheckResult:
     hint = "install pyzmq's own wheel (pip install --force-reinstall pyzmq), which carries a complete libzmq"
     try:
         # By name: that it cannot be loaded is a finding, and only transports.zmq may depend on it.
         zmq = importlib.import_module("zmq")
     except ImportError as error:
-        return Check("libzmq", Verdict.FAIL, f"pyzmq cannot be imported: {error}", hint)
+        return CheckResult("libzmq", Verdict.FAIL, f"pyzmq cannot be imported: {error}", hint)
     version = zmq.zmq_version_info()
     missing = [feature for feature in ("curve", "ipc") if not zmq.has(feature)]
     detail = f"{zmq.zmq_version()}, pyzmq {zmq.pyzmq_version()}"
     if version < _LIBZMQ:
-        return Check("libzmq", Verdict.FAIL, f"{detail}; fdn needs {'.'.join(map(str, _LIBZMQ))}", hint)
+        return CheckResult("libzmq", Verdict.FAIL, f"{detail}; fdn needs {'.'.join(map(str, _LIBZMQ))}", hint)
     if missing:
-        return Check("libzmq", Verdict.FAIL, f"{detail}, built without {' and '.join(missing)}", hint)
-    return Check("libzmq", Verdict.OK, f"{detail}, with curve and ipc")
+        return CheckResult("libzmq", Verdict.FAIL, f"{detail}, built without {' and '.join(missing)}", hint)
+    return CheckResult("libzmq", Verdict.OK, f"{detail}, with curve and ipc")
 
 
-def _packages() -> Check:
+def _packages() -> CheckResult:
     """Whether another distribution installs a package named `fdn`."""
     others = sorted({*importlib.metadata.packages_distributions().get("fdn", [])} - {"fdn-cluster"})
     if others:
         hint = "pip uninstall that distribution, then reinstall fdn-cluster: both write to the same folder"
-        return Check("packages", Verdict.FAIL, f"fdn is also in {', '.join(others)}", hint)
-    return Check("packages", Verdict.OK, "no other distribution installs a package named fdn")
+        return CheckResult("packages", Verdict.FAIL, f"fdn is also in {', '.join(others)}", hint)
+    return CheckResult("packages", Verdict.OK, "no other distribution installs a package named fdn")
 
 
-def _descriptors() -> Check:
+def _descriptors() -> CheckResult:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
-        return Check("file descriptors", Verdict.OK, "no limit")
+        return CheckResult("file descriptors", Verdict.OK, "no limit")
     highest = "no limit" if hard == resource.RLIM_INFINITY else str(hard)
     verdict = Verdict.FAIL if soft < _FDS_FAIL else Verdict.WARN if soft < _FDS_WARN else Verdict.OK
     hint = f"ulimit -n {_FDS_WARN} before starting a node, or LimitNOFILE= in its systemd unit"
     detail = f"at most {soft}" + (f", can be raised to {highest}" if soft != hard else "")
-    return Check("file descriptors", verdict, detail, "" if verdict is Verdict.OK else hint)
+    return CheckResult("file descriptors", verdict, detail, "" if verdict is Verdict.OK else hint)
 
 
-def _clock() -> Check:
+def _clock() -> CheckResult:
     resolution = time.get_clock_info("monotonic").resolution
     if resolution > 0.001:
         hint = "timers fire late on this machine; choose preset = lan or wan"
-        return Check("clock", Verdict.WARN, f"monotonic, in steps of {resolution * 1e3:g} ms", hint)
+        return CheckResult("clock", Verdict.WARN, f"monotonic, in steps of {resolution * 1e3:g} ms", hint)
     if not hasattr(time, "CLOCK_BOOTTIME"):
-        return Check("clock", Verdict.OK, "monotonic; no boottime here, so time asleep is not seen")
+        return CheckResult("clock", Verdict.OK, "monotonic; no boottime here, so time asleep is not seen")
     asleep = time.clock_gettime(time.CLOCK_BOOTTIME) - time.monotonic()
-    return Check("clock", Verdict.OK, f"monotonic and boottime; {max(asleep, 0.0):.0f} s asleep since boot")
+    return CheckResult("clock", Verdict.OK, f"monotonic and boottime; {max(asleep, 0.0):.0f} s asleep since boot")
 
 
-def _shared_memory(folder: Path) -> Check:
+def _shared_memory(folder: Path) -> CheckResult:
     if not folder.is_dir():
         verdict = Verdict.WARN if sys.platform == "linux" else Verdict.OK
         hint = "mount a tmpfs there" if verdict is Verdict.WARN else ""
-        return Check("shared memory", verdict, f"there is no {folder}", hint)
+        return CheckResult("shared memory", verdict, f"there is no {folder}", hint)
     if not os.access(folder, os.W_OK):
-        return Check("shared memory", Verdict.WARN, f"{folder} is not writable", f"chmod 1777 {folder}")
+        return CheckResult("shared memory", Verdict.WARN, f"{folder} is not writable", f"chmod 1777 {folder}")
     free = shutil.disk_usage(folder).free
     if free < _SHM_WARN:
         hint = "free some, or give the container more: docker run --shm-size=1g"
-        return Check("shared memory", Verdict.WARN, f"{format_size(free)} free in {folder}", hint)
-    return Check("shared memory", Verdict.OK, f"{format_size(free)} free in {folder}")
+        return CheckResult("shared memory", Verdict.WARN, f"{format_size(free)} free in {folder}", hint)
+    return CheckResult("shared memory", Verdict.OK, f"{format_size(free)} free in {folder}")
 
 
-def _loopback(name: str, family: socket.AddressFamily, host: str) -> Check:
+def _loopback(name: str, family: socket.AddressFamily, host: str) -> CheckResult:
     try:
         with (
             socket.create_server((host, 0), family=family) as server,
@@ -156,24 +156,24 @@ def _loopback(name: str, family: socket.AddressFamily, host: str) -> Check:
     except OSError as error:
         detail = f"{host} cannot be used: {error.strerror or error}"
         if family == socket.AF_INET6:
-            return Check(name, Verdict.WARN, detail, "only IPv4 addresses can be used; that is enough for most")
-        return Check(name, Verdict.FAIL, detail, "bring the loopback interface up: ip link set lo up")
+            return CheckResult(name, Verdict.WARN, detail, "only IPv4 addresses can be used; that is enough for most")
+        return CheckResult(name, Verdict.FAIL, detail, "bring the loopback interface up: ip link set lo up")
     if answer != b"fdn":
-        return Check(name, Verdict.FAIL, f"{host} connects, but carries no data", "look for a local firewall")
-    return Check(name, Verdict.OK, f"{host} connects and carries data")
+        return CheckResult(name, Verdict.FAIL, f"{host} connects, but carries no data", "look for a local firewall")
+    return CheckResult(name, Verdict.OK, f"{host} connects and carries data")
 
 
-def _ports() -> Check:
+def _ports() -> CheckResult:
     """Whether the default ports are free. Taken ones are no fault: a node may be running."""
     base = Endpoint.parse(DEFAULT_TARGET)
     ports = [base.for_channel(channel).port for channel in Channel]
     taken = [port for port in ports if not _is_free(port)]
     name = f"ports {ports[0]}-{ports[-1]}"
     if not taken:
-        return Check(name, Verdict.OK, "free on 127.0.0.1")
+        return CheckResult(name, Verdict.OK, "free on 127.0.0.1")
     if taken == ports:
-        return Check(name, Verdict.OK, "in use on 127.0.0.1, as by a node that runs")
-    return Check(
+        return CheckResult(name, Verdict.OK, "in use on 127.0.0.1, as by a node that runs")
+    return CheckResult(
         name,
         Verdict.WARN,
         f"in use on 127.0.0.1: {', '.join(map(str, taken))}",
@@ -193,45 +193,45 @@ def _is_free(port: int) -> bool:
     return True
 
 
-def _configuration(env: Mapping[str, str]) -> Iterator[Check]:
+def _configuration(env: Mapping[str, str]) -> Iterator[CheckResult]:
     try:
         loaded = load({}, env)
     except Error as error:
-        yield Check("configuration", Verdict.FAIL, error.message, error.hint or "correct the value that is named")
+        yield CheckResult("configuration", Verdict.FAIL, error.message, error.hint or "correct the value that is named")
         return
     read = ", ".join(map(str, loaded.files)) or "no files"
     given = sum(origin != "default" for origin in loaded.origins.values())
-    yield Check(
+    yield CheckResult(
         "configuration", Verdict.OK, f"{read}; {given} of {len(loaded.origins)} settings given, the rest default"
     )
     if loaded.ignored:
         hint = "correct the name, or unset it"
-        yield Check("environment", Verdict.WARN, f"ignored, being no settings: {', '.join(loaded.ignored)}", hint)
+        yield CheckResult("environment", Verdict.WARN, f"ignored, being no settings: {', '.join(loaded.ignored)}", hint)
 
 
-def _context(invocation: Invocation) -> Check:
+def _context(invocation: Invocation) -> CheckResult:
     try:
         path = invocation.context_file()
         if path is None:
             return _no_context(invocation.contexts.current())
         targets = invocation.targets()
     except Error as error:
-        return Check("context", Verdict.FAIL, error.message, error.hint or "correct the value that is named")
+        return CheckResult("context", Verdict.FAIL, error.message, error.hint or "correct the value that is named")
     failures: list[str] = []
     for target in targets:
         failure = _connect(target, min(invocation.timeout_s, 2.0))
         if not failure:
-            return Check("context", Verdict.OK, f"{path.stem}: {target} answers")
+            return CheckResult("context", Verdict.OK, f"{path.stem}: {target} answers")
         failures.append(f"{target}: {failure}")
     hint = f"start that cluster, or remove {path}"
-    return Check("context", Verdict.FAIL, f"{path.stem}: {'; '.join(failures)}", hint)
+    return CheckResult("context", Verdict.FAIL, f"{path.stem}: {'; '.join(failures)}", hint)
 
 
-def _no_context(current: str) -> Check:
+def _no_context(current: str) -> CheckResult:
     if not current:
-        return Check("context", Verdict.OK, "none in use")
+        return CheckResult("context", Verdict.OK, "none in use")
     hint = "fdn up starts a cluster and makes a new one"
-    return Check("context", Verdict.WARN, f'"{current}" was in use, and its cluster has ended', hint)
+    return CheckResult("context", Verdict.WARN, f'"{current}" was in use, and its cluster has ended', hint)
 
 
 def _connect(endpoint: str, timeout_s: float) -> str:

@@ -13,7 +13,7 @@ from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, UserPath, output_options, target_options
 from fdn.cli.output import Column, note
 from fdn.errors import ConfigError
-from fdn.keys.authorized import Authorized, Entry, utc
+from fdn.keys.authorized import Authorized, AuthorizedKey, utc
 from fdn.keys.files import AUTHORIZED, KeyFolder, write_authorized
 from fdn.units import parse_duration
 
@@ -195,7 +195,7 @@ def pull(invocation: Invocation, /, folder: Path | None) -> None:
 
 def _issue(
     invocation: Invocation, folder: Path | None, name: str, days: float | None, *, client: bool, anew: bool
-) -> Entry:
+) -> AuthorizedKey:
     """Returns the entry that the name had before, or else its new one."""
     from fdn.transports.zmq.keypair import new_keypair  # here, because it loads ZeroMQ
 
@@ -210,10 +210,10 @@ def _issue(
     return former[-1] if former else made
 
 
-def _entry(role: str, name: str, key: str, days: float | None) -> Entry:
+def _entry(role: str, name: str, key: str, days: float | None) -> AuthorizedKey:
     until = "" if days is None else utc(time.time() + days * _DAY_S)
     try:
-        return Entry.parse(f"{role} {name} {key.lower()}")._replace(until=until)
+        return AuthorizedKey.parse(f"{role} {name} {key.lower()}")._replace(until=until)
     except ValueError as error:
         raise ConfigError(f"{name!r} with key {key!r}: {error}") from None
 
@@ -233,5 +233,5 @@ def refuse_bad_lines(keys: KeyFolder) -> None:
         raise ConfigError(f"{keys.path / AUTHORIZED}: {message}", hint="correct or remove each line", key="key")
 
 
-def _row(entry: Entry) -> dict[str, Any]:
+def _row(entry: AuthorizedKey) -> dict[str, Any]:
     return {"name": entry.name, "role": entry.role, "key": entry.key.hex(), "until": entry.until or None}

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from fdn.cli.checks import Check, Verdict
+from fdn.cli.checks import CheckResult, Verdict
 from fdn.cli.connection import connected, members_of
 from fdn.cli.options import Invocation
 from fdn.errors import Error
@@ -18,11 +18,11 @@ def problems_of(member: Mapping[str, Any]) -> list[str]:
     return list((member.get("standing") or {}).get("problems", {}).values())
 
 
-def examine_members(invocation: Invocation) -> list[Check]:
+def examine_members(invocation: Invocation) -> list[CheckResult]:
     """One failed check for each problem of a living member."""
     try:
         with connected(invocation) as client:
             members = members_of(client)
     except Error:
         return []  # other checks report that no node answers
-    return [Check(f"member {it['name']}", Verdict.FAIL, problem) for it in members for problem in problems_of(it)]
+    return [CheckResult(f"member {it['name']}", Verdict.FAIL, problem) for it in members for problem in problems_of(it)]

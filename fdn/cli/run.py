@@ -60,10 +60,10 @@ def command(invocation: Invocation, /, apps: tuple[str, ...], reload: bool, work
         raise click.UsageError("--workers: a key is for one node; start each with a key_file of its own")
     # Everything heavy is imported only now that the settings are known to be in order.
     from fdn.loading import source_folders
-    from fdn.processes.workers import Order, Voice, supervise
+    from fdn.processes.workers import WorkerOptions, WorkerReporter, supervise
 
     folders = source_folders(apps)  # which also says what is wrong with a name, before anything is started
-    order = Order(
+    order = WorkerOptions(
         plans=_plans(options, loaded, apps, workers),
         seeds=loaded.settings.join,
         looks=loaded.settings.discovery.looks,
@@ -72,7 +72,7 @@ def command(invocation: Invocation, /, apps: tuple[str, ...], reload: bool, work
     )
     for name in loaded.ignored:
         note(f"note: {name} is no setting; ignored")
-    return asyncio.run(supervise(order, Voice(lambda rows: _ready(invocation, rows), note)))
+    return asyncio.run(supervise(order, WorkerReporter(lambda rows: _ready(invocation, rows), note)))
 
 
 def _plans(options: NodeOptions, loaded: Loaded, apps: Sequence[str], count: int) -> "list[Any]":

@@ -10,12 +10,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from fdn.cli.checks import Check, Verdict
+from fdn.cli.checks import CheckResult, Verdict
 from fdn.cli.connection import ask, connected
 from fdn.cli.options import Invocation
 from fdn.errors import Denied, Error, Unreachable
 from fdn.keys.audit import check as verify
-from fdn.keys.authorized import Authorized, Entry, utc
+from fdn.keys.authorized import Authorized, AuthorizedKey, utc
 from fdn.keys.files import read_authorized, read_key
 from fdn.keys.rules import EVERYTHING
 from fdn.settings import Settings
@@ -27,7 +27,7 @@ _SKEW_S: Final = 5.0
 _SHOWN_MAX: Final = 5  # names in one line
 
 
-def examine_security(invocation: Invocation) -> list[Check]:
+def examine_security(invocation: Invocation) -> list[CheckResult]:
     """Run every check that there is something for."""
     try:
         settings = invocation.load().settings
@@ -36,7 +36,7 @@ def examine_security(invocation: Invocation) -> list[Check]:
     return [*_of_files(settings, time.time()), *_of_cluster(invocation, settings)]
 
 
-def _of_files(settings: Settings, now: float) -> Iterator[Check]:
+def _of_files(settings: Settings, now: float) -> Iterator[CheckResult]:
     if settings.data_dir:
         yield _data_folder(Path(settings.data_dir))
     if not settings.key_file:
@@ -45,7 +45,7 @@ def _of_files(settings: Settings, now: float) -> Iterator[Check]:
     try:
         own = read_key(settings.key_file)
     except Error as error:
-        yield Check("secret key", Verdict.FAIL, error.message, error.hint)
+        yield CheckResult("secret key", Verdict.FAIL, error.message, error.hint)
         return
     yield _name(settings, own.entry)
     yield _secrets(own.folder, Path(settings.key_file))
@@ -54,123 +54,125 @@ def _of_files(settings: Settings, now: float) -> Iterator[Check]:
     try:
         held = read_authorized(own.folder)
     except Error as error:
-        yield Check("authorised set", Verdict.FAIL, error.message, error.hint)
+        yield CheckResult("authorised set", Verdict.FAIL, error.message, error.hint)
         return
     for message in held.refused:
-        yield Check("authorised set", Verdict.FAIL, message, f"correct the line in {own.folder / 'authorized'}")
+        yield CheckResult("authorised set", Verdict.FAIL, message, f"correct the line in {own.folder / 'authorized'}")
     yield _own_key(held, own.entry, now)
     yield _ends(held, now)
     yield _rotation(held)
     yield _rules(held)
 
 
-def _without_keys(settings: Settings) -> Check:
+def _without_keys(settings: Settings) -> CheckResult:
     if settings.insecure:
-        return Check(
+        return CheckResult(
             "secret key",
             Verdict.WARN,
             "none, and insecure = true: whoever reaches the ports of a node can do whatever a member can",
             "`fdn keys init`, then `fdn keys issue` for each node, and key_file in its settings",
         )
-    return Check("secret key", Verdict.OK, "none, which is enough on loopback")
+    return CheckResult("secret key", Verdict.OK, "none, which is enough on loopback")
 
 
-def _data_folder(folder: Path) -> Check:
+def _data_folder(folder: Path) -> CheckResult:
     name = "data folder"
     try:
         mode = stat.S_IMODE(folder.stat().st_mode)
     except OSError:
-        return Check(name, Verdict.OK, f"{folder} is not there yet")
+        return CheckResult(name, Verdict.OK, f"{folder} is not there yet")
     if mode & 0o077:
         what = "can be read by others, and with it all that the cluster has agreed on"
-        return Check(name, Verdict.WARN, f"{folder} {what}", f"chmod 700 {folder}")
-    return Check(name, Verdict.OK, f"{folder} is for its user only")
+        return CheckResult(name, Verdict.WARN, f"{folder} {what}", f"chmod 700 {folder}")
+    return CheckResult(name, Verdict.OK, f"{folder} is for its user only")
 
 
-def _name(settings: Settings, own: Entry) -> Check:
+def _name(settings: Settings, own: AuthorizedKey) -> CheckResult:
     if settings.name not in ("", own.name):
-        return Check(
+        return CheckResult(
             "secret key",
             Verdict.FAIL,
             f"{settings.key_file} is the key of {own.name}, and this node is to be {settings.name}",
             f"copy {settings.name}.key here, or leave name out: the key says it",
         )
-    return Check("secret key", Verdict.OK, f"{settings.key_file}, of {own.name}, is for its user only")
+    return CheckResult("secret key", Verdict.OK, f"{settings.key_file}, of {own.name}, is for its user only")
 
 
-def _secrets(folder: Path, own: Path) -> Check:
+def _secrets(folder: Path, own: Path) -> CheckResult:
     name = "secrets of others"
     others = sorted(path.stem for path in folder.glob("*.key") if path.name != own.name)
     if others:
-        return Check(
+        return CheckResult(
             name,
             Verdict.WARN,
             f"{folder} also holds those of {_some(others)}: whoever breaks in here can pose as them",
             "move each to the machine of its owner, and keep none where nodes run",
         )
-    return Check(name, Verdict.OK, "none here")
+    return CheckResult(name, Verdict.OK, "none here")
 
 
-def _audit(path: Path) -> Check:
+def _audit(path: Path) -> CheckResult:
     name = "audit log"
     if not path.exists():
-        return Check(name, Verdict.OK, f"{path} is not there yet")
+        return CheckResult(name, Verdict.OK, f"{path} is not there yet")
     try:
         good, damaged, _ = verify(path)
     except Error as error:
-        return Check(name, Verdict.FAIL, error.message, error.hint)
+        return CheckResult(name, Verdict.FAIL, error.message, error.hint)
     if damaged:
         hint = f"keep {path} as evidence, look who can write it, and name a new file in audit_file"
-        return Check(name, Verdict.FAIL, f"line {damaged} of {path} is not as it was written", hint)
-    return Check(name, Verdict.OK, f"{path}: {good} entries, as they were written")
+        return CheckResult(name, Verdict.FAIL, f"line {damaged} of {path} is not as it was written", hint)
+    return CheckResult(name, Verdict.OK, f"{path}: {good} entries, as they were written")
 
 
-def _own_key(held: Authorized, own: Entry, now: float) -> Check:
+def _own_key(held: Authorized, own: AuthorizedKey, now: float) -> CheckResult:
     name = "authorisation"
     entry = held.owner(own.key)
     if entry is None:
         hint = f"take over the newest set (`fdn keys pull`); if it was revoked, `fdn keys rotate {own.name}`"
-        return Check(name, Verdict.FAIL, f"nobody lets the key of {own.name} in: `authorized` does not name it", hint)
+        return CheckResult(
+            name, Verdict.FAIL, f"nobody lets the key of {own.name} in: `authorized` does not name it", hint
+        )
     if entry.ended(now):
         hint = f"`fdn keys rotate {own.name}` where the keys are made, and `fdn keys push`"
-        return Check(name, Verdict.FAIL, f"that of {own.name} ended at {entry.until}", hint)
-    return Check(name, Verdict.OK, f"{own.name} is a {entry.role}")
+        return CheckResult(name, Verdict.FAIL, f"that of {own.name} ended at {entry.until}", hint)
+    return CheckResult(name, Verdict.OK, f"{own.name} is a {entry.role}")
 
 
-def _ends(held: Authorized, now: float) -> Check:
+def _ends(held: Authorized, now: float) -> CheckResult:
     """Of a name with several keys the last counts."""
     name = "ends of authorisations"
     last = {entry.name: max((each.until or "forever") for each in held.of(entry.name)) for entry in held.limited}
     over = sorted(f"{who} at {until}" for who, until in last.items() if until <= utc(now + _SOON_S))
     if over:
         hint = "`fdn keys rotate NAME --days N` for those that are to stay, and `fdn keys revoke NAME` for the others"
-        return Check(name, Verdict.WARN, f"soon, or over: {_some(over)}", hint)
-    return Check(name, Verdict.OK, "none within two weeks")
+        return CheckResult(name, Verdict.WARN, f"soon, or over: {_some(over)}", hint)
+    return CheckResult(name, Verdict.OK, "none within two weeks")
 
 
-def _rotation(held: Authorized) -> Check:
+def _rotation(held: Authorized) -> CheckResult:
     name = "rotated keys"
     several = sorted({entry.name for entry in held.entries if len(held.of(entry.name)) > 1})
     if several:
         hint = "once each runs with its new key, take the former back: `fdn keys ls NAME`, `fdn keys revoke KEY`"
-        return Check(name, Verdict.WARN, f"more than one key is good for {_some(several)}", hint)
-    return Check(name, Verdict.OK, f"{len(held.entries)} keys, one for each name")
+        return CheckResult(name, Verdict.WARN, f"more than one key is good for {_some(several)}", hint)
+    return CheckResult(name, Verdict.OK, f"{len(held.entries)} keys, one for each name")
 
 
-def _rules(held: Authorized) -> Check:
+def _rules(held: Authorized) -> CheckResult:
     name = "permissions"
     if any((rule.effect, rule.who, rule.act) == ("allow", "@client", EVERYTHING) for rule in held.rules.all):
         hint = "allow what they need, then `fdn acl set default @client all '>'`"
-        return Check(name, Verdict.WARN, "every client may do everything", hint)
+        return CheckResult(name, Verdict.WARN, "every client may do everything", hint)
     clients = {entry.name for entry in held.entries if entry.role == "client"}
     idle = sorted(who for who in clients if all(rule.effect == "deny" for rule in held.rules.about("client", who)))
     if idle:
         hint = f"`fdn acl set allow {idle[0]} call 'SERVICE.*'`, or revoke keys that nobody needs"
-        return Check(name, Verdict.WARN, f"no rule allows anything to {_some(idle)}", hint)
-    return Check(name, Verdict.OK, f"{len(held.rules.all)} rules")
+        return CheckResult(name, Verdict.WARN, f"no rule allows anything to {_some(idle)}", hint)
+    return CheckResult(name, Verdict.OK, f"{len(held.rules.all)} rules")
 
 
-def _of_cluster(invocation: Invocation, settings: Settings) -> Iterator[Check]:
+def _of_cluster(invocation: Invocation, settings: Settings) -> Iterator[CheckResult]:
     """What a running node says to it; nothing if none runs."""
     name = "keys of the cluster"
     try:
@@ -183,33 +185,33 @@ def _of_cluster(invocation: Invocation, settings: Settings) -> Iterator[Check]:
                 yield _revision(settings, ask(client, "fdn.keys.get"))
     except Denied as error:
         if "act" not in error.facts:  # else we got in, and may not ask for the set
-            yield Check(name, Verdict.FAIL, error.message, "`fdn keys push` where this key was issued lets it in")
+            yield CheckResult(name, Verdict.FAIL, error.message, "`fdn keys push` where this key was issued lets it in")
     except Unreachable as error:
         if "key" in error.hint:
             mend = "name its key in key_file" if not settings.key_file else "give every node a key, or none"
-            yield Check(name, Verdict.FAIL, f"{error.message}: one side uses keys, or others", mend)
+            yield CheckResult(name, Verdict.FAIL, f"{error.message}: one side uses keys, or others", mend)
     except Error:
         pass  # another cluster, or too slow: not about keys
 
 
-def _clocks(theirs: float, asked: float, answered: float) -> Check:
+def _clocks(theirs: float, asked: float, answered: float) -> CheckResult:
     name, ahead_s = "clock of the cluster", theirs - (asked + answered) / 2
     if not asked - _SKEW_S < theirs < answered + _SKEW_S:
         told = f"{abs(ahead_s):.0f} s {'ahead of' if ahead_s > 0 else 'behind'} ours"
         hint = "have both machines take the time from the network (chrony, systemd-timesyncd)"
-        return Check(name, Verdict.WARN, f"{told}: authorisations end at the wrong time, and logs mislead", hint)
-    return Check(name, Verdict.OK, "as ours")
+        return CheckResult(name, Verdict.WARN, f"{told}: authorisations end at the wrong time, and logs mislead", hint)
+    return CheckResult(name, Verdict.OK, "as ours")
 
 
-def _revision(settings: Settings, text: str) -> Check:
+def _revision(settings: Settings, text: str) -> CheckResult:
     name = "set of the cluster"
     ours, theirs = read_authorized(Path(settings.key_file).parent), Authorized.parse(text)
     if ours.lines == theirs.lines:
-        return Check(name, Verdict.OK, f"the same as ours, revision {theirs.revision}")
+        return CheckResult(name, Verdict.OK, f"the same as ours, revision {theirs.revision}")
     newer = theirs.revision > ours.revision
     hint = "`fdn keys pull` takes it over" if newer else "`fdn keys push` has the cluster take over ours"
     detail = f"revision {theirs.revision}, and ours, {ours.revision}, says something else"
-    return Check(name, Verdict.WARN, detail, hint)
+    return CheckResult(name, Verdict.WARN, detail, hint)
 
 
 def _some(names: list[str]) -> str:

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from fdn.cli.checks import Check, Verdict
+from fdn.cli.checks import CheckResult, Verdict
 from fdn.cli.connection import ask, connected
 from fdn.cli.options import Invocation
 from fdn.errors import Error
@@ -12,7 +12,7 @@ __all__ = ("examine_services",)
 _SHOWN_MAX: Final = 5
 
 
-def examine_services(invocation: Invocation) -> list[Check]:
+def examine_services(invocation: Invocation) -> list[CheckResult]:
     """One line, if a node answers and there are services."""
     try:
         with connected(invocation) as client:
@@ -23,6 +23,6 @@ def examine_services(invocation: Invocation) -> list[Check]:
         return []
     ill = sorted(f"{row['service']} on {row['node']}" for row in rows if row.get("health") == "critical")
     if not ill:
-        return [Check("services", Verdict.OK, f"{len(rows)} instances, none of them critical")]
+        return [CheckResult("services", Verdict.OK, f"{len(rows)} instances, none of them critical")]
     named = ", ".join(ill[:_SHOWN_MAX]) + (f" and {len(ill) - _SHOWN_MAX} more" if len(ill) > _SHOWN_MAX else "")
-    return [Check("services", Verdict.WARN, f"critical: {named}", "`fdn service health` says why")]
+    return [CheckResult("services", Verdict.WARN, f"critical: {named}", "`fdn service health` says why")]

@@ -3,7 +3,7 @@
 import asyncio
 from typing import Final
 
-from fdn.cli.checks import Check, Verdict
+from fdn.cli.checks import CheckResult, Verdict
 from fdn.cli.options import Invocation
 from fdn.errors import Error
 
@@ -13,7 +13,7 @@ _PATIENCE_S: Final = 3.0
 _HINT: Final = "a node goes on alone until it answers; `fdn discover --explain` shows more"
 
 
-def examine_sources(invocation: Invocation) -> list[Check]:
+def examine_sources(invocation: Invocation) -> list[CheckResult]:
     """One check for each source in the settings; none if there are none, or the settings are not in order."""
     try:
         settings = invocation.load().settings
@@ -25,10 +25,10 @@ def examine_sources(invocation: Invocation) -> list[Check]:
         sources, _ = sources_of(settings.discovery)
         looks = asyncio.run(look_once(sources, settings.cluster, _PATIENCE_S))
     except Error as error:
-        return [Check("discovery", Verdict.FAIL, error.message, error.hint or "correct the value that is named")]
+        return [CheckResult("discovery", Verdict.FAIL, error.message, error.hint or "correct the value that is named")]
     return [
-        Check(f"source {look.source}", Verdict.FAIL, look.failure, _HINT)
+        CheckResult(f"source {look.source}", Verdict.FAIL, look.failure, _HINT)
         if look.failure
-        else Check(f"source {look.source}", Verdict.OK, f"names {len(look.found.nodes)} nodes")
+        else CheckResult(f"source {look.source}", Verdict.OK, f"names {len(look.found.nodes)} nodes")
         for look in looks
     ]

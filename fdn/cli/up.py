@@ -71,7 +71,7 @@ def command(
     store.check_free(name, os.getpid())
     loaded = load({}, invocation.env)
     # Everything heavy is imported only now that the settings are known to be in order.
-    from fdn.demo.up import Order, Voice, up
+    from fdn.demo.up import ClusterReporter, UpOptions, up
     from fdn.processes.cluster import ClusterPlan
 
     folder = state_folder(invocation.env, name)
@@ -83,10 +83,10 @@ def command(
         apps=apps,
         keys=_keys(folder / "keys", count) if keys else None,
     )
-    order = Order(plan, count, demo=demo, stay=not end, restart=restart, settings=loaded.settings)
+    order = UpOptions(plan, count, demo=demo, stay=not end, restart=restart, settings=loaded.settings)
     with contextlib.ExitStack() as held:
         face = _Face(invocation, store, name, plan, demo, held)
-        return asyncio.run(up(order, Voice(face.ready, face.fact, note, face.result)))
+        return asyncio.run(up(order, ClusterReporter(face.ready, face.fact, note, face.result)))
 
 
 def state_folder(env: Mapping[str, str], name: str) -> Path:
@@ -108,7 +108,7 @@ def state_folder(env: Mapping[str, str], name: str) -> Path:
 
 def _keys(path: Path, count: int) -> Path:
     """A folder with a key for everybody who takes part; those of an earlier run are used again."""
-    from fdn.keys.authorized import Entry
+    from fdn.keys.authorized import AuthorizedKey
     from fdn.keys.files import AUTHORIZED, KeyFolder
     from fdn.keys.rules import EVERYTHING, Rule
     from fdn.processes.cluster import DRIVER, VIEWER
@@ -121,7 +121,7 @@ def _keys(path: Path, count: int) -> Path:
     for name in [*(f"n{number + 1}" for number in range(count)), DRIVER, VIEWER]:
         if not known.of(name):
             public, secret = new_keypair()
-            folder.issue(Entry("client" if name == VIEWER else "node", name, public), secret)
+            folder.issue(AuthorizedKey("client" if name == VIEWER else "node", name, public), secret)
     folder.rule(Rule("allow", VIEWER, EVERYTHING, ">"))  # it is whoever has started the cluster
     return path
 

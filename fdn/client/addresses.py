@@ -3,14 +3,14 @@
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-__all__ = ("Addresses", "host_name")
+__all__ = ("SeedAddresses", "host_name")
 
 _REMEMBERED_MAX: Final = 16
 _PAUSE_S: Final = 0.05
 _PAUSE_S_MAX: Final = 2.0
 
 
-class Addresses:
+class SeedAddresses:
     """Coordination endpoints.
 
     Args:

@@ -16,7 +16,7 @@ from fdn.errors import Error
 if TYPE_CHECKING:
     from fdn.calls.retry import Retry
     from fdn.client.claims import ClaimSteps
-    from fdn.client.desk import ClientDesk
+    from fdn.client.desk import ClientClaimService
     from fdn.client.kv import ClientKv
     from fdn.client.verbs import Steps
 
@@ -225,10 +225,10 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         return members_of([row for row in rows if not only or row[only]])
 
     @functools.cached_property
-    def _desk(self) -> "ClientDesk":
-        from fdn.client.desk import ClientDesk
+    def _desk(self) -> "ClientClaimService":
+        from fdn.client.desk import ClientClaimService
 
-        return ClientDesk(self)
+        return ClientClaimService(self)
 
     @functools.cached_property
     def _awaited_kv(self) -> Any:

@@ -13,12 +13,12 @@ from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callab
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fdn.client.agreement import AgreeingDriver
-from fdn.client.core import Run, Stop
+from fdn.client.core import StartJob, Stop
 from fdn.client.driver import converter
 from fdn.client.inbox import ClientEvent
 from fdn.client.pending import Pending
 from fdn.client.scopes import handling, meta_of, remaining_s, within_deadline
-from fdn.client.serving import Job
+from fdn.client.serving import ClientJob
 from fdn.client.signals import Wait
 from fdn.client.streams import ClientService, ClientStream, ClientSubscription, end_task
 from fdn.client.verbs import END, FOREVER, Steps
@@ -80,7 +80,7 @@ class Client(AgreeingDriver["ClientClaim"]):
     ) -> None:
         super().__init__(seeds, cluster, timeout, reconnect, key_file)
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._jobs: dict[Job, asyncio.Task[None]] = {}
+        self._jobs: dict[ClientJob, asyncio.Task[None]] = {}
         self._background: set[asyncio.Task[None]] = set()
         self._is_pumping = False
         self._closing = False
@@ -494,7 +494,7 @@ class Client(AgreeingDriver["ClientClaim"]):
 
     # -- handlers
 
-    def _run(self, effect: Run) -> None:
+    def _run(self, effect: StartJob) -> None:
         assert self._loop is not None
         job = effect.job
         handler: Handler = job.service.handler
@@ -512,7 +512,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         else:
             self._core.reply(job, answer, time.monotonic())
 
-    def _on_done(self, job: Job) -> None:
+    def _on_done(self, job: ClientJob) -> None:
         self._jobs.pop(job, None)
         # For one that was cancelled before its first step; to any other it is no news.
         self._now(self._core.fail, job, Error("the handler was cancelled"), time.monotonic())
@@ -522,7 +522,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         if task is not None:
             task.cancel()
 
-    async def _serve(self, handler: "Handler", job: Job) -> None:
+    async def _serve(self, handler: "Handler", job: ClientJob) -> None:
         try:
             answer = handler.call(job, self._requests(job) if handler.takes_items else None)
             if handler.is_generator:
@@ -541,7 +541,7 @@ class Client(AgreeingDriver["ClientClaim"]):
             raise error
         return raised_by_handler(error)
 
-    async def _serve_items(self, job: Job, generator: Any) -> None:
+    async def _serve_items(self, job: ClientJob, generator: Any) -> None:
         try:
             async with contextlib.aclosing(_each(generator)) as each:
                 async for item in each:
@@ -550,7 +550,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         finally:
             await _close(generator)
 
-    async def _requests(self, job: Job) -> AsyncIterator[Any]:
+    async def _requests(self, job: ClientJob) -> AsyncIterator[Any]:
         while (item := await self._do(self._verbs.next_request(job))) is not END:
             yield item
 

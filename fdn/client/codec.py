@@ -13,7 +13,7 @@ from fdn.errors import BadRequest
 __all__ = (
     "Kind",
     "Meta",
-    "Received",
+    "ReceivedEnvelope",
     "batch",
     "decode",
     "encode",
@@ -81,7 +81,7 @@ class Meta:
     MATCH: Final = 28
 
 
-class Received(NamedTuple):
+class ReceivedEnvelope(NamedTuple):
     """One envelope that came in.
 
     Attributes:
@@ -138,7 +138,7 @@ def batch(envelopes: Sequence[bytes]) -> bytes:
     return b"".join((_VERSION_OCTET, header, *envelopes))
 
 
-def decode(frame: bytes, attachments: Sequence[bytes] = ()) -> list[Received]:
+def decode(frame: bytes, attachments: Sequence[bytes] = ()) -> list[ReceivedEnvelope]:
     """Decode a frame with its attachments. An undecodable value affects only its own envelope. Never raises."""
     if frame[:1] != _VERSION_OCTET:
         return []
@@ -226,14 +226,14 @@ def _check_depth(packed: bytes) -> None:
         raise ValueError(f"it is nested more than {_DEPTH_MAX} levels deep") from None
 
 
-def _decode_singly(packed: memoryview) -> list[Received]:
+def _decode_singly(packed: memoryview) -> list[ReceivedEnvelope]:
     try:
         return [one for each in elements(packed) if (one := _decode_envelope(each))]
     except UNDECODABLE:
         return []  # the frame is not a MessagePack array
 
 
-def _decode_envelope(packed: memoryview) -> Received | None:
+def _decode_envelope(packed: memoryview) -> ReceivedEnvelope | None:
     fields: list[Any] = []
     try:
         encoded = elements(packed)[:6]
@@ -245,18 +245,18 @@ def _decode_envelope(packed: memoryview) -> Received | None:
     return _received(fields, len(encoded[5]) if len(encoded) == 6 and fields[0] == Kind.ITEM else 0)
 
 
-def _undecodable(received: Received, error: BaseException) -> Received:
+def _undecodable(received: ReceivedEnvelope, error: BaseException) -> ReceivedEnvelope:
     reason = "it is nested too deeply" if isinstance(error, msgpack.StackError) else str(error) or repr(error)
     return received._replace(kind=Kind.UNDECODABLE, body=(received.kind, reason))
 
 
-def _received(fields: Any, size: int) -> Received | None:
+def _received(fields: Any, size: int) -> ReceivedEnvelope | None:
     if not isinstance(fields, list):
         return None
     kind, to, number, deadline_ms, meta, body = (fields + [None] * 6)[:6]
     if type(kind) is not int or kind < 0 or type(number or 0) is not int or type(deadline_ms or 0) is not int:
         return None
-    return Received(
+    return ReceivedEnvelope(
         kind,
         to if type(to) is str else "",
         number or 0,
@@ -267,7 +267,7 @@ def _received(fields: Any, size: int) -> Received | None:
     )
 
 
-def _whole(received: Received, attachments: Sequence[bytes]) -> Received:
+def _whole(received: ReceivedEnvelope, attachments: Sequence[bytes]) -> ReceivedEnvelope:
     """Put an envelope's attachments into its body."""
     if Meta.ATTACHMENTS not in received.meta or received.kind == Kind.UNDECODABLE:
         return received

@@ -19,9 +19,9 @@ import enum
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from fdn.client.addresses import Addresses, host_name
-from fdn.client.codec import Kind, Received, batch, decode, encode, envelope, pair_of
-from fdn.client.outbox import Credit, Outbox
+from fdn.client.addresses import SeedAddresses, host_name
+from fdn.client.codec import Kind, ReceivedEnvelope, batch, decode, encode, envelope, pair_of
+from fdn.client.outbox import ClientOutbox, Credit
 from fdn.client.parts import FEATURE
 from fdn.client.signals import Signal
 from fdn.errors import ConfigError, Denied, Error, Unreachable, VersionMismatch
@@ -29,14 +29,14 @@ from fdn.errors import ConfigError, Denied, Error, Unreachable, VersionMismatch
 __all__ = (
     "ATTEMPT_S_MAX",
     "CHANNELS",
-    "Connection",
-    "Dial",
+    "ClientConnection",
+    "ClientLink",
     "Hang",
-    "Link",
+    "LogNotice",
+    "OpenSocket",
     "Owner",
     "Phase",
     "Sweep",
-    "Tell",
 )
 
 CHANNELS: Final = ("coordination", "data", "events")
@@ -59,10 +59,10 @@ class Phase(enum.Enum):
     WAITING = enum.auto()
 
 
-class Dial(NamedTuple):
-    """Connect a fresh socket, or look up the host name and call `Connection.on_resolved` or `.on_unresolved`.
+class OpenSocket(NamedTuple):
+    """Connect a fresh socket, or look up the host name and call `ClientConnection.on_resolved` or `.on_unresolved`.
 
-    An invalid address is reported with `Connection.on_undialled`.
+    An invalid address is reported with `ClientConnection.on_undialled`.
     """
 
     channel: str
@@ -77,17 +77,17 @@ class Hang(NamedTuple):
 
 
 class Sweep(NamedTuple):
-    """Take in what has come on every socket, then call `Connection.on_swept`."""
+    """Take in what has come on every socket, then call `ClientConnection.on_swept`."""
 
 
-class Tell(NamedTuple):
+class LogNotice(NamedTuple):
     """For the log: the node was lost (a warning), or found again."""
 
     text: str
     is_warning: bool
 
 
-class Link:
+class ClientLink:
     """One channel. Its outbox outlives connections.
 
     Attributes:
@@ -103,7 +103,7 @@ class Link:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.outbox = Outbox()
+        self.outbox = ClientOutbox()
         self.credit = Credit((0, 0), 0)
         self.epoch = 0
         self.dialled = False
@@ -172,11 +172,11 @@ class Owner:
     def on_lost(self, error: Error, now: float) -> None:
         """The connection is gone, and with it whatever had been sent."""
 
-    def on_envelope(self, channel: str, received: Received, now: float) -> None:
+    def on_envelope(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
         """Something came in, after WELCOME."""
 
 
-class Connection:
+class ClientConnection:
     """See the module.
 
     Args:
@@ -199,7 +199,7 @@ class Connection:
 
     def __init__(
         self,
-        addresses: Addresses,
+        addresses: SeedAddresses,
         *,
         cluster: str,
         identity: Mapping[str, Any],
@@ -207,12 +207,12 @@ class Connection:
         reconnect: bool,
         epoch: int,
         owner: Owner,
-        emit: Callable[[Dial | Hang | Sweep | Tell], object],
+        emit: Callable[[OpenSocket | Hang | Sweep | LogNotice], object],
     ) -> None:
         self.addresses = addresses
         self.timeout_s = timeout_s
         self.phase = Phase.IDLE
-        self.links = {name: Link(name) for name in CHANNELS}
+        self.links = {name: ClientLink(name) for name in CHANNELS}
         self.node: dict[str, Any] = {}
         self.endpoint = ""
         self.connected = 0
@@ -243,7 +243,7 @@ class Connection:
         """Whether a round in which nobody answers is reported."""
         return not self._reconnect or not self.connected
 
-    def want(self, channel: str, now: float) -> Link:
+    def want(self, channel: str, now: float) -> ClientLink:
         """Begin to make this channel ready, if nothing has begun yet."""
         link = self.links[channel]
         if self.phase is Phase.IDLE:
@@ -318,7 +318,7 @@ class Connection:
         link, last = self.links[channel], self.links["coordination"].host
         link.resolving = False
         link.untried = sorted(hosts, key=lambda host: (host == last) == (channel == "coordination"))
-        self._emit(Dial(channel, link.next_address(now)))
+        self._emit(OpenSocket(channel, link.next_address(now)))
 
     def on_unresolved(self, channel: str, reason: str, now: float) -> None:
         """The host name has no address."""
@@ -385,7 +385,7 @@ class Connection:
         self.phase = Phase.WAITING
         self._resumes_at = now + self.addresses.pause_s()
 
-    def _dial(self, link: Link, endpoint: str, now: float, seconds: float) -> None:
+    def _dial(self, link: ClientLink, endpoint: str, now: float, seconds: float) -> None:
         self._epoch += 1
         hello = {
             "versions": _VERSIONS,
@@ -398,18 +398,18 @@ class Connection:
         }
         frame = batch([envelope(Kind.HELLO, "", 0, 0, None, encode(hello))])
         link.begin(endpoint, self._epoch, frame, now + seconds)
-        self._emit(Dial(link.name, endpoint))
+        self._emit(OpenSocket(link.name, endpoint))
 
-    def _refused(self, link: Link, error: Error, now: float) -> None:
+    def _refused(self, link: ClientLink, error: Error, now: float) -> None:
         """Somebody is there, and does not want us. Whoever waits for the connection hears it from an exception."""
-        self._emit(Tell(error.message, is_warning=False))
+        self._emit(LogNotice(error.message, is_warning=False))
         link.refusal = error
         self._attempt_failed(link, error, now)
 
-    def _attempt_failed(self, link: Link, error: Error, now: float) -> None:
+    def _attempt_failed(self, link: ClientLink, error: Error, now: float) -> None:
         if link.untried:
             self._emit(Hang(link.name, None))
-            self._emit(Dial(link.name, link.next_address(now)))
+            self._emit(OpenSocket(link.name, link.next_address(now)))
             return
         error = self._explained(link, link.refusal or error)
         self._channel_failure = None if link.name == "coordination" else error
@@ -427,7 +427,7 @@ class Connection:
         link = next((link for link in self.links.values() if link.dialled and not link.ready), None)
         return _silence(self.endpoint) if link is None else self._explained(link, _timed_out(link))
 
-    def _explained(self, link: Link, error: Error) -> Error:
+    def _explained(self, link: ClientLink, error: Error) -> Error:
         if not isinstance(error, Unreachable) or self.addresses.is_seed(link.endpoint):
             return error
         return _advertised(
@@ -436,7 +436,7 @@ class Connection:
 
     # -- the handshake
 
-    def _on_greeting(self, link: Link, received: Received, now: float) -> None:
+    def _on_greeting(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
         where, body = link.endpoint, received.body if isinstance(received.body, dict) else {}
         if received.kind == Kind.REFUSED:
             self._refused(link, _refusal(where, body), now)
@@ -468,16 +468,16 @@ class Connection:
             link.on_welcome(pair_of(body.get("credit")) or (0, 0))
             self.addresses.on_connected()
             if self.connected > 1:
-                self._emit(Tell(f"connected to {where}", is_warning=False))
+                self._emit(LogNotice(f"connected to {where}", is_warning=False))
             self._announce(link, now)
 
-    def _announce(self, link: Link, now: float) -> None:
+    def _announce(self, link: ClientLink, now: float) -> None:
         self._owner.on_ready(link.name, now)
         self.changed.fire()
 
     # -- the loss
 
-    def _on_bye(self, link: Link, body: Any, now: float) -> None:
+    def _on_bye(self, link: ClientLink, body: Any, now: float) -> None:
         reason = str(body.get("reason", ""))[:300] if isinstance(body, dict) else ""
         if reason and body.get("code") == "denied":
             reason = f"the key is revoked or has expired ({reason})"
@@ -502,7 +502,7 @@ class Connection:
         else:
             self._begin_round(now)
         if self._reconnect:
-            self._emit(Tell(f"{why}; trying {len(self.addresses.round())} addresses", is_warning))
+            self._emit(LogNotice(f"{why}; trying {len(self.addresses.round())} addresses", is_warning))
         self.changed.fire()
 
     def _give_up(self, error: Error, now: float) -> None:
@@ -527,7 +527,7 @@ def _advertised(error: Error, by: str, what: str) -> Unreachable:
     )
 
 
-def _timed_out(link: Link) -> Unreachable:
+def _timed_out(link: ClientLink) -> Unreachable:
     return _unresolved(link.endpoint, "the name server does not answer") if link.resolving else _silence(link.endpoint)
 
 

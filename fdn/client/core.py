@@ -4,7 +4,8 @@ The driver's duties, in this order, whenever something happened:
 
 1. Hand in what has happened: `on_frame`, and what a socket tells (`connection.on_lost`, `.on_undialled`).
 2. Call `tick`.
-3. Carry out `take_effects()`, until there are none: `Dial`, `Hang` and `Sweep` sockets, `Tell` the log, `Run` a
+3. Carry out `take_effects()`, until there are none: `OpenSocket`, `Hang` and `Sweep` sockets, `LogNotice` the log,
+   `StartJob` a
    handler, `Stop` one.
 4. For each open socket, send `link.next_frame(now)` until there is none; what it does not take, `link.hold`.
 5. Be back at `next_deadline()`, or when a socket has something.
@@ -15,13 +16,13 @@ Signals fire while it does so; whoever they wake looks at the core afterwards. O
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from fdn.client.addresses import Addresses
-from fdn.client.codec import Kind, Meta, Received, encode, meta_of
-from fdn.client.connection import Connection, Dial, Hang, Owner, Sweep, Tell
+from fdn.client.addresses import SeedAddresses
+from fdn.client.codec import Kind, Meta, ReceivedEnvelope, encode, meta_of
+from fdn.client.connection import ClientConnection, Hang, LogNotice, OpenSocket, Owner, Sweep
 from fdn.client.inbox import ClientEvent, Inbox, event_of
-from fdn.client.outbox import Outgoing
+from fdn.client.outbox import QueuedEnvelope
 from fdn.client.pending import Pending, ReplyStream
-from fdn.client.serving import Job, Run, Service, Stop
+from fdn.client.serving import ClientJob, ServedName, StartJob, Stop
 from fdn.errors import (
     BadRequest,
     Conflict,
@@ -35,7 +36,7 @@ from fdn.errors import (
     to_wire,
 )
 
-__all__ = ("Core", "Effect", "Run", "Stop")
+__all__ = ("Core", "Effect", "StartJob", "Stop")
 
 _MEMBERS: Final = "fdn.node.members"
 _MEMBERS_EVERY_S: Final = 30.0
@@ -47,7 +48,7 @@ _TO_CALLER: Final = "reply"
 _WARNINGS_MAX: Final = 64  # told in all; a program that tries everything must not fill its log
 
 
-Effect = Dial | Hang | Sweep | Tell | Run | Stop
+Effect = OpenSocket | Hang | Sweep | LogNotice | StartJob | Stop
 
 
 class Core(Owner):
@@ -89,8 +90,8 @@ class Core(Owner):
         self._chance = chance
         self._number = number
         self.node = node
-        self.connection = Connection(
-            Addresses(seeds, chance),
+        self.connection = ClientConnection(
+            SeedAddresses(seeds, chance),
             cluster=cluster,
             identity={"node": node, "name": name},
             timeout_s=timeout_s,
@@ -101,8 +102,8 @@ class Core(Owner):
         )
         self._calls: dict[int, Pending] = {}
         self._inboxes: dict[int, Inbox] = {}
-        self._services: dict[str, Service] = {}
-        self._jobs: dict[int, Job] = {}
+        self._services: dict[str, ServedName] = {}
+        self._jobs: dict[int, ClientJob] = {}
         self._members_at = 0.0  # when to ask for the members again
         self._members_asked: Pending | None = None
         self._rests_until = 0.0  # while our node drains, and may be left as soon as nothing is under way
@@ -199,7 +200,7 @@ class Core(Owner):
             meta[Meta.WINDOW] = pending.reply.window
         if streams:
             meta[Meta.REQUEST_STREAM] = True
-        pending.outgoing = Outgoing(
+        pending.outgoing = QueuedEnvelope(
             Kind.CALL,
             pending.target,
             pending.number,
@@ -218,26 +219,26 @@ class Core(Owner):
         if not pending.sent and pending.outgoing is not None:
             pending.outgoing.dropped = True
         elif self.connection.links[pending.channel].ready:
-            self._put(pending.channel, Outgoing(Kind.CANCEL, "", pending.number))
+            self._put(pending.channel, QueuedEnvelope(Kind.CANCEL, "", pending.number))
         pending.fail(Error("this call was given up"))  # for those who still produce its items
 
     def send_item(self, pending: Pending, body: bytes) -> None:
         """One item of the caller."""
         pending.request.sent(len(body))
-        self._put(pending.channel, Outgoing(Kind.ITEM, _TO_CALLEE, pending.number, body))
+        self._put(pending.channel, QueuedEnvelope(Kind.ITEM, _TO_CALLEE, pending.number, body))
 
     def end_items(self, pending: Pending, error: BaseException | None = None) -> None:
         """No more items of the caller; because of an error, if there is one."""
         if not pending.over:
             body = encode(None if error is None else to_wire(error))
-            self._put(pending.channel, Outgoing(Kind.END, _TO_CALLEE, pending.number, body))
+            self._put(pending.channel, QueuedEnvelope(Kind.END, _TO_CALLEE, pending.number, body))
 
     def take_item(self, stream: ReplyStream) -> Any:
         """The oldest item; there must be one."""
         item = stream.reply.take()
         granted = stream.reply.grant()
         if granted is not None and not stream.over:
-            self._put(stream.channel, Outgoing(Kind.CREDIT, _TO_CALLER, stream.number, encode(granted)))
+            self._put(stream.channel, QueuedEnvelope(Kind.CREDIT, _TO_CALLER, stream.number, encode(granted)))
         return item
 
     def cast(
@@ -248,7 +249,7 @@ class Core(Owner):
         wishes: Mapping[int, Any] | None = None,
     ) -> None:
         """Send a CAST."""
-        self._put("data", Outgoing(Kind.CAST, target, 0, body, meta=meta_of(headers, wishes)))
+        self._put("data", QueuedEnvelope(Kind.CAST, target, 0, body, meta=meta_of(headers, wishes)))
 
     def publish(
         self,
@@ -259,7 +260,7 @@ class Core(Owner):
     ) -> None:
         """Send an EVENT."""
         meta = meta_of(headers, wishes)
-        self._put("events", Outgoing(Kind.EVENT, subject, 0, body, meta=meta, on_sent=self._on_event_sent))
+        self._put("events", QueuedEnvelope(Kind.EVENT, subject, 0, body, meta=meta, on_sent=self._on_event_sent))
 
     def publish_surely(
         self,
@@ -270,7 +271,7 @@ class Core(Owner):
     ) -> None:
         """Send an EVENT, and let the node's word that it has taken it over come to `pending`."""
         meta = meta_of(headers, {**(wishes or {}), Meta.DELIVERY: [0]})
-        pending.outgoing = Outgoing(
+        pending.outgoing = QueuedEnvelope(
             Kind.EVENT, pending.target, pending.number, body, meta=meta, on_sent=pending.on_sent
         )
         self._calls[pending.number] = pending
@@ -287,7 +288,7 @@ class Core(Owner):
     def unsubscribe(self, inbox: Inbox) -> None:
         """Want no more. Idempotent."""
         if self._inboxes.pop(inbox.number, None) is not None and self.connection.links["events"].ready:
-            self._put("events", Outgoing(Kind.UNSUBSCRIBE, "", inbox.number))
+            self._put("events", QueuedEnvelope(Kind.UNSUBSCRIBE, "", inbox.number))
         inbox.close()
 
     def take_event(self, inbox: Inbox) -> ClientEvent:
@@ -298,9 +299,9 @@ class Core(Owner):
         """Tell the node that the event last taken from `inbox` is handled."""
         number, inbox.unreported = inbox.unreported, 0
         if number and not inbox.closed:
-            self._put("events", Outgoing(Kind.HANDLED, "", inbox.number, encode(number)))
+            self._put("events", QueuedEnvelope(Kind.HANDLED, "", inbox.number, encode(number)))
 
-    def serve(self, service: Service) -> None:
+    def serve(self, service: ServedName) -> None:
         """Serve it, now and on every later connection.
 
         Raises:
@@ -312,29 +313,29 @@ class Core(Owner):
         if self.connection.links["data"].ready:
             self._say_serve(service)
 
-    def withdraw(self, service: Service) -> None:
+    def withdraw(self, service: ServedName) -> None:
         """Serve it no more; jobs under way go on. Idempotent."""
         if self._services.get(service.name) is service:
             del self._services[service.name]
             if self.connection.links["data"].ready:
-                self._put("data", Outgoing(Kind.UNSUBSCRIBE, "", service.number))
+                self._put("data", QueuedEnvelope(Kind.UNSUBSCRIBE, "", service.number))
         service.withdrawn = service.withdrawn or service.error is None
         service.end(Error(f"{service.name} was withdrawn"))
 
     # -- jobs
 
-    def begin_items(self, job: Job) -> None:
+    def begin_items(self, job: ClientJob) -> None:
         """The handler is ready for the caller's items."""
         self._grant_items(job)
 
-    def take_request(self, job: Job) -> Any:
+    def take_request(self, job: ClientJob) -> Any:
         """The oldest item of the caller; there must be one."""
         assert job.request is not None
         item = job.request.take()
         self._grant_items(job)
         return item
 
-    def reply(self, job: Job, value: Any, now: float) -> None:
+    def reply(self, job: ClientJob, value: Any, now: float) -> None:
         """The handler has returned."""
         try:
             body = encode(value)
@@ -343,19 +344,19 @@ class Core(Owner):
             return
         self._answer(job, Kind.REPLY, body, now)
 
-    def fail(self, job: Job, error: BaseException, now: float) -> None:
+    def fail(self, job: ClientJob, error: BaseException, now: float) -> None:
         """The handler has raised."""
         body = encode(to_wire(may_have_run(error) if job.streamed else error))
         # Behind items it must not be an ERROR, which needs no credit and would overtake them.
         self._answer(job, Kind.END if job.streamed else Kind.ERROR, body, now)
 
-    def reply_item(self, job: Job, body: bytes) -> None:
+    def reply_item(self, job: ClientJob, body: bytes) -> None:
         """The handler has yielded."""
         job.streamed = True
         job.reply.sent(len(body))
-        self._put("data", Outgoing(Kind.ITEM, "", job.number, body))
+        self._put("data", QueuedEnvelope(Kind.ITEM, "", job.number, body))
 
-    def end_reply(self, job: Job, now: float) -> None:
+    def end_reply(self, job: ClientJob, now: float) -> None:
         """The handler, a generator, has ended."""
         self._answer(job, Kind.END, encode(None), now)
 
@@ -406,7 +407,7 @@ class Core(Owner):
         if not self._reconnect:
             self._end_for_good(error)
 
-    def on_envelope(self, channel: str, received: Received, now: float) -> None:
+    def on_envelope(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
         """One came in."""
         match received.kind:
             case Kind.ERROR if received.id == 0:
@@ -438,7 +439,7 @@ class Core(Owner):
             case Kind.UNDECODABLE:
                 self._on_undecodable(channel, received, now)
 
-    def _on_undecodable(self, channel: str, received: Received, now: float) -> None:
+    def _on_undecodable(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
         """Fail the one call or stream that the value belongs to; count and log an event or cast."""
         kind, reason = received.body
         error = BadRequest(f"the client cannot decode a value: {reason}", hint="send it as plain values or as bytes")
@@ -447,7 +448,7 @@ class Core(Owner):
         elif kind in (Kind.REPLY, Kind.ERROR, Kind.ITEM, Kind.END):
             is_request = received.to == _TO_CALLEE
             if kind == Kind.ITEM and not is_request and received.id in self._calls:
-                self._put(channel, Outgoing(Kind.CANCEL, "", received.id))
+                self._put(channel, QueuedEnvelope(Kind.CANCEL, "", received.id))
             failed = received._replace(kind=Kind.END if is_request else Kind.ERROR, body=to_wire(error))
             self.on_envelope(channel, failed, now)
         else:
@@ -460,12 +461,12 @@ class Core(Owner):
     def _on_denied(self, error: Error) -> None:
         """The node has not taken a cast or an event of ours, for which nobody waits: log the first, until a flush."""
         if self.denied is None:
-            self._effects.append(Tell(f"the node did not take a message: {error}", True))
+            self._effects.append(LogNotice(f"the node did not take a message: {error}", True))
         self.denied = error
 
     def warn(self, text: str) -> None:
         """Log a warning."""
-        self._effects.append(Tell(text, True))
+        self._effects.append(LogNotice(text, True))
 
     def _warn_once(self, text: str) -> None:
         if text not in self._warnings and len(self._warnings) < _WARNINGS_MAX:
@@ -474,7 +475,7 @@ class Core(Owner):
 
     # -- answers
 
-    def _on_answer(self, channel: str, received: Received) -> None:
+    def _on_answer(self, channel: str, received: ReceivedEnvelope) -> None:
         if received.kind == Kind.ERROR and isinstance(error := from_wire(received.body), Denied):
             self._warn_once(f"denied by the node: {error.message}")
         pending = self._calls.get(received.id)
@@ -483,7 +484,7 @@ class Core(Owner):
             if pending.over:
                 del self._calls[pending.number]
             if cancels:
-                self._put(channel, Outgoing(Kind.CANCEL, "", pending.number))
+                self._put(channel, QueuedEnvelope(Kind.CANCEL, "", pending.number))
         elif channel == "events" and received.id in self._inboxes:
             inbox = self._inboxes[received.id]
             if received.kind == Kind.REPLY:
@@ -501,13 +502,13 @@ class Core(Owner):
 
     # -- jobs
 
-    def _on_call(self, received: Received, now: float) -> None:
+    def _on_call(self, received: ReceivedEnvelope, now: float) -> None:
         service = self._services.get(received.to)
         if service is None:
             if received.kind == Kind.CALL:
                 self._refuse(received.id, NotFound(f"this client does not serve {received.to!r} any more"))
             return
-        job = Job(service, received, self.connection.links["data"].epoch, now)
+        job = ClientJob(service, received, self.connection.links["data"].epoch, now)
         misfit = service.misfit(job)
         if misfit is None and service.admit(job):
             if job.number:
@@ -518,7 +519,7 @@ class Core(Owner):
         else:
             service.dropped += 1
 
-    def _on_item(self, job: Job, received: Received, now: float) -> None:
+    def _on_item(self, job: ClientJob, received: ReceivedEnvelope, now: float) -> None:
         if job.request is None:
             return
         if received.kind == Kind.END:
@@ -528,23 +529,23 @@ class Core(Owner):
             self._stop(self._jobs.pop(job.number))
         job.signal.fire()
 
-    def _run_next(self, service: Service, now: float) -> None:
+    def _run_next(self, service: ServedName, now: float) -> None:
         while (job := service.next_job(now)) is not None:
-            self._effects.append(Run(job))
+            self._effects.append(StartJob(job))
 
-    def _answer(self, job: Job, kind: int, body: bytes, now: float) -> None:
+    def _answer(self, job: ClientJob, kind: int, body: bytes, now: float) -> None:
         """The job has come to its end, whoever still wants to know. Idempotent."""
         if job.done:
             return
         job.done = True
         known = self._jobs.pop(job.number, None)
         if known is job and not job.over and job.epoch == self.connection.links["data"].epoch:
-            self._put("data", Outgoing(kind, "", job.number, body))
+            self._put("data", QueuedEnvelope(kind, "", job.number, body))
         job.end()
         job.service.on_done()
         self._run_next(job.service, now)
 
-    def _stop(self, job: Job) -> None:
+    def _stop(self, job: ClientJob) -> None:
         job.end()
         self._effects.append(Stop(job))
 
@@ -554,12 +555,12 @@ class Core(Owner):
         self._jobs.clear()
 
     def _refuse(self, number: int, error: Error) -> None:
-        self._put("data", Outgoing(Kind.ERROR, "", number, encode(to_wire(error))))
+        self._put("data", QueuedEnvelope(Kind.ERROR, "", number, encode(to_wire(error))))
 
-    def _grant_items(self, job: Job) -> None:
+    def _grant_items(self, job: ClientJob) -> None:
         granted = job.request.grant() if job.request is not None and not job.over else None
         if granted is not None:
-            self._put("data", Outgoing(Kind.CREDIT, _TO_CALLEE, job.number, encode(granted)))
+            self._put("data", QueuedEnvelope(Kind.CREDIT, _TO_CALLEE, job.number, encode(granted)))
 
     # -- a node that drains
 
@@ -584,10 +585,10 @@ class Core(Owner):
 
     def _say_subscribe(self, inbox: Inbox) -> None:
         body = encode({"queue": inbox.queue, "timeout_ms": inbox.timeout_ms})
-        self._put("events", Outgoing(Kind.SUBSCRIBE, inbox.pattern, inbox.number, body))
+        self._put("events", QueuedEnvelope(Kind.SUBSCRIBE, inbox.pattern, inbox.number, body))
 
-    def _say_serve(self, service: Service) -> None:
-        self._put("data", Outgoing(Kind.SUBSCRIBE, service.name, service.number, encode(service.wish)))
+    def _say_serve(self, service: ServedName) -> None:
+        self._put("data", QueuedEnvelope(Kind.SUBSCRIBE, service.name, service.number, encode(service.wish)))
 
     def _ask_members(self, now: float) -> None:
         if self._members_asked is not None:
@@ -618,5 +619,5 @@ class Core(Owner):
         for link in self.connection.links.values():
             link.outbox.clear()
 
-    def _put(self, channel: str, outgoing: Outgoing) -> None:
+    def _put(self, channel: str, outgoing: QueuedEnvelope) -> None:
         self.connection.links[channel].outbox.put(outgoing)

@@ -19,13 +19,13 @@ from fdn.errors import BadRequest, DeadlineExceeded, Error
 if TYPE_CHECKING:
     from fdn.client.agreement import AgreeingDriver
 
-__all__ = ("ClientDesk", "ClientHold")
+__all__ = ("ClientClaimService", "ClientHold")
 
 _POLL_S: Final = 0.25  # between two looks of an observer
 
 
-class ClientDesk:
-    """A client's implementation of `fdn.coordination.claims.ClaimDesk`. Each hold has its own session."""
+class ClientClaimService:
+    """A client's implementation of `fdn.coordination.claims.ClaimService`. Each hold has its own session."""
 
     def __init__(self, client: "AgreeingDriver[Any]") -> None:
         self._client = client

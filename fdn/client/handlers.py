@@ -6,7 +6,7 @@ import typing
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from fdn.client.serving import Job
+from fdn.client.serving import ClientJob
 from fdn.errors import BadRequest, ConfigError
 
 __all__ = ("ClientContext", "Handler")
@@ -78,7 +78,7 @@ class Handler:
         self._names = [each.name for each in taken]
         self._required = [each.name for each in taken if each.default is inspect.Parameter.empty]
 
-    def call(self, job: Job, items: Any) -> Any:
+    def call(self, job: ClientJob, items: Any) -> Any:
         """Call the function for a job: what it returns, be it a value, a coroutine or a generator.
 
         Raises:

@@ -5,7 +5,7 @@ import types
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from fdn.client.codec import Meta, Received
+from fdn.client.codec import Meta, ReceivedEnvelope
 from fdn.client.signals import Signal
 from fdn.errors import Error, from_wire
 
@@ -65,7 +65,7 @@ class ClientEvent(_EventFields):
         return event
 
 
-def event_of(received: Received) -> ClientEvent:
+def event_of(received: ReceivedEnvelope) -> ClientEvent:
     """Read an EVENT. Malformed meta values are ignored."""
     meta = received.meta
     origin, missed, headers = meta.get(Meta.ORIGIN), meta.get(Meta.MISSED), meta.get(Meta.HEADERS)

@@ -10,7 +10,7 @@ from typing import Any, Final
 from fdn.client.codec import Kind, batch, envelope
 from fdn.client.signals import Signal
 
-__all__ = ("Credit", "Outbox", "Outgoing")
+__all__ = ("ClientOutbox", "Credit", "QueuedEnvelope")
 
 _PAID: Final = frozenset({Kind.CALL, Kind.ITEM, Kind.END, Kind.CAST, Kind.EVENT})
 _FRESH: Final = frozenset({Kind.CALL, Kind.CAST, Kind.EVENT})
@@ -51,7 +51,7 @@ class Credit:
                 self._granted = (max(self._granted[0], messages), max(self._granted[1], size))
 
 
-class Outgoing:
+class QueuedEnvelope:
     """One envelope to be sent.
 
     Args:
@@ -86,7 +86,7 @@ class Outgoing:
         self.dropped = False
 
 
-class Outbox:
+class ClientOutbox:
     """Two queues: what needs credit waits for it, and what does not goes ahead.
 
     Attributes:
@@ -94,10 +94,10 @@ class Outbox:
     """
 
     def __init__(self) -> None:
-        self._paid: collections.deque[Outgoing] = collections.deque()
-        self._rested: collections.deque[Outgoing] = collections.deque()
+        self._paid: collections.deque[QueuedEnvelope] = collections.deque()
+        self._rested: collections.deque[QueuedEnvelope] = collections.deque()
         self._rests = False
-        self._exempt: collections.deque[Outgoing] = collections.deque()
+        self._exempt: collections.deque[QueuedEnvelope] = collections.deque()
         self._paid_bytes = 0
         self.room = Signal()
 
@@ -109,7 +109,7 @@ class Outbox:
         """Whether a verb should wait for `room` first."""
         return len(self._paid) + len(self._rested) >= _WAITING_MAX or self._paid_bytes >= _WAITING_BYTES_MAX
 
-    def put(self, outgoing: Outgoing) -> None:
+    def put(self, outgoing: QueuedEnvelope) -> None:
         """Send it when its turn comes."""
         if outgoing.kind in _PAID:
             (self._rested if self._rests and outgoing.kind in _FRESH else self._paid).append(outgoing)
@@ -161,7 +161,9 @@ class Outbox:
         self._paid_bytes = 0
         self.room.fire()
 
-    def _batch(self, queue: "collections.deque[Outgoing]", now: float, credit: Credit | None = None) -> bytes | None:
+    def _batch(
+        self, queue: "collections.deque[QueuedEnvelope]", now: float, credit: Credit | None = None
+    ) -> bytes | None:
         """One frame off the head of a queue; None if all that was tried is not to be sent any more."""
         envelopes: list[bytes] = []
         size = 0

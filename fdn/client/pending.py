@@ -2,9 +2,9 @@
 
 from typing import Any, Final
 
-from fdn.client.codec import Kind, Received
+from fdn.client.codec import Kind, ReceivedEnvelope
 from fdn.client.flow import Inflow, Outflow
-from fdn.client.outbox import Outgoing
+from fdn.client.outbox import QueuedEnvelope
 from fdn.client.signals import Signal
 from fdn.errors import BadRequest, Error, from_wire
 
@@ -40,7 +40,7 @@ class Pending:
         self.sent = False
         self.over = False
         self.signal = Signal()
-        self.outgoing: Outgoing | None = None
+        self.outgoing: QueuedEnvelope | None = None
         self._value: Any = None
         self.error: Error | None = None
 
@@ -58,7 +58,7 @@ class Pending:
             raise self.error
         return self._value
 
-    def on_answer(self, received: Received) -> bool:
+    def on_answer(self, received: ReceivedEnvelope) -> bool:
         """A REPLY, ERROR, ITEM or END came in; True if the other side is to be told CANCEL."""
         match received.kind:
             case Kind.REPLY:
@@ -103,7 +103,7 @@ class ReplyStream(Pending):
         self.reply = Inflow(WINDOW_ITEMS, WINDOW_BYTES, granted=True)
         self.one = False
 
-    def on_answer(self, received: Received) -> bool:
+    def on_answer(self, received: ReceivedEnvelope) -> bool:
         """As above."""
         if self.over:
             return False

@@ -4,19 +4,19 @@ import collections
 from collections.abc import Collection, Mapping
 from typing import Any, Final, NamedTuple
 
-from fdn.client.codec import Meta, Received, pair_of
+from fdn.client.codec import Meta, ReceivedEnvelope, pair_of
 from fdn.client.flow import Inflow, Outflow
 from fdn.client.pending import WINDOW_BYTES, WINDOW_ITEMS
 from fdn.client.signals import Signal
 from fdn.errors import BadRequest, ConfigError, Error
 
-__all__ = ("WAITING_MAX", "Job", "Run", "Service", "Stop")
+__all__ = ("WAITING_MAX", "ClientJob", "ServedName", "StartJob", "Stop")
 
 WAITING_MAX: Final = 1024  # casts, and calls beyond `concurrency` from a node that does not keep to it
 _NAME_CHARACTERS_MAX: Final = 256
 
 
-class Job:
+class ClientJob:
     """One CALL or CAST to a handler here.
 
     Args:
@@ -40,7 +40,7 @@ class Job:
         signal: Fires when any of these changes.
     """
 
-    def __init__(self, service: "Service", received: Received, epoch: int, now: float) -> None:
+    def __init__(self, service: "ServedName", received: ReceivedEnvelope, epoch: int, now: float) -> None:
         meta = received.meta
         headers = meta.get(Meta.HEADERS)
         self.service = service
@@ -67,7 +67,7 @@ class Job:
         self.signal.fire()
 
 
-class Service:
+class ServedName:
     """One name that this client serves, made known again on every connection.
 
     Args:
@@ -115,7 +115,7 @@ class Service:
         self.running = 0
         self.dropped = 0
         self.signal = Signal()
-        self._waiting: collections.deque[Job] = collections.deque()
+        self._waiting: collections.deque[ClientJob] = collections.deque()
 
     def on_confirmed(self) -> None:
         """The node offers it."""
@@ -133,21 +133,21 @@ class Service:
         self.error = self.error or error
         self.signal.fire()
 
-    def misfit(self, job: Job) -> Error | None:
+    def misfit(self, job: ClientJob) -> Error | None:
         """Why this job cannot be done, if it cannot."""
         if self.takes_items == (job.request is not None):
             return None
         wants = "takes a stream of items" if self.takes_items else "takes no stream of items"
         return BadRequest(f"{self.name} {wants}", hint="see the handler's signature")
 
-    def admit(self, job: Job) -> bool:
+    def admit(self, job: ClientJob) -> bool:
         """Put it last in the queue; False if that is full."""
         if len(self._waiting) >= WAITING_MAX:
             return False
         self._waiting.append(job)
         return True
 
-    def next_job(self, now: float) -> Job | None:
+    def next_job(self, now: float) -> ClientJob | None:
         """One to begin now: `running` counts it until `on_done`."""
         while self._waiting and self.running < self.concurrency:
             job = self._waiting.popleft()
@@ -163,13 +163,13 @@ class Service:
         self.running -= 1
 
 
-class Run(NamedTuple):
+class StartJob(NamedTuple):
     """Effect: start the job's handler. It ends with `Core.reply`, `.fail` or `.end_reply`."""
 
-    job: Job
+    job: ClientJob
 
 
 class Stop(NamedTuple):
     """Effect: cancel the job's handler if possible, because its caller has stopped waiting."""
 
-    job: Job
+    job: ClientJob

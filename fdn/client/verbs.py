@@ -10,11 +10,11 @@ from collections.abc import Callable, Collection, Generator, Iterator, Mapping
 from typing import Any, Final, TypeAlias, TypeVar
 
 from fdn.client.codec import Meta, encode, headers_of, valid_target
-from fdn.client.connection import CHANNELS, Link, Phase
+from fdn.client.connection import CHANNELS, ClientLink, Phase
 from fdn.client.core import Core
 from fdn.client.inbox import ClientEvent, Inbox
 from fdn.client.pending import Pending, ReplyStream
-from fdn.client.serving import Job, Service
+from fdn.client.serving import ClientJob, ServedName
 from fdn.client.signals import Signal, Wait
 from fdn.durations import NO_LIMIT_S, Duration, to_seconds
 from fdn.errors import BadRequest, DeadlineExceeded, Error, Unreachable, VersionMismatch, may_have_run
@@ -313,9 +313,9 @@ class Verbs:
         concurrency: int,
         takes_items: bool,
         handler: Any,
-    ) -> Steps[Service]:
+    ) -> Steps[ServedName]:
         """Offer a name; return when the node does."""
-        service = Service(
+        service = ServedName(
             name,
             self.core.new_number(),
             version=version,
@@ -336,7 +336,7 @@ class Verbs:
             raise
         return service
 
-    def ended(self, service: Service) -> Steps[None]:
+    def ended(self, service: ServedName) -> Steps[None]:
         """Return when it is withdrawn.
 
         Raises:
@@ -347,7 +347,7 @@ class Verbs:
         if not service.withdrawn:
             raise service.error
 
-    def next_request(self, job: Job) -> Steps[Any]:
+    def next_request(self, job: ClientJob) -> Steps[Any]:
         """The next item of the caller, or `END`."""
         assert job.request is not None
         self.core.begin_items(job)
@@ -359,7 +359,7 @@ class Verbs:
             yield Wait(job.signal, FOREVER)
         return self.core.take_request(job)
 
-    def put_reply(self, job: Job, value: Any) -> Steps[bool]:
+    def put_reply(self, job: ClientJob, value: Any) -> Steps[bool]:
         """Send one item of the handler when there is room; False when nobody wants it any more."""
         body = encode(value)
         outbox = self._connection.links["data"].outbox
@@ -381,7 +381,7 @@ class Verbs:
 
     # -- waiting
 
-    def _linked(self, channel: str, deadline_at: float) -> Steps[Link]:
+    def _linked(self, channel: str, deadline_at: float) -> Steps[ClientLink]:
         """The channel, ready and with room; connects if need be."""
         failed_rounds = self._connection.failed_rounds
         while True:
@@ -400,7 +400,7 @@ class Verbs:
                 raise self._connection.failure()
             yield Wait(link.outbox.room if usable else self._connection.changed, deadline_at)
 
-    def _confirmed(self, wanted: Inbox | Service, what: str, deadline_at: float) -> Steps[None]:
+    def _confirmed(self, wanted: Inbox | ServedName, what: str, deadline_at: float) -> Steps[None]:
         while not wanted.confirmed:
             if wanted.error is not None:
                 raise wanted.error
@@ -452,7 +452,7 @@ async def resolved(result: Any) -> Any:
     return await result if hasattr(result, "__await__") else result
 
 
-def _check_match(link: Link) -> None:
+def _check_match(link: ClientLink) -> None:
     if not link.matches:  # the node would ignore the expression, and pick any instance
         raise VersionMismatch(
             f"{link.endpoint} does not support match= from clients on channel {link.name}",

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final
 import zmq
 
 from fdn.client.addresses import host_name
-from fdn.client.connection import Dial, Hang, Link, Sweep, Tell
-from fdn.client.core import Core, Run, Stop
+from fdn.client.connection import ClientLink, Hang, LogNotice, OpenSocket, Sweep
+from fdn.client.core import Core, StartJob, Stop
 from fdn.errors import Denied, Error, Unreachable
 
 if TYPE_CHECKING:
@@ -109,7 +109,7 @@ class Wires:
         *,
         watch: Callable[[int], object],
         unwatch: Callable[[int], object],
-        run: Callable[[Run], object],
+        run: Callable[[StartJob], object],
         stop: Callable[[Stop], object],
         keys: "ClientKeys | None" = None,
     ) -> None:
@@ -176,7 +176,7 @@ class Wires:
         if context is not None:
             context.term()
 
-    def _pump_one(self, wire: _Wire, link: Link) -> bool:
+    def _pump_one(self, wire: _Wire, link: ClientLink) -> bool:
         socket, core, budget = wire.socket, self._core, _MESSAGES_MAX
         while budget > 0 and not socket.closed:
             now = self._clock()
@@ -206,7 +206,7 @@ class Wires:
                 return False
         return not socket.closed
 
-    def _send_all(self, wire: _Wire, link: Link, now: float) -> None:
+    def _send_all(self, wire: _Wire, link: ClientLink, now: float) -> None:
         wire.is_full = False
         while (frame := link.next_frame(now)) is not None:
             try:
@@ -218,7 +218,7 @@ class Wires:
             if wire.first is None:
                 wire.first = frame
 
-    def _try_next_key(self, wire: _Wire, link: Link) -> None:
+    def _try_next_key(self, wire: _Wire, link: ClientLink) -> None:
         """A node hangs up on whoever dials it with a key that it does not hold: it may hold another."""
         wire.socket.disconnect(wire.endpoint)
         wire.connect()
@@ -228,7 +228,7 @@ class Wires:
     def _is_lost(self, wire: _Wire) -> bool:
         return bool(_events(wire.monitor) & zmq.POLLIN)
 
-    def _take_in(self, wire: _Wire, link: Link, now: float) -> None:
+    def _take_in(self, wire: _Wire, link: ClientLink, now: float) -> None:
         """All that has come on a socket: it is read before its end is believed."""
         try:
             while not wire.socket.closed:
@@ -259,15 +259,15 @@ class Wires:
         while self._core.has_effects:
             for effect in self._core.take_effects():
                 match effect:
-                    case Dial(channel, endpoint):
+                    case OpenSocket(channel, endpoint):
                         self._dial(channel, endpoint)
                     case Hang(channel, farewell):
                         self._hang(channel, farewell, _LINGER_MS if farewell else 0)
                     case Sweep():
                         self._sweep()
-                    case Tell():
+                    case LogNotice():
                         _tell(effect)
-                    case Run():
+                    case StartJob():
                         self._run(effect)
                     case Stop():
                         self._stop(effect)
@@ -312,7 +312,7 @@ class Wires:
         wire.close(linger_ms)
 
 
-def _tell(effect: Tell) -> None:
+def _tell(effect: LogNotice) -> None:
     import logging  # here, because it takes a fifth of the time that importing a client may take
 
     log = logging.getLogger("fdn.client")

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
-from fdn.consensus.autopilot import Autopilot, AutopilotSettings, Candidate, Plan
+from fdn.consensus.autopilot import Autopilot, AutopilotSettings, Candidate, MembershipPlan
 from fdn.consensus.identity import NodeId
 from fdn.coordination.group import Group
 from fdn.coordination.lazy_consensus import LazyConsensus
@@ -74,7 +74,7 @@ class AutopilotDriver:
             self._changes.add(change)
             change.add_done_callback(self._changes.discard)
 
-    async def _change(self, plan: Plan) -> None:
+    async def _change(self, plan: MembershipPlan) -> None:
         try:
             await self._group.change_members(plan.voters, plan.learners, CHANGE_S, plan.witnesses)
         except Error as error:

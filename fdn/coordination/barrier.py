@@ -4,7 +4,7 @@ import contextlib
 
 from fdn.consensus.claims import Enter, Kind
 from fdn.coordination.claimable import Claimable
-from fdn.coordination.claims import ClaimDesk, Hold
+from fdn.coordination.claims import ClaimService, Hold
 from fdn.durations import Duration
 from fdn.errors import Error
 
@@ -28,7 +28,7 @@ class Barrier(Claimable):
 
     def __init__(
         self,
-        desk: ClaimDesk,
+        desk: ClaimService,
         name: str,
         parties: int,
         *,

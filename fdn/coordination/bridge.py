@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from fdn.consensus.machine import Operation
-from fdn.coordination.messages import Answer, Ask
+from fdn.coordination.messages import Answer, QuestionKind
 from fdn.errors import Error
 from fdn.runtime.plane_thread import PlaneHost
 
@@ -32,14 +32,16 @@ class Bridge:
         self._host = host
         self._place = place
         self._loop = loop
-        self._asked: list[tuple[asyncio.Future[Answer], Ask | None, Any, float, float]] = []
+        self._asked: list[tuple[asyncio.Future[Answer], QuestionKind | None, Any, float, float]] = []
         self._answered: list[tuple[asyncio.Future[Answer], Answer | Error]] = []
 
     def do(self, operation: Operation, timeout_s: float) -> "asyncio.Future[Answer]":
         """Have it carried out, once."""
         return self._put((self._loop.create_future(), None, operation, timeout_s, 0.0))
 
-    def ask(self, about: Ask, body: bytes, timeout_s: float, max_age_s: float = 0.0) -> "asyncio.Future[Answer]":
+    def ask(
+        self, about: QuestionKind, body: bytes, timeout_s: float, max_age_s: float = 0.0
+    ) -> "asyncio.Future[Answer]":
         """Ask whoever leads."""
         return self._put((self._loop.create_future(), about, body, timeout_s, max_age_s))
 
@@ -53,7 +55,9 @@ class Bridge:
         seat = await self._host.run(self._place.seat())
         return await self._host.call(lambda: seat.asker.late(maybe))
 
-    def _put(self, item: tuple["asyncio.Future[Answer]", Ask | None, Any, float, float]) -> "asyncio.Future[Answer]":
+    def _put(
+        self, item: tuple["asyncio.Future[Answer]", QuestionKind | None, Any, float, float]
+    ) -> "asyncio.Future[Answer]":
         if not self._asked:
             self._loop.call_soon(self._hand_over)
         self._asked.append(item)
@@ -65,7 +69,7 @@ class Bridge:
 
     # -- on the control plane's loop
 
-    def _take(self, asked: Sequence[tuple["asyncio.Future[Answer]", Ask | None, Any, float, float]]) -> None:
+    def _take(self, asked: Sequence[tuple["asyncio.Future[Answer]", QuestionKind | None, Any, float, float]]) -> None:
         seat = self._place.awake
         if seat is None:
             waking = self._host.loop.create_task(self._wake_for(asked))
@@ -80,7 +84,9 @@ class Bridge:
         seat.asker.on_told = self._hand_back
         seat.asker.flush()
 
-    async def _wake_for(self, asked: Sequence[tuple["asyncio.Future[Answer]", Ask | None, Any, float, float]]) -> None:
+    async def _wake_for(
+        self, asked: Sequence[tuple["asyncio.Future[Answer]", QuestionKind | None, Any, float, float]]
+    ) -> None:
         try:
             await self._place.seat()
         except Error as error:

@@ -13,7 +13,7 @@ import msgspec
 from fdn.consensus.claims import Claim, Enter, Kind, Leave, LineOperation, Push, Resize, Tell
 from fdn.consensus.machine import Do, Failure, encode_command
 from fdn.coordination.kv_requests import TIMEOUT_S, Seconds, bounded, bytes_of, read
-from fdn.coordination.messages import Answer, Ask, LineFor, LineIs, LineShown, Until
+from fdn.coordination.messages import Answer, LineFor, LineIs, LineShown, QuestionKind, Until
 from fdn.coordination.requester import Requester, error_of, settle
 from fdn.errors import BadRequest
 
@@ -80,7 +80,7 @@ class ClaimRequests:
 
         Raises:
             BadRequest: The payload is not what it takes.
-            Error: As `fdn.coordination.claims.Desk`.
+            Error: As `fdn.coordination.claims.MemberClaimService`.
         """
         match name:
             case "fdn.line.enter":
@@ -134,7 +134,9 @@ class ClaimRequests:
         answered: asyncio.Future[Answer] = self._loop.create_future()
         if asked.sequence:
             command = encode_command(Do(asked.session, asked.sequence, asked.acknowledged, operation))
-            self._asker.ask(Ask.COMMAND, command, bounded(asked.timeout_s), lambda answer: settle(answered, answer))
+            self._asker.ask(
+                QuestionKind.COMMAND, command, bounded(asked.timeout_s), lambda answer: settle(answered, answer)
+            )
         else:
             self._asker.do(operation, bounded(asked.timeout_s), lambda answer: settle(answered, answer))
         result = (await answered).result
@@ -145,7 +147,10 @@ class ClaimRequests:
     async def _ask(self, question: LineFor, timeout_s: float) -> LineIs:
         answered: asyncio.Future[Answer] = self._loop.create_future()
         self._asker.ask(
-            Ask.LINE, _encode(question), bounded(timeout_s) + question.wait_s, lambda answer: settle(answered, answer)
+            QuestionKind.LINE,
+            _encode(question),
+            bounded(timeout_s) + question.wait_s,
+            lambda answer: settle(answered, answer),
         )
         result = (await answered).result
         assert isinstance(result, LineIs)

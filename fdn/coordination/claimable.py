@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from fdn.consensus.claims import Enter
-from fdn.coordination.claims import ClaimDesk, Hold, lost
+from fdn.coordination.claims import ClaimService, Hold, lost
 from fdn.coordination.lease import LeaseState
 from fdn.coordination.messages import LineShown
 from fdn.durations import TTL_S_MAX, Duration, to_seconds
@@ -24,7 +24,7 @@ class Claimable:
 
     def __init__(
         self,
-        desk: ClaimDesk,
+        desk: ClaimService,
         wanted: Enter,
         *,
         ttl: Duration | None = None,

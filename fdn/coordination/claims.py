@@ -19,7 +19,7 @@ from fdn.consensus.machine import Guard
 from fdn.context import current_scope
 from fdn.coordination.leak_watch import watch_for_leak
 from fdn.coordination.lease import LeaseState
-from fdn.coordination.messages import Answer, Ask, LineFor, LineIs, LineShown, Until
+from fdn.coordination.messages import Answer, LineFor, LineIs, LineShown, QuestionKind, Until
 from fdn.coordination.time_limit import before_deadline
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, NoQuorum
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from fdn.coordination.bridge import Bridge
     from fdn.coordination.lease_keeper import HeldLease
 
-__all__ = ("ClaimDesk", "Desk", "Hold", "lost")
+__all__ = ("ClaimService", "Hold", "MemberClaimService", "lost")
 
 _log = logging.getLogger(__name__)
 _LOOK_S: Final = 10.0  # of one question that waits; then it is asked again
@@ -55,7 +55,7 @@ class Hold:
 
     _on_exit: "Callable[[Hold, BaseException | None], Awaitable[None]]"  # set by the `Claimable` that acquired it
 
-    def __init__(self, desk: "Desk", kind: Kind, name: str, claim: Claim, lease: "HeldLease") -> None:
+    def __init__(self, desk: "MemberClaimService", kind: Kind, name: str, claim: Claim, lease: "HeldLease") -> None:
         self.name = name
         self.token = claim.token
         self.value = claim.value if claim.item is None else claim.item.value
@@ -167,8 +167,8 @@ class Hold:
         self._end_watch()
 
 
-class ClaimDesk(Protocol):
-    """The methods of `Desk` that locks, semaphores, elections, barriers and queues use. Clients implement them too."""
+class ClaimService(Protocol):
+    """What locks, semaphores, elections, barriers and queues need. Members and clients implement it."""
 
     async def enter(
         self, wanted: Enter, *, ttl: float | None = None, delay: float = 0.0, timeout: float | None = None
@@ -183,7 +183,7 @@ class ClaimDesk(Protocol):
     async def wait_left(self, kind: Kind, name: str, token: int, *, timeout: float | None = None) -> None: ...
 
 
-class Desk:
+class MemberClaimService:
     """See the module. It belongs to the loop of its node.
 
     Args:
@@ -429,7 +429,9 @@ class Desk:
     async def _ask(self, question: LineFor, ends_at: float) -> LineIs:
         # The answer to one that waits comes when its time is over, and needs some to get here.
         patience_s = max(0.0, ends_at - self._now()) + (self._timeout_s if question.wait_s else 0.0)
-        answer = await self._bridge.ask(Ask.LINE, _encode(question), before_deadline(patience_s, reserve_share=0.5))
+        answer = await self._bridge.ask(
+            QuestionKind.LINE, _encode(question), before_deadline(patience_s, reserve_share=0.5)
+        )
         assert isinstance(answer.result, LineIs)
         return answer.result
 

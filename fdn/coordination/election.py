@@ -7,7 +7,7 @@ import msgspec
 from fdn.consensus.claims import Enter, Kind
 from fdn.context import DEADLINE_S_MAX
 from fdn.coordination.claimable import Claimable
-from fdn.coordination.claims import ClaimDesk
+from fdn.coordination.claims import ClaimService
 from fdn.coordination.messages import LineShown
 from fdn.durations import Duration
 
@@ -51,7 +51,7 @@ class Election(Claimable):
 
     def __init__(
         self,
-        desk: ClaimDesk,
+        desk: ClaimService,
         name: str,
         *,
         value: bytes | str = b"",

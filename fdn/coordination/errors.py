@@ -1,6 +1,6 @@
 """What came of a request to Raft, as an error for whoever made it."""
 
-from fdn.consensus.raft import Outcome, Refusal, RequestResult
+from fdn.consensus.raft import Refusal, RequestOutcome, RequestResult
 from fdn.errors import BadRequest, Conflict, Error, NoQuorum, NotLeader, Overloaded
 
 __all__ = ("ended", "error_of", "unknown")
@@ -23,7 +23,7 @@ def unknown(why: str) -> Error:
 def error_of(answer: RequestResult) -> Error:
     """For an answer whose outcome is not `DONE`."""
     detail = f": {answer.detail}" if answer.detail else ""
-    if answer.outcome is Outcome.UNKNOWN:
+    if answer.outcome is RequestOutcome.UNKNOWN:
         return unknown(f"leadership ended{detail}")
     match answer.refusal:
         case Refusal.NOT_LEADER:

@@ -24,8 +24,8 @@ from fdn.consensus.machine import (
     Leases,
     Machine,
     MachineLimits,
+    MachineState,
     Result,
-    State,
     encode_command,
     read_state,
 )
@@ -41,22 +41,22 @@ from fdn.consensus.raft import (
     Effect,
     EntryKind,
     Input,
-    Outcome,
     Persist,
     Persisted,
     PersistFailed,
     Proposal,
     Propose,
     Raft,
+    RaftRole,
     RaftSettings,
     RaftStatus,
     Read,
     ReadChunk,
     Received,
+    RequestOutcome,
     RequestResult,
     Restore,
     Restored,
-    Role,
     Send,
     Snapshot,
     SnapshotFailed,
@@ -174,7 +174,7 @@ class Group:
         self.electable: Collection[str] | None = None
         self.malformed = 0
 
-    def start(self, state: State | None = None) -> None:
+    def start(self, state: MachineState | None = None) -> None:
         """Begin; `state` is that of the snapshot which the storage names, if it has one: see `state_of`."""
         if state is not None:
             self._machine.take(state)
@@ -389,7 +389,7 @@ class Group:
     @property
     def is_stopped(self) -> bool:
         """Whether this member has stopped for good, as after a failed write."""
-        return self._raft.role is Role.STOPPED
+        return self._raft.role is RaftRole.STOPPED
 
     @property
     def is_impaired(self) -> bool:
@@ -472,11 +472,11 @@ class Group:
     def _answer(self, answer: RequestResult) -> None:
         expired = self._expiring.pop(answer.request, None)
         if expired is not None:
-            if answer.outcome is Outcome.REFUSED:
+            if answer.outcome is RequestOutcome.REFUSED:
                 # Not at once: whatever refused it, such as a change of leaders, lasts.
                 self._leases.undone(expired, self._loop.time() + self._settings.heartbeat_interval_s)
         else:
-            self._tell(answer.request, answer.index if answer.outcome is Outcome.DONE else error_of(answer))
+            self._tell(answer.request, answer.index if answer.outcome is RequestOutcome.DONE else error_of(answer))
 
     def _tell(self, request: int, outcome: Any) -> None:
         done = self._waiting.pop(request, None)
@@ -559,7 +559,7 @@ class Group:
             self._give(Restored(snapshot.index))
             return
 
-        def loaded(state: State | StorageError) -> None:
+        def loaded(state: MachineState | StorageError) -> None:
             if snapshot is not self._restoring:
                 return  # a newer one has come meanwhile, and may have taken this one's file away
             if isinstance(state, StorageError):
@@ -590,10 +590,10 @@ class Group:
         self._on_applied()
 
     def _on_role(self, changed: Changed) -> None:
-        if changed.role is Role.LEADER and not self._leads:
+        if changed.role is RaftRole.LEADER and not self._leads:
             self._leads = True
             self._leases.lead(self._machine.sessions, self._loop.time())
-        elif changed.role is not Role.LEADER and self._leads:
+        elif changed.role is not RaftRole.LEADER and self._leads:
             self._leads = False
             self._leases.follow()
         if changed.leader is not None:
@@ -644,7 +644,7 @@ class Group:
         due = self._raft.next_deadline()
         if due is not None and due <= now:
             late_s = now - due
-            may_wait = self._raft.role is Role.FOLLOWER and not self._raft.is_behind
+            may_wait = self._raft.role is RaftRole.FOLLOWER and not self._raft.is_behind
             if late_s > _LATE_S and not self._is_late and may_wait:
                 # This process did not run: the leader's signs of life may lie in its sockets, unread.
                 self._is_late = True
@@ -656,7 +656,7 @@ class Group:
         self._rearm()
 
 
-def state_of(files: Storage, snapshot: Snapshot, limits: MachineLimits) -> State:
+def state_of(files: Storage, snapshot: Snapshot, limits: MachineLimits) -> MachineState:
     """What a snapshot holds. It takes long if there is much, and so is not for the loop.
 
     Raises:

@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from fdn.consensus.machine import Get, KeyValue, MachineLimits, Store, TxnResult
-from fdn.coordination.messages import Answer, Ask, Copied, CopyFor, News, Question
+from fdn.coordination.messages import Answer, Copied, CopyFor, News, Question, QuestionKind
 from fdn.coordination.requester import Done, settle
 from fdn.errors import Denied, Error
 
@@ -44,7 +44,7 @@ class KeysCopy:
 
     def __init__(
         self,
-        ask: Callable[[Ask, bytes, float, Done, float], None],
+        ask: Callable[[QuestionKind, bytes, float, Done, float], None],
         loop: asyncio.AbstractEventLoop,
         rng: random.Random,
         bytes_max: int,
@@ -152,7 +152,7 @@ class KeysCopy:
     async def _copied(self, lacks: CopyFor) -> tuple[float, Copied]:
         """How old it may be, and what it is."""
         answered: asyncio.Future[Answer] = self._loop.create_future()
-        self._ask(Ask.COPY, _encode(lacks), _TIMEOUT_S, lambda answer: settle(answered, answer), _COMPARE_S)
+        self._ask(QuestionKind.COPY, _encode(lacks), _TIMEOUT_S, lambda answer: settle(answered, answer), _COMPARE_S)
         answer = await answered
         assert isinstance(answer.result, Copied)
         return answer.age_s, answer.result

@@ -28,7 +28,7 @@ from fdn.consensus.machine import (
 )
 from fdn.coordination.bridge import Bridge
 from fdn.coordination.kv_requests import condition_of, operation_of
-from fdn.coordination.messages import Ask, Changes, WatchFor
+from fdn.coordination.messages import Changes, QuestionKind, WatchFor
 from fdn.coordination.paging import Pager, is_oversized
 from fdn.coordination.time_limit import before_deadline
 from fdn.durations import Duration, to_seconds
@@ -38,7 +38,7 @@ from fdn.tables import TableTuple
 __all__ = ("Compacted", "Consistency", "Guarding", "Kv", "compacted")
 
 Consistency = Literal["linearizable", "lease", "local"]
-_READS: Final = {"linearizable": Ask.READ, "lease": Ask.LEASE_READ, "local": Ask.LOCAL_READ}
+_READS: Final = {"linearizable": QuestionKind.READ, "lease": QuestionKind.LEASE_READ, "local": QuestionKind.LOCAL_READ}
 _WAIT_S: Final = 10.0  # of one question of a watch
 _AGAIN_S: Final = 0.2  # before a watch that was refused is asked for again
 _encode = msgspec.msgpack.Encoder().encode
@@ -99,7 +99,7 @@ class Kv:
     async def age(self, *, timeout: Duration | None = None) -> float:
         """Return the maximum staleness of `local` reads on this node, in seconds; infinity if unknown."""
         self._check()
-        answer = await self._bridge.ask(Ask.LOCAL_READ, _encode(Get("")), self._timeout(timeout))
+        answer = await self._bridge.ask(QuestionKind.LOCAL_READ, _encode(Get("")), self._timeout(timeout))
         return answer.age_s
 
     async def list(
@@ -262,7 +262,7 @@ class Kv:
             self._check()
             body = _encode(WatchFor(key, prefix, since, _WAIT_S))
             try:
-                answer = await self._bridge.ask(Ask.WATCH, body, 2 * _WAIT_S)
+                answer = await self._bridge.ask(QuestionKind.WATCH, body, 2 * _WAIT_S)
             except Error as error:
                 if not error.retryable and not isinstance(error, TimeoutError):
                     raise
@@ -289,7 +289,7 @@ class Kv:
         try:
             async with asyncio.timeout(limit):
                 while True:
-                    answer = await self._bridge.ask(Ask.READ, _encode(Get(key)), limit)
+                    answer = await self._bridge.ask(QuestionKind.READ, _encode(Get(key)), limit)
                     assert isinstance(answer.result, TxnResult)
                     row = answer.result.rows[0][0] if answer.result.rows[0] else None
                     if wanted(row):

@@ -29,7 +29,7 @@ from fdn.consensus.machine import (
     Txn,
     encode_command,
 )
-from fdn.coordination.messages import Answer, Ask, Changes, WatchFor
+from fdn.coordination.messages import Answer, Changes, QuestionKind, WatchFor
 from fdn.coordination.requester import Requester, error_of, new_handle, settle
 from fdn.errors import BadRequest, Overloaded
 from fdn.runtime.control_requests import asking
@@ -37,7 +37,7 @@ from fdn.runtime.request_fields import TIMEOUT_MAX_S, TIMEOUT_S, bounded, bytes_
 
 __all__ = ("TIMEOUT_S", "KvRequests", "Seconds", "bounded", "bytes_of", "condition_of", "operation_of", "read")
 
-_READS: Final = {"linearizable": Ask.READ, "lease": Ask.LEASE_READ, "local": Ask.LOCAL_READ}
+_READS: Final = {"linearizable": QuestionKind.READ, "lease": QuestionKind.LEASE_READ, "local": QuestionKind.LOCAL_READ}
 _encode = msgspec.msgpack.Encoder().encode
 
 Seconds: TypeAlias = Annotated[float, msgspec.Meta(ge=0)]  # NaN is refused, too: a timer set to it upsets all others
@@ -164,7 +164,7 @@ class KvRequests:
         )
         if wanted.session:
             command = Do(wanted.session, wanted.sequence, wanted.acknowledged, operation)
-            answer = await self._ask(Ask.COMMAND, encode_command(command), wanted.timeout_s)
+            answer = await self._ask(QuestionKind.COMMAND, encode_command(command), wanted.timeout_s)
         else:
             answered = self._loop.create_future()
             self._asker.do(operation, bounded(wanted.timeout_s), lambda answer: settle(answered, answer))
@@ -182,7 +182,7 @@ class KvRequests:
 
     async def _watch(self, wanted: _Watch) -> dict[str, Any]:
         question = WatchFor(wanted.key, wanted.prefix, wanted.since, min(wanted.wait_s, wanted.timeout_s))
-        answer = await self._ask(Ask.WATCH, _encode(question), wanted.timeout_s)
+        answer = await self._ask(QuestionKind.WATCH, _encode(question), wanted.timeout_s)
         changes = answer.result
         assert isinstance(changes, Changes)
         return {"changes": list(map(_change, changes.changes)), "next": changes.next, "compacted": changes.compacted}
@@ -191,12 +191,12 @@ class KvRequests:
         if name == "fdn.session.open":
             return await self._open(wanted)
         if name == "fdn.session.renew":
-            answer = await self._ask(Ask.RENEW, _encode(wanted.session), wanted.timeout_s)
+            answer = await self._ask(QuestionKind.RENEW, _encode(wanted.session), wanted.timeout_s)
             if answer.result and wanted.session in self._opened:
                 opened = self._opened[wanted.session]
                 self._opened[wanted.session] = opened._replace(ends_at=self._loop.time() + opened.ttl_s)
             return bool(answer.result)
-        answer = await self._ask(Ask.COMMAND, encode_command(CloseSession(wanted.session)), wanted.timeout_s)
+        answer = await self._ask(QuestionKind.COMMAND, encode_command(CloseSession(wanted.session)), wanted.timeout_s)
         self._opened.pop(wanted.session, None)
         return answer.result
 
@@ -206,7 +206,7 @@ class KvRequests:
         handle = new_handle()
         self._opened[handle] = _Opened(owner, wanted.ttl_s, self._loop.time() + wanted.ttl_s)
         command = encode_command(OpenSession(wanted.owner, wanted.ttl_s, wanted.delay_s, handle))
-        answer = await self._ask(Ask.COMMAND, command, wanted.timeout_s)
+        answer = await self._ask(QuestionKind.COMMAND, command, wanted.timeout_s)
         if isinstance(answer.result, Failure):
             self._opened.pop(handle, None)
             raise error_of(answer.result)
@@ -228,7 +228,7 @@ class KvRequests:
             f"{whose} have opened {count} sessions at this node, {bound}", hint="close some, or ask another node"
         )
 
-    async def _ask(self, about: Ask, body: bytes, timeout_s: float, max_age_s: float = 0.0) -> Answer:
+    async def _ask(self, about: QuestionKind, body: bytes, timeout_s: float, max_age_s: float = 0.0) -> Answer:
         answered: asyncio.Future[Answer] = self._loop.create_future()
         self._asker.ask(about, body, bounded(timeout_s), lambda answer: settle(answered, answer), max_age_s)
         return await answered

@@ -13,7 +13,7 @@ import msgspec
 
 from fdn.consensus.machine import CloseSession, Failure, OpenSession, encode_command
 from fdn.coordination.lease import Lease, LeaseState
-from fdn.coordination.messages import Answer, Ask
+from fdn.coordination.messages import Answer, QuestionKind
 from fdn.coordination.requester import Requester, error_of, new_handle
 from fdn.errors import DeadlineExceeded, Error, NoQuorum
 
@@ -138,7 +138,7 @@ class LeaseKeeper:
 
         opening = OpenSession(self._name, ttl_s, delay_s, new_handle())
         # Others wait for it too, each for as long as he likes; and after its own time it is worth nothing.
-        self._asker.ask(Ask.COMMAND, encode_command(opening), max(_OPEN_S, ttl_s), answered)
+        self._asker.ask(QuestionKind.COMMAND, encode_command(opening), max(_OPEN_S, ttl_s), answered)
         return opened
 
     def _renew(self, held: HeldLease, used_at: float) -> None:
@@ -164,7 +164,7 @@ class LeaseKeeper:
                 lease = held.lease
                 held.lease = lease.renewed(now, self._clock()) if answer.result else lease.ended()
 
-        self._asker.ask(Ask.RENEW, _encode(held.session), ttl_s / _RENEWALS, renewed)
+        self._asker.ask(QuestionKind.RENEW, _encode(held.session), ttl_s / _RENEWALS, renewed)
 
     def _end(self, session: int, done: Callable[[Answer | Error], None]) -> None:
-        self._asker.ask(Ask.COMMAND, encode_command(CloseSession(session)), _GOODBYE_S, done)
+        self._asker.ask(QuestionKind.COMMAND, encode_command(CloseSession(session)), _GOODBYE_S, done)

@@ -4,7 +4,7 @@ import functools
 
 from fdn.consensus.claims import Enter, Kind
 from fdn.coordination.claimable import Claimable
-from fdn.coordination.claims import ClaimDesk
+from fdn.coordination.claims import ClaimService
 from fdn.durations import Duration
 
 __all__ = ("Lock", "RwLock")
@@ -44,7 +44,7 @@ class RwLock:
 
     def __init__(
         self,
-        desk: ClaimDesk,
+        desk: ClaimService,
         name: str,
         *,
         ttl: Duration | None = None,

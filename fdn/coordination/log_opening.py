@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 
 from fdn.consensus.identity import LogIndex, NodeId, Term
-from fdn.consensus.machine import MachineLimits, State
+from fdn.consensus.machine import MachineLimits, MachineState
 from fdn.consensus.raft import Configuration, Snapshot
 from fdn.consensus.storage import LogCorrupted, MemoryStorage, Opened, SqliteStorage, Storage, StorageError, Write
 from fdn.coordination.group import state_of
@@ -17,7 +17,7 @@ __all__ = ("open_log",)
 
 async def open_log(
     identity: NodeIdentity, founding: Configuration, cluster_id: str, on_failure: Callable[[StorageError], None]
-) -> tuple[StorageThread[Write, Opened], Opened, State | None]:
+) -> tuple[StorageThread[Write, Opened], Opened, MachineState | None]:
     """Open or create the log, and record in the identity that it exists.
 
     Args:
@@ -61,12 +61,12 @@ async def open_log(
     return thread, opened, state
 
 
-async def _read_state(thread: StorageThread[Write, Opened], snapshot: Snapshot) -> State | None:
+async def _read_state(thread: StorageThread[Write, Opened], snapshot: Snapshot) -> MachineState | None:
     if not snapshot.size:
         return None
-    read: asyncio.Future[State] = asyncio.get_running_loop().create_future()
+    read: asyncio.Future[MachineState] = asyncio.get_running_loop().create_future()
 
-    def done(state: State | StorageError) -> None:
+    def done(state: MachineState | StorageError) -> None:
         if isinstance(state, StorageError):
             read.set_exception(state)
         else:

@@ -16,7 +16,7 @@ import msgspec
 
 from fdn.consensus.identity import NodeId
 from fdn.consensus.machine import TxnResult
-from fdn.consensus.raft import Changed, Configuration, RaftSettings, Role
+from fdn.consensus.raft import Changed, Configuration, RaftRole, RaftSettings
 from fdn.consensus.storage import Opened, StorageError, Write
 from fdn.coordination.autopilot_driver import CHANGE_S, AutopilotDriver
 from fdn.coordination.claim_requests import ClaimRequests
@@ -35,9 +35,9 @@ from fdn.coordination.messages import (
     PROTOCOL,
     Answer,
     Answers,
-    Ask,
     News,
     Question,
+    QuestionKind,
     Questions,
     decode,
     encode,
@@ -148,7 +148,11 @@ class ConsensusMember:
         timeout_s = self._settings.stop_timeout_s / 2
         await give_up_vote(self._change_before_stop, lambda it: self.answer("fdn.raft.change", it), timeout_s)
         group = self.group
-        if group is not None and group.status().role is Role.LEADER and len(group.status().configuration.voters) > 1:
+        if (
+            group is not None
+            and group.status().role is RaftRole.LEADER
+            and len(group.status().configuration.voters) > 1
+        ):
             with contextlib.suppress(Error):  # they will find out
                 await group.transfer(None, _GOODBYE_S)
 
@@ -297,10 +301,10 @@ class ConsensusMember:
 
     def holder(self, question: Question) -> str:
         """See `fdn.coordination.requester.LeaderRoutes`."""
-        if self._holds_data() or (question.about is Ask.LOCAL_READ and self._copy.serves(question.max_age_s)):
+        if self._holds_data() or (question.about is QuestionKind.LOCAL_READ and self._copy.serves(question.max_age_s)):
             return self._me
         able = [node for node in self._voters if self._has_data(node)]
-        if question.about is Ask.COPY and able:
+        if question.about is QuestionKind.COPY and able:
             return self._rng.choice(able)  # there may be many copies
         return self.leader() or next(iter(able), "")
 
@@ -485,7 +489,7 @@ class ConsensusMember:
             status = self.group.status()
             log_holders = (*status.configuration.voters, *status.configuration.learners)
             self._control.pin(log_holders if self._me in log_holders else ())
-            if status.role is Role.LEADER and self._is_announced:
+            if status.role is RaftRole.LEADER and self._is_announced:
                 role, term, voters = "leader", status.term, status.configuration.voters
             elif status.configuration.is_voter(self._me):
                 role = "voter"
@@ -510,7 +514,7 @@ class ConsensusMember:
     def _may_steer(self) -> bool:
         """Those who founded with us are to vote first."""
         self._report_problems()  # a hanging disk causes no event, so it is checked at each decision
-        if self.group is not None and self.group.status().role is Role.LEADER:
+        if self.group is not None and self.group.status().role is RaftRole.LEADER:
             self._stand()
             return self._is_announced
         return True
@@ -540,7 +544,7 @@ class ConsensusMember:
             questions = self._allowed(sender, questions, self._place.restrict(sender))
         if self._answerer is not None and self._holds_data():
             self._answerer.answer(sender, questions)
-        elif sender == self._me and all(it.about is Ask.LOCAL_READ for it in questions):
+        elif sender == self._me and all(it.about is QuestionKind.LOCAL_READ for it in questions):
             self._loop.call_soon(self._send_answers, sender, list(map(self._copy.answer, questions)))
         else:
             leader = self.leader()

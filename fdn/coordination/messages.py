@@ -18,7 +18,6 @@ __all__ = (
     "PROTOCOL",
     "Answer",
     "Answers",
-    "Ask",
     "Changes",
     "Copied",
     "CopyFor",
@@ -27,6 +26,7 @@ __all__ = (
     "LineShown",
     "News",
     "Question",
+    "QuestionKind",
     "Questions",
     "Until",
     "WatchFor",
@@ -37,7 +37,7 @@ __all__ = (
 PROTOCOL: Final = "fdn.consensus"
 
 
-class Ask(enum.IntEnum):
+class QuestionKind(enum.IntEnum):
     """What a question is about, and so what its body holds."""
 
     COMMAND = 0  # to be put into the log: an encoded command
@@ -182,7 +182,7 @@ class Question(msgspec.Struct, frozen=True, array_like=True):
     """One question; its number is the asker's."""
 
     id: int
-    about: Ask
+    about: QuestionKind
     body: bytes
     max_age_s: float = 0.0  # of a LOCAL_READ or COPY: how old it may be; 0 for any age
 

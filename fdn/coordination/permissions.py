@@ -8,13 +8,13 @@ import msgspec
 from fdn.consensus.claims import Enter, Leave, Push, Resize, Tell
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.machine import Add, Delete, Do, Get, Operation, Put, Txn, decode_command
-from fdn.coordination.messages import Ask, LineFor, Question, WatchFor
+from fdn.coordination.messages import LineFor, Question, QuestionKind, WatchFor
 from fdn.errors import Error
 from fdn.keys.rules import beginning
 
 __all__ = ("objection",)
 
-_READS: Final = (Ask.READ, Ask.LEASE_READ, Ask.LOCAL_READ)
+_READS: Final = (QuestionKind.READ, QuestionKind.LEASE_READ, QuestionKind.LOCAL_READ)
 _gets = msgspec.msgpack.Decoder(Get)
 _watches = msgspec.msgpack.Decoder(WatchFor)
 _lines = msgspec.msgpack.Decoder(LineFor)
@@ -38,15 +38,15 @@ def _acts(question: Question) -> Iterator[tuple[str, str]]:
     if question.about in _READS:
         wanted = _gets.decode(question.body)
         yield "read", _keys(wanted.key, wanted.prefix)
-    elif question.about is Ask.COPY:
+    elif question.about is QuestionKind.COPY:
         yield "read", _keys("", True)
-    elif question.about is Ask.WATCH:
+    elif question.about is QuestionKind.WATCH:
         watched = _watches.decode(question.body)
         yield "read", _keys(watched.key, watched.prefix)
-    elif question.about is Ask.LINE:
+    elif question.about is QuestionKind.LINE:
         line = _lines.decode(question.body)
         yield "hold", f"{line.kind.value}/{line.name or '>'}"
-    elif question.about is Ask.COMMAND:
+    elif question.about is QuestionKind.COMMAND:
         command = decode_command(question.body)
         if isinstance(command, Do):  # the others are about sessions
             yield from _of_operation(command.operation)

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 
 from fdn.consensus.claims import Enter, Kind, Push
 from fdn.coordination.claimable import Claimable
-from fdn.coordination.claims import ClaimDesk, Hold
+from fdn.coordination.claims import ClaimService, Hold
 from fdn.coordination.failed_items import TRIES, describe_set_aside, failed_queue, valid_tries
 from fdn.coordination.lease import LeaseState
 from fdn.durations import Duration, to_seconds
@@ -34,7 +34,7 @@ class Queue(Claimable):
 
     def __init__(
         self,
-        desk: ClaimDesk,
+        desk: ClaimService,
         name: str,
         *,
         ttl: Duration | None = None,

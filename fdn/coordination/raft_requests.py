@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import blake3
 
 from fdn.consensus.identity import NodeId
-from fdn.consensus.raft import Changed, Configuration, RaftStatus, Role
+from fdn.consensus.raft import Changed, Configuration, RaftRole, RaftStatus
 from fdn.coordination.group import Group
 from fdn.errors import BadRequest, Conflict, NoQuorum, NotFound
 from fdn.transports.offload import offload
@@ -139,7 +139,7 @@ class RaftRequests:
     async def _digest(self, group: Group) -> dict[str, Any]:
         """BLAKE3 of the state, and at which index that is."""
         index, pieces = group.machine.index, group.machine.dump()
-        if group.status().role is Role.STOPPED:
+        if group.status().role is RaftRole.STOPPED:
             raise Conflict("this member has stopped: its disk failed", hint="its log says more")
 
         def hashed() -> str:

@@ -24,7 +24,7 @@ from fdn.consensus.machine import (
     Operation,
     encode_command,
 )
-from fdn.coordination.messages import Answer, Ask, Question
+from fdn.coordination.messages import Answer, Question, QuestionKind
 from fdn.coordination.session import SessionRequests
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, NoQuorum, NotLeader, Overloaded, from_wire
 
@@ -35,7 +35,9 @@ _LOOK_S: Final = 0.05  # between two looks at what is unanswered
 _ASK_AGAIN_S: Final = 1.0  # without an answer from one that seems to lead: the question, or the answer, was lost
 _OVERDUE_S: Final = 0.2
 _HINTS_MAX: Final = 3  # that one question follows without a pause
-_ASKED_ANYBODY: Final = frozenset({Ask.LOCAL_READ, Ask.WATCH, Ask.COPY})  # whoever holds the log can answer
+_ASKED_ANYBODY: Final = frozenset(
+    {QuestionKind.LOCAL_READ, QuestionKind.WATCH, QuestionKind.COPY}
+)  # whoever holds the log can answer
 _RENEWALS: Final = 3  # of a session within its time
 _RENEW_TIMEOUT_S: Final = 5.0
 _GOODBYE_S: Final = 0.25  # to end the session of a node that stops; else it ends by itself
@@ -71,7 +73,7 @@ class _Asked:
         self.ends_at = ends_at
         self.done = done
         # An answer may be lost on the way; that to a watch may take its time.
-        self.patience_s = math.inf if question.about in (Ask.WATCH, Ask.LINE) else _ASK_AGAIN_S
+        self.patience_s = math.inf if question.about in (QuestionKind.WATCH, QuestionKind.LINE) else _ASK_AGAIN_S
         self.sent_to = ""
         self.sent_at = 0.0
         self.times = 0
@@ -128,11 +130,11 @@ class Requester:
 
     # -- what is asked
 
-    def ask(self, about: Ask, body: bytes, timeout_s: float, done: Done, max_age_s: float = 0.0) -> None:
+    def ask(self, about: QuestionKind, body: bytes, timeout_s: float, done: Done, max_age_s: float = 0.0) -> None:
         """Ask whoever leads; `done` is called once, and never within this call."""
         self._ask(about, body, self._loop.time() + timeout_s, done, max_age_s)
 
-    def _ask(self, about: Ask, body: bytes, ends_at: float, done: Done, max_age_s: float = 0.0) -> "_Asked":
+    def _ask(self, about: QuestionKind, body: bytes, ends_at: float, done: Done, max_age_s: float = 0.0) -> "_Asked":
         self._numbers += 1
         asked = _Asked(Question(self._numbers, about, body, max_age_s), ends_at, done)
         if self._closed or len(self._asked) >= self._max:
@@ -186,7 +188,7 @@ class Requester:
             done(answer)
             self._release_held()
 
-        asked = self._ask(Ask.COMMAND, body, ends_at, answered)
+        asked = self._ask(QuestionKind.COMMAND, body, ends_at, answered)
 
     def flush(self) -> None:
         """Send what was asked now, and not at the end of this pass of the loop."""
@@ -240,7 +242,7 @@ class Requester:
         if session is not None and self._ways.leader():
             ended = asyncio.Event()
             body = encode_command(CloseSession(session.handle))
-            self.ask(Ask.COMMAND, body, _GOODBYE_S, lambda answer: ended.set())
+            self.ask(QuestionKind.COMMAND, body, _GOODBYE_S, lambda answer: ended.set())
             await ended.wait()
         self._closed = True
         for timer in (self._timer, self._renewal):
@@ -292,7 +294,7 @@ class Requester:
         now = self._loop.time()
         for asked in [asked for asked in self._asked.values() if asked.ends_at <= now]:
             if self._asked.pop(asked.question.id, None) is not None:
-                asked.done(self.late(asked.times > 0 and asked.question.about is Ask.COMMAND))
+                asked.done(self.late(asked.times > 0 and asked.question.about is QuestionKind.COMMAND))
         for held in [held for held in self._held if held[1] <= now]:
             self._held.remove(held)
             held[2](self.late(False))
@@ -343,7 +345,7 @@ class Requester:
             self._release_held()
 
         opening = OpenSession(self._name, self._ttl_s, handle=new_handle())
-        self.ask(Ask.COMMAND, encode_command(opening), self._ttl_s, opened)
+        self.ask(QuestionKind.COMMAND, encode_command(opening), self._ttl_s, opened)
 
     def _release_held(self) -> None:
         while self._held and self._session is not None and not self._session.full:
@@ -364,7 +366,7 @@ class Requester:
             if isinstance(answer, Answer) and answer.result == 0:
                 self._on_session_gone(session)
 
-        self.ask(Ask.RENEW, _encode(session.handle), min(self._ttl_s / _RENEWALS, _RENEW_TIMEOUT_S), renewed)
+        self.ask(QuestionKind.RENEW, _encode(session.handle), min(self._ttl_s / _RENEWALS, _RENEW_TIMEOUT_S), renewed)
 
     def _on_session_gone(self, session: SessionRequests) -> None:
         if self._session is session:

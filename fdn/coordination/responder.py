@@ -11,11 +11,22 @@ from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import Compacted, ExpireSessions, Get, KeyChange, Result, TxnResult, decode_command
 from fdn.consensus.machine.commands import CutRows
-from fdn.consensus.raft import Role
+from fdn.consensus.raft import RaftRole
 from fdn.coordination.claim_waits import ClaimWaits
 from fdn.coordination.copying import copied
 from fdn.coordination.group import Group
-from fdn.coordination.messages import Answer, Ask, Changes, Copied, CopyFor, LineFor, LineIs, Question, Until, WatchFor
+from fdn.coordination.messages import (
+    Answer,
+    Changes,
+    Copied,
+    CopyFor,
+    LineFor,
+    LineIs,
+    Question,
+    QuestionKind,
+    Until,
+    WatchFor,
+)
 from fdn.coordination.watchers import Watchers
 from fdn.errors import BadRequest, Error, NotLeader, Overloaded, to_wire
 
@@ -64,7 +75,7 @@ class Responder:
     def answer(self, asker: str, questions: Iterable[Question]) -> None:
         """Answer them, each when it can be."""
         for question in questions:
-            if question.about is Ask.COMMAND:
+            if question.about is QuestionKind.COMMAND:
                 self._propose(asker, question)
             elif len(self._tasks) >= _WAITING_MAX:
                 self._tell(asker, question, Overloaded(f"{_WAITING_MAX} reads and watches wait here"))
@@ -100,24 +111,24 @@ class Responder:
         age_s = 0.0
         try:
             match question.about:
-                case Ask.READ | Ask.LEASE_READ:
+                case QuestionKind.READ | QuestionKind.LEASE_READ:
                     wanted = _gets.decode(question.body)
-                    rows = await self._group.get(wanted, _CONFIRM_S, lease=question.about is Ask.LEASE_READ)
+                    rows = await self._group.get(wanted, _CONFIRM_S, lease=question.about is QuestionKind.LEASE_READ)
                     outcome = TxnResult(True, (rows,), self._group.machine.index)
-                case Ask.LOCAL_READ:
+                case QuestionKind.LOCAL_READ:
                     wanted = _gets.decode(question.body)
                     age_s = await self._group.refresh(question.max_age_s, _CONFIRM_S)
                     rows, revision = self._group.get_local(wanted)
                     outcome = TxnResult(True, (rows,), revision)
-                case Ask.RENEW:
+                case QuestionKind.RENEW:
                     outcome = await self._renew(_numbers.decode(question.body))
-                case Ask.WATCH:
+                case QuestionKind.WATCH:
                     outcome = await self._watch(_watches.decode(question.body))
-                case Ask.COPY:
+                case QuestionKind.COPY:
                     lacks = _copies.decode(question.body)
                     age_s = await self._group.refresh(question.max_age_s, _CONFIRM_S)
                     outcome = copied(self._group.machine, lacks)
-                case Ask.LINE:
+                case QuestionKind.LINE:
                     line = _lines.decode(question.body)
                     # Numbers of claims and tokens are revisions: whoever has applied them knows whether
                     # it was held, and what has been let go never comes back. All else must be the newest.
@@ -136,7 +147,7 @@ class Responder:
         # One that was replaced without knowing must not promise what its successor does not know of.
         await self._group.confirm(_CONFIRM_S)
         status = self._group.status()
-        if status.role is not Role.LEADER:
+        if status.role is not RaftRole.LEADER:
             raise NotLeader("this node does not lead", leader=status.leader or "")
         return LogIndex(int(self._group.renew(handle)))
 

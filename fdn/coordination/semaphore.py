@@ -2,7 +2,7 @@
 
 from fdn.consensus.claims import Enter, Kind, Resize
 from fdn.coordination.claimable import Claimable
-from fdn.coordination.claims import ClaimDesk
+from fdn.coordination.claims import ClaimService
 from fdn.durations import Duration
 
 __all__ = ("Semaphore",)
@@ -23,7 +23,7 @@ class Semaphore(Claimable):
 
     def __init__(
         self,
-        desk: ClaimDesk,
+        desk: ClaimService,
         name: str,
         permits: int,
         *,

@@ -6,9 +6,9 @@ import msgspec
 
 from fdn.app import App
 from fdn.context import Context
-from fdn.demo.source import Entry, index_source
+from fdn.demo.source import IndexEntry, index_source
 
-__all__ = ("FileSource", "Index", "Indexed", "Sum", "add", "app")
+__all__ = ("FileSource", "IndexShard", "Indexed", "Sum", "add", "app")
 
 app = App("demo")
 
@@ -29,7 +29,7 @@ class Indexed(msgspec.Struct, frozen=True):
         pid: Its process: a restarted node has lost what the process before it held.
     """
 
-    entry: Entry
+    entry: IndexEntry
     node: str
     pid: int
 
@@ -44,11 +44,11 @@ class Sum(msgspec.Struct, frozen=True):
 # Parsing keeps a core busy for milliseconds: on a thread of its own, the node's loop goes on turning and the node stays
 # well in the eyes of the others. One thread, because two would only take turns with the GIL.
 @app.service("index", version="1", threads=1)
-class Index:
+class IndexShard:
     """This node's share of the index."""
 
     def __init__(self) -> None:
-        self._entries: dict[str, Entry] = {}
+        self._entries: dict[str, IndexEntry] = {}
 
     def file(self, request: FileSource, context: Context) -> Indexed:
         """Index one file. Doing it again replaces its entry, so a repeated call does no harm."""

@@ -4,7 +4,7 @@ import collections
 from collections.abc import Collection, Iterable, Mapping
 
 from fdn.demo.indexer import Indexed
-from fdn.demo.source import Entry
+from fdn.demo.source import IndexEntry
 
 __all__ = ("Ledger",)
 
@@ -45,7 +45,7 @@ class Ledger:
         """Whether the nodes' shares add up to the number of files."""
         return sum(self.by_node().values()) == len(files)
 
-    def agrees_with(self, reference: Mapping[str, Entry]) -> bool:
+    def agrees_with(self, reference: Mapping[str, IndexEntry]) -> bool:
         """Whether every digest and every count is the one that a single process has found."""
         return {path: result.entry for path, result in self.results.items()} == dict(reference)
 

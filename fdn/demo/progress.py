@@ -4,7 +4,7 @@ import dataclasses
 from collections.abc import Mapping
 from typing import Final, TextIO
 
-__all__ = ("Progress",)
+__all__ = ("ProgressBar",)
 
 _CELLS: Final = 28
 _REDRAW_S: Final = 0.1
@@ -12,7 +12,7 @@ _STEPS: Final = 5  # lines in all where there is no terminal
 
 
 @dataclasses.dataclass(slots=True)
-class Progress:
+class ProgressBar:
     """Draws on one stream.
 
     Attributes:

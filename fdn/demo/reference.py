@@ -1,6 +1,6 @@
 """The same index made by one process that never met a cluster: what the demonstration's result is compared with.
 
-`python -m fdn.demo.reference` writes a `Reference` as MessagePack to standard output.
+`python -m fdn.demo.reference` writes a `ReferenceResult` as MessagePack to standard output.
 """
 
 import sys
@@ -9,12 +9,12 @@ from pathlib import Path
 
 import msgspec
 
-from fdn.demo.source import Entry, choose_files, index_source, library_root
+from fdn.demo.source import IndexEntry, choose_files, index_source, library_root
 
-__all__ = ("Reference", "index_all")
+__all__ = ("ReferenceResult", "index_all")
 
 
-class Reference(msgspec.Struct, frozen=True):
+class ReferenceResult(msgspec.Struct, frozen=True):
     """The result of one process.
 
     Attributes:
@@ -22,15 +22,15 @@ class Reference(msgspec.Struct, frozen=True):
         seconds: Time it took, reading included.
     """
 
-    entries: dict[str, Entry]
+    entries: dict[str, IndexEntry]
     seconds: float
 
 
-def index_all(root: Path, paths: tuple[str, ...]) -> Reference:
+def index_all(root: Path, paths: tuple[str, ...]) -> ReferenceResult:
     """Index every file, one after the other."""
     started = time.monotonic()
     entries = {path: index_source(path, (root / path).read_bytes()) for path in paths}
-    return Reference(entries, time.monotonic() - started)
+    return ReferenceResult(entries, time.monotonic() - started)
 
 
 if __name__ == "__main__":

@@ -28,8 +28,8 @@ import msgspec
 from fdn.calls.retry import Retry
 from fdn.demo.indexer import FileSource, Indexed, Sum
 from fdn.demo.ledger import Ledger
-from fdn.demo.progress import Progress
-from fdn.demo.reference import Reference
+from fdn.demo.progress import ProgressBar
+from fdn.demo.reference import ReferenceResult
 from fdn.demo.report import DETECT_MS_MAX, Report
 from fdn.demo.source import choose_files, library_root
 from fdn.errors import DeadlineExceeded, Error, NotFound
@@ -193,7 +193,7 @@ class Demonstration:
 
     def _begin_work(self, started: float) -> None:
         """Nothing is done yet, of the files that were chosen."""
-        self._progress = Progress(self._stream, len(self._files), self._stream.isatty(), started)
+        self._progress = ProgressBar(self._stream, len(self._files), self._stream.isatty(), started)
         self._half_way = asyncio.Event()
 
     async def _deal(self) -> None:
@@ -379,7 +379,7 @@ class Demonstration:
         self._say(text)
 
 
-async def _run_reference() -> Reference:
+async def _run_reference() -> ReferenceResult:
     process = await asyncio.create_subprocess_exec(
         *leash.command("fdn.demo.reference"),
         stdin=asyncio.subprocess.PIPE,
@@ -396,4 +396,4 @@ async def _run_reference() -> Reference:
             await process.wait()
     if status:
         raise Error(f"the single process for the comparison ended with status {status}", hint="its reason is above")
-    return msgspec.msgpack.decode(written, type=Reference)
+    return msgspec.msgpack.decode(written, type=ReferenceResult)

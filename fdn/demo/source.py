@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 from blake3 import blake3
 
-__all__ = ("FILES_MAX", "FILE_BYTES_MAX", "Entry", "choose_files", "index_source", "library_root")
+__all__ = ("FILES_MAX", "FILE_BYTES_MAX", "IndexEntry", "choose_files", "index_source", "library_root")
 
 FILES_MAX: Final = 1200
 # Parsing holds the GIL for about 0.5 us a byte: a larger file would stop its node's control plane for longer than a
@@ -24,7 +24,7 @@ _PACKAGE_FOLDERS: Final = frozenset({"dist-packages", "site-packages"})
 _DEFINITIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 
 
-class Entry(msgspec.Struct, frozen=True):
+class IndexEntry(msgspec.Struct, frozen=True):
     """What the index knows of one file.
 
     Attributes:
@@ -69,7 +69,7 @@ def choose_files(root: Path, files_max: int = FILES_MAX) -> tuple[str, ...]:
     return tuple(sorted(itertools.islice(itertools.chain(*tiers), files_max)))
 
 
-def index_source(path: str, source: bytes) -> Entry:
+def index_source(path: str, source: bytes) -> IndexEntry:
     """Parse one file and count what it defines. Never raises for what is in it."""
     digest = blake3(source).hexdigest()
     try:
@@ -77,11 +77,11 @@ def index_source(path: str, source: bytes) -> Entry:
             warnings.simplefilter("ignore")  # old escape sequences in other people's code
             tree = ast.parse(source, path)
     except (SyntaxError, ValueError, RecursionError, MemoryError) as error:
-        return Entry(path, digest, len(source), error=f"{type(error).__name__}: {error}")
+        return IndexEntry(path, digest, len(source), error=f"{type(error).__name__}: {error}")
     nodes = list(ast.walk(tree))
     definitions = [node for node in nodes if isinstance(node, _DEFINITIONS)]
     classes = sum(isinstance(node, ast.ClassDef) for node in definitions)
-    return Entry(
+    return IndexEntry(
         path,
         digest,
         len(source),

@@ -17,7 +17,7 @@ from fdn.processes.interrupt import Interrupt
 from fdn.processes.views import Eye, Rows, changes, is_whole, until_seen
 from fdn.settings import Settings
 
-__all__ = ("Order", "Voice", "up")
+__all__ = ("ClusterReporter", "UpOptions", "up")
 
 INTERRUPTED: Final = 130
 TARGET_MISSED: Final = 10
@@ -28,7 +28,7 @@ _RESTART_PAUSE_MAX_S: Final = 30.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Order:
+class UpOptions:
     """What is wanted.
 
     Attributes:
@@ -49,7 +49,7 @@ class Order:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Voice:
+class ClusterReporter:
     """Who is told what.
 
     Attributes:
@@ -65,7 +65,7 @@ class Voice:
     result: Callable[[dict[str, Any]], None]
 
 
-async def up(order: Order, voice: Voice) -> int:
+async def up(order: UpOptions, voice: ClusterReporter) -> int:
     """Do what was ordered, and end every process that was started. For the main thread.
 
     Returns:
@@ -108,7 +108,7 @@ async def _finished(task: "asyncio.Task[int]", interrupt: Interrupt) -> bool:
                 await task
 
 
-async def _work(order: Order, cluster: LocalCluster, voice: Voice) -> int:
+async def _work(order: UpOptions, cluster: LocalCluster, voice: ClusterReporter) -> int:
     started = time.monotonic()
     await cluster.start(order.count)
     ids = [node.id for node in cluster.nodes]
@@ -127,7 +127,7 @@ async def _work(order: Order, cluster: LocalCluster, voice: Voice) -> int:
     return await _demonstrate(order, cluster, voice, form_s) if order.demo else 0
 
 
-async def _demonstrate(order: Order, cluster: LocalCluster, voice: Voice, form_s: float) -> int:
+async def _demonstrate(order: UpOptions, cluster: LocalCluster, voice: ClusterReporter, form_s: float) -> int:
     async with _driver(order, cluster) as driver:
         demonstration = Demonstration(cluster, driver, voice.fact, sys.stderr)
         demonstration.report.form_s = form_s
@@ -146,7 +146,7 @@ async def _demonstrate(order: Order, cluster: LocalCluster, voice: Voice, form_s
 
 
 @contextlib.asynccontextmanager
-async def _driver(order: Order, cluster: LocalCluster) -> AsyncIterator[Node]:
+async def _driver(order: UpOptions, cluster: LocalCluster) -> AsyncIterator[Node]:
     seeds = tuple(node.endpoint for node in cluster.nodes)
     settings = dataclasses.replace(
         order.settings,
@@ -161,7 +161,7 @@ async def _driver(order: Order, cluster: LocalCluster) -> AsyncIterator[Node]:
         yield driver
 
 
-async def _keep(order: Order, cluster: LocalCluster, voice: Voice) -> int:
+async def _keep(order: UpOptions, cluster: LocalCluster, voice: ClusterReporter) -> int:
     """Tell what becomes of the nodes until all have ended."""
     look = asyncio.create_task(_look(cluster, voice))
     tends = [asyncio.create_task(_tend(order, cluster, node, voice)) for node in cluster.nodes]
@@ -175,7 +175,7 @@ async def _keep(order: Order, cluster: LocalCluster, voice: Voice) -> int:
         await asyncio.gather(look, *tends, return_exceptions=True)
 
 
-async def _tend(order: Order, cluster: LocalCluster, node: LocalNode, voice: Voice) -> None:
+async def _tend(order: UpOptions, cluster: LocalCluster, node: LocalNode, voice: ClusterReporter) -> None:
     """Return when a node has ended for good; one that left, or was told to end, is not started again."""
     pause = _RESTART_PAUSE_S
     while True:
@@ -196,7 +196,7 @@ async def _tend(order: Order, cluster: LocalCluster, node: LocalNode, voice: Voi
             voice.note(f"{node.name} runs again: pid {node.pid}, {node.endpoint}")
 
 
-async def _look(cluster: LocalCluster, voice: Voice) -> None:
+async def _look(cluster: LocalCluster, voice: ClusterReporter) -> None:
     """Follow the members as one node sees them, and tell what changes; ask the next one when that one falls silent."""
     loop = asyncio.get_running_loop()
     known: Rows = ()
@@ -218,5 +218,5 @@ async def _look(cluster: LocalCluster, voice: Voice) -> None:
             await asyncio.sleep(_LOOK_S)
 
 
-def _with_app(order: Order) -> ClusterPlan:
+def _with_app(order: UpOptions) -> ClusterPlan:
     return dataclasses.replace(order.plan, apps=(*order.plan.apps, APP)) if order.demo else order.plan

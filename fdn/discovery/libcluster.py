@@ -18,7 +18,7 @@ from fdn.sources import Source, parse_source
 from fdn.text_files import read_text
 from fdn.toml_file import read_toml
 
-__all__ = ("Migration", "Step", "Verdict", "migrate", "read_topologies")
+__all__ = ("Migration", "OptionVerdict", "Step", "migrate", "read_topologies")
 
 _DEFAULT_CALLS: Final = {
     "connect": {"net_kernel.connect_node", "net_kernel.connect", "Node.connect"},
@@ -27,7 +27,7 @@ _DEFAULT_CALLS: Final = {
 }
 
 
-class Verdict(enum.StrEnum):
+class OptionVerdict(enum.StrEnum):
     """What became of an option."""
 
     KEPT = "kept"
@@ -43,7 +43,7 @@ class Step:
     topology: str
     option: str
     value: str
-    verdict: Verdict
+    verdict: OptionVerdict
     why: str
 
 
@@ -66,12 +66,12 @@ class Migration:
     @property
     def refused(self) -> tuple[Step, ...]:
         """What is not done here."""
-        return tuple(step for step in self.steps if step.verdict is Verdict.REFUSED)
+        return tuple(step for step in self.steps if step.verdict is OptionVerdict.REFUSED)
 
     @property
     def ignored(self) -> tuple[Step, ...]:
         """The entries that have no effect, such as a name that stands twice. A node starts, with a warning."""
-        return tuple(step for step in self.steps if step.verdict is Verdict.IGNORED)
+        return tuple(step for step in self.steps if step.verdict is OptionVerdict.IGNORED)
 
     def parsed(self) -> list[Source]:
         """The sources, with their secrets in place of the files that would hold them."""
@@ -111,45 +111,47 @@ def migrate(topologies: Mapping[str, Mapping[str, Any]]) -> Migration:
     for name, topology in topologies.items():
         if isinstance(name, Repeated) or not _is_topology(topology):
             why = _twice(name) if isinstance(name, Repeated) else f"{name} names no strategy as a value"
-            steps.append(Step(str(name), "topology", _shown("", topology), Verdict.IGNORED, why))
+            steps.append(Step(str(name), "topology", _shown("", topology), OptionVerdict.IGNORED, why))
             continue
         strategy = str(topology.get("strategy", "")).removeprefix("Elixir.")
         make = STRATEGIES.get(strategy)
         if make is None:
             why = "no such strategy here: have a script write the addresses to a file, and name it as file:///PATH"
-            steps.append(Step(name, "strategy", strategy or "none", Verdict.REFUSED, why))
+            steps.append(Step(name, "strategy", strategy or "none", OptionVerdict.REFUSED, why))
             continue
         config = topology.get("config") or {}
         if not isinstance(config, Mapping):
-            steps.append(Step(name, "config", _shown("", config), Verdict.IGNORED, "write it as a list of options"))
+            steps.append(
+                Step(name, "config", _shown("", config), OptionVerdict.IGNORED, "write it as a list of options")
+            )
         options = Options(config if isinstance(config, Mapping) else {})
         found = make(options)
         sources += found
         secrets |= options.secrets
         intervals += options.intervals_s
         became = ", ".join(found) if found else options.why_not
-        steps.append(Step(name, "strategy", strategy, Verdict.KEPT if found else Verdict.REFUSED, became))
+        steps.append(Step(name, "strategy", strategy, OptionVerdict.KEPT if found else OptionVerdict.REFUSED, became))
         steps += (
             Step(name, str(option), _shown(option, value), *_judged(options, option, value))
             for option, value in options
         )
-        steps += (Step(name, option, "none", Verdict.REFUSED, why) for option, why in options.missing.items())
+        steps += (Step(name, option, "none", OptionVerdict.REFUSED, why) for option, why in options.missing.items())
         steps += _others(name, topology)
     return Migration(tuple(dict.fromkeys(sources)), min(intervals, default=None), secrets, tuple(steps))
 
 
-def _judged(options: Options, option: str, value: Any) -> tuple[Verdict, str]:
+def _judged(options: Options, option: str, value: Any) -> tuple[OptionVerdict, str]:
     if isinstance(option, Repeated):
-        return Verdict.IGNORED, _twice(option)
+        return OptionVerdict.IGNORED, _twice(option)
     if isinstance(value, Code) and option not in options.refused:
-        return Verdict.REFUSED, "it is code, and only values are read: write down what it comes to"
+        return OptionVerdict.REFUSED, "it is code, and only values are read: write down what it comes to"
     if option in options.ignored:
-        return Verdict.IGNORED, options.ignored[option]
+        return OptionVerdict.IGNORED, options.ignored[option]
     if option in options.kept:
-        return Verdict.KEPT, options.kept[option]
+        return OptionVerdict.KEPT, options.kept[option]
     if option in options.needless:
-        return Verdict.NEEDLESS, options.needless[option]
-    return Verdict.REFUSED, options.refused.get(option, "the strategy has no such option")
+        return OptionVerdict.NEEDLESS, options.needless[option]
+    return OptionVerdict.REFUSED, options.refused.get(option, "the strategy has no such option")
 
 
 def _others(name: str, topology: Mapping[str, Any]) -> Iterator[Step]:
@@ -159,18 +161,18 @@ def _others(name: str, topology: Mapping[str, Any]) -> Iterator[Step]:
             continue
         called = tuple(value[:2]) if isinstance(value, Sequence) and not isinstance(value, str) else ()
         if isinstance(option, Repeated):
-            yield Step(name, str(option), _shown(option, value), Verdict.IGNORED, _twice(option))
+            yield Step(name, str(option), _shown(option, value), OptionVerdict.IGNORED, _twice(option))
         elif ".".join(map(str, called)) in _DEFAULT_CALLS.get(option, ()) or (
             called and str(called[0]).lower().startswith("partisan")
         ):
-            yield Step(name, option, _shown(option, value), Verdict.NEEDLESS, "nodes connect by themselves")
+            yield Step(name, option, _shown(option, value), OptionVerdict.NEEDLESS, "nodes connect by themselves")
         else:
             why = (
                 "functions are not called: `node.facts()` tells who came and went"
                 if called
                 else "it means nothing here"
             )
-            yield Step(name, option, _shown(option, value), Verdict.REFUSED, why)
+            yield Step(name, option, _shown(option, value), OptionVerdict.REFUSED, why)
 
 
 def _twice(name: str) -> str:

@@ -19,7 +19,7 @@ from fdn.events.client_receipts import ClientReceipts
 from fdn.events.delivery.classes import Promise
 from fdn.events.delivery.courier import Courier
 from fdn.events.delivery.frames import HANDLED, read_message_id
-from fdn.events.queue import Gap, Policy
+from fdn.events.queue import Gap, OverflowPolicy
 from fdn.events.service import Events
 from fdn.events.subscriptions import Subscription, meta_to_forward
 from fdn.messages.observers import observed
@@ -169,7 +169,7 @@ class EventGateway:
                 envelope.to,
                 None,
                 queue=wanted.queue,
-                policy=Policy.DROP_OLDEST,
+                policy=OverflowPolicy.DROP_OLDEST,
                 queue_max=None,
                 concurrency=1,
                 decoder=_raw,

@@ -15,7 +15,7 @@ import msgspec
 from fdn.context import Context, Scope, scope_var
 from fdn.errors import ConfigError
 from fdn.events.key_order import KeyOrder
-from fdn.events.queue import Delivery, Gap, Policy
+from fdn.events.queue import Delivery, Gap, OverflowPolicy
 from fdn.events.subscriptions import Subscription, wake
 from fdn.exits import from_signal
 from fdn.handlers.inline_runs import run_observed
@@ -83,7 +83,7 @@ class HandledSubscription(Subscription[Any]):
         handler: Callable[..., Any],
         *,
         queue: str,
-        policy: Policy,
+        policy: OverflowPolicy,
         events_max: int,
         bytes_max: int,
         concurrency: int,

@@ -14,12 +14,12 @@ from fdn.messages.offers import Interest, decode_interests, sections
 from fdn.messages.subjects import Patterns, is_pattern
 from fdn.runtime.view import Member, NodeState, View
 
-__all__ = ("Group", "Interests", "Route")
+__all__ = ("Interests", "QueueGroup", "SubjectRoute")
 
 _ROUTES_MAX: Final = 4096
 
 
-class Group:
+class QueueGroup:
     """The nodes of one queue group, taken in turn.
 
     Attributes:
@@ -49,7 +49,7 @@ class Group:
         return None
 
 
-class Route:
+class SubjectRoute:
     """Who gets the events of one subject.
 
     Attributes:
@@ -60,7 +60,7 @@ class Route:
 
     __slots__ = ("groups", "nodes", "only")
 
-    def __init__(self, nodes: tuple[str, ...], groups: tuple[Group, ...]) -> None:
+    def __init__(self, nodes: tuple[str, ...], groups: tuple[QueueGroup, ...]) -> None:
         self.nodes = nodes
         self.groups = groups
         self.only = nodes[0] if len(nodes) == 1 and not groups else ""
@@ -88,9 +88,9 @@ class Interests:
         self._wants: dict[str, tuple[bytes, bool]] = {}  # node -> its interests, and whether it is well
         self._own_drains = False
         self._patterns: Patterns[tuple[str, str]] | None = None  # (node, group) by pattern; None: to be made
-        self._groups: dict[tuple[str, tuple[str, ...]], Group] = {}
+        self._groups: dict[tuple[str, tuple[str, ...]], QueueGroup] = {}
         self._changes = 0
-        self.routes: dict[str, Route] = {}
+        self.routes: dict[str, SubjectRoute] = {}
 
     def on_view(self, view: View) -> None:
         """The cluster has changed."""
@@ -112,7 +112,7 @@ class Interests:
         """This node wants something else from now on."""
         self._forget()
 
-    def route(self, subject: str) -> Route:
+    def route(self, subject: str) -> SubjectRoute:
         """Who gets the events of a subject, which must be one. It may be nobody."""
         route = self.routes.get(subject)
         if route is None:
@@ -127,7 +127,7 @@ class Interests:
         self._groups.clear()
         self._changes += 1
 
-    def _make(self, subject: str) -> Route:
+    def _make(self, subject: str) -> SubjectRoute:
         if self._patterns is None:
             self._patterns = Patterns()
             for pattern, node, group in self._all():
@@ -139,14 +139,14 @@ class Interests:
                 groups.setdefault(name, {})[node] = None
             else:
                 plain[node] = None
-        return Route(tuple(plain), tuple(self._group(name, nodes) for name, nodes in sorted(groups.items())))
+        return SubjectRoute(tuple(plain), tuple(self._group(name, nodes) for name, nodes in sorted(groups.items())))
 
-    def _group(self, name: str, nodes: Iterable[str]) -> Group:
+    def _group(self, name: str, nodes: Iterable[str]) -> QueueGroup:
         well = tuple(sorted(node for node in nodes if self._well(node))) or tuple(sorted(nodes))
         # Shared by all subjects: with a turn each, the first node would get the first event of every subject.
         group = self._groups.get((name, well))
         if group is None:
-            group = self._groups[name, well] = Group(name, well, self._changes, self.balance(name, well))
+            group = self._groups[name, well] = QueueGroup(name, well, self._changes, self.balance(name, well))
         return group
 
     def _well(self, node: str) -> bool:

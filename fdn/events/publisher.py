@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from fdn.context import inherited_meta, scope_var
 from fdn.errors import BadRequest, DeadlineExceeded, Error, Unreachable, may_have_run
-from fdn.events.interests import Group, Interests, Route
+from fdn.events.interests import Interests, QueueGroup, SubjectRoute
 from fdn.events.local_subscriptions import LocalSubscriptions
 from fdn.events.queue import Delivery
 from fdn.events.subscriptions import Subscription
@@ -158,7 +158,7 @@ class Publisher:
         sent = await self._send_to_all(route, event, deadline_at, options)
         return sent if self.published < self._turn_at else await self._after_a_turn(sent)
 
-    def route(self, subject: str) -> Route:
+    def route(self, subject: str) -> SubjectRoute:
         """Who gets the events of a subject.
 
         Raises:
@@ -166,7 +166,7 @@ class Publisher:
         """
         return self._routes.get(subject) or self._wanted.route(valid_subject(subject))
 
-    def pick(self, group: Group, subject: str) -> str:
+    def pick(self, group: QueueGroup, subject: str) -> str:
         """The node whose turn it is, or another one, if it has no room or could not be reached."""
         node = first = group.next()
         for _ in group.nodes:
@@ -176,7 +176,12 @@ class Publisher:
         return first
 
     async def send_here(
-        self, event: Envelope, plain: bool, groups: Sequence[Group], deadline_at: float, issue: _Issue | None = None
+        self,
+        event: Envelope,
+        plain: bool,
+        groups: Sequence[QueueGroup],
+        deadline_at: float,
+        issue: _Issue | None = None,
     ) -> bool:
         """Hand an event to subscriptions on this node, when they have room.
 
@@ -206,7 +211,7 @@ class Publisher:
         self._wanted.route(valid_subject(subject))  # remembered, so that `publish` finds it
         return await self.publish(subject, payload)
 
-    async def _publish_late(self, route: Route, event: Envelope, deadline_at: float) -> int:
+    async def _publish_late(self, route: SubjectRoute, event: Envelope, deadline_at: float) -> int:
         meter, began = self._meters.known.get(event.to) or self._meters[event.to], self._now()
         try:
             sent = await self._send_to_all(route, event, deadline_at)
@@ -225,7 +230,7 @@ class Publisher:
         await loop_pass()
         return sent
 
-    def _send_at_once(self, route: Route, event: Envelope, deadline_at: float) -> bool:
+    def _send_at_once(self, route: SubjectRoute, event: Envelope, deadline_at: float) -> bool:
         """Send to all if all are other nodes that can take it now, and to none otherwise."""
         if route.groups or len(route.nodes) > self._direct_max:
             return False
@@ -244,13 +249,13 @@ class Publisher:
         return True
 
     async def _send_to_all(
-        self, route: Route, event: Envelope, deadline_at: float, options: SendOptions | None = None
+        self, route: SubjectRoute, event: Envelope, deadline_at: float, options: SendOptions | None = None
     ) -> int:
         """First to those that can take it now, then to the rest, all at once: nobody's delay is another's."""
         reached: set[str] = set()
         if len(route.nodes) > self._direct_max and await self._trees.spread(event, deadline_at):
             reached.update(route.nodes)
-            route = Route((self._node,) if self._node in reached else (), route.groups)
+            route = SubjectRoute((self._node,) if self._node in reached else (), route.groups)
         later: list[_Errand] = []
         links = self._links
         size = 0 if event.body is None else len(event.body)
@@ -300,8 +305,8 @@ class Publisher:
                         tried.add(other)
                         errands.append(_Errand(other, False, (group,), errand.options))
 
-    def _errands(self, route: Route, subject: str, options: SendOptions | None) -> "list[_Errand]":
-        picked: dict[str, list[Group]] = {}
+    def _errands(self, route: SubjectRoute, subject: str, options: SendOptions | None) -> "list[_Errand]":
+        picked: dict[str, list[QueueGroup]] = {}
         key = None if options is None else options.key
         for group in route.groups:
             node = self.pick(group, subject) if key is None else self._pick_by_key(group, key)
@@ -311,7 +316,7 @@ class Publisher:
             for node in dict.fromkeys((*route.nodes, *picked))
         ]
 
-    def _pick_by_key(self, group: Group, key: Key) -> str:
+    def _pick_by_key(self, group: QueueGroup, key: Key) -> str:
         """Its node, even if it has no room: order is what a key is for. Another only if it could not be reached."""
         node = node_of_key(key, group.nodes)
         link = self._failing.get(node)
@@ -437,7 +442,7 @@ class _Errand:
     __slots__ = ("groups", "here", "issue", "node", "options", "plain")
 
     def __init__(
-        self, node: str, plain: bool = True, groups: Sequence[Group] = (), options: SendOptions | None = None
+        self, node: str, plain: bool = True, groups: Sequence[QueueGroup] = (), options: SendOptions | None = None
     ) -> None:
         self.node = node
         self.plain = plain

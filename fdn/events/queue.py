@@ -18,14 +18,14 @@ from fdn.messages.receipt import Receipt
 from fdn.runtime.data_plane import NoTicket, Ticket
 from fdn.transports.wire.envelope import Envelope
 
-__all__ = ("Delivery", "Dropped", "EventQueue", "Gap", "Policy")
+__all__ = ("Delivery", "Dropped", "EventQueue", "Gap", "OverflowPolicy")
 
 
 # A body is a view into the batch that it came in. Small ones are copied out, or each could keep 64 KiB alive.
 _COPIED_BYTES_MAX: Final = 16 * 1024
 
 
-class Policy(enum.StrEnum):
+class OverflowPolicy(enum.StrEnum):
     """What a full queue does with the next event."""
 
     WAIT = "wait"
@@ -110,7 +110,7 @@ class EventQueue:
         "size",
     )
 
-    def __init__(self, policy: Policy, events_max: int, bytes_max: int) -> None:
+    def __init__(self, policy: OverflowPolicy, events_max: int, bytes_max: int) -> None:
         self._policy = policy
         self._events_max = events_max
         self._bytes_max = bytes_max
@@ -174,9 +174,9 @@ class EventQueue:
 
     def _take_full(self, ticket: Ticket) -> bool:
         """Whether an event is taken in though the queue is full."""
-        if self._policy is Policy.DROP_OLDEST:
+        if self._policy is OverflowPolicy.DROP_OLDEST:
             self._drop_oldest()
-        elif self._policy is Policy.WAIT and not isinstance(ticket, NoTicket):
+        elif self._policy is OverflowPolicy.WAIT and not isinstance(ticket, NoTicket):
             ticket.held += 1
             self._held.append(ticket)
         else:
@@ -187,7 +187,7 @@ class EventQueue:
 
     def _drop_newest(self) -> None:
         self.dropped += 1
-        if self._policy is Policy.WAIT:
+        if self._policy is OverflowPolicy.WAIT:
             return
         last = self.items[-1]
         if type(last) is not Dropped:

@@ -14,7 +14,7 @@ import msgspec
 from fdn.context import Scope, inherited_meta, unpack_headers, unpack_trace, unpack_tracestate
 from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, ConfigError
-from fdn.events.queue import Delivery, Dropped, EventQueue, Gap, Policy
+from fdn.events.queue import Delivery, Dropped, EventQueue, Gap, OverflowPolicy
 from fdn.handlers.workers import loop_pass
 from fdn.messages.meters import Recorder
 from fdn.messages.observers import Observer, instant
@@ -124,7 +124,7 @@ class Subscription(Generic[I_co]):
         pattern: str,
         *,
         queue: str,
-        policy: Policy,
+        policy: OverflowPolicy,
         events_max: int,
         bytes_max: int,
         decoder: "msgspec.msgpack.Decoder[Any]",
@@ -293,7 +293,7 @@ class Subscription(Generic[I_co]):
     @property
     def full(self) -> bool:
         """Whether a publisher on this node should `wait_room` first."""
-        return self._queue.full and self.policy is Policy.WAIT and not self._closed
+        return self._queue.full and self.policy is OverflowPolicy.WAIT and not self._closed
 
     async def wait_room(self) -> None:
         """Wait until `full` is false."""
@@ -372,16 +372,16 @@ class Subscription(Generic[I_co]):
                 waiters.remove(waiter)
 
 
-def policy_of(policy: str) -> Policy:
+def policy_of(policy: str) -> OverflowPolicy:
     """The policy of this name.
 
     Raises:
         ConfigError: There is none.
     """
     try:
-        return Policy(policy)
+        return OverflowPolicy(policy)
     except ValueError:
-        raise ConfigError(f"policy={policy!r}", hint=f"expected {', '.join(Policy)}") from None
+        raise ConfigError(f"policy={policy!r}", hint=f"expected {', '.join(OverflowPolicy)}") from None
 
 
 def _ignore(delivery: Delivery, ticket: Ticket) -> None:

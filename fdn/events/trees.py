@@ -181,7 +181,7 @@ class EventTrees:
             return  # it has just gone
         link.send_exempt(Envelope(Kind.CORE, EVENT_TREES, body=msgspec.Raw(plumtree.encode(message))))
 
-    def _take(self, id: plumtree.MessageId, payload: bytes) -> None:
+    def _take(self, id: plumtree.BroadcastId, payload: bytes) -> None:
         try:
             event = _decoder.decode(payload)
         except (ValueError, RecursionError):

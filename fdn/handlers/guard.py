@@ -13,7 +13,7 @@ from fdn.messages.payloads import encode
 from fdn.runtime.data_plane import Handler, Origin, Ticket
 from fdn.transports.wire.envelope import Envelope, Kind
 
-__all__ = ("Guard",)
+__all__ = ("AccessGuard",)
 
 _NUMBERED: Final = (Kind.CAST, Kind.EVENT)  # where a member's `id` says that it wants an ACK
 # What was allowed, to one peer and to all; who asks for ever new things is judged each time.
@@ -21,7 +21,7 @@ _OF_ONE_MAX: Final = 1024
 _REMEMBERED_MAX: Final = 32_768
 
 
-class Guard:
+class AccessGuard:
     """See the module.
 
     Args:

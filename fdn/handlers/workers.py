@@ -30,14 +30,14 @@ from fdn.messages.deadlines import TICK_S, Deadlines
 from fdn.messages.meters import RunTimer
 from fdn.messages.observers import Observer, report_fault
 
-__all__ = ("Job", "Run", "Workers", "loop_pass")
+__all__ = ("Run", "WorkItem", "Workers", "loop_pass")
 
 _JOBS_PER_PASS_MAX = 256  # jobs that one worker may finish without waiting before the loop gets its turn
 # The caller is told of its deadline by its own timer, a tick late at most. The handler's end comes after that.
 _GRACE_S = 2 * TICK_S
 
 
-class Job(Protocol):
+class WorkItem(Protocol):
     """A handler's run, as the workers see it."""
 
     deadline_at: float  # loop time, or 0.0 for none
@@ -63,7 +63,7 @@ class Run:
         self,
         messages: Iterator[Any],
         coroutines: Iterator[Coroutine[Any, Any, Any]],
-        job: Callable[[], Job],
+        job: Callable[[], WorkItem],
         spent: Callable[[], None],
         timer: RunTimer | None = None,
     ) -> None:
@@ -132,13 +132,13 @@ class Workers:
         self._queue_max = queue_max
         self._loop = loop
         self._name = name
-        self._jobs: collections.deque[Job | Run] = collections.deque()
+        self._jobs: collections.deque[WorkItem | Run] = collections.deque()
         self._more = 0  # messages that wait beyond one for each thing in `_jobs`, before any of a run is taken
         self._tasks: set[asyncio.Task[None]] = set()
         self._task_count = 0  # ever started, for their names
         self._resting: list[asyncio.Future[None]] = []
         self._awake = 0  # workers that will look at the queue without being woken
-        self._running: dict[Job, _Waiting] = {}  # jobs whose handler waits
+        self._running: dict[WorkItem, _Waiting] = {}  # jobs whose handler waits
         self._deadlines: Deadlines[_Waiting] = Deadlines(_Waiting.expire, loop)
         self._closing = False
         # A task inherits the context of whoever makes it. That may be a caller on this node, whose trace and deadline
@@ -172,7 +172,7 @@ class Workers:
         """Whether any job is queued or running."""
         return bool(self._jobs or self._running or self._awake)
 
-    def put(self, job: Job) -> bool:
+    def put(self, job: WorkItem) -> bool:
         """Queue a job. Never waits.
 
         Returns:
@@ -199,7 +199,7 @@ class Workers:
             self._wake_one()
         return True
 
-    def cancel(self, job: Job) -> bool:
+    def cancel(self, job: WorkItem) -> bool:
         """Cancel a job's handler at the point where it waits. False if it does not wait now."""
         waiting = self._running.get(job)
         return waiting is not None and waiting.cancel()

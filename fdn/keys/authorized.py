@@ -16,7 +16,7 @@ from fdn.keys.patterns import corrections, fault
 from fdn.keys.rules import EVERYTHING, Rule, Rules, split_comment
 from fdn.text import check_encoding, unquote
 
-__all__ = ("ROLES", "Authorized", "Entry", "utc")
+__all__ = ("ROLES", "Authorized", "AuthorizedKey", "utc")
 
 ROLES: Final = ("node", "client")
 _NAME: Final = re.compile(r"[a-z0-9._-]{1,64}")
@@ -30,7 +30,7 @@ _HEAD: Final = (
 )
 
 
-class Entry(NamedTuple):
+class AuthorizedKey(NamedTuple):
     """One key that is authorised.
 
     Attributes:
@@ -53,7 +53,7 @@ class Entry(NamedTuple):
         return bool(self.until) and utc(now) >= self.until
 
     @classmethod
-    def parse(cls, line: str) -> "Entry":
+    def parse(cls, line: str) -> "AuthorizedKey":
         """Read one line.
 
         Raises:
@@ -83,7 +83,7 @@ class Authorized:
         ValueError: A key is there twice, or one name is a node's and a client's.
     """
 
-    def __init__(self, entries: Iterable[Entry] = (), revision: int = 0, rules: Iterable[Rule] = ()) -> None:
+    def __init__(self, entries: Iterable[AuthorizedKey] = (), revision: int = 0, rules: Iterable[Rule] = ()) -> None:
         self.entries = tuple(entries)
         self.revision = revision
         self.rules = Rules(rules)
@@ -95,7 +95,7 @@ class Authorized:
         if len(self.entries) > _ENTRIES_MAX or len(self.rules.all) > _RULES_MAX:
             raise ValueError(f"more than {_ENTRIES_MAX} keys or {_RULES_MAX} rules")
         self._by_key = {entry.key: entry for entry in self.entries}
-        self._by_name: dict[str, list[Entry]] = {}
+        self._by_name: dict[str, list[AuthorizedKey]] = {}
         for entry in self.entries:
             others = self._by_name.setdefault(entry.name, [])
             others.append(entry)
@@ -118,7 +118,7 @@ class Authorized:
         Raises:
             ValueError: An unreadable line may be a deny rule, the text is cut off, or no key is readable.
         """
-        entries: dict[bytes, Entry] = {}
+        entries: dict[bytes, AuthorizedKey] = {}
         rules, refused, unreadable = [], [], ""
         for number, line in enumerate(text.splitlines(keepends=True), 1):
             try:
@@ -175,11 +175,11 @@ class Authorized:
         theirs = self._by_name.get(name)
         return None if theirs is None else self._enforced.judge(theirs[0].role, name, act, what)
 
-    def owner(self, key: bytes) -> Entry | None:
+    def owner(self, key: bytes) -> AuthorizedKey | None:
         """Whose key it is."""
         return self._by_key.get(key)
 
-    def of(self, name: str) -> tuple[Entry, ...]:
+    def of(self, name: str) -> tuple[AuthorizedKey, ...]:
         """The entries of one name."""
         return tuple(self._by_name.get(name, ()))
 
@@ -202,12 +202,12 @@ def utc(at: float) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(at))
 
 
-def _read_line(line: str) -> Entry | Rule | None:
+def _read_line(line: str) -> AuthorizedKey | Rule | None:
     content = split_comment(line)[0]
     if not content:
         return None
     check_encoding(content)
-    return Rule.parse(content) if content.lower().startswith(("allow", "deny")) else Entry.parse(content)
+    return Rule.parse(content) if content.lower().startswith(("allow", "deny")) else AuthorizedKey.parse(content)
 
 
 def _grants(line: str) -> bool:

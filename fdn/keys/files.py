@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from fdn.errors import ConfigError, Conflict, NotFound
-from fdn.keys.authorized import Authorized, Entry
+from fdn.keys.authorized import Authorized, AuthorizedKey
 from fdn.keys.rules import Rule, split_comment
 from fdn.text import decode
 from fdn.text_files import user_path
@@ -37,7 +37,7 @@ class KeyFile(NamedTuple):
         folder: Where it lies, and the authorised set beside it.
     """
 
-    entry: Entry
+    entry: AuthorizedKey
     secret: bytes
     folder: Path
 
@@ -58,7 +58,7 @@ def read_key(path: str | Path) -> KeyFile:
         if len(lines) != 1:
             raise ValueError(f"expected one line of ROLE NAME KEY SECRET, found {len(lines)}")
         *public, secret = lines[0].split()
-        entry = Entry.parse(" ".join(public))
+        entry = AuthorizedKey.parse(" ".join(public))
         if len(secret) != 64:
             raise ValueError("the secret has 64 hexadecimal digits")
         return KeyFile(entry, bytes.fromhex(secret), path.parent)
@@ -123,7 +123,7 @@ class KeyFolder:
         """
         return read_authorized(self.path)
 
-    def issue(self, entry: Entry, secret: bytes, *, anew: bool = False) -> Path:
+    def issue(self, entry: AuthorizedKey, secret: bytes, *, anew: bool = False) -> Path:
         """Authorise a new key and write its file; returns that.
 
         Args:
@@ -153,7 +153,7 @@ class KeyFolder:
             raise _unusable(path, error) from error
         return path
 
-    def authorize(self, entry: Entry) -> None:
+    def authorize(self, entry: AuthorizedKey) -> None:
         """Let a key in that was made elsewhere.
 
         Raises:
@@ -162,7 +162,7 @@ class KeyFolder:
         with self._changing() as (entries, _):
             entries.append(entry)
 
-    def revoke(self, who: str) -> list[Entry]:
+    def revoke(self, who: str) -> list[AuthorizedKey]:
         """Take back every key of a name, or the one key that begins with these digits; returns them.
 
         Raises:
@@ -196,7 +196,7 @@ class KeyFolder:
             rules[:] = others if forget else [*others, rule]
 
     @contextlib.contextmanager
-    def _changing(self) -> Iterator[tuple[list[Entry], list[Rule]]]:
+    def _changing(self) -> Iterator[tuple[list[AuthorizedKey], list[Rule]]]:
         """The entries and rules, to be changed in place; written when the block ends well."""
         try:
             lock = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)

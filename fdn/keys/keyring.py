@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from fdn.errors import ConfigError
-from fdn.keys.authorized import Authorized, Entry
+from fdn.keys.authorized import Authorized, AuthorizedKey
 from fdn.keys.failed_handshakes import FailedHandshakes
 from fdn.keys.files import AUTHORIZED, read_authorized, read_key, write_authorized
 from fdn.keys.repetitions import Repetitions
@@ -126,7 +126,7 @@ class Keyring:
             called: The name that it claims beside its id, by which others find a member; empty if it is not looked at.
         """
         name = name_of(node)
-        entry: Entry | None = self._authorized.owner(key) if key else self._best_of(name)
+        entry: AuthorizedKey | None = self._authorized.owner(key) if key else self._best_of(name)
         if entry is None:
             return f"no authorised key is that of {node[:100]!r}"
         if entry.name != name:
@@ -149,7 +149,7 @@ class Keyring:
         entry = None if key is None else self._authorized.owner(key)
         return entry is not None and self.is_member(entry)
 
-    def is_member(self, entry: Entry) -> bool:
+    def is_member(self, entry: AuthorizedKey) -> bool:
         """Whether it is that of a node, and has not ended."""
         return entry.role == "node" and not entry.ended(self._wall())
 
@@ -264,7 +264,7 @@ class Keyring:
             _log.error("the key of this node, %s, is not authorised any more: nobody will let it in", self.name)
         return True
 
-    def _best_of(self, name: str) -> Entry | None:
+    def _best_of(self, name: str) -> AuthorizedKey | None:
         """One that has not ended, if there is any."""
         now = self._wall()
         return min(self._authorized.of(name), key=lambda entry: entry.ended(now), default=None)

@@ -22,7 +22,7 @@ from fdn.processes.interrupt import Interrupt
 from fdn.processes.watching import SourceWatch, syntax_errors
 from fdn.transports.offload import offload
 
-__all__ = ("INTERRUPTED", "Order", "Voice", "WorkerPlan", "Workers", "supervise")
+__all__ = ("INTERRUPTED", "WorkerOptions", "WorkerPlan", "WorkerProcesses", "WorkerReporter", "supervise")
 
 INTERRUPTED: Final = 130
 _START_S: Final = 60.0  # an app may have much to set up
@@ -43,7 +43,7 @@ class WorkerPlan:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Order:
+class WorkerOptions:
     """What is wanted.
 
     Attributes:
@@ -62,7 +62,7 @@ class Order:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Voice:
+class WorkerReporter:
     """Who is told what: all workers that run, once and after each reload; and a line for the person at the terminal."""
 
     ready: Callable[[Sequence[Mapping[str, Any]]], None]
@@ -113,10 +113,10 @@ class Worker:
                 self.process.send_signal(number)
 
 
-class Workers:
+class WorkerProcesses:
     """The workers of one order. Its methods belong to one event loop, on the main thread."""
 
-    def __init__(self, order: Order, note: Callable[[str], None]) -> None:
+    def __init__(self, order: WorkerOptions, note: Callable[[str], None]) -> None:
         self._order = order
         self._note = note
         several = len(order.plans) > 1
@@ -149,7 +149,7 @@ class Workers:
         self._note("every worker has ended")
         return 1
 
-    async def reload(self, watch: SourceWatch, voice: Voice) -> int:
+    async def reload(self, watch: SourceWatch, voice: WorkerReporter) -> int:
         """Replace all workers whenever the source changes. Never returns."""
         reporter = asyncio.create_task(self._report_ends())
         try:
@@ -285,7 +285,7 @@ class Workers:
         worker.ready = json.loads(line)
 
 
-async def supervise(order: Order, voice: Voice) -> int:
+async def supervise(order: WorkerOptions, voice: WorkerReporter) -> int:
     """Run what was ordered until a signal, and end every process that was started. For the main thread.
 
     Returns:
@@ -295,7 +295,7 @@ async def supervise(order: Order, voice: Voice) -> int:
     Raises:
         Error: A worker could not start, and nothing is watched that could change it.
     """
-    workers = Workers(order, voice.note)
+    workers = WorkerProcesses(order, voice.note)
     watch = None if order.watch is None else SourceWatch(order.watch)
     with Interrupt() as interrupt:
         status = INTERRUPTED
@@ -313,7 +313,7 @@ async def supervise(order: Order, voice: Voice) -> int:
         return status if in_order else INTERRUPTED
 
 
-async def _start(workers: Workers, watch: SourceWatch | None, voice: Voice) -> None:
+async def _start(workers: WorkerProcesses, watch: SourceWatch | None, voice: WorkerReporter) -> None:
     try:
         await workers.start()
     except Error as error:

@@ -11,7 +11,17 @@ from fdn.runtime.facts import Fact, TopologyRecommended
 from fdn.runtime.overlays import Overlays
 from fdn.runtime.pump import CorePump
 from fdn.settings import OverlaySettings
-from fdn.topologies.advisor import Advisor, AdvisorSettings, Changed, Look, Looked, News, Recommend, Seen, costs
+from fdn.topologies.advisor import (
+    Advisor,
+    AdvisorSettings,
+    BroadcastHeard,
+    Looked,
+    Recommend,
+    Seen,
+    Survey,
+    TopologyInstalled,
+    costs,
+)
 from fdn.topologies.identity import NodeId
 from fdn.topologies.switching import Shape
 
@@ -51,7 +61,7 @@ class Advising:
 
     def on_news(self) -> None:
         """All members hear of something."""
-        self._driven.feed(News())
+        self._driven.feed(BroadcastHeard())
 
     def plan(self) -> dict[str, Any]:
         """What the advisor makes of the cluster now: what it `saw`, the `costs` of each overlay, the cheapest first,
@@ -74,12 +84,12 @@ class Advising:
         servers = sum(self._server_tag in claim.tags for claim in members.values()) + self._overlays.is_server
         return Seen(len(members) + 1, servers, statistics.median(round_trips) if round_trips else 0.0, 0.0)
 
-    def _carry_out(self, effect: Look | Recommend) -> None:
+    def _carry_out(self, effect: Survey | Recommend) -> None:
         match effect:
-            case Look():
+            case Survey():
                 if self._overlays.shape is not self._shape:
                     self._shape, self._told = self._overlays.shape, None
-                    self._driven.feed_now(Changed())
+                    self._driven.feed_now(TopologyInstalled())
                 self._driven.feed_now(Looked(self._overlays.shape, self._seen()))
             case Recommend(shape, why):
                 if shape is not self._told:

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from fdn.runtime.sessions import Session
-from fdn.transports.assembly import Assembled, Assembly, AssemblyStats, BufferPool, Refusal
+from fdn.transports.assembly import Assembled, AssemblyStats, BufferPool, Reassembly, TransferRefusal
 from fdn.transports.limits import Limits
 from fdn.transports.wire.envelope import Envelope, Kind
 
@@ -63,7 +63,7 @@ class BulkIntake:
         self._clock = clock
         self._pool = BufferPool(limits)
         self._pool.make_room = self._make_room
-        self._assemblies: dict[Session, Assembly] = {}
+        self._assemblies: dict[Session, Reassembly] = {}
         self._former = AssemblyStats(0, 0, 0, 0, 0, 0, 0)  # of connections that are gone
         self._told = 0  # refusals, for the log
 
@@ -71,12 +71,12 @@ class BulkIntake:
         """Take one CHUNK in."""
         assembly = self._assemblies.get(session)
         if assembly is None:
-            assembly = self._assemblies[session] = Assembly(self._pool, self._limits, self._clock)
+            assembly = self._assemblies[session] = Reassembly(self._pool, self._limits, self._clock)
         result = assembly.on_chunk(envelope.id, envelope.body)
         if type(result) is Assembled:
             self._hand_over(session, result)
             return
-        if type(result) is Refusal:
+        if type(result) is TransferRefusal:
             self._refuse(session, result)
         self._grant(session, assembly.regrant())
 
@@ -142,7 +142,7 @@ class BulkIntake:
                 break
         return True
 
-    def _refuse(self, session: Session, refusal: Refusal) -> None:
+    def _refuse(self, session: Session, refusal: TransferRefusal) -> None:
         self._told += 1
         if self._told & (self._told - 1) == 0:  # the first, and then each doubling
             _log.warning(

@@ -20,8 +20,8 @@ _DECODED_MAX = 2048
 
 
 def make_view(
-    me: swim.Claim,
-    others: Iterable[swim.Claim],
+    me: swim.MemberClaim,
+    others: Iterable[swim.MemberClaim],
     *,
     record: Callable[[NodeId], Record | None],
     rtt_s: Callable[[NodeId], float | None],

@@ -13,7 +13,7 @@ from fdn.runtime.view import View
 from fdn.topologies import plumtree, records, relay, swim, switching
 from fdn.transports.transport import ConnectionStats, ListenerStats
 
-__all__ = ("ControlPlaneStats", "DataPlaneSide", "Decider", "Guest")
+__all__ = ("ControlLayer", "ControlPlaneStats", "DataPlaneSide", "Decider")
 
 
 class DataPlaneSide(Protocol):
@@ -50,7 +50,7 @@ class ControlPlaneStats:
     data_lag_worst_s: float
 
 
-class Guest(Protocol):
+class ControlLayer(Protocol):
     """A layer above the control plane, such as the host of the parts. It is called on that plane's loop."""
 
     def on_message(self, sender: str, protocol: str, body: msgspec.Raw | bytearray) -> bool:

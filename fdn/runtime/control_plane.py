@@ -18,7 +18,7 @@ from fdn.runtime.advising import Advising
 from fdn.runtime.broadcasting import BROADCAST, Broadcasting
 from fdn.runtime.cluster_view import make_view
 from fdn.runtime.control_bulk import BULK, BULK_FEATURE, ControlBulk
-from fdn.runtime.control_interface import ControlPlaneStats, DataPlaneSide, Decider, Guest
+from fdn.runtime.control_interface import ControlLayer, ControlPlaneStats, DataPlaneSide, Decider
 from fdn.runtime.control_links import ControlLinks
 from fdn.runtime.control_requests import ControlRequests
 from fdn.runtime.duplicates import DuplicateWatch, lives_elsewhere
@@ -116,12 +116,12 @@ class ControlPlane:
         self._broadcasting: Broadcasting | None = None
         self._neighbours: frozenset[NodeId] | None = None  # None: all members
         self._swim: swim.Swim | None = None
-        self._claims: dict[NodeId, swim.Claim] = {}  # what we believe of the others
+        self._claims: dict[NodeId, swim.MemberClaim] = {}  # what we believe of the others
         self._records: records.Records | None = None
         self._relay: relay.RelayRoutes | None = None
         self._driven: dict[str, Driven[Any]] = {}
         self._own = OwnRecord(settings.data, loop, data_side, self._publish_record)
-        self.guests: list[Guest] = []
+        self.guests: list[ControlLayer] = []
         self.decider: Decider = lambda key, value, timeout_s, done: done(0, "")
         self._view = EMPTY_VIEW
         self._view_stale = False
@@ -274,7 +274,7 @@ class ControlPlane:
         it.
         """
         if self._swim is not None and self.duplicates.conflict is None:  # a duplicate must not speak for the member
-            self._feed(_SWIM, swim.Leave(reason))
+            self._feed(_SWIM, swim.LeaveCluster(reason))
             self._broadcast_claim(self._swim.me)
 
     async def close(self, goodbye: str) -> None:
@@ -562,7 +562,7 @@ class ControlPlane:
             for joining in self._joinings:
                 joining.learned(by, claim.endpoints.values())
 
-    def _knows(self, claim: swim.Claim | None) -> bool:
+    def _knows(self, claim: swim.MemberClaim | None) -> bool:
         """Whether this member and we are in one cluster; one that has only shaken hands may know more than we do."""
         return _is_live(claim) and bool(self._told)
 
@@ -741,7 +741,7 @@ class ControlPlane:
         if published is not None:
             self._broadcasting.broadcast(_RECORDS, records.encode(published))
 
-    def _broadcast_claim(self, claim: swim.Claim | None) -> None:
+    def _broadcast_claim(self, claim: swim.MemberClaim | None) -> None:
         if claim is not None and self._neighbours is not None and self._broadcasting is not None:
             self._broadcasting.broadcast(_SWIM, swim.encode(Gossip((claim,))))
 
@@ -826,8 +826,8 @@ class ControlPlane:
             self.fact(fact)
 
 
-def _claim_of(identity: Identity) -> swim.Claim:
-    return swim.Claim(
+def _claim_of(identity: Identity) -> swim.MemberClaim:
+    return swim.MemberClaim(
         subject=NodeId(identity.node),
         incarnation=identity.incarnation,
         status=swim.Status.ALIVE,
@@ -853,8 +853,8 @@ def _is_restarted(change: swim.MemberChanged) -> bool:
     return before is not None and after is not None and before.incarnation[0] != after.incarnation[0]
 
 
-def _relay_settings(settings: RelaySettings) -> relay.RelaySettings:
-    return relay.RelaySettings(
+def _relay_settings(settings: RelaySettings) -> relay.RouteSettings:
+    return relay.RouteSettings(
         candidates=settings.candidates,
         ttl=settings.ttl,
         interval_s=settings.interval_s,
@@ -864,5 +864,5 @@ def _relay_settings(settings: RelaySettings) -> relay.RelaySettings:
     )
 
 
-def _is_live(claim: swim.Claim | None) -> bool:
+def _is_live(claim: swim.MemberClaim | None) -> bool:
     return claim is not None and claim.status in (swim.Status.ALIVE, swim.Status.SUSPECT)

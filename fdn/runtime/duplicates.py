@@ -16,7 +16,7 @@ import msgspec
 from fdn.errors import Conflict
 from fdn.runtime.greeting import Greeter
 from fdn.runtime.link import Link
-from fdn.topologies.swim import Claim, Status
+from fdn.topologies.swim import MemberClaim, Status
 from fdn.transports.channel import Channel
 from fdn.transports.transport import Batch, ConnectionEvent
 from fdn.transports.wire.handshake import Hello, Identity, Refused, RefusedCode, Role, Welcome
@@ -29,7 +29,7 @@ _TRUCE_S: Final = 1.0  # a process that has told its duplicate to stop does not 
 _START_WAIT_S: Final = 0.5  # a silent former address delays the start by at most this
 
 
-def lives_elsewhere(identity: Identity, claim: Claim | None) -> str:
+def lives_elsewhere(identity: Identity, claim: MemberClaim | None) -> str:
     """The other address at which membership holds this node to be alive, or an empty string."""
     if claim is None or claim.status is not Status.ALIVE or not identity.endpoints:
         return ""
@@ -65,7 +65,7 @@ class DuplicateWatch:
         self.conflict: Conflict | None = None
         self.on_conflict: Callable[[Conflict], None] = lambda conflict: None
 
-    def objection(self, hello: Hello, claim: Claim | None) -> Refused | None:
+    def objection(self, hello: Hello, claim: MemberClaim | None) -> Refused | None:
         """The refusal for a HELLO whose node id is in use at another address. `claim` is membership's entry for it."""
         me, them = self._greeter.identity, hello.identity
         if self.conflict is not None:

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from typing import assert_never
 
 from fdn.runtime import facts
-from fdn.topologies.swim import Claim, MemberChanged, Status
+from fdn.topologies.swim import MemberChanged, MemberClaim, Status
 
 __all__ = ("clashes", "fact_of")
 
@@ -39,7 +39,7 @@ def fact_of(change: MemberChanged) -> facts.Fact | None:
             assert_never(after.status)
 
 
-def clashes(claim: Claim, others: Iterable[Claim], at: float) -> list[facts.Fact]:
+def clashes(claim: MemberClaim, others: Iterable[MemberClaim], at: float) -> list[facts.Fact]:
     """Other living nodes that have the name of one that has just come to life; each is also logged."""
     found: list[facts.Fact] = []
     for other in others:

@@ -22,8 +22,8 @@ from fdn.topologies.client_server import ClientServer, ClientServerSettings
 from fdn.topologies.full_mesh import FullMesh
 from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
 from fdn.topologies.identity import NodeId
-from fdn.topologies.static import Static
-from fdn.topologies.swim import Claim, MemberChanged, Status
+from fdn.topologies.static import StaticOverlay
+from fdn.topologies.swim import MemberChanged, MemberClaim, Status
 from fdn.topologies.switching import Shape
 
 __all__ = ("OVERLAY", "OVERLAY_FEATURE", "Overlays", "OverlaysOwner", "shape_named")
@@ -69,7 +69,7 @@ class Overlays:
     def __init__(
         self,
         *,
-        me: Claim,
+        me: MemberClaim,
         settings: Settings,
         links: ControlLinks,
         pump: CorePump,
@@ -81,7 +81,7 @@ class Overlays:
         self._links = links
         self._owner = owner
         self._rng = rng
-        self.members: dict[NodeId, Claim] = {}
+        self.members: dict[NodeId, MemberClaim] = {}
         self._pinned: frozenset[NodeId] = frozenset()
         self._core = switching.Switcher(
             me.subject,
@@ -241,9 +241,9 @@ class Overlays:
             case Shape.STATIC:
                 if not chosen.links:
                     raise ValueError("overlay.links is empty in its settings")
-                return Static(me.subject, me.name, chosen.pairs)
+                return StaticOverlay(me.subject, me.name, chosen.pairs)
 
-    def _is_server(self, claim: Claim) -> bool:
+    def _is_server(self, claim: MemberClaim) -> bool:
         return self._settings.overlay.server_tag in claim.tags
 
     def _carry_out(self, effect: switching.SwitcherEffect) -> None:
@@ -252,7 +252,7 @@ class Overlays:
                 self._links.connect(peer, endpoints)
                 if self._links.are_open(peer):  # they were opened for messages, and are kept from now on
                     self._driven.feed(overlay.LinkUp(peer, self._links.handshake_s(peer)))
-            case overlay.Disconnect(peer):
+            case overlay.DropLink(peer):
                 self._links.release(peer, "no neighbour any more")
             case overlay.OverlaySend(peer, message, endpoints):
                 if self._links.lacks(peer, OVERLAY_FEATURE):
@@ -307,7 +307,7 @@ class Overlays:
             "took_s": round(effect.took_s, 3),
         }
 
-    def _link(self, node: NodeId, claim: Claim) -> dict[str, Any]:
+    def _link(self, node: NodeId, claim: MemberClaim) -> dict[str, Any]:
         is_neighbour = node in self._core.neighbours()
         if node in self._pinned:
             why = "pinned"

@@ -9,7 +9,7 @@ import msgspec
 
 from fdn.runtime import facts
 from fdn.runtime.control_interface import DataPlaneSide
-from fdn.runtime.stall_watch import StallWatch, Watched
+from fdn.runtime.stall_watch import StallAction, StallWatch
 from fdn.runtime.view import NodeRecord, NodeState, Standing
 from fdn.settings import DataSettings
 from fdn.topologies.records import RecordsSettings
@@ -95,9 +95,9 @@ class OwnRecord:
             self._data_side.fact(facts.DataPlaneRecovered(now, self.watch.last_lag_s))
             self.publish()
 
-    def carry_out(self, effect: Watched) -> None:
+    def carry_out(self, effect: StallAction) -> None:
         """What the watch wants."""
-        if effect is Watched.BEAT:
+        if effect is StallAction.BEAT:
             self._data_side.beat()
             return
         now = self._loop.time()

@@ -17,7 +17,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from fdn.topologies.swim import Tick
 
-__all__ = ("Core", "CorePump", "Driven")
+__all__ = ("CorePump", "Driven", "ProtocolCore")
 
 _Input = TypeVar("_Input", contravariant=True)
 _Effect = TypeVar("_Effect", covariant=True)
@@ -25,7 +25,7 @@ _LEAST_PAUSE_S = 0.001  # a core whose deadline has passed must not keep the loo
 _LATE_S = 0.05
 
 
-class Core(Protocol[_Input, _Effect]):
+class ProtocolCore(Protocol[_Input, _Effect]):
     """What all cores have in common; each takes `Tick` among its inputs."""
 
     def handle(self, input: _Input, now: float, /) -> Sequence[_Effect]: ...
@@ -50,7 +50,7 @@ class Driven(Generic[_Input]):
     def __init__(
         self,
         pump: "CorePump",
-        core: Core[Any, Any],
+        core: ProtocolCore[Any, Any],
         carry_out: Callable[[Any], None],
         after: Callable[[], None],
         on_late: Callable[[float], float] | None,
@@ -95,7 +95,7 @@ class CorePump:
 
     def drive(
         self,
-        core: Core[_Input, _Effect],
+        core: ProtocolCore[_Input, _Effect],
         carry_out: Callable[[_Effect], None],
         after: Callable[[], None] = lambda: None,
         on_late: Callable[[float], float] | None = None,

@@ -35,7 +35,7 @@ from fdn.transports.transport import Batch, Listener
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.handshake import Hello, Role
 
-__all__ = ("RELAYS_MAX", "Relaying", "RelayingPlane", "RelayingStats", "Sender")
+__all__ = ("RELAYS_MAX", "PreviousHop", "Relaying", "RelayingPlane", "RelayingStats")
 
 _ID_MASK = 2**64 - 1
 RELAYS_MAX = 5  # the wire's
@@ -45,7 +45,7 @@ _reason_decoder = msgspec.msgpack.Decoder(str)
 Relays = tuple[str, ...]
 
 
-class Sender(Protocol):
+class PreviousHop(Protocol):
     """From whom an envelope came directly."""
 
     @property
@@ -205,7 +205,7 @@ class Relaying:
 
     # -- what comes in
 
-    def on_relay(self, sender: Sender, envelope: Envelope, ticket: object) -> None:
+    def on_relay(self, sender: PreviousHop, envelope: Envelope, ticket: object) -> None:
         """A RELAY came in."""
         meta: dict[int, Any] = envelope.meta or {}
         origin, dest, ttl = meta.get(MetaKey.ORIGIN), meta.get(MetaKey.DEST), meta.get(MetaKey.TTL)

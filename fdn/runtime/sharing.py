@@ -19,8 +19,8 @@ from fdn.transports.errors import SegmentUnavailable
 from fdn.transports.offload import offload
 from fdn.transports.parcel import Parcel
 from fdn.transports.shm.handles import Lender
-from fdn.transports.shm.pool import Loan, Pool, PoolStats
-from fdn.transports.shm.probe import Probe, sees
+from fdn.transports.shm.pool import Loan, PoolStats, SegmentPool
+from fdn.transports.shm.probe import ProbeFile, sees
 from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("SHM", "Sharing")
@@ -47,8 +47,8 @@ class Sharing:
         self._node = node
         self._settings = settings
         self._loop = loop
-        self._pool = Pool(settings.bytes_max, settings.segments_max, settings.spare_bytes_max)
-        self._probe = Probe() if settings.enabled else None
+        self._pool = SegmentPool(settings.bytes_max, settings.segments_max, settings.spare_bytes_max)
+        self._probe = ProbeFile() if settings.enabled else None
         self._loans: set[Loan] = set()
         self._sweep: asyncio.TimerHandle | None = None
         self._sweeping: asyncio.Future[int] | None = None
@@ -180,7 +180,7 @@ class Sharing:
 class _Loan(Loan):
     __slots__ = ("_sharing",)
 
-    def __init__(self, sharing: Sharing, pool: Pool, peer: str) -> None:
+    def __init__(self, sharing: Sharing, pool: SegmentPool, peer: str) -> None:
         super().__init__(pool, peer)
         self._sharing = sharing
 

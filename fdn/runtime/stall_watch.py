@@ -9,10 +9,10 @@ import enum
 from fdn.runtime.view import NodeState
 from fdn.topologies.swim import Tick
 
-__all__ = ("StallWatch", "Watched")
+__all__ = ("StallAction", "StallWatch")
 
 
-class Watched(enum.Enum):
+class StallAction(enum.Enum):
     """What is to be done."""
 
     TELL = "tell"  # the state has changed
@@ -38,9 +38,9 @@ class StallWatch:
         self.last_lag_s = 0.0
         self.worst_lag_s = 0.0
 
-    def handle(self, input: Tick, now: float) -> list[Watched]:
+    def handle(self, input: Tick, now: float) -> list[StallAction]:
         """Look at the time."""
-        return [Watched.TELL] * self.check(now) + [Watched.BEAT] * self.due(now)
+        return [StallAction.TELL] * self.check(now) + [StallAction.BEAT] * self.due(now)
 
     def due(self, now: float) -> bool:
         """Whether to send a beat now; counts it as sent."""

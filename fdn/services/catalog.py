@@ -14,10 +14,10 @@ from fdn.services.registry.instance import Health, Instance
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.errors import EndpointInvalid
 
-__all__ = ("Catalog", "Entry", "Registry", "entry_of")
+__all__ = ("Catalog", "CatalogEntry", "RegistryReader", "entry_of")
 
 
-class Registry(Protocol):
+class RegistryReader(Protocol):
     """What is needed of `node.registry`."""
 
     @property
@@ -26,7 +26,7 @@ class Registry(Protocol):
     def services(self) -> Mapping[str, tuple[Instance, ...]]: ...
 
 
-class Entry(msgspec.Struct, frozen=True):
+class CatalogEntry(msgspec.Struct, frozen=True):
     """One instance, as outsiders see it.
 
     Attributes:
@@ -56,7 +56,7 @@ class Entry(msgspec.Struct, frozen=True):
         return self.instance.health
 
 
-def entry_of(instance: Instance) -> Entry | None:
+def entry_of(instance: Instance) -> CatalogEntry | None:
     """What outsiders see of an instance; None if it is not for them, or says an address that is none."""
     if not instance.endpoint:
         return None
@@ -67,7 +67,7 @@ def entry_of(instance: Instance) -> Entry | None:
         return None
     labels = sorted(f"{key}={value}" if value else key for key, value in instance.labels.items())
     told = msgspec.structs.replace(instance, load=0.0, revision=(0, 0))
-    return Entry(told, at.host, at.port, (*sorted(instance.capabilities), *labels))
+    return CatalogEntry(told, at.host, at.port, (*sorted(instance.capabilities), *labels))
 
 
 class Catalog:
@@ -78,12 +78,14 @@ class Catalog:
         first: The first index. One that is higher than all of a former life tells clients that much is new.
     """
 
-    def __init__(self, registry: Registry, first: int) -> None:
+    def __init__(self, registry: RegistryReader, first: int) -> None:
         self._registry = registry
         self._revision = -1
         self._seen: dict[str, tuple[Instance, ...]] = {}
-        self._made: dict[str, dict[str, tuple[Instance, Entry | None]]] = {}  # service -> node -> from what, and what
-        self._entries: dict[str, tuple[Entry, ...]] = {}
+        self._made: dict[
+            str, dict[str, tuple[Instance, CatalogEntry | None]]
+        ] = {}  # service -> node -> from what, and what
+        self._entries: dict[str, tuple[CatalogEntry, ...]] = {}
         self._spellings: dict[str, set[str]] = {}  # by name in lower case
         self._indexes: dict[str, int] = {}  # by name in lower case
         self._index = first
@@ -110,11 +112,11 @@ class Catalog:
                 self._made[service] = made
                 self._put(service, tuple(entry for _, entry in made.values() if entry is not None))
 
-    def services(self) -> Mapping[str, tuple[Entry, ...]]:
+    def services(self) -> Mapping[str, tuple[CatalogEntry, ...]]:
         """Those that have an entry."""
         return self._entries
 
-    def entries(self, service: str) -> tuple[Entry, ...]:
+    def entries(self, service: str) -> tuple[CatalogEntry, ...]:
         """The entries of one service, by node id. DNS and Consul ignore the letter case of its name."""
         return sum((self._entries[name] for name in sorted(self._spellings.get(service.lower(), ()))), ())
 
@@ -132,7 +134,7 @@ class Catalog:
         """Of one service, there or not."""
         return self._indexes.get(service.lower(), self._gone_index)
 
-    def _put(self, service: str, entries: tuple[Entry, ...]) -> None:
+    def _put(self, service: str, entries: tuple[CatalogEntry, ...]) -> None:
         former = self._entries.get(service, ())
         if entries == former:
             return

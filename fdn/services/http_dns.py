@@ -61,10 +61,10 @@ class HttpDns(Part):
         address = Endpoint.parse(kernel.node.endpoint).host
         try:
             if self._settings.http:
-                from fdn.services.http.consul import Consul
+                from fdn.services.http.consul import ConsulApi
                 from fdn.services.http.service import HttpService
 
-                consul = Consul(self._catalog, self._settings.cluster, node, node_id, address)
+                consul = ConsulApi(self._catalog, self._settings.cluster, node, node_id, address)
                 self._http = HttpService(
                     self._registry, self._catalog, consul, kernel.is_ready, self._loop, kernel.load
                 )

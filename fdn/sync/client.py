@@ -14,12 +14,12 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from fdn.client.agreement import AgreeingDriver
-from fdn.client.core import Run, Stop
+from fdn.client.core import StartJob, Stop
 from fdn.client.driver import converter
 from fdn.client.inbox import ClientEvent
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.scopes import handling, meta_of, remaining_s, within_deadline
-from fdn.client.serving import Job
+from fdn.client.serving import ClientJob
 from fdn.client.signals import Wait
 from fdn.client.verbs import END, FOREVER, Steps
 from fdn.client.wires import Wires
@@ -28,7 +28,7 @@ from fdn.errors import ConfigError, Error, may_have_run, raised_by_handler
 from fdn.messages.rerun_pauses import valid_retries
 from fdn.sync.client_streams import ClientService, ClientStream, ClientSubscription
 from fdn.sync.waiter import Waiter
-from fdn.sync.workers import Workers
+from fdn.sync.workers import WorkerThreads
 
 if TYPE_CHECKING:
     from fdn.calls.retry import Retry
@@ -86,7 +86,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         self._watched: set[int] = set()
         self._watch_changes = 0
         self._waiter: Waiter | None = None
-        self._workers: Workers | None = None
+        self._workers: WorkerThreads | None = None
         self._abandoned: collections.deque[ReplyStream] = collections.deque()
         self._wires = Wires(
             self._core,
@@ -497,9 +497,9 @@ class Client(AgreeingDriver["ClientClaim"]):
 
     # -- handlers
 
-    def _run(self, effect: Run) -> None:
+    def _run(self, effect: StartJob) -> None:
         if self._workers is None:
-            self._workers = Workers(f"fdn-{self.id}")
+            self._workers = WorkerThreads(f"fdn-{self.id}")
 
         def serve() -> None:
             with handling(effect.job.meta, effect.job.deadline_at):
@@ -507,7 +507,7 @@ class Client(AgreeingDriver["ClientClaim"]):
 
         self._workers.submit(serve)
 
-    def _serve(self, job: Job) -> None:
+    def _serve(self, job: ClientJob) -> None:
         handler = job.service.handler
         try:
             answer = handler.call(job, self._requests(job))
@@ -519,7 +519,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         except BaseException as error:  # SystemExit, too: it would end this thread, and be no answer
             self._now(self._core.fail, job, raised_by_handler(error), time.monotonic())
 
-    def _serve_items(self, job: Job, generator: Any) -> None:
+    def _serve_items(self, job: ClientJob, generator: Any) -> None:
         try:
             for item in generator:
                 if not self._do(self._verbs.put_reply(job, item)):
@@ -527,7 +527,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         finally:
             generator.close()
 
-    def _requests(self, job: Job) -> Iterator[Any]:
+    def _requests(self, job: ClientJob) -> Iterator[Any]:
         while (item := self._do(self._verbs.next_request(job))) is not END:
             yield item
 

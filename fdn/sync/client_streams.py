@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from fdn.client.inbox import ClientEvent, Inbox
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.scopes import handling
-from fdn.client.serving import Service
+from fdn.client.serving import ServedName
 from fdn.client.verbs import END, FOREVER, Steps
 from fdn.durations import Duration, to_seconds
 from fdn.errors import Error
@@ -27,7 +27,7 @@ class ClientService:
         name: The name that callers use.
     """
 
-    def __init__(self, client: "Client", service: Service) -> None:
+    def __init__(self, client: "Client", service: ServedName) -> None:
         self.name = service.name
         self._client = client
         self._service = service

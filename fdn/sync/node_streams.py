@@ -20,7 +20,7 @@ from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription, meta_to_forward
 from fdn.messages.receipt import Receipt
 from fdn.sync.reruns import call_with_retries
-from fdn.sync.workers import Workers
+from fdn.sync.workers import WorkerThreads
 
 if TYPE_CHECKING:
     from fdn.sync.node import Node
@@ -208,7 +208,7 @@ def _retried(event: Event[Any] | Gap) -> Event[Any] | Gap:
 
 async def aside(items: Iterator[Any]) -> AsyncIterator[Any]:
     """Iterate on a thread of its own: the loop's end would wait for one of its threads that an iterator blocks."""
-    workers = Workers("fdn-sync-items")
+    workers = WorkerThreads("fdn-sync-items")
     try:
         while True:
             read: concurrent.futures.Future[Any] = concurrent.futures.Future()

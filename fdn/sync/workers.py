@@ -4,10 +4,10 @@ import queue
 import threading
 from collections.abc import Callable
 
-__all__ = ("Workers",)
+__all__ = ("WorkerThreads",)
 
 
-class Workers:
+class WorkerThreads:
     """As many threads as there were acts at once; whoever submits bounds them.
 
     They are daemons: a program that ends does not wait for a handler that does not.

@@ -19,7 +19,7 @@ from fdn.processes import leash
 from fdn.processes.cluster import describe_end
 from fdn.sync import Client
 
-__all__ = ("NodeProcess", "Plan", "audible_interrupts", "eventually", "first_line", "tail_of")
+__all__ = ("LaunchPlan", "NodeProcess", "audible_interrupts", "eventually", "first_line", "tail_of")
 
 _READY_S: Final = 60.0  # a busy machine starts a process slowly; nothing is asserted about it
 _END_S: Final = 60.0
@@ -57,7 +57,7 @@ def first_line(process: "subprocess.Popen[str]", timeout_s: Duration = _READY_S)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Plan:
+class LaunchPlan:
     """How a node is started, every time.
 
     Attributes:
@@ -88,7 +88,7 @@ class NodeProcess:
         log_file: The file with the standard output and error of all the node's processes.
     """
 
-    def __init__(self, name: str, plan: Plan, seeds: Callable[["NodeProcess"], Sequence[str]]) -> None:
+    def __init__(self, name: str, plan: LaunchPlan, seeds: Callable[["NodeProcess"], Sequence[str]]) -> None:
         self.name = name
         self.ready: dict[str, Any] = {}
         self.log_file = plan.folder / f"{name}.log"

@@ -16,7 +16,7 @@ from typing import Any, Final
 from fdn.durations import Duration, to_seconds
 from fdn.processes.views import is_whole
 from fdn.testing.fault_proxy import FaultProxy
-from fdn.testing.node_process import NodeProcess, Plan, audible_interrupts, eventually, tail_of
+from fdn.testing.node_process import LaunchPlan, NodeProcess, audible_interrupts, eventually, tail_of
 from fdn.testing.relay import Traffic
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
@@ -335,7 +335,7 @@ class ProcessCluster:
             behind = {channel.value: str(base.for_channel(channel)) for channel in Channel}
             bind = str(base)
             advertise = ",".join(f"{channel}={where}" for channel, where in self._proxy.listen(name, behind).items())
-        plan = Plan(self.folder, self.environment, self.name, bind, advertise, app, tuple(arguments))
+        plan = LaunchPlan(self.folder, self.environment, self.name, bind, advertise, app, tuple(arguments))
         node = NodeProcess(name, plan, self._seeds)
         self.nodes.append(node)
         self._all_nodes.append(node)

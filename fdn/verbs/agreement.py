@@ -11,7 +11,7 @@ from fdn.durations import Duration
 if TYPE_CHECKING:
     from fdn.coordination.barrier import Barrier
     from fdn.coordination.bridge import Bridge
-    from fdn.coordination.claims import Desk
+    from fdn.coordination.claims import MemberClaimService
     from fdn.coordination.counter import Counter, Sequence
     from fdn.coordination.election import Election
     from fdn.coordination.eventual import Eventual
@@ -235,8 +235,8 @@ class AgreementVerbs(Assembly):
         return Bridge(self._host, self._place, self._loop)
 
     @functools.cached_property
-    def _desk(self) -> "Desk":
-        from fdn.coordination.claims import Desk
+    def _desk(self) -> "MemberClaimService":
+        from fdn.coordination.claims import MemberClaimService
 
         timeout_s, own = self.settings.calls.timeout_s, self.settings.consensus
-        return Desk(self._bridge, self._check_running, timeout_s, own.session_ttl_s, own.hold_warn_s)
+        return MemberClaimService(self._bridge, self._check_running, timeout_s, own.session_ttl_s, own.hold_warn_s)

@@ -13,7 +13,7 @@ import pytest
 
 from fdn.bench import erlang
 from fdn.bench.large import SIZES
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 from tools import bench
 from tools.peers import budgets, contestants, environment, servers, suite
 from tools.peers.contestants import Contestant
@@ -290,7 +290,10 @@ def test_ours_count_what_arrives() -> None:
 
 @pytest.mark.skipif(not installed("redis"), reason="redis is not installed")
 def test_a_server_ends_with_its_block() -> None:
-    with servers.redis() as port, Worker("sender", (str(PEERS_PYTHON), "-m", "tools.peers.redis_pair"), port=port):
+    with (
+        servers.redis() as port,
+        BenchProcess("sender", (str(PEERS_PYTHON), "-m", "tools.peers.redis_pair"), port=port),
+    ):
         pass
     with pytest.raises(StepFailedError, match="did not start"), servers._server(["true"], lambda folder: ""):
         pass

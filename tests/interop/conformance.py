@@ -12,7 +12,7 @@ import msgpack
 import pytest
 
 import fdn.sync
-from fdn.keys.authorized import Entry
+from fdn.keys.authorized import AuthorizedKey
 from fdn.keys.files import KeyFolder
 from fdn.keys.rules import Rule
 from fdn.testing import NodeProcess, ProcessCluster, eventually, first_line
@@ -104,9 +104,9 @@ class Keyed:
         folder = KeyFolder(cluster.folder / "keys")
         folder.init()
         self.node, secret = new_keypair()
-        key_file = folder.issue(Entry("node", "k1", self.node), secret)
+        key_file = folder.issue(AuthorizedKey("node", "k1", self.node), secret)
         self.public, self.secret = new_keypair()
-        folder.issue(Entry("client", "shop", self.public), self.secret)
+        folder.issue(AuthorizedKey("client", "shop", self.public), self.secret)
         folder.rule(Rule("allow", "shop", "call", "math.*"))
         arguments = (
             "--key-file",

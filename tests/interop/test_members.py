@@ -73,7 +73,7 @@ def test_digests_are_those_of_the_text() -> None:
 
 def test_a_digest_of_what_is_believed_is_that_of_the_text() -> None:
     me, other = (
-        swim.Claim(NodeId(node), (3, life), swim.Status.ALIVE, name="whatever")
+        swim.MemberClaim(NodeId(node), (3, life), swim.Status.ALIVE, name="whatever")
         for life, node in enumerate(("n2-1123456789abcdef", "n1-0123456789abcdef"))
     )
     members = Membership(me, SwimSettings())

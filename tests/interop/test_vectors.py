@@ -11,7 +11,7 @@ import pytest
 
 from fdn.messages.blob_reference import EXT_BLOB, pack_reference, unpack_reference
 from fdn.messages.payloads import decode, encode
-from fdn.transports.assembly import Assembled, Assembly, BufferPool
+from fdn.transports.assembly import Assembled, BufferPool, Reassembly
 from fdn.transports.bulk import Bulk
 from fdn.transports.errors import MalformedBatch, UnknownWireVersion
 from fdn.transports.limits import Limits
@@ -178,7 +178,7 @@ def test_a_reference_to_a_blob_is_what_it_says(vector: dict[str, Any]):
 @pytest.mark.parametrize("vector", [pytest.param(vector, id=vector["name"]) for vector in VECTORS["transfers"]])
 def test_our_codec_reads_transfers(vector: dict[str, Any]):
     limits = Limits()
-    assembly = Assembly(BufferPool(limits), limits)
+    assembly = Reassembly(BufferPool(limits), limits)
     result = None
     for frames in vector["messages"]:
         frame, *attachments = (bytes.fromhex(digits) for digits in frames)

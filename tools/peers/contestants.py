@@ -14,7 +14,7 @@ from fdn.bench import erlang as erlang_nodes
 from fdn.bench.figures import latency
 from fdn.bench.large import node_pair
 from fdn.bench.plan import ANSWER_S, Pair, Plan, endpoints, pairs
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 from tools.peers import servers
 
 __all__ = ("PEERS", "Contestant", "Work", "everyone")
@@ -106,8 +106,8 @@ def _fdn(nodes: Pair, large: Pair, in_flight: int) -> dict[str, Contestant]:
 def _spinning() -> Iterator[Pair]:
     listen, spin = "tcp://127.0.0.1:0", "spin"
     with (
-        Worker("node-receiver", endpoint=listen, latency=spin) as receiver,
-        Worker("node-sender", endpoint=listen, latency=spin, join=receiver.ready["endpoint"]) as sender,
+        BenchProcess("node-receiver", endpoint=listen, latency=spin) as receiver,
+        BenchProcess("node-sender", endpoint=listen, latency=spin, join=receiver.ready["endpoint"]) as sender,
     ):
         yield Pair(receiver, sender)
 
@@ -185,12 +185,15 @@ def _pair(who: Contestant, pair: Pair, in_flight: int) -> Contestant:
 @contextlib.contextmanager
 def _workers(python: Path, name: str, **arguments: Any) -> Iterator[Pair]:
     program = (str(python), "-m", f"tools.peers.{name}_pair")
-    with Worker("receiver", program, **arguments) as receiver, Worker("sender", program, **arguments) as sender:
+    with (
+        BenchProcess("receiver", program, **arguments) as receiver,
+        BenchProcess("sender", program, **arguments) as sender,
+    ):
         yield Pair(receiver, sender)
 
 
 @contextlib.contextmanager
 def _zenoh(python: Path) -> Iterator[Pair]:
     program = (str(python), "-m", "tools.peers.zenoh_pair")
-    with Worker("receiver", program) as receiver, Worker("sender", program, **receiver.ready) as sender:
+    with BenchProcess("receiver", program) as receiver, BenchProcess("sender", program, **receiver.ready) as sender:
         yield Pair(receiver, sender)

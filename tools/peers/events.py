@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from fdn import __version__
 from fdn.bench import events as ours
-from fdn.bench.events import Contestant, EventPlan, Figure, one_round, rows
+from fdn.bench.events import EventContestant, EventPlan, Figure, one_round, rows
 from fdn.bench.plan import ROUNDS, in_turn
 from tools.peers import environment, nats_peer, servers
 from tools.progress import StepFailedError
@@ -64,7 +64,7 @@ def run(root: Path, out: Path, subscribers: tuple[int, ...], duration_s: float) 
 
 
 def measure(
-    contestants: Mapping[str, Contestant], plan: EventPlan, one_round: Callable[..., Figure] = one_round
+    contestants: Mapping[str, EventContestant], plan: EventPlan, one_round: Callable[..., Figure] = one_round
 ) -> dict[str, dict[tuple[int, str], list[Figure]]]:
     """All rounds: for each number of subscribers and form one library after the other, so that a machine that is busy
     for a while is so for all of them.

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from fdn.bench import erlang
 from fdn.bench.plan import ANSWER_S, in_turn
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 from tools.peers import environment, machine
 from tools.progress import StepFailedError
 
@@ -86,7 +86,7 @@ def measure(plan: GridPlan, skipped: Mapping[str, str]) -> dict[str, Any]:
     cells: list[dict[str, Any]] = []
     with contextlib.ExitStack() as stack:
         program = (sys.executable, "-m", "tools.peers.delay_proxy")
-        proxy = stack.enter_context(Worker("proxy", program))
+        proxy = stack.enter_context(BenchProcess("proxy", program))
         who: dict[str, Puts] = {
             "fdn": stack.enter_context(_fdn(proxy, 1)),
             f"fdn, {_LANES} lanes": stack.enter_context(_fdn(proxy, _LANES)),
@@ -173,7 +173,7 @@ def summary(result: Mapping[str, Any], other: str) -> dict[str, float]:
 
 
 @contextlib.contextmanager
-def _fdn(proxy: Worker, lanes: int) -> Iterator[Puts]:
+def _fdn(proxy: BenchProcess, lanes: int) -> Iterator[Puts]:
     def place() -> dict[str, Any]:
         base = _free_base()
         targets = {channel: base + number for number, channel in enumerate(_CHANNELS)}
@@ -184,8 +184,8 @@ def _fdn(proxy: Worker, lanes: int) -> Iterator[Puts]:
     place_of_receiver = place()
     join = place_of_receiver["advertise"].partition(",")[0].partition("=")[2]
     with (
-        Worker("large-receiver", **place_of_receiver),
-        Worker("large-sender", **place(), join=join) as sender,
+        BenchProcess("large-receiver", **place_of_receiver),
+        BenchProcess("large-sender", **place(), join=join) as sender,
     ):
 
         def puts(size: int, senders: int, seconds: float) -> dict[str, Any]:
@@ -197,11 +197,11 @@ def _fdn(proxy: Worker, lanes: int) -> Iterator[Puts]:
 
 
 @contextlib.contextmanager
-def _b0(proxy: Worker) -> Iterator[Puts]:
-    with Worker("b0-receiver", endpoint=f"tcp://{_HOST}:*") as receiver:
+def _b0(proxy: BenchProcess) -> Iterator[Puts]:
+    with BenchProcess("b0-receiver", endpoint=f"tcp://{_HOST}:*") as receiver:
         port = int(receiver.ready["endpoint"].rpartition(":")[2])
         there = proxy.ask("listen", ANSWER_S, targets={"b0": port})["b0"]
-        with Worker("b0-sender", endpoint=f"tcp://{_HOST}:{there}") as sender:
+        with BenchProcess("b0-sender", endpoint=f"tcp://{_HOST}:{there}") as sender:
 
             def puts(size: int, senders: int, seconds: float) -> dict[str, Any]:
                 receiver.tell("serve")
@@ -218,7 +218,7 @@ def _b0(proxy: Worker) -> Iterator[Puts]:
 
 
 @contextlib.contextmanager
-def _erlang(proxy: Worker) -> Iterator[Puts]:
+def _erlang(proxy: BenchProcess) -> Iterator[Puts]:
     def through(name: str, port: int) -> int:
         there: int = proxy.ask("listen", ANSWER_S, targets={name: port})[name]
         return there

@@ -5,8 +5,8 @@ from collections import Counter
 from fdn.topologies.identity import NodeId
 from fdn.topologies.plumtree import (
     Broadcast,
+    BroadcastId,
     Delivered,
-    MessageId,
     Missed,
     NeighborDown,
     NeighborUp,
@@ -40,7 +40,7 @@ class BroadcastNetwork:
     def __init__(self, network: OverlayNetwork, settings: PlumtreeSettings) -> None:
         self.network = network
         self.trees: dict[NodeId, Plumtree] = {}
-        self.hops: dict[MessageId, dict[NodeId, int]] = {}
+        self.hops: dict[BroadcastId, dict[NodeId, int]] = {}
         self.missed: list[tuple[NodeId, Missed]] = []
         self.twice = 0
         self.sent: Counter[str] = Counter()
@@ -57,7 +57,7 @@ class BroadcastNetwork:
         for peer in sorted(host.overlay.neighbours()):
             self.feed(host, NeighborUp(peer))
 
-    def broadcast(self, node: NodeId, payload: bytes = b"") -> MessageId:
+    def broadcast(self, node: NodeId, payload: bytes = b"") -> BroadcastId:
         """Send one; `network.settle` or `run` carries it."""
         before = len(self.hops)
         self.feed(self.network.hosts[node], Broadcast(payload))
@@ -80,12 +80,12 @@ class BroadcastNetwork:
                     self.missed.append((host.id, effect))
         self._set_timer(host)
 
-    def reliability(self, id: MessageId) -> float:
+    def reliability(self, id: BroadcastId) -> float:
         """Which share of those who live have delivered it."""
         living = self.network.living()
         return sum(host.id in self.hops[id] for host in living) / len(living)
 
-    def _delivered(self, host: Host, id: MessageId, round: int) -> None:
+    def _delivered(self, host: Host, id: BroadcastId, round: int) -> None:
         hops = self.hops.setdefault(id, {})
         self.twice += host.id in hops
         hops[host.id] = round

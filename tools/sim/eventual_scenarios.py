@@ -13,15 +13,15 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.coordination.leaderless.objects import Change, Kind
-from fdn.coordination.leaderless.replica import Make, Replica, ReplicaEffect, Restore
+from fdn.coordination.leaderless.objects import CrdtKind, ObjectUpdate
+from fdn.coordination.leaderless.replica import Make, Replica, ReplicaEffect, RestoreEntry
 from fdn.topologies.anti_entropy import (
     AntiEntropyReceived,
     AntiEntropySend,
     AntiEntropySettings,
-    Entry,
     EntryChanged,
     Peers,
+    VersionedEntry,
 )
 from fdn.topologies.anti_entropy.messages import Entries
 from fdn.topologies.identity import NodeId
@@ -41,7 +41,7 @@ _KINDS: Final = ("kill", "crash", "pause", "partition", "one-way", "loss", "slow
 _CHECK_BYTES: Final = 4
 _WALL_MS: Final = 1_700_000_000_000
 _encode = msgspec.msgpack.Encoder().encode
-_decoder = msgspec.msgpack.Decoder(Entry)
+_decoder = msgspec.msgpack.Decoder(VersionedEntry)
 
 
 class Changer:
@@ -63,7 +63,7 @@ class Changer:
         self.replica = Replica(NodeId(process.name), settings, random.Random(process.rng.random()))
         for record in process.disk.records():
             if zlib.crc32(record[_CHECK_BYTES:]) == int.from_bytes(record[:_CHECK_BYTES]):  # else it was torn
-                self.replica.handle(Restore(_decoder.decode(record[_CHECK_BYTES:])), process.now)
+                self.replica.handle(RestoreEntry(_decoder.decode(record[_CHECK_BYTES:])), process.now)
 
     def on_start(self) -> None:
         """Compare with all others now and then."""
@@ -86,16 +86,16 @@ class Changer:
         self._number += 1
         element = f"{process.name}-{process.life}-{self._number}"
         changes = (
-            Change(Kind.SET, "s", element),
-            Change(Kind.COUNTER, "c", amount=1),
-            Change(Kind.MAP, "m", process.rng.choice("abc"), element.encode()),
+            ObjectUpdate(CrdtKind.SET, "s", element),
+            ObjectUpdate(CrdtKind.COUNTER, "c", amount=1),
+            ObjectUpdate(CrdtKind.MAP, "m", process.rng.choice("abc"), element.encode()),
         )
         change = process.rng.choice(changes)
         effects = self._feed(Make(change, _WALL_MS + int(1000 * process.now)))
         records = [_record(effect.entry) for effect in effects if isinstance(effect, EntryChanged)]
 
         def done(outcome: DiskOutcome) -> None:
-            if outcome is DiskOutcome.DURABLE and change.kind is not Kind.MAP:
+            if outcome is DiskOutcome.DURABLE and change.kind is not CrdtKind.MAP:
                 self._kept[change.key] = self._kept.get(change.key, 0) + 1
 
         process.persist(records, done)
@@ -121,7 +121,7 @@ class Changer:
         return effects
 
 
-def _record(entry: Entry) -> bytes:
+def _record(entry: VersionedEntry) -> bytes:
     body = _encode(entry)
     return zlib.crc32(body).to_bytes(_CHECK_BYTES) + body
 
@@ -146,7 +146,7 @@ def _play(simulation: Simulation, count: int, schedule: Sequence[Fault]) -> Figu
     converged_s = simulation.run(_CALM_S, equal)
     if converged_s is None:
         raise Violation(f"the replicas differ {_CALM_S:g} s after the last fault")
-    objects = [*zip(Kind, "csm", strict=True)]
+    objects = [*zip(CrdtKind, "csm", strict=True)]
     contents = [[_replica(process).read(kind, name) for kind, name in objects] for process in processes]
     if any(each != contents[0] for each in contents):
         raise Violation(f"equal roots, and not the same: {contents}")

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final, TypeVar
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.swim import Claim
+from fdn.topologies.swim import MemberClaim
 
 __all__ = ("Everybody", "Layer")
 
@@ -63,13 +63,13 @@ class Everybody:
         claims: What each says of itself.
     """
 
-    def __init__(self, claims: Mapping[NodeId, Claim]) -> None:
+    def __init__(self, claims: Mapping[NodeId, MemberClaim]) -> None:
         self._claims = claims
         self._unmeasured: dict[NodeId, float | None] = dict.fromkeys(claims)
         self._places = {node: place for place, node in enumerate(claims)}
         self._order = 2 * list(claims)  # nobody comes to the end of it, who begins behind himself
 
-    def known_to(self, me: NodeId) -> Layer[Claim]:
+    def known_to(self, me: NodeId) -> Layer[MemberClaim]:
         """The others, for the table of members."""
         return Layer(self._claims, me)
 

@@ -16,7 +16,7 @@ from fdn.topologies.healer import Dial, Healer, HealerInput, HealerSettings, See
 from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import (
     Connect,
-    Disconnect,
+    DropLink,
     LinkDown,
     LinkUp,
     Overlay,
@@ -27,13 +27,13 @@ from fdn.topologies.overlay import (
     OverlaySend,
 )
 from fdn.topologies.swim import (
-    Claim,
     Effect,
     Evidence,
     EvidenceKind,
     Input,
     Late,
     MemberChanged,
+    MemberClaim,
     Met,
     Neighbours,
     Received,
@@ -77,9 +77,9 @@ class MemberSettings:
     swim: SwimSettings = dataclasses.field(default_factory=SwimSettings)
     healer: HealerSettings = dataclasses.field(default_factory=HealerSettings)
     seeds: tuple[str, ...] = ()
-    overlay: Callable[[Claim, random.Random], Overlay] | None = lambda claim, rng: FullMesh()
+    overlay: Callable[[MemberClaim, random.Random], Overlay] | None = lambda claim, rng: FullMesh()
     is_partial: bool = False
-    core: Callable[[Claim, SwimSettings, random.Random], Swim] = Swim
+    core: Callable[[MemberClaim, SwimSettings, random.Random], Swim] = Swim
     redial_least_s: float = 0.05
     redial_most_s: float = 2.0
     keeps_changes: bool = True
@@ -110,7 +110,7 @@ class Member:
         self._process = process
         me = NodeId(process.name)
         endpoints = {_CHANNEL: _SCHEME + me}
-        claim = Claim(me, (process.life, 0), Status.ALIVE, name=me, endpoints=endpoints, by=me)
+        claim = MemberClaim(me, (process.life, 0), Status.ALIVE, name=me, endpoints=endpoints, by=me)
         self.swim = settings.core(claim, settings.swim, process.rng)
         self.changes: list[MemberChanged] = []
         self.on_changed: Callable[[], object] = lambda: None
@@ -133,7 +133,7 @@ class Member:
         """To whom there is an open link."""
         return {peer for peer, link in self._links.items() if link.opened}
 
-    def learn(self, claims: Mapping[NodeId, Claim]) -> None:
+    def learn(self, claims: Mapping[NodeId, MemberClaim]) -> None:
         """Know these members as if we had for long: saves simulating how a large cluster forms, and the news of it."""
         others = dict(claims)
         others.pop(NodeId(self._process.name), None)
@@ -147,7 +147,7 @@ class Member:
                 self.swim._news.forget(subject)
         self.swim._due_is_known = False
 
-    def _remember(self, others: dict[NodeId, Claim]) -> None:
+    def _remember(self, others: dict[NodeId, MemberClaim]) -> None:
         order = list(others)
         self._process.rng.shuffle(order)
         self._know(others, dict.fromkeys(others), order, 0)
@@ -158,7 +158,7 @@ class Member:
         self._know(everybody.known_to(me), everybody.watched_by(me), *everybody.order_for(me))
 
     def _know(
-        self, others: dict[NodeId, Claim], watched: dict[NodeId, float | None], order: list[NodeId], place: int
+        self, others: dict[NodeId, MemberClaim], watched: dict[NodeId, float | None], order: list[NodeId], place: int
     ) -> None:
         swim, now = self.swim, self._process.now
         swim._membership.table = others
@@ -183,7 +183,7 @@ class Member:
         else:
             self._feed(Received(NodeId(sender), message))
 
-    def on_greeting(self, sender: str, greeting: Claim) -> Claim:
+    def on_greeting(self, sender: str, greeting: MemberClaim) -> MemberClaim:
         self._notice_lag()
         if sender != self._process.name:
             self._believed.add(sender)
@@ -288,7 +288,7 @@ class Member:
                 case Connect(peer):
                     self._links[peer] = _Link()
                     self._dial(peer, self._links[peer])
-                case Disconnect(peer):
+                case DropLink(peer):
                     self._links.pop(peer, None)
                     self._redials.pop(peer, None)
                     self._process.unlink(peer)
@@ -313,7 +313,7 @@ class Member:
                 self._process.send(peer, message)
 
     def _dial_once(self, endpoint: str) -> None:
-        def on_dialled(outcome: DialOutcome, reply: Claim) -> None:
+        def on_dialled(outcome: DialOutcome, reply: MemberClaim) -> None:
             if outcome is not DialOutcome.ANSWERED:
                 return
             self._heal(SeedAnswered(endpoint, reply.subject))
@@ -328,7 +328,7 @@ class Member:
         self._redials.pop(peer, None)
         self._process.dial(peer, self.swim.me, lambda outcome, reply: self._on_dialled(peer, link, outcome, reply))
 
-    def _on_dialled(self, peer: NodeId, link: _Link, outcome: DialOutcome, reply: Claim) -> None:
+    def _on_dialled(self, peer: NodeId, link: _Link, outcome: DialOutcome, reply: MemberClaim) -> None:
         if self._links.get(peer) is not link:
             return
         match outcome:

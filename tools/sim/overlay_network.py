@@ -15,7 +15,7 @@ from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
 from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import (
     Connect,
-    Disconnect,
+    DropLink,
     LinkDown,
     LinkUp,
     Overlay,
@@ -24,7 +24,7 @@ from fdn.topologies.overlay import (
     OverlaySend,
     Pinned,
 )
-from fdn.topologies.swim import Claim, MemberChanged, Status, Tick
+from fdn.topologies.swim import MemberChanged, MemberClaim, Status, Tick
 from tools.sim.graphs import Graph
 from tools.sim.world import World
 
@@ -34,11 +34,11 @@ _REDIAL_S: Final = 0.5
 
 
 @functools.cache  # one for all who speak of it, as ten thousand times the same would take most of the memory
-def claim_of(node: str, status: Status = Status.ALIVE, generation: int = 1, reason: str = "") -> Claim:
+def claim_of(node: str, status: Status = Status.ALIVE, generation: int = 1, reason: str = "") -> MemberClaim:
     """What membership says of a node."""
     endpoints = {"gossip": f"tcp://{node}:{generation}"}
     tags = {"server": ""} if is_server(node) else {}
-    return Claim(NodeId(node), (generation, 0), status, node, endpoints, tags, NodeId(node), reason)
+    return MemberClaim(NodeId(node), (generation, 0), status, node, endpoints, tags, NodeId(node), reason)
 
 
 def is_server(node: str) -> bool:
@@ -273,7 +273,7 @@ class OverlayNetwork:
                     assert peer != host.id
                     link = host.links[peer] = Link()
                     self._dial(host, peer, link)
-                case Disconnect(peer):
+                case DropLink(peer):
                     link = host.links.pop(peer)
                     link.open = False
                     link.closed = True

@@ -24,7 +24,7 @@ from typing import Any, Final
 
 from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
 from fdn.topologies.identity import NodeId
-from fdn.topologies.swim import Claim, Status, SwimSettings
+from fdn.topologies.swim import MemberClaim, Status, SwimSettings
 from tools.sim.branches import play_branches
 from tools.sim.graphs import components
 from tools.sim.membership import Member, MemberSettings
@@ -45,7 +45,7 @@ _LOOK_S: Final = 0.05
 _LINKS: Final = ("contact", "views", "links")
 
 
-def _hyparview(claim: Claim, rng: random.Random) -> HyParView:
+def _hyparview(claim: MemberClaim, rng: random.Random) -> HyParView:
     return HyParView(Peer(claim.subject, claim.incarnation, claim.endpoints), HyParViewSettings(), rng)
 
 

@@ -29,21 +29,21 @@ from fdn.consensus.raft import (
     Effect,
     Entry,
     Input,
-    Outcome,
     Persist,
     Persisted,
     PersistFailed,
     Proposal,
     Propose,
     Raft,
+    RaftRole,
     RaftSettings,
     Read,
     ReadChunk,
     Received,
+    RequestOutcome,
     RequestResult,
     Restore,
     Restored,
-    Role,
     Send,
     Snapshot,
     SnapshotFailed,
@@ -360,7 +360,7 @@ class RaftMember:
                 self._answer(effect)
             case Changed():
                 self._process.note(effect.role.value, effect.term, effect.leader, effect.cause.value, effect.detail)
-                self.store.on_role(effect.role is Role.LEADER, self._process.now)
+                self.store.on_role(effect.role is RaftRole.LEADER, self._process.now)
             case TakeSnapshot(index):
                 data = self.store.dump()
                 filed = functools.partial(self._on_filed, index, data)
@@ -414,20 +414,20 @@ class RaftMember:
             self._feed(make(self._request_count))
 
     def _answer(self, answer: RequestResult) -> None:
-        if answer.request == self._own_request and answer.outcome is Outcome.REFUSED:
+        if answer.request == self._own_request and answer.outcome is RequestOutcome.REFUSED:
             self.store.undone(self._process.now)
         if answer.request not in self._requests:
             return  # the operator's, or the state machine's own
         client, request = self._requests.pop(answer.request)
         floor = self._floors.pop(answer.request, LogIndex(0))
-        if answer.outcome is Outcome.DONE:
+        if answer.outcome is RequestOutcome.DONE:
             if not floor <= answer.index <= self._applied_index:
                 raise Violation(
                     f"stale read: {self._process.name} answers as of {answer.index}, having applied "
                     f"{self._applied_index}; when it was asked, {floor} had been answered to somebody"
                 )
             self._process.send(client, Reply(request.serial, False, self.store.read(request, self._process.now)))
-        elif answer.outcome is Outcome.REFUSED:
+        elif answer.outcome is RequestOutcome.REFUSED:
             self._process.send(client, Reply(request.serial, True, leader=answer.leader))
 
     # -- links

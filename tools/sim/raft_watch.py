@@ -16,9 +16,9 @@ from fdn.consensus.raft import (
     Message,
     Persist,
     Raft,
+    RaftRole,
     RaftStatus,
     Restore,
-    Role,
     Snapshot,
 )
 from fdn.consensus.raft.messages import AppendEntriesReply, PreVote, PreVoteReply, RequestVoteReply
@@ -112,9 +112,9 @@ class RaftWatch:
         self._check_claims(name, now)
         if now.stable_index > before.stable_index:
             self._check_disk(name, now.stable_index)
-        if now.role is not Role.LEADER:
+        if now.role is not RaftRole.LEADER:
             return
-        if before.role is not Role.LEADER or before.term != now.term:
+        if before.role is not RaftRole.LEADER or before.term != now.term:
             self.on_leader(name, raft)
         if now.commit_index > before.commit_index:
             self._check_quorum(name, now, before.configuration)

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.consensus.registers import Ask, Copies, Load, Operation, Quorum, Register, Stamp, Store
+from fdn.consensus.registers import Ask, Copies, Load, Operation, Quorum, Register, Stamp, StoreCopy
 from tools.sim.disk import DiskOutcome
 from tools.sim.history import History
 from tools.sim.history import Operation as Noted
@@ -206,6 +206,6 @@ class RegisterClient:
                 self._serial += 1
             number = serial or self._serial
             self._asked[number] = (ask, self._process.now + _REPEAT_S)
-            register = ask.register if isinstance(ask, Store) else None
+            register = ask.register if isinstance(ask, StoreCopy) else None
             owner = "" if ask.node == ask.replica else ask.replica
             self._process.send(ask.node, (number, self._key, register, owner))

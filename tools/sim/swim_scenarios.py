@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
-from fdn.topologies.swim import Claim, Status, SwimSettings
+from fdn.topologies.swim import MemberClaim, Status, SwimSettings
 from fdn.topologies.swim.suspicion import timeout_min_s
 from tools.sim import faults
 from tools.sim.busy_loop import BusyLoop
@@ -183,7 +183,7 @@ def _play_partition(simulation: Simulation, count: int, schedule: Sequence[Fault
     return {"recovery_s": took, "lasted_s": sum(fault.lasts_s for fault in schedule)}
 
 
-def _hyparview(claim: Claim, rng: random.Random) -> HyParView:
+def _hyparview(claim: MemberClaim, rng: random.Random) -> HyParView:
     return HyParView(Peer(claim.subject, claim.incarnation, claim.endpoints), HyParViewSettings(), rng)
 
 

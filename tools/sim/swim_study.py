@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.swim import Claim, Message, Status, Swim, SwimSettings, encode
+from fdn.topologies.swim import MemberClaim, Message, Status, Swim, SwimSettings, encode
 from tools.sim.branches import play_branches
 from tools.sim.everybody import Everybody
 from tools.sim.membership import Member, MemberSettings
@@ -54,7 +54,7 @@ _PAPER: Final[Mapping[str, Any]] = {
 class _PaperSwim(Swim):
     """Without what fdn adds to the papers."""
 
-    def __init__(self, me: Claim, settings: SwimSettings, rng: random.Random) -> None:
+    def __init__(self, me: MemberClaim, settings: SwimSettings, rng: random.Random) -> None:
         super().__init__(me, settings, rng)
         self._prober.is_plain = True
 

@@ -9,11 +9,11 @@ from fdn.topologies.anti_entropy.interface import (
     AntiEntropyStats,
     Drop,
     EntryChanged,
+    LearnEntry,
     Peers,
-    Put,
     Sync,
 )
-from fdn.topologies.anti_entropy.messages import Entries, Entry, Message, decode, encode
+from fdn.topologies.anti_entropy.messages import Entries, Message, VersionedEntry, decode, encode
 from fdn.topologies.anti_entropy.settings import AntiEntropySettings
 from fdn.topologies.anti_entropy.tree import MerkleTree
 
@@ -27,13 +27,13 @@ __all__ = (
     "AntiEntropyStats",
     "Drop",
     "Entries",
-    "Entry",
     "EntryChanged",
+    "LearnEntry",
     "MerkleTree",
     "Message",
     "Peers",
-    "Put",
     "Sync",
+    "VersionedEntry",
     "decode",
     "encode",
 )

@@ -16,7 +16,7 @@ alike; so replicas that compare often enough are equal once nothing changes any 
 
 The driver's duties, in order:
 
-1. `Put` each entry that is written here or comes by another way (a broadcast), `Peers` as members come and go.
+1. `LearnEntry` each entry that is written here or comes by another way (a broadcast), `Peers` as members come and go.
 2. `Sync` with a peer that was just met, or that is known to have something (`Missed` of Plumtree).
 3. Carry out the effects in their order; `AntiEntropySend` is bulk. `EntryChanged` is for whoever uses the data.
 4. Call `handle(Tick(), now)` when `next_deadline()` has come; ask for it again after every input.
@@ -34,17 +34,17 @@ from fdn.topologies.anti_entropy.interface import (
     AntiEntropyStats,
     Drop,
     EntryChanged,
+    LearnEntry,
     Peers,
-    Put,
     Sync,
 )
 from fdn.topologies.anti_entropy.messages import (
     Compare,
     Entries,
-    Entry,
+    EntrySummary,
     Listing,
     Message,
-    Summary,
+    VersionedEntry,
     Want,
     is_sane,
     supersedes,
@@ -71,7 +71,7 @@ class AntiEntropy:
         self._settings = settings
         self._rng = rng
         self._tree = MerkleTree()
-        self._entries: dict[bytes, Entry] = {}
+        self._entries: dict[bytes, VersionedEntry] = {}
         self._total_bytes = 0
         self._peers: frozenset[NodeId] = frozenset()
         self._round_at: float | None = None
@@ -90,7 +90,7 @@ class AntiEntropy:
         match input:
             case AntiEntropyReceived(sender, message):
                 self._on_message(sender, message)
-            case Put(entry):
+            case LearnEntry(entry):
                 self._put(entry)
             case Drop(key):
                 self._drop(key)
@@ -112,11 +112,11 @@ class AntiEntropy:
         deadlines = [*self._again.values()] if self._round_at is None else [self._round_at, *self._again.values()]
         return min(deadlines, default=None)
 
-    def get(self, key: bytes) -> Entry | None:
+    def get(self, key: bytes) -> VersionedEntry | None:
         """What is held of a key."""
         return self._entries.get(key)
 
-    def entries(self) -> Mapping[bytes, Entry]:
+    def entries(self) -> Mapping[bytes, VersionedEntry]:
         """Everything, as a new map."""
         return dict(self._entries)
 
@@ -173,7 +173,7 @@ class AntiEntropy:
     def _on_compare(self, sender: NodeId, parts: tuple[tuple[str, bytes], ...]) -> None:
         tree, settings = self._tree, self._settings
         deeper: list[tuple[str, bytes]] = []
-        listed: list[tuple[str, tuple[Summary, ...]]] = []
+        listed: list[tuple[str, tuple[EntrySummary, ...]]] = []
         for part, digest in self._bounded(sender, parts):
             if not tree.is_part(part):
                 self._ignored += 1
@@ -188,9 +188,9 @@ class AntiEntropy:
         if listed:
             self._send(sender, Listing(tuple(listed)))
 
-    def _on_listing(self, sender: NodeId, parts: tuple[tuple[str, tuple[Summary, ...]], ...]) -> None:
+    def _on_listing(self, sender: NodeId, parts: tuple[tuple[str, tuple[EntrySummary, ...]], ...]) -> None:
         """Give what is later here, or not there; ask for what is later there, or not here."""
-        give: list[Summary] = []
+        give: list[EntrySummary] = []
         want: list[bytes] = []
         for part, theirs in self._bounded(sender, parts):
             if not self._tree.is_part(part):
@@ -227,20 +227,20 @@ class AntiEntropy:
 
     # -- entries
 
-    def _put(self, entry: Entry) -> None:
+    def _put(self, entry: VersionedEntry) -> None:
         flaw = self._flaw(entry)
         if flaw is not None:
             raise ValueError(flaw)
         self._hold(entry)
 
-    def _take(self, sender: NodeId, entry: Entry) -> None:
+    def _take(self, sender: NodeId, entry: VersionedEntry) -> None:
         if self._flaw(entry) is not None or self._total_bytes + self._growth(entry) > self._settings.total_bytes_max:
             self._ignored += 1
         elif self._hold(entry):
             self._taken += 1
             self._out.append(EntryChanged(entry, sender))
 
-    def _hold(self, entry: Entry) -> bool:
+    def _hold(self, entry: VersionedEntry) -> bool:
         """Whether this is news."""
         digest = digest_of(entry.value)
         held = self._tree.get(entry.key)
@@ -257,12 +257,12 @@ class AntiEntropy:
             self._tree.remove(key)
             self._total_bytes -= len(key) + len(held.value)
 
-    def _growth(self, entry: Entry) -> int:
+    def _growth(self, entry: VersionedEntry) -> int:
         """How many more bytes are held with it."""
         held = self._entries.get(entry.key)
         return len(entry.value) - len(held.value) if held is not None else len(entry.key) + len(entry.value)
 
-    def _flaw(self, entry: Entry) -> str | None:
+    def _flaw(self, entry: VersionedEntry) -> str | None:
         settings = self._settings
         size = len(entry.key) + len(entry.value)
         if size > settings.entry_bytes_max:
@@ -276,8 +276,8 @@ class AntiEntropy:
             return f"there are entries_max={settings.entries_max} entries; drop some, or raise it on every node"
         return None
 
-    def _give(self, peer: NodeId, summaries: Iterable[Summary]) -> None:
-        waiting: list[Entry] = []
+    def _give(self, peer: NodeId, summaries: Iterable[EntrySummary]) -> None:
+        waiting: list[VersionedEntry] = []
         size = total = 0
         for summary in summaries:
             if total >= self._settings.answer_bytes_max:

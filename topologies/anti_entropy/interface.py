@@ -2,7 +2,7 @@
 
 import dataclasses
 
-from fdn.topologies.anti_entropy.messages import Entry, Message
+from fdn.topologies.anti_entropy.messages import Message, VersionedEntry
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.interface import Tick
 
@@ -14,8 +14,8 @@ __all__ = (
     "AntiEntropyStats",
     "Drop",
     "EntryChanged",
+    "LearnEntry",
     "Peers",
-    "Put",
     "Sync",
 )
 
@@ -23,10 +23,10 @@ __all__ = (
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Put:
+class LearnEntry:
     """We know of this entry, by whatever way. An older version than the one held changes nothing."""
 
-    entry: Entry
+    entry: VersionedEntry
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -58,7 +58,7 @@ class AntiEntropyReceived:
     message: Message
 
 
-AntiEntropyInput = Put | Drop | Peers | Sync | AntiEntropyReceived | Tick
+AntiEntropyInput = LearnEntry | Drop | Peers | Sync | AntiEntropyReceived | Tick
 
 # -- effects
 
@@ -75,7 +75,7 @@ class AntiEntropySend:
 class EntryChanged:
     """An entry that we did not have, or a later version of one, came from a peer."""
 
-    entry: Entry
+    entry: VersionedEntry
     sender: NodeId
 
 

@@ -13,11 +13,11 @@ from fdn.topologies.errors import RemoteProtocolError
 __all__ = (
     "Compare",
     "Entries",
-    "Entry",
+    "EntrySummary",
     "Listing",
     "Message",
-    "Summary",
     "Version",
+    "VersionedEntry",
     "Want",
     "decode",
     "encode",
@@ -30,7 +30,7 @@ Version = tuple[int, int]  # compared as it stands; whoever writes raises it, su
 _PART_MAX: Final = 2**63 - 1
 
 
-class Entry(msgspec.Struct, frozen=True, array_like=True):
+class VersionedEntry(msgspec.Struct, frozen=True, array_like=True):
     """One key, its version and value."""
 
     key: bytes
@@ -38,7 +38,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
     value: bytes
 
 
-class Summary(msgspec.Struct, frozen=True, array_like=True):
+class EntrySummary(msgspec.Struct, frozen=True, array_like=True):
     """What somebody holds of a key, without its value."""
 
     key: bytes
@@ -55,7 +55,7 @@ class Compare(msgspec.Struct, frozen=True, array_like=True, tag=True):
 class Listing(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """All that I hold in these parts."""
 
-    parts: tuple[tuple[str, tuple[Summary, ...]], ...]
+    parts: tuple[tuple[str, tuple[EntrySummary, ...]], ...]
 
 
 class Want(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -67,7 +67,7 @@ class Want(msgspec.Struct, frozen=True, array_like=True, tag=True):
 class Entries(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Here they are. Answers `Listing` and `Want`."""
 
-    entries: tuple[Entry, ...]
+    entries: tuple[VersionedEntry, ...]
 
 
 Message = Compare | Listing | Want | Entries

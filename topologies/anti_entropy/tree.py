@@ -13,7 +13,7 @@ from typing import Final
 
 import blake3
 
-from fdn.topologies.anti_entropy.messages import Summary, Version
+from fdn.topologies.anti_entropy.messages import EntrySummary, Version
 
 __all__ = ("DEPTH", "DIGEST_BYTES", "MerkleTree", "digest_of")
 
@@ -34,14 +34,14 @@ class MerkleTree:
     __slots__ = ("_counts", "_digests", "_leaves")
 
     def __init__(self) -> None:
-        self._leaves: dict[str, dict[bytes, Summary]] = {}
+        self._leaves: dict[str, dict[bytes, EntrySummary]] = {}
         self._counts: dict[str, int] = {}  # keys below each part, where there are any
         self._digests: dict[str, bytes] = {}  # of parts that have not changed since they were asked for
 
     def __len__(self) -> int:
         return self._counts.get("", 0)
 
-    def get(self, key: bytes) -> Summary | None:
+    def get(self, key: bytes) -> EntrySummary | None:
         return self._leaves.get(_place(key), {}).get(key)
 
     def put(self, key: bytes, version: Version, digest: bytes) -> None:
@@ -49,7 +49,7 @@ class MerkleTree:
         place = _place(key)
         leaf = self._leaves.setdefault(place, {})
         is_new = key not in leaf
-        leaf[key] = Summary(key, version, digest)
+        leaf[key] = EntrySummary(key, version, digest)
         self._changed(place, int(is_new))
 
     def remove(self, key: bytes) -> None:
@@ -83,7 +83,7 @@ class MerkleTree:
         """The parts of a part that is no leaf."""
         return [part + digit for digit in _DIGITS]
 
-    def summaries(self, part: str) -> Iterator[Summary]:
+    def summaries(self, part: str) -> Iterator[EntrySummary]:
         """All that is held in a part, in an order that is the same for equal contents."""
         if part not in self._counts:
             return
@@ -120,6 +120,6 @@ def _place(key: bytes) -> str:
     return digest_of(key)[: DEPTH // 2].hex()
 
 
-def _digest_of_summary(summary: Summary) -> bytes:
+def _digest_of_summary(summary: EntrySummary) -> bytes:
     first, second = summary.version
     return digest_of(b"%d:%b:%d:%d:%b" % (len(summary.key), summary.key, first, second, summary.digest))

@@ -21,7 +21,7 @@ import random
 from collections.abc import Mapping
 from typing import assert_never
 
-from fdn.topologies.client_server.guests import Guests
+from fdn.topologies.client_server.guests import AttachedClients
 from fdn.topologies.client_server.homes import Homes
 from fdn.topologies.client_server.messages import Attach, Attached, Detach, Detached, Refused, is_sane
 from fdn.topologies.client_server.settings import ClientServerSettings
@@ -38,7 +38,7 @@ from fdn.topologies.overlay import (
     Pinned,
 )
 from fdn.topologies.swim.interface import MemberChanged, Tick
-from fdn.topologies.swim.messages import Claim, Status
+from fdn.topologies.swim.messages import MemberClaim, Status
 
 __all__ = ("ClientServer", "ClientServerStats")
 
@@ -83,10 +83,10 @@ class ClientServer:
         self._endpoints = endpoints
         self._is_server = is_server
         self._settings = settings
-        self._members: dict[NodeId, Claim] = {}  # those that live
+        self._members: dict[NodeId, MemberClaim] = {}  # those that live
         self._servers: dict[NodeId, None] = {}  # those of them that are servers
         self._homes = Homes(me, settings, rng)
-        self._guests = Guests(settings)
+        self._guests = AttachedClients(settings)
         self._pinned: dict[NodeId, Mapping[str, str] | None] = {}  # None while it is dead
         self._draining: dict[NodeId, tuple[int, float]] = {}  # the place that was given up, and when its link closes
         self._links = HeldLinks()

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from fdn.topologies.client_server.settings import ClientServerSettings
 from fdn.topologies.identity import NodeId
 
-__all__ = ("Guests",)
+__all__ = ("AttachedClients",)
 
 _SILENCES_MAX = 3  # in refresh intervals
 
@@ -18,7 +18,7 @@ class _Guest:
     until: float
 
 
-class Guests:
+class AttachedClients:
     """The clients of one server.
 
     Args:

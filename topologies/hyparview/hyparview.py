@@ -74,7 +74,7 @@ from fdn.topologies.overlay import (
     Pinned,
 )
 from fdn.topologies.swim.interface import MemberChanged, Tick
-from fdn.topologies.swim.messages import Claim, Status
+from fdn.topologies.swim.messages import MemberClaim, Status
 
 __all__ = ("HyParView",)
 
@@ -414,7 +414,7 @@ class HyParView:
         elif change.before is None or not was_live or change.before.incarnation < after.incarnation:  # not: suspected
             self._welcome(Peer(node, after.incarnation, after.endpoints), is_back=not was_live)
 
-    def _bury(self, node: NodeId, claim: Claim | None) -> None:
+    def _bury(self, node: NodeId, claim: MemberClaim | None) -> None:
         why = "forgotten" if claim is None else f"{claim.status.value}: {claim.reason}"
         self._roster.bury(node, None if claim is None else claim.incarnation)
         neighbor = self._active.get(node)

@@ -13,16 +13,16 @@ from fdn.topologies.plumtree.interface import (
     PlumtreeSend,
     PlumtreeStats,
 )
-from fdn.topologies.plumtree.messages import Message, MessageId, decode, encode
+from fdn.topologies.plumtree.messages import BroadcastId, Message, decode, encode
 from fdn.topologies.plumtree.plumtree import Plumtree
 from fdn.topologies.plumtree.settings import PlumtreeSettings
 
 __all__ = (
     "Broadcast",
+    "BroadcastId",
     "Delivered",
     "Learned",
     "Message",
-    "MessageId",
     "Missed",
     "NeighborDown",
     "NeighborUp",

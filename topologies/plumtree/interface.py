@@ -3,7 +3,7 @@
 import dataclasses
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.plumtree.messages import Message, MessageId
+from fdn.topologies.plumtree.messages import BroadcastId, Message
 from fdn.topologies.swim.interface import Tick
 
 __all__ = (
@@ -56,7 +56,7 @@ class NeighborDown:
 class Learned:
     """This message, and what it says, came by another way (anti-entropy): do not ask for it, do not deliver it."""
 
-    id: MessageId
+    id: BroadcastId
 
 
 PlumtreeInput = Broadcast | PlumtreeReceived | NeighborUp | NeighborDown | Learned | Tick
@@ -76,7 +76,7 @@ class PlumtreeSend:
 class Delivered:
     """A broadcast is here, our own included; once for each. Messages of one root may overtake one another."""
 
-    id: MessageId
+    id: BroadcastId
     payload: bytes
     round: int  # hops that it took; 0 for our own
 
@@ -88,7 +88,7 @@ class Missed:
     Run anti-entropy with one of them, or with anybody. If it does come by the tree after all it is still `Delivered`.
     """
 
-    id: MessageId
+    id: BroadcastId
     announced_by: tuple[NodeId, ...]
 
 

@@ -18,12 +18,12 @@ __all__ = (
     "ROUND_MAX",
     "SHARED",
     "VERSION",
-    "Announcement",
+    "BroadcastId",
     "Gossip",
     "Graft",
+    "HeldBroadcast",
     "IHave",
     "Message",
-    "MessageId",
     "Prune",
     "decode",
     "encode",
@@ -37,7 +37,7 @@ ID_MAX: Final = 256
 _NUMBER_MAX: Final = 2**53
 
 
-class MessageId(NamedTuple):
+class BroadcastId(NamedTuple):
     """Which broadcast: the roots number theirs from 1 in each of their lives."""
 
     root: NodeId
@@ -45,10 +45,10 @@ class MessageId(NamedTuple):
     number: int
 
 
-class Announcement(NamedTuple):
+class HeldBroadcast(NamedTuple):
     """One message that the sender holds."""
 
-    id: MessageId
+    id: BroadcastId
     round: int  # hops from the root if the sender were to push it, as in `Gossip`
     tree: NodeId
 
@@ -56,7 +56,7 @@ class Announcement(NamedTuple):
 class Gossip(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Eager push: a message. Plumtree section 3.3."""
 
-    id: MessageId
+    id: BroadcastId
     round: int  # hops from the root to the receiver
     payload: bytes
     tree: NodeId = SHARED
@@ -65,14 +65,14 @@ class Gossip(msgspec.Struct, frozen=True, array_like=True, tag=True):
 class IHave(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Lazy push: I hold these, ask if you do not. Section 3.3."""
 
-    announcements: tuple[Announcement, ...]
+    announcements: tuple[HeldBroadcast, ...]
 
 
 class Graft(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Push to me from now on, and send me this one if I name it. Section 3.5."""
 
     tree: NodeId
-    id: MessageId | None = None
+    id: BroadcastId | None = None
 
 
 class Prune(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -103,7 +103,7 @@ def decode(data: bytes | bytearray | memoryview | msgspec.Raw) -> Message:
         raise RemoteProtocolError(f"no Plumtree message: {error}; expected Gossip, IHave, Graft or Prune") from error
 
 
-def is_sane(id: MessageId, round: int, tree: NodeId) -> bool:
+def is_sane(id: BroadcastId, round: int, tree: NodeId) -> bool:
     """Whether what a peer says of a message may be believed."""
     root, generation, number = id
     return (

@@ -5,7 +5,7 @@ import heapq
 import math
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.plumtree.messages import Announcement, MessageId
+from fdn.topologies.plumtree.messages import BroadcastId, HeldBroadcast
 
 __all__ = ("Missing",)
 
@@ -13,7 +13,7 @@ __all__ = ("Missing",)
 @dataclasses.dataclass(slots=True)
 class _Wanted:
     due: float
-    announcements: dict[NodeId, Announcement]  # in the order in which they came
+    announcements: dict[NodeId, HeldBroadcast]  # in the order in which they came
     asked: list[NodeId]
 
 
@@ -28,16 +28,16 @@ class Missing:
 
     def __init__(self, count_max: int) -> None:
         self._max = count_max
-        self._wanted: dict[MessageId, _Wanted] = {}
-        self._timers: list[tuple[float, MessageId]] = []  # may hold some that are over; `_wanted` knows
+        self._wanted: dict[BroadcastId, _Wanted] = {}
+        self._timers: list[tuple[float, BroadcastId]] = []  # may hold some that are over; `_wanted` knows
 
     def __len__(self) -> int:
         return len(self._wanted)
 
-    def __contains__(self, id: MessageId) -> bool:
+    def __contains__(self, id: BroadcastId) -> bool:
         return id in self._wanted
 
-    def announced(self, by: NodeId, announcement: Announcement, due: float) -> bool:
+    def announced(self, by: NodeId, announcement: HeldBroadcast, due: float) -> bool:
         """Somebody holds a message. Its timer is started unless it runs; False if there is no room for another."""
         wanted = self._wanted.get(announcement.id)
         if wanted is None:
@@ -48,7 +48,7 @@ class Missing:
         wanted.announcements[by] = announcement
         return True
 
-    def arrived(self, id: MessageId) -> dict[NodeId, Announcement]:
+    def arrived(self, id: BroadcastId) -> dict[NodeId, HeldBroadcast]:
         """It is here; returns who else had announced it."""
         wanted = self._wanted.pop(id, None)
         return {} if wanted is None else wanted.announcements
@@ -68,7 +68,7 @@ class Missing:
             heapq.heappop(self._timers)
         return math.inf
 
-    def next_to_ask(self, now: float, retry_s: float) -> tuple[MessageId, NodeId, Announcement] | None:
+    def next_to_ask(self, now: float, retry_s: float) -> tuple[BroadcastId, NodeId, HeldBroadcast] | None:
         """Whose turn it is, for one of those that are due; None if nothing is due.
 
         The caller takes those that nobody is left for with `given_up` first.
@@ -84,7 +84,7 @@ class Missing:
         heapq.heappush(self._timers, (wanted.due, id))
         return id, by, announcement
 
-    def given_up(self, now: float) -> tuple[MessageId, tuple[NodeId, ...]] | None:
+    def given_up(self, now: float) -> tuple[BroadcastId, tuple[NodeId, ...]] | None:
         """One that is due, and nobody is left to ask for it; it is no longer waited for."""
         if self.next_deadline() > now:
             return None

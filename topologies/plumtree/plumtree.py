@@ -50,19 +50,19 @@ from fdn.topologies.plumtree.messages import (
     ID_MAX,
     ROUND_MAX,
     SHARED,
-    Announcement,
+    BroadcastId,
     Gossip,
     Graft,
+    HeldBroadcast,
     IHave,
     Message,
-    MessageId,
     Prune,
     is_sane,
 )
 from fdn.topologies.plumtree.missing import Missing
-from fdn.topologies.plumtree.received import Received
+from fdn.topologies.plumtree.received import ReceivedIds
 from fdn.topologies.plumtree.settings import PlumtreeSettings
-from fdn.topologies.plumtree.store import Store, Stored
+from fdn.topologies.plumtree.store import BroadcastCache, Stored
 from fdn.topologies.plumtree.trees import Trees
 from fdn.topologies.swim.interface import Tick
 
@@ -111,10 +111,10 @@ class Plumtree:
         self._row = 0  # of our broadcasts without a long pause
         self._row_ends_at = -math.inf
         self._trees = Trees(settings.trees_max, settings.own_tree_idle_s)
-        self._received = Received(settings.received_window, settings.roots_max)
-        self._store = Store(settings.store_max, settings.store_bytes_max)
+        self._received = ReceivedIds(settings.received_window, settings.roots_max)
+        self._store = BroadcastCache(settings.store_max, settings.store_bytes_max)
         self._missing = Missing(settings.missing_max)
-        self._to_announce: dict[NodeId, list[Announcement]] = {}
+        self._to_announce: dict[NodeId, list[HeldBroadcast]] = {}
         self._flush_at = math.inf
         self._now = -math.inf
         self._out: list[PlumtreeEffect] = []
@@ -189,7 +189,7 @@ class Plumtree:
                 "broadcast where it can be fetched"
             )
         self._number += 1
-        id = MessageId(self._me, self._generation, self._number)
+        id = BroadcastId(self._me, self._generation, self._number)
         self._row = self._row + 1 if self._now <= self._row_ends_at else 1
         self._row_ends_at = self._now + self._settings.own_tree_idle_s
         is_often = self._row > self._settings.own_tree_after
@@ -232,7 +232,7 @@ class Plumtree:
         for peer, announcement in announcements.items():
             self._optimise(peer, announcement, stored)
 
-    def _on_announcement(self, sender: NodeId, announcement: Announcement) -> None:
+    def _on_announcement(self, sender: NodeId, announcement: HeldBroadcast) -> None:
         id = announcement.id
         if not is_sane(id, announcement.round, announcement.tree):
             self._ignored_count += 1
@@ -260,7 +260,7 @@ class Plumtree:
 
     # -- what follows from it
 
-    def _accept(self, id: MessageId, stored: Stored) -> None:
+    def _accept(self, id: BroadcastId, stored: Stored) -> None:
         """Deliver a message that is new, and send it on (EagerPush, LazyPush)."""
         self._delivered_count += 1
         self._store.put(id, stored)
@@ -269,14 +269,14 @@ class Plumtree:
         for peer in self._trees.eager_push_peers(stored.tree):
             if peer != stored.parent:
                 self._push(peer, id, stored)
-        announcement = Announcement(id, min(stored.round + 1, ROUND_MAX), stored.tree)
+        announcement = HeldBroadcast(id, min(stored.round + 1, ROUND_MAX), stored.tree)
         for peer in self._trees.lazy_push_peers(stored.tree):
             self._announce(peer, announcement)
 
-    def _push(self, peer: NodeId, id: MessageId, stored: Stored) -> None:
+    def _push(self, peer: NodeId, id: BroadcastId, stored: Stored) -> None:
         self._send(peer, Gossip(id, min(stored.round + 1, ROUND_MAX), stored.payload, stored.tree))
 
-    def _announce(self, peer: NodeId, announcement: Announcement) -> None:
+    def _announce(self, peer: NodeId, announcement: HeldBroadcast) -> None:
         self._announced_count += 1
         waiting = self._to_announce.setdefault(peer, [])
         waiting.append(announcement)
@@ -292,7 +292,7 @@ class Plumtree:
             self._send(peer, IHave(tuple(announcements)))
         self._to_announce.clear()
 
-    def _optimise(self, peer: NodeId, announcement: Announcement, stored: Stored) -> None:
+    def _optimise(self, peer: NodeId, announcement: HeldBroadcast, stored: Stored) -> None:
         """Take a shorter way into the tree, in the place of the longer (section 3.8)."""
         settings, tree = self._settings, stored.tree
         threshold = settings.shared_threshold if tree == SHARED else settings.threshold
@@ -310,7 +310,7 @@ class Plumtree:
         self._prune(tree, parent)
         stored.parent, stored.round = peer, announcement.round
 
-    def _graft(self, tree: NodeId, peer: NodeId, id: MessageId | None) -> None:
+    def _graft(self, tree: NodeId, peer: NodeId, id: BroadcastId | None) -> None:
         self._graft_count += 1
         self._trees.make_eager(tree, peer)
         self._send(peer, Graft(tree, id))

@@ -3,9 +3,9 @@
 from collections import OrderedDict
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.plumtree.messages import MessageId
+from fdn.topologies.plumtree.messages import BroadcastId
 
-__all__ = ("Received",)
+__all__ = ("ReceivedIds",)
 
 
 class _Seen:
@@ -17,7 +17,7 @@ class _Seen:
         self.above: set[int] = set()
 
 
-class Received:
+class ReceivedIds:
     """A set of message ids in bounded memory.
 
     Args:
@@ -32,13 +32,13 @@ class Received:
         self._roots_max = roots_max
         self._roots: OrderedDict[NodeId, _Seen] = OrderedDict()
 
-    def __contains__(self, id: MessageId) -> bool:
+    def __contains__(self, id: BroadcastId) -> bool:
         seen = self._roots.get(id.root)
         if seen is None or id.generation > seen.generation:
             return False
         return id.generation < seen.generation or id.number <= seen.floor or id.number in seen.above
 
-    def add(self, id: MessageId) -> bool:
+    def add(self, id: BroadcastId) -> bool:
         """Whether this is new; from now on it is not. What an earlier life of a root sent is never new."""
         if id in self:
             return False

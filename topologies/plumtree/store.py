@@ -4,9 +4,9 @@ import dataclasses
 from collections import OrderedDict
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.plumtree.messages import MessageId
+from fdn.topologies.plumtree.messages import BroadcastId
 
-__all__ = ("Store", "Stored")
+__all__ = ("BroadcastCache", "Stored")
 
 
 @dataclasses.dataclass(slots=True)
@@ -19,7 +19,7 @@ class Stored:
     tree: NodeId
 
 
-class Store:
+class BroadcastCache:
     """The latest messages, bounded in number and bytes; the oldest go first."""
 
     __slots__ = ("_bytes", "_bytes_max", "_count_max", "_messages")
@@ -28,15 +28,15 @@ class Store:
         self._count_max = count_max
         self._bytes_max = bytes_max
         self._bytes = 0
-        self._messages: OrderedDict[MessageId, Stored] = OrderedDict()
+        self._messages: OrderedDict[BroadcastId, Stored] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._messages)
 
-    def get(self, id: MessageId) -> Stored | None:
+    def get(self, id: BroadcastId) -> Stored | None:
         return self._messages.get(id)
 
-    def put(self, id: MessageId, message: Stored) -> None:
+    def put(self, id: BroadcastId, message: Stored) -> None:
         self._messages[id] = message
         self._bytes += len(message.payload)
         while len(self._messages) > self._count_max or self._bytes > self._bytes_max:

@@ -27,7 +27,7 @@ from fdn.topologies.relay.routes import (
     RouteChanged,
     Undeliverable,
 )
-from fdn.topologies.relay.settings import RelaySettings
+from fdn.topologies.relay.settings import RouteSettings
 
 __all__ = (
     "Adopt",
@@ -44,10 +44,10 @@ __all__ = (
     "RelayMessage",
     "RelayRoutes",
     "RelaySend",
-    "RelaySettings",
     "RelayStats",
     "Route",
     "RouteChanged",
+    "RouteSettings",
     "Undeliverable",
     "decode",
     "encode",

@@ -20,7 +20,7 @@ from typing import Final, assert_never
 from fdn.topologies.identity import NodeId
 from fdn.topologies.relay.measure import Direct
 from fdn.topologies.relay.messages import RELAYS_MAX, Ask, Echo, Path, Probe, RelayMessage
-from fdn.topologies.relay.settings import RelaySettings
+from fdn.topologies.relay.settings import RouteSettings
 from fdn.topologies.swim.interface import Tick
 
 __all__ = (
@@ -167,7 +167,7 @@ class RelayRoutes:
         rng: Whom to ask, and the first sequence number.
     """
 
-    def __init__(self, me: NodeId, settings: RelaySettings, rng: random.Random) -> None:
+    def __init__(self, me: NodeId, settings: RouteSettings, rng: random.Random) -> None:
         self._me = me
         self._settings = settings
         self._rng = rng

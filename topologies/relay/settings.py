@@ -5,11 +5,11 @@ import math
 
 from fdn.topologies.relay.messages import RELAYS_MAX
 
-__all__ = ("RelaySettings",)
+__all__ = ("RouteSettings",)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class RelaySettings:
+class RouteSettings:
     """When a node talks to another over a third.
 
     Attributes:

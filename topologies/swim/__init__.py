@@ -6,7 +6,7 @@ from fdn.topologies.swim.interface import (
     EvidenceKind,
     Input,
     Late,
-    Leave,
+    LeaveCluster,
     MemberChanged,
     Met,
     Neighbours,
@@ -17,20 +17,20 @@ from fdn.topologies.swim.interface import (
     Tick,
     Told,
 )
-from fdn.topologies.swim.messages import Claim, Message, Status, decode, encode
+from fdn.topologies.swim.messages import MemberClaim, Message, Status, decode, encode
 from fdn.topologies.swim.settings import SwimSettings
 from fdn.topologies.swim.statements import Statement
 from fdn.topologies.swim.swim import Swim
 
 __all__ = (
-    "Claim",
     "Effect",
     "Evidence",
     "EvidenceKind",
     "Input",
     "Late",
-    "Leave",
+    "LeaveCluster",
     "MemberChanged",
+    "MemberClaim",
     "Message",
     "Met",
     "Neighbours",

@@ -9,7 +9,7 @@ import math
 from collections.abc import Collection, MutableMapping
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.swim.messages import Claim
+from fdn.topologies.swim.messages import MemberClaim
 
 __all__ = ("Dissemination", "transmissions_max")
 
@@ -24,7 +24,7 @@ class _News:
 
     __slots__ = ("claim", "sent")
 
-    def __init__(self, claim: Claim) -> None:
+    def __init__(self, claim: MemberClaim) -> None:
         self.claim = claim
         self.sent = 0  # how often
 
@@ -50,14 +50,14 @@ class Dissemination:
     def __len__(self) -> int:
         return sum(map(len, self._news.values()))
 
-    def put(self, claim: Claim) -> None:
+    def put(self, claim: MemberClaim) -> None:
         """Spread a claim that just won; what was being said of its subject is out of date."""
         self.forget(claim.subject)
         if len(self._news) >= self._max:
             self.forget(next(news.claim.subject for level in reversed(self._waiting) for news in level))
         self._put(claim)
 
-    def put_confirmation(self, claim: Claim) -> None:
+    def put_confirmation(self, claim: MemberClaim) -> None:
         """Spread a further accuser's word beside that of the first. The caller bounds how many."""
         if claim.by not in self._news.get(claim.subject, ()):
             self._put(claim)
@@ -66,7 +66,7 @@ class Dissemination:
         for news in self._news.pop(subject, {}).values():
             del self._waiting[news.sent][news]
 
-    def claims(self) -> list[Claim]:
+    def claims(self) -> list[MemberClaim]:
         """All that is on its way."""
         return [news.claim for said in self._news.values() for news in said.values()]
 
@@ -81,11 +81,11 @@ class Dissemination:
         """All of them may be."""
         return linked
 
-    def pick(self, peer: NodeId, count_max: int, sent_max: int) -> list[Claim]:
+    def pick(self, peer: NodeId, count_max: int, sent_max: int) -> list[MemberClaim]:
         """Up to `count_max` claims for one message, least sent first, then latest; each counts as sent once more."""
         if not self._news:
             return []
-        picked: list[Claim] = []
+        picked: list[MemberClaim] = []
         moved: list[list[_News]] = []
         for level in self._waiting:
             room = count_max - len(picked)
@@ -113,11 +113,11 @@ class Dissemination:
             self._waiting[sent].update(dict.fromkeys(latest))
         return picked
 
-    def _put(self, claim: Claim) -> None:
+    def _put(self, claim: MemberClaim) -> None:
         news = self._news.setdefault(claim.subject, {})[claim.by] = _News(claim)
         self._waiting[0][news] = None
 
-    def _drop(self, claim: Claim) -> None:
+    def _drop(self, claim: MemberClaim) -> None:
         said = self._news[claim.subject]
         del said[claim.by]
         if not said:

@@ -11,12 +11,14 @@ from collections.abc import Collection, MutableMapping
 from typing import Final
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.swim.messages import Claim
+from fdn.topologies.swim.messages import MemberClaim
 
 __all__ = ("Flood",)
 
 _NOBODY: Final = NodeId("")
-_Waiting = dict[NodeId, tuple[Claim, ...]]  # subject -> the latest claim, and those of further accusers; latest last
+_Waiting = dict[
+    NodeId, tuple[MemberClaim, ...]
+]  # subject -> the latest claim, and those of further accusers; latest last
 
 
 class Flood:
@@ -34,18 +36,18 @@ class Flood:
             most = self._most()
             self._waiting = {peer: self._waiting.get(peer, dict(most)) for peer in peers or (_NOBODY,)}
 
-    def claims(self) -> list[Claim]:
+    def claims(self) -> list[MemberClaim]:
         """What somebody waits for."""
         return [claim for claims in self._most().values() for claim in claims]
 
-    def put(self, claim: Claim) -> None:
+    def put(self, claim: MemberClaim) -> None:
         """Spread a claim that just won; what was being said of its subject is out of date."""
         subject, claims = claim.subject, (claim,)
         for waiting in self._waiting.values():
             waiting.pop(subject, None)
             waiting[subject] = claims
 
-    def put_confirmation(self, claim: Claim) -> None:
+    def put_confirmation(self, claim: MemberClaim) -> None:
         """Spread a further accuser's word beside that of the first. The caller bounds how many."""
         for waiting in self._waiting.values():
             waiting[claim.subject] = (*waiting.get(claim.subject, ()), claim)
@@ -54,7 +56,7 @@ class Flood:
         for waiting in self._waiting.values():
             waiting.pop(subject, None)
 
-    def waiting_for(self, peer: NodeId) -> MutableMapping[NodeId, tuple[Claim, ...]]:
+    def waiting_for(self, peer: NodeId) -> MutableMapping[NodeId, tuple[MemberClaim, ...]]:
         """What a neighbour has still to be told, by subject: the caller takes out what it knows."""
         return self._waiting.get(peer, {})
 
@@ -62,7 +64,7 @@ class Flood:
         """Who of these has to be told something."""
         return [peer for peer in linked if self._waiting.get(peer)]
 
-    def pick(self, peer: NodeId, count_max: int, sent_max: int) -> list[Claim]:
+    def pick(self, peer: NodeId, count_max: int, sent_max: int) -> list[MemberClaim]:
         """Up to `count_max` claims for one message, the latest first. Who is no neighbour is told what others wait for.
 
         `sent_max` is for those who choose at random whom they tell.
@@ -70,7 +72,7 @@ class Flood:
         waiting = self._waiting.get(peer)
         if waiting is None:
             waiting = dict(itertools.islice(reversed(self._most().items()), count_max))
-        picked: list[Claim] = []
+        picked: list[MemberClaim] = []
         while waiting and (room := count_max - len(picked)) > 0:
             subject, claims = waiting.popitem()
             picked += claims[:room]

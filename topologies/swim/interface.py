@@ -4,7 +4,7 @@ import dataclasses
 import enum
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.swim.messages import Claim, Message
+from fdn.topologies.swim.messages import MemberClaim, Message
 
 __all__ = (
     "Effect",
@@ -12,7 +12,7 @@ __all__ = (
     "EvidenceKind",
     "Input",
     "Late",
-    "Leave",
+    "LeaveCluster",
     "MemberChanged",
     "Met",
     "Neighbours",
@@ -48,7 +48,7 @@ class Received:
 class Met:
     """A handshake told us that this peer is alive: `claim` is ALIVE, with the identity from HELLO or WELCOME."""
 
-    claim: Claim
+    claim: MemberClaim
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ class Evidence:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Leave:
+class LeaveCluster:
     """We are about to leave for good."""
 
     reason: str = ""
@@ -86,7 +86,7 @@ class Neighbours:
 class Told:
     """These came by a broadcast that everybody gets: they are believed like others, and not gossiped on."""
 
-    claims: tuple[Claim, ...]
+    claims: tuple[MemberClaim, ...]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -96,7 +96,7 @@ class Late:
     lag_s: float
 
 
-Input = Received | Met | Evidence | Leave | Tick | Neighbours | Told | Late
+Input = Received | Met | Evidence | LeaveCluster | Tick | Neighbours | Told | Late
 
 # -- effects
 
@@ -117,8 +117,8 @@ class MemberChanged:
     """
 
     subject: NodeId
-    before: Claim | None
-    after: Claim | None
+    before: MemberClaim | None
+    after: MemberClaim | None
     at: float
 
 
@@ -130,8 +130,8 @@ class Refuted:
     yet, but we have not run for so long that somebody must have missed us.
     """
 
-    me: Claim
-    heard: Claim
+    me: MemberClaim
+    heard: MemberClaim
     sender: NodeId
 
 

@@ -23,7 +23,7 @@ import msgspec
 
 from fdn.topologies.identity import Incarnation, NodeId
 from fdn.topologies.swim.interface import MemberChanged
-from fdn.topologies.swim.messages import COUNTER_MAX, GENERATION_MAX, Claim, Status
+from fdn.topologies.swim.messages import COUNTER_MAX, GENERATION_MAX, MemberClaim, Status
 from fdn.topologies.swim.settings import SwimSettings
 
 __all__ = ("Membership", "outranks")
@@ -53,12 +53,12 @@ _OVERRIDES: Final[Mapping[tuple[Status, Status], _Compare]] = {
 _LIVE: Final = (Status.ALIVE, Status.SUSPECT)
 
 
-def outranks(heard: Claim, held: Claim) -> bool:
+def outranks(heard: MemberClaim, held: MemberClaim) -> bool:
     """Whether `heard` replaces `held`; both about one member."""
     return _OVERRIDES[held.status, heard.status](heard.incarnation, held.incarnation)
 
 
-def _shares_identity(claim: Claim, held: Claim) -> bool:
+def _shares_identity(claim: MemberClaim, held: MemberClaim) -> bool:
     """Whether one was made from the other, and not read from a message: then there is nothing to keep of `held`."""
     return claim.endpoints is held.endpoints and claim.tags is held.tags and claim.name is held.name
 
@@ -76,16 +76,16 @@ class Membership:
         refused_count: Claims about new members that found the table full.
     """
 
-    def __init__(self, me: Claim, settings: SwimSettings) -> None:
+    def __init__(self, me: MemberClaim, settings: SwimSettings) -> None:
         self.me = me
         self.refused_count = 0
         self._settings = settings
-        self.table: dict[NodeId, Claim] = {}
+        self.table: dict[NodeId, MemberClaim] = {}
         self._order: list[NodeId] | None = None  # of all subjects, until there are others
         self._graves: dict[NodeId, float] = {}  # the dead and those who left: when to forget them
         self._graves_heap: list[tuple[float, NodeId]] = []  # may hold entries that are no longer in `_graves`
 
-    def get(self, subject: NodeId) -> Claim | None:
+    def get(self, subject: NodeId) -> MemberClaim | None:
         """What we hold about another member."""
         return self.table.get(subject)
 
@@ -102,7 +102,7 @@ class Membership:
     def grave_count(self) -> int:
         return len(self._graves)
 
-    def claims(self, now: float) -> list[Claim]:
+    def claims(self, now: float) -> list[MemberClaim]:
         """Everything we believe: ourselves first, graves with their age."""
         return [self.me, *(self.dated(claim, now) for claim in self.table.values())]
 
@@ -115,14 +115,14 @@ class Membership:
         believed = [(claim.subject, claim.incarnation, claim.status) for claim in claims]
         return hashlib.blake2b(msgspec.msgpack.encode(believed), digest_size=_SUMMARY_BYTES).digest()
 
-    def dated(self, claim: Claim, now: float) -> Claim:
+    def dated(self, claim: MemberClaim, now: float) -> MemberClaim:
         """A held claim as it should be sent now."""
         forget_at = self._graves.get(claim.subject)
         if forget_at is None:
             return claim
         return msgspec.structs.replace(claim, age_s=max(0.0, now - forget_at + self._settings.forget_dead_s))
 
-    def on_claim(self, claim: Claim, now: float) -> list[MemberChanged]:
+    def on_claim(self, claim: MemberClaim, now: float) -> list[MemberChanged]:
         """Take in a claim about another member. Returns what changed: the subject if the claim won, last."""
         held = self.table.get(claim.subject)
         changes = []
@@ -173,11 +173,11 @@ class Membership:
             heapq.heappop(heap)  # came back to life, or was buried again
         return heap[0][0] if heap else None
 
-    def _worth_learning(self, claim: Claim) -> bool:
+    def _worth_learning(self, claim: MemberClaim) -> bool:
         # Whoever forgets a grave first would otherwise learn of it again from whoever forgets it last.
         return claim.status in _LIVE or claim.age_s <= self._settings.forget_dead_s / 2
 
-    def _evict(self, newcomer: Claim, now: float) -> MemberChanged | None:
+    def _evict(self, newcomer: MemberClaim, now: float) -> MemberChanged | None:
         """Make room. A grave is worth less than a living member, and no more than another grave."""
         if newcomer.status not in _LIVE or self.next_deadline() is None:
             return None
@@ -190,7 +190,7 @@ class Membership:
         self._order = None
         return MemberChanged(subject, self.table.pop(subject), None, at=now)
 
-    def _hold(self, claim: Claim, now: float) -> None:
+    def _hold(self, claim: MemberClaim, now: float) -> None:
         subject = claim.subject
         if subject not in self.table:
             self._order = None

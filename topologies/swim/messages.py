@@ -20,9 +20,9 @@ __all__ = (
     "GENERATION_MAX",
     "NEIGHBOURS_MAX",
     "Ack",
-    "Claim",
     "Compare",
     "Gossip",
+    "MemberClaim",
     "Message",
     "Nack",
     "Ping",
@@ -58,7 +58,7 @@ class Status(enum.StrEnum):
     LEFT = "left"  # said goodbye; final for its incarnation
 
 
-class Claim(msgspec.Struct, frozen=True, array_like=True):
+class MemberClaim(msgspec.Struct, frozen=True, array_like=True):
     """One statement about one member. SWIM section 4.2; carries the whole identity, so that it stands alone.
 
     Attributes:
@@ -88,7 +88,7 @@ class Ping(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Are you there? SWIM section 3.1."""
 
     seq: int  # chosen by the sender, echoed in the Ack
-    claims: tuple[Claim, ...] = ()  # piggybacked, section 4.1
+    claims: tuple[MemberClaim, ...] = ()  # piggybacked, section 4.1
 
 
 class PingReq(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -96,14 +96,14 @@ class PingReq(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
     seq: int  # the requester's, echoed in the Ack that the helper forwards
     target: NodeId
-    claims: tuple[Claim, ...] = ()
+    claims: tuple[MemberClaim, ...] = ()
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """I am here, or (from a helper) it is."""
 
     seq: int
-    claims: tuple[Claim, ...] = ()
+    claims: tuple[MemberClaim, ...] = ()
     neighbours: tuple[NodeId, ...] = ()  # of the sender, under an overlay of few links: who may ask it for others
 
 
@@ -111,19 +111,19 @@ class Nack(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """A helper: it has not answered me so far either. Lifeguard section IV-A."""
 
     seq: int  # the requester's
-    claims: tuple[Claim, ...] = ()
+    claims: tuple[MemberClaim, ...] = ()
 
 
 class Gossip(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """News that did not want to wait for a Ping."""
 
-    claims: tuple[Claim, ...]
+    claims: tuple[MemberClaim, ...]
 
 
 class PushPull(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """A part of everything that the sender believes."""
 
-    claims: tuple[Claim, ...]
+    claims: tuple[MemberClaim, ...]
     reply: bool = False  # wanted: everything that the receiver believes
 
 
@@ -131,7 +131,7 @@ class Compare(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """What I believe comes to this. Should it not be the same with you, tell me all, and I tell you."""
 
     summary: bytes  # see `Membership.summary`
-    claims: tuple[Claim, ...] = ()
+    claims: tuple[MemberClaim, ...] = ()
 
 
 Message = Ping | PingReq | Ack | Nack | Gossip | PushPull | Compare
@@ -159,7 +159,7 @@ def decode(data: bytes | bytearray | memoryview | msgspec.Raw) -> Message:
         ) from error
 
 
-def flaw(claim: Claim, held: Claim | None = None) -> str | None:
+def flaw(claim: MemberClaim, held: MemberClaim | None = None) -> str | None:
     """What makes a claim absurd, or None if it may be believed.
 
     Args:

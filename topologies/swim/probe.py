@@ -23,7 +23,7 @@ from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.awareness import Awareness
 from fdn.topologies.swim.settings import SwimSettings
 
-__all__ = ("AskHelpers", "PingPeer", "ProbeEvent", "ProbeFailed", "Prober", "Relay", "TellRequester")
+__all__ = ("AskHelpers", "ForwardAck", "PingPeer", "ProbeEvent", "ProbeFailed", "Prober", "TellRequester")
 
 _RELAYS_MAX = 1024
 _FAILED_MAX = 256  # probes whose answer may still come
@@ -69,7 +69,7 @@ ProbeEvent = PingPeer | AskHelpers | ProbeFailed | TellRequester
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Relay:
+class ForwardAck:
     """The Ack that came is for `requester`, who knows it as `seq`."""
 
     requester: NodeId
@@ -117,7 +117,7 @@ class Prober:
         self._probed: dict[NodeId, int] = {}  # the probe under way for a peer
         self._failed: dict[int, tuple[NodeId, float]] = {}  # probes given up: whose, and when they began
         self._patience_s: dict[NodeId, float] = {}  # with those who answer late
-        self._relays: dict[int, Relay] = {}
+        self._relays: dict[int, ForwardAck] = {}
         self._next_at = 0.0
         self.is_plain = False
         self.probes_count = self.failed_count = self.indirect_count = self.unexpected_count = 0
@@ -183,10 +183,10 @@ class Prober:
         settings = self._settings
         # The requester, who began an ack timeout ago, waits for the rest of its interval: half of that is for the Ack.
         nack_at = now + (settings.probe_interval_s - settings.ack_timeout_s) / 2
-        self._relays[self._seq] = Relay(requester, seq, target, nack_at, now + settings.probe_interval_s)
+        self._relays[self._seq] = ForwardAck(requester, seq, target, nack_at, now + settings.probe_interval_s)
         return [PingPeer(target, self._seq)]
 
-    def on_ack(self, sender: NodeId, seq: int, now: float) -> Relay | None:
+    def on_ack(self, sender: NodeId, seq: int, now: float) -> ForwardAck | None:
         """An Ack came. Returns where it must be passed on to, if it was asked for on another's behalf."""
         relay = self._relays.get(seq)
         if relay is not None and relay.target == sender:

@@ -8,7 +8,7 @@ than are remembered.
 import dataclasses
 
 from fdn.topologies.identity import Incarnation, NodeId
-from fdn.topologies.swim.messages import Claim, Status
+from fdn.topologies.swim.messages import MemberClaim, Status
 
 __all__ = ("Statement", "Statements")
 
@@ -40,7 +40,7 @@ class Statements:
         # Tuples, since most members were never accused; of what a Statement is made of, since few are ever asked for.
         self._said: dict[NodeId, tuple[tuple[float, Status, Incarnation, NodeId, str, NodeId, bool], ...]] = {}
 
-    def add(self, claim: Claim, from_whom: NodeId, now: float, *, confirms: bool = False) -> None:
+    def add(self, claim: MemberClaim, from_whom: NodeId, now: float, *, confirms: bool = False) -> None:
         """Remember what was just believed."""
         new = (now, claim.status, claim.incarnation, claim.by, claim.reason, from_whom, confirms)
         self._said[claim.subject] = (*self._said.get(claim.subject, ()), new)[-self._each_max :]

@@ -43,7 +43,7 @@ The driver's duties, in order:
    peer so: a process that was stopped and goes on would otherwise talk into that connection for ever.
 7. Call `handle(Tick(), now)` when `next_deadline()` has come; ask for it again after every input. One that notices that
    it runs late itself says so (`Late`), and reads what has come meanwhile before the `Tick`.
-8. To leave: `Leave`, carry out its effects, let the links flush, stop.
+8. To leave: `LeaveCluster`, carry out its effects, let the links flush, stop.
 """
 
 import math
@@ -63,7 +63,7 @@ from fdn.topologies.swim.interface import (
     EvidenceKind,
     Input,
     Late,
-    Leave,
+    LeaveCluster,
     MemberChanged,
     Met,
     Neighbours,
@@ -81,9 +81,9 @@ from fdn.topologies.swim.messages import (
     COUNTER_LEAP_MAX,
     NEIGHBOURS_MAX,
     Ack,
-    Claim,
     Compare,
     Gossip,
+    MemberClaim,
     Message,
     Nack,
     Ping,
@@ -116,7 +116,7 @@ class Swim:
         rng: Seeded by the driver; the only source of chance.
     """
 
-    def __init__(self, me: Claim, settings: SwimSettings, rng: random.Random) -> None:
+    def __init__(self, me: MemberClaim, settings: SwimSettings, rng: random.Random) -> None:
         self._settings = settings
         self._rng = rng
         self._membership = Membership(me, settings)
@@ -143,15 +143,15 @@ class Swim:
         self._ignored_count = self._pause_count = 0
 
     @property
-    def me(self) -> Claim:
+    def me(self) -> MemberClaim:
         """What we say of ourselves."""
         return self._membership.me
 
-    def members(self, now: float | None = None) -> Mapping[NodeId, Claim]:
+    def members(self, now: float | None = None) -> Mapping[NodeId, MemberClaim]:
         """All claims, ours included, as a new map. Ages count up to `now`, or up to the last input."""
         return {claim.subject: claim for claim in self._membership.claims(now or self._last_now or 0.0)}
 
-    def held(self, peer: NodeId) -> Claim | None:
+    def held(self, peer: NodeId) -> MemberClaim | None:
         """What we believe of one other member."""
         return self._membership.get(peer)
 
@@ -204,7 +204,7 @@ class Swim:
                 self._on_evidence(input, now)
             case Neighbours(peers):
                 self._on_neighbours(peers, now)
-            case Leave(reason):
+            case LeaveCluster(reason):
                 self._on_leave(reason)
             case Told(claims):
                 self._on_told(claims, now)
@@ -343,7 +343,7 @@ class Swim:
             if refuted:
                 self._send(sender, Gossip(refuted))
 
-    def _refuted_since(self, claims: tuple[Claim, ...], sender: NodeId) -> tuple[Claim, ...]:
+    def _refuted_since(self, claims: tuple[MemberClaim, ...], sender: NodeId) -> tuple[MemberClaim, ...]:
         """What the sender has missed: those accused here have refuted it. It would go on to declare them dead."""
         refuted = []
         for claim in claims[: self._settings.claims_per_message_max]:
@@ -377,7 +377,7 @@ class Swim:
         else:  # no longer: we would have to open a link, and so would all whom others ask, when many fall silent
             self._send(sender, Nack(seq, self._claims_for(sender)))
 
-    def _on_met(self, claim: Claim, now: float) -> None:
+    def _on_met(self, claim: MemberClaim, now: float) -> None:
         self._apply(claim, claim.subject, now)
         held = self._membership.get(claim.subject)
         if held is None:
@@ -424,7 +424,7 @@ class Swim:
         if peers is not None:
             self._news.follow(self._prober.watched)
 
-    def _on_told(self, claims: tuple[Claim, ...], now: float) -> None:
+    def _on_told(self, claims: tuple[MemberClaim, ...], now: float) -> None:
         self._is_broadcast = True
         self._hear(Gossip(claims), {claim.subject: claim for claim in claims[:CLAIMS_MAX]}, _EVERYBODY, now)
         self._is_broadcast = False
@@ -474,7 +474,7 @@ class Swim:
 
     # -- claims
 
-    def _hear(self, message: Message, subjects: Mapping[NodeId, Claim], sender: NodeId, now: float) -> bool:
+    def _hear(self, message: Message, subjects: Mapping[NodeId, MemberClaim], sender: NodeId, now: float) -> bool:
         """Take in what a message claims.
 
         Args:
@@ -515,7 +515,7 @@ class Swim:
             self._apply(claim, sender, now)
         return is_behind
 
-    def _apply(self, claim: Claim, sender: NodeId, now: float) -> None:
+    def _apply(self, claim: MemberClaim, sender: NodeId, now: float) -> None:
         subject, me = claim.subject, self._membership.me
         held = me if subject == me.subject else self._membership.get(subject)
         confirms = (
@@ -541,7 +541,7 @@ class Swim:
         for change in self._membership.on_claim(claim, now):
             self._on_changed(change, now, sender)
 
-    def _defend(self, heard: Claim, sender: NodeId, now: float) -> None:
+    def _defend(self, heard: MemberClaim, sender: NodeId, now: float) -> None:
         """Answer news of ourselves that outranks what we say."""
         if self._left:
             return
@@ -557,7 +557,7 @@ class Swim:
         self._awareness.accused()
         self._refuted(heard, sender, now)
 
-    def _refuted(self, heard: Claim, sender: NodeId, now: float) -> None:
+    def _refuted(self, heard: MemberClaim, sender: NodeId, now: float) -> None:
         self._refutation_count += 1
         self._out.append(Refuted(self.me, heard, sender))
         self._spread(self.me, now)
@@ -642,7 +642,7 @@ class Swim:
         if not self._news:
             self._gossip_at = max(self._gossip_at, now)
 
-    def _spread(self, claim: Claim, now: float) -> None:
+    def _spread(self, claim: MemberClaim, now: float) -> None:
         if self._is_broadcast and claim is not self.me:
             self._news.forget(claim.subject)  # what was being said of it is out of date
             return
@@ -680,7 +680,7 @@ class Swim:
         neighbours = () if self._neighbours is None else tuple(sorted(self._neighbours)[:NEIGHBOURS_MAX])
         return Ack(seq, self._claims_for(peer), neighbours)
 
-    def _claims_for(self, peer: NodeId) -> tuple[Claim, ...]:
+    def _claims_for(self, peer: NodeId) -> tuple[MemberClaim, ...]:
         """What to tell `peer` along with a message: first what is held against it (Lifeguard's buddy system)."""
         held = self._membership.get(peer)
         against = []
@@ -718,7 +718,7 @@ class Swim:
         self._out.append(Send(peer, message))
 
 
-def _leaps(claim: Claim, held: Claim | None) -> bool:
+def _leaps(claim: MemberClaim, held: MemberClaim | None) -> bool:
     """Whether a claim takes its subject so far up that, with a few more, it could not rise above a lie any more."""
     generation, counter = claim.incarnation
     if held is None:  # it may have refuted many lies before we heard of it

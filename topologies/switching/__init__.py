@@ -1,6 +1,6 @@
 """Overlays that change while traffic flows. Start with `fdn.topologies.switching.switcher`."""
 
-from fdn.topologies.switching.messages import Layer, Message, Settled, decode, encode
+from fdn.topologies.switching.messages import Layer, Message, TopologyDecision, decode, encode
 from fdn.topologies.switching.settings import SwitchingSettings
 from fdn.topologies.switching.shapes import Shape
 from fdn.topologies.switching.switcher import (
@@ -19,7 +19,6 @@ __all__ = (
     "Decided",
     "Layer",
     "Message",
-    "Settled",
     "Shape",
     "Switch",
     "SwitchEnded",
@@ -28,6 +27,7 @@ __all__ = (
     "SwitcherEffect",
     "SwitcherStats",
     "SwitchingSettings",
+    "TopologyDecision",
     "decode",
     "encode",
 )

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import (
     Connect,
-    Disconnect,
+    DropLink,
     LinkDown,
     LinkUp,
     Overlay,
@@ -20,7 +20,7 @@ from fdn.topologies.overlay import (
     Pinned,
 )
 from fdn.topologies.swim.interface import MemberChanged, Tick
-from fdn.topologies.swim.messages import Claim, Status
+from fdn.topologies.swim.messages import MemberClaim, Status
 from fdn.topologies.switching.messages import Layer, Said
 
 __all__ = ("Layers",)
@@ -45,7 +45,7 @@ class Layers:
     """
 
     def __init__(self) -> None:
-        self.members: dict[NodeId, Claim] = {}
+        self.members: dict[NodeId, MemberClaim] = {}
         self._overlays: dict[Layer, Overlay] = {}
         self._frozen: dict[Layer, frozenset[NodeId]] = {}  # left, with the neighbours that they had
         self._links: dict[NodeId, _Link] = {}
@@ -151,10 +151,10 @@ class Layers:
                     link.holders.add(layer)
                     if link.endpoints != endpoints:
                         link.endpoints, link.is_up = endpoints, False
-                        out += [Disconnect(peer, "it moved"), connect]
+                        out += [DropLink(peer, "it moved"), connect]
                     elif link.is_up:
                         asked.extend(overlay.handle(LinkUp(peer, link.took_s), now))
-                case Disconnect(peer, why):
+                case DropLink(peer, why):
                     out += self._release(layer, peer, why)
                 case OverlaySend(peer, message, endpoints):
                     out.append(OverlaySend(peer, Said(layer, message), endpoints))
@@ -168,7 +168,7 @@ class Layers:
         if link.holders:
             return []
         del self._links[peer]
-        return [Disconnect(peer, why)]
+        return [DropLink(peer, why)]
 
 
 def _is_due(overlay: Overlay, now: float) -> bool:

@@ -24,7 +24,7 @@ __all__ = (
     "Ready",
     "Said",
     "Settle",
-    "Settled",
+    "TopologyDecision",
     "decode",
     "encode",
 )
@@ -47,7 +47,7 @@ class Layer(msgspec.Struct, frozen=True, array_like=True, order=True):
     shape: str
 
 
-class Settled(msgspec.Struct, frozen=True, array_like=True, order=True):
+class TopologyDecision(msgspec.Struct, frozen=True, array_like=True, order=True):
     """What was decided. Of two decisions the greater is the one that counts, on every node.
 
     Attributes:
@@ -88,7 +88,7 @@ class Ready(OverlayMessage, frozen=True):
 class Settle(OverlayMessage, frozen=True):
     """This was decided. Passed on to all; in round 0 it is only what the sender holds, for the receiver to compare."""
 
-    settled: Settled
+    settled: TopologyDecision
     round: int = 0
     passes_on: bool = False
 
@@ -96,7 +96,7 @@ class Settle(OverlayMessage, frozen=True):
 class Agreed(OverlayMessage, frozen=True):
     """I have done so."""
 
-    settled: Settled
+    settled: TopologyDecision
 
 
 Message = Said | Prepare | Ready | Settle | Agreed

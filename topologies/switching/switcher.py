@@ -14,7 +14,7 @@ pieces. So both overlays run side by side for a while, and one node leads the ch
    settles for the old overlay; the new one is given up, and nothing has changed.
 
 Invariants: a node takes its neighbours from one overlay at any time, and that one stood when it began to. Decisions are
-ordered, and the greatest counts (`Settled`): whatever the order in which nodes hear of them, all end with the same.
+ordered, and the greatest counts (`TopologyDecision`): all nodes end with the same one, in any order of arrival.
 They are told to each peer whose link opens, so one that was away or joins later follows by itself, again by building
 first and leaving the old one when the new one stands.
 
@@ -50,7 +50,16 @@ from fdn.topologies.overlay import (
 )
 from fdn.topologies.swim.interface import MemberChanged, Tick
 from fdn.topologies.switching.layers import Layers
-from fdn.topologies.switching.messages import NEIGHBOURS_MAX, Agreed, Layer, Prepare, Ready, Said, Settle, Settled
+from fdn.topologies.switching.messages import (
+    NEIGHBOURS_MAX,
+    Agreed,
+    Layer,
+    Prepare,
+    Ready,
+    Said,
+    Settle,
+    TopologyDecision,
+)
 from fdn.topologies.switching.settings import SwitchingSettings
 from fdn.topologies.switching.shapes import Shape
 
@@ -94,7 +103,7 @@ class Switched:
 class SwitchEnded:
     """An effect, at the node that led: what was decided, and what became of it."""
 
-    settled: Settled
+    settled: TopologyDecision
     why_not: str  # empty: the new overlay runs; else why the old one stayed
     late: tuple[NodeId, ...]  # members that have not confirmed; they follow when they hear of it
     took_s: float
@@ -154,7 +163,7 @@ class _Led:
     stand: dict[NodeId, frozenset[NodeId]] = dataclasses.field(default_factory=dict)
     refusal: str = ""
     is_asked: bool = False  # whether `Decide` waits for its answer
-    decided: Settled | None = None
+    decided: TopologyDecision | None = None
     why_not: str = ""
     agreed: set[NodeId] = dataclasses.field(default_factory=set)
 
@@ -188,7 +197,7 @@ class Switcher:
         self._layers = Layers()
         self._current = Layer(0, _NOBODY, shape)
         self._layers.add(self._current, make(shape), -math.inf)
-        self._settled = Settled(0 if joins else 1, _NOBODY, self._current)
+        self._settled = TopologyDecision(0 if joins else 1, _NOBODY, self._current)
         self._plan: _Plan | None = None
         self._led: _Led | None = None
         self._settle_round = 0  # in which it was last heard of
@@ -208,7 +217,7 @@ class Switcher:
         return Shape(self._current.shape)
 
     @property
-    def settled(self) -> Settled:
+    def settled(self) -> TopologyDecision:
         """The last decision that we know of."""
         return self._settled
 
@@ -405,7 +414,7 @@ class Switcher:
             self._rolled_back_count += 1
             self._out += self._layers.remove(plan.layer, why)
 
-    def _follow(self, settled: Settled, why: str, now: float) -> None:
+    def _follow(self, settled: TopologyDecision, why: str, now: float) -> None:
         """Do as was decided: at once if what was chosen stands here, else as soon as it does."""
         self._settled, self._settle_round = settled, 0
         if self._plan is not None and self._plan.layer == settled.layer:
@@ -512,7 +521,9 @@ class Switcher:
 
     def _decide(self, led: _Led, why_not: str, now: float, revision: int = 0) -> None:
         led.why_not = why_not
-        led.decided = Settled(led.layer.epoch + revision, self._me, self._settled.layer if why_not else led.layer)
+        led.decided = TopologyDecision(
+            led.layer.epoch + revision, self._me, self._settled.layer if why_not else led.layer
+        )
         led.until = now + _CONFIRM_ROUNDS * self._settings.round_s
         led.next_round_at = now
         self._follow(led.decided, "this node led the switch", now)

@@ -11,7 +11,7 @@ import msgspec
 
 from fdn.transports.shm.segment import Segment, segment_of
 
-__all__ = ("HANDLE_BYTES", "Handle", "Lender", "Received", "as_handles", "handle_frames", "read_handle", "weight")
+__all__ = ("HANDLE_BYTES", "Handle", "Lender", "ReceivedHandle", "as_handles", "handle_frames", "read_handle", "weight")
 
 HANDLE_BYTES: Final = 64  # about; what one weighs in a queue
 _WEIGHT: Final = 4
@@ -44,7 +44,7 @@ class Handle:
         return HANDLE_BYTES
 
 
-class Received:
+class ReceivedHandle:
     """A handle that has come, and is not mapped yet.
 
     Attributes:
@@ -98,11 +98,11 @@ def weight(attachments: Iterable[Any]) -> int:
     return sum(
         min(part.length // _WEIGHT, _WEIGHT_BYTES_MAX)
         for part in attachments
-        if type(part) is Handle or type(part) is Received
+        if type(part) is Handle or type(part) is ReceivedHandle
     )
 
 
-def read_handle(frame: Any) -> Received:
+def read_handle(frame: Any) -> ReceivedHandle:
     """What a peer sent in place of an attachment.
 
     Raises:
@@ -111,7 +111,7 @@ def read_handle(frame: Any) -> Received:
     token, name, offset, length = _decoder.decode(frame)
     if not 0 <= token < 1 << 64 or not 0 <= offset < 1 << 63 or not 0 < length < 1 << 63:
         raise ValueError("a handle with impossible numbers")
-    return Received(token, name, offset, length)
+    return ReceivedHandle(token, name, offset, length)
 
 
 def _offset(segment: Segment, part: Any) -> int:

@@ -25,7 +25,7 @@ from fdn.transports.shm.mappings import Mappings
 from fdn.transports.shm.names import FOLDER, is_name, open_shared, sweep
 from fdn.transports.shm.segment import Segment, make_segment, release_segment, rename_unused
 
-__all__ = ("Loan", "Pool", "PoolStats")
+__all__ = ("Loan", "PoolStats", "SegmentPool")
 
 _PAGE: Final = 4096
 _WASTE: Final = 2  # a spare may be so many times larger than what is wanted
@@ -58,12 +58,12 @@ class Loan:
 
     __slots__ = ("_pool", "peer")
 
-    def __init__(self, pool: "Pool", peer: str) -> None:
+    def __init__(self, pool: "SegmentPool", peer: str) -> None:
         self._pool = pool
         self.peer = peer
 
     def lend(self, segment: Segment) -> int:
-        """See `Pool.lend`."""
+        """See `SegmentPool.lend`."""
         return self._pool.lend(segment, self)
 
     def end(self) -> None:
@@ -71,7 +71,7 @@ class Loan:
         self._pool.forget(self)
 
 
-class Pool:
+class SegmentPool:
     """See the module.
 
     Args:

@@ -9,10 +9,10 @@ import os
 
 from fdn.transports.shm.names import FOLDER, create, is_name, open_shared, remove_unused
 
-__all__ = ("Probe", "sees")
+__all__ = ("ProbeFile", "sees")
 
 
-class Probe:
+class ProbeFile:
     """The file of this process. It lives until `close`, or the end of the process.
 
     Attributes:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 
 import zmq
 
-from fdn.transports.answers import ListenerSender, Outcome
+from fdn.transports.answers import ListenerSender, SendOutcome
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.errors import EndpointInUse, EndpointInvalid
@@ -123,9 +123,9 @@ class ZmqListener:
         Raises:
             LocalProtocolError: The envelope cannot be encoded, or does not fit into one frame.
         """
-        outcome = self._answers.send(source, envelope) if self._open else Outcome.GONE
-        self._gone = outcome is Outcome.GONE
-        return outcome is Outcome.SENT
+        outcome = self._answers.send(source, envelope) if self._open else SendOutcome.GONE
+        self._gone = outcome is SendOutcome.GONE
+        return outcome is SendOutcome.SENT
 
     @property
     def gone(self) -> bool:
@@ -188,9 +188,9 @@ class ZmqListener:
         self._socket.close(0)
         self._on_closed(self)
 
-    def _write(self, source: bytes, frame: bytes, attachments: Sequence[Buffer]) -> Outcome:
+    def _write(self, source: bytes, frame: bytes, attachments: Sequence[Buffer]) -> SendOutcome:
         if (attachments or len(frame) >= _LARGE_BYTES) and not self._has_room(source, frame, attachments):
-            return Outcome.FULL
+            return SendOutcome.FULL
         try:
             # Whether the peer is there and has room is decided at the first part; the second cannot fail.
             self._socket.send(source, zmq.NOBLOCK | zmq.SNDMORE)
@@ -201,10 +201,10 @@ class ZmqListener:
         except zmq.ZMQError as error:
             if error.errno not in (errno.EAGAIN, errno.EHOSTUNREACH):
                 raise
-            return Outcome.GONE if error.errno == errno.EHOSTUNREACH else Outcome.FULL
+            return SendOutcome.GONE if error.errno == errno.EHOSTUNREACH else SendOutcome.FULL
         finally:
             self._pump.writable_after_send()
-        return Outcome.SENT
+        return SendOutcome.SENT
 
     def _has_room(self, source: bytes, frame: bytes, attachments: Sequence[Buffer]) -> bool:
         size = len(frame) + sum(map(len, attachments))

@@ -15,7 +15,7 @@ from typing import Final, Protocol
 
 from fdn.transports.zmq.unread import Traffic, resident, traffic
 
-__all__ = ("Watch", "Watched", "watch")
+__all__ = ("TransportWatch", "Watched", "watch")
 
 logger = logging.getLogger("transports.zmq.watch")
 _PAUSE_S: Final = 0.1
@@ -34,7 +34,7 @@ class Watched(Protocol):
         """Close connections that flood it, going by what all of this process have brought. Called by another thread."""
 
 
-class Watch:
+class TransportWatch:
     """See the module.
 
     Attributes:
@@ -90,5 +90,5 @@ class Watch:
                 logger.exception("looking at what nobody has read failed")
 
 
-watch: Final = Watch()
+watch: Final = TransportWatch()
 os.register_at_fork(after_in_child=watch.__init__)  # type: ignore[misc]  # a child has no such thread, nor its sockets

@@ -15,8 +15,8 @@ import msgspec
 from fdn.consensus.storage import Copy
 from fdn.consensus.storage import Forget as Erase
 from fdn.coordination.leaderless.clock import wall_ms_of
-from fdn.coordination.leaderless.objects import Change, Kind
-from fdn.coordination.leaderless.replica import Forget, Forgotten, Make, Replica, ReplicaEffect, Restore
+from fdn.coordination.leaderless.objects import CrdtKind, ObjectUpdate
+from fdn.coordination.leaderless.replica import ForgetRemoved, Forgotten, Make, Replica, ReplicaEffect, RestoreEntry
 from fdn.errors import Overloaded
 from fdn.runtime.control_plane import ControlPlane
 from fdn.runtime.pump import CorePump
@@ -25,10 +25,10 @@ from fdn.topologies.anti_entropy import (
     AntiEntropyReceived,
     AntiEntropySend,
     AntiEntropySettings,
-    Entry,
     EntryChanged,
     Peers,
     Sync,
+    VersionedEntry,
     decode,
     encode,
 )
@@ -36,7 +36,7 @@ from fdn.topologies.anti_entropy.messages import Entries
 from fdn.topologies.errors import RemoteProtocolError
 from fdn.topologies.identity import NodeId
 
-__all__ = ("SPACE", "Eventual", "Keep")
+__all__ = ("SPACE", "EventualDriver", "Keep")
 
 _log = logging.getLogger(__name__)
 EVENTUAL: Final = "fdn.eventual"
@@ -49,7 +49,7 @@ _TOLD_BYTES: Final = 32 << 10  # of what is told at once, unless one value is lo
 Keep = Callable[[Copy | Erase], "asyncio.Future[None] | None"]  # None: there is no disk
 
 
-class Eventual:
+class EventualDriver:
     """See the module. It belongs to the control plane's loop.
 
     Args:
@@ -84,21 +84,21 @@ class Eventual:
         self._pump = CorePump(loop, lambda: None)
         self._driven = self._pump.drive(self._replica, self._carry_out)
         self._peers: frozenset[NodeId] = frozenset()
-        self._telling: list[Entry] = []
+        self._telling: list[VersionedEntry] = []
         self._ahead = 0  # changes from a time to come
         self._keeping: list[asyncio.Future[None]] = []
         self._forgetting = loop.call_later(_FORGET_EVERY_S, self._forget)
 
     def restore(self, copy: Copy) -> None:
         """Something that was on the disk."""
-        self._driven.feed(Restore(Entry(copy.key, copy.version, copy.value or b"")))
+        self._driven.feed(RestoreEntry(VersionedEntry(copy.key, copy.version, copy.value or b"")))
 
     def close(self) -> None:
         """Talk to nobody any more."""
         self._forgetting.cancel()
         self._pump.close()
 
-    async def change(self, change: Change) -> None:
+    async def change(self, change: ObjectUpdate) -> None:
         """Change something; it is on this node's disk, if it has one, when this returns.
 
         Raises:
@@ -113,7 +113,7 @@ class Eventual:
         for each in kept:
             await each
 
-    def read(self, kind: Kind, name: str, key: str | None = None) -> Any:
+    def read(self, kind: CrdtKind, name: str, key: str | None = None) -> Any:
         """What this node knows of an object, or of one key or element of it."""
         return self._replica.read(kind, name, key)
 
@@ -141,7 +141,7 @@ class Eventual:
             message = Entries(tuple(self._credible(sender, message.entries)))
         self._driven.feed(AntiEntropyReceived(NodeId(sender), message))
 
-    def _credible(self, sender: str, entries: Iterable[Entry]) -> Iterator[Entry]:
+    def _credible(self, sender: str, entries: Iterable[VersionedEntry]) -> Iterator[VersionedEntry]:
         """Without those that claim to be from a time to come, which nobody could change until then."""
         latest_ms = (self._wall() + _AHEAD_S) * 1000
         for entry in entries:
@@ -170,7 +170,7 @@ class Eventual:
             case Forgotten(entry):
                 self._keep(Erase(SPACE, entry.key, entry.version))
 
-    def _tell(self, entry: Entry) -> None:
+    def _tell(self, entry: VersionedEntry) -> None:
         if not self._telling:
             self._loop.call_soon(self._tell_all)
         self._telling.append(entry)
@@ -178,7 +178,7 @@ class Eventual:
     def _tell_all(self) -> None:
         """What changed in one pass of the loop goes out together; what is much goes in several messages."""
         telling, self._telling = self._telling, []
-        batch, size = list[Entry](), 0
+        batch, size = list[VersionedEntry](), 0
         for entry in telling:
             more = len(entry.key) + len(entry.value)
             if batch and size + more > _TOLD_BYTES:
@@ -191,4 +191,4 @@ class Eventual:
 
     def _forget(self) -> None:
         self._forgetting = self._loop.call_later(_FORGET_EVERY_S, self._forget)
-        self._driven.feed(Forget(int((self._wall() - self._settings.removed_s) * 1000)))
+        self._driven.feed(ForgetRemoved(int((self._wall() - self._settings.removed_s) * 1000)))

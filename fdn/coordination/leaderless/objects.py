@@ -20,13 +20,13 @@ import msgspec
 
 from fdn.coordination.leaderless.clock import wall_ms_of
 
-__all__ = ("THERE", "Change", "Held", "Kind", "Parts", "changed", "gone_since_ms", "shown")
+__all__ = ("THERE", "CrdtKind", "ObjectUpdate", "Parts", "StoredPart", "changed", "gone_since_ms", "shown")
 
 THERE: Final = 0  # the second half of a version; whatever is gone has a 1, and so supersedes what it was
 _GONE: Final = 1
 
 
-class Kind(enum.StrEnum):
+class CrdtKind(enum.StrEnum):
     """What an object is."""
 
     COUNTER = "counter"
@@ -34,7 +34,7 @@ class Kind(enum.StrEnum):
     MAP = "map"
 
 
-class Change(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ObjectUpdate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """What somebody wants.
 
     Attributes:
@@ -46,7 +46,7 @@ class Change(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         gone: Remove the key or the element.
     """
 
-    kind: Kind
+    kind: CrdtKind
     name: str
     key: str = ""
     value: bytes = b""
@@ -54,44 +54,44 @@ class Change(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     gone: bool = False
 
 
-class Held(msgspec.Struct, frozen=True, array_like=True):
+class StoredPart(msgspec.Struct, frozen=True, array_like=True):
     """A part as it is: a time, and whether it is gone; and its value, of one that is gone since when."""
 
     version: tuple[int, int]
     value: bytes
 
 
-Parts = Mapping[str, Mapping[str, Held]]  # of one object: by key, and by the node whose part it is
+Parts = Mapping[str, Mapping[str, StoredPart]]  # of one object: by key, and by the node whose part it is
 
 
-def changed(change: Change, parts: Parts, me: str, time: int) -> Iterator[tuple[str, str, Held]]:
+def changed(change: ObjectUpdate, parts: Parts, me: str, time: int) -> Iterator[tuple[str, str, StoredPart]]:
     """The parts that a change touches, as they are to be: key, writer, and the part."""
     present = parts.get(change.key, {})
-    if change.kind is Kind.COUNTER:
+    if change.kind is CrdtKind.COUNTER:
         mine = present.get(me)
         total = (0 if mine is None else int(mine.value)) + change.amount
-        yield change.key, me, Held((time, THERE), b"%d" % total)
+        yield change.key, me, StoredPart((time, THERE), b"%d" % total)
     elif change.gone:
         since = b"%d" % wall_ms_of(time)
         for writer, held in present.items():
             if held.version[1] == THERE:
                 # In a set this part is marked, and no later one; in a map the last writer wins.
-                when = held.version[0] if change.kind is Kind.SET else time
-                yield change.key, writer, Held((when, _GONE), since)
-    elif change.kind is Kind.SET:
-        yield change.key, me, Held((time, THERE), b"")
+                when = held.version[0] if change.kind is CrdtKind.SET else time
+                yield change.key, writer, StoredPart((when, _GONE), since)
+    elif change.kind is CrdtKind.SET:
+        yield change.key, me, StoredPart((time, THERE), b"")
     else:
-        yield change.key, "", Held((time, THERE), change.value)
+        yield change.key, "", StoredPart((time, THERE), change.value)
 
 
-def shown(kind: Kind, parts: Parts) -> int | list[str] | dict[str, bytes]:
+def shown(kind: CrdtKind, parts: Parts) -> int | list[str] | dict[str, bytes]:
     """What an object is for whoever reads it: a number, the elements in order, or a map."""
-    if kind is Kind.COUNTER:
+    if kind is CrdtKind.COUNTER:
         return sum(int(held.value) for held in parts.get("", {}).values())
     there = {key: held.value for key, writers in parts.items() for held in writers.values() if held.version[1] == THERE}
-    return sorted(there) if kind is Kind.SET else there
+    return sorted(there) if kind is CrdtKind.SET else there
 
 
-def gone_since_ms(held: Held) -> int | None:
+def gone_since_ms(held: StoredPart) -> int | None:
     """When a part was removed, in milliseconds since 1970; None if it is there."""
     return None if held.version[1] == THERE else int(held.value)

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn.consensus.storage import Copy, CopyStorage, Forget, StorageError
-from fdn.coordination.leaderless.eventual import SPACE, Eventual
-from fdn.coordination.leaderless.objects import Change, Kind
-from fdn.coordination.leaderless.registers import Asked, Cluster, Registers
+from fdn.coordination.leaderless.eventual import SPACE, EventualDriver
+from fdn.coordination.leaderless.objects import CrdtKind, ObjectUpdate
+from fdn.coordination.leaderless.registers import RegisterNetwork, RegisterRequest, Registers
 from fdn.errors import ConfigError, Error, Unreachable
 from fdn.parts import PartOf
 from fdn.runtime.identity import COPIES_FILE
@@ -31,16 +31,16 @@ _LIVING: Final = ("alive", "suspect")
 
 
 class _Look(msgspec.Struct, forbid_unknown_fields=True):
-    kind: Kind
+    kind: CrdtKind
     name: str
     key: str | None = None  # only of this one, of a set or a map
     timeout_s: float = TIMEOUT_S
 
 
 class _Wanted(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
-    """A `Change`, as clients say it."""
+    """An `ObjectUpdate`, as clients say it."""
 
-    kind: Kind
+    kind: CrdtKind
     name: str
     key: str = ""
     value: Any = b""
@@ -62,8 +62,8 @@ class LeaderlessPart(Part):
         self._thread: StorageThread[Copy | Forget, list[Copy]] | None = None
         self._keeping: set[asyncio.Future[None]] = set()
         self._failure: StorageError | None = None
-        cluster = Cluster(self._ask, lambda: [it.name for it in self._members.values() if it.status in _LIVING])
-        self.eventual = Eventual(control, settings, self._keep, loop, rng, wall)
+        cluster = RegisterNetwork(self._ask, lambda: [it.name for it in self._members.values() if it.status in _LIVING])
+        self.eventual = EventualDriver(control, settings, self._keep, loop, rng, wall)
         self.registers = Registers(cluster, settings, self._keep, loop, rng, wall)
 
     async def start(self) -> None:
@@ -113,15 +113,15 @@ class LeaderlessPart(Part):
             case "fdn.quorum.store":
                 return await self.registers.store(payload)
             case "fdn.quorum.read":
-                done = await self.registers.operate(read(payload, Asked), None)
+                done = await self.registers.operate(read(payload, RegisterRequest), None)
                 return {"value": done.result.value, "version": done.result.stamp, "said": done.said}
             case "fdn.quorum.write":
-                asked = read(payload, Asked)
+                asked = read(payload, RegisterRequest)
                 new = None if asked.value is None else bytes_of(asked.value)
                 return (await self.registers.operate(asked, (new,))).result.stamp
             case "fdn.eventual.change":
                 it = read(payload, _Wanted)
-                change = Change(it.kind, it.name, it.key, bytes_of(it.value), it.amount, it.gone)
+                change = ObjectUpdate(it.kind, it.name, it.key, bytes_of(it.value), it.amount, it.gone)
                 return await self.eventual.change(change)
             case "fdn.eventual.root":
                 return self.eventual.root()

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from fdn.consensus.registers import Ask, Copies, CopiesFull, Load, Operation, Quorum, Register, Store
+from fdn.consensus.registers import Ask, Copies, CopiesFull, Load, Operation, Quorum, Register, StoreCopy
 from fdn.consensus.storage import Copy, Forget
 from fdn.coordination.leaderless.eventual import Keep
 from fdn.errors import BadRequest, Conflict, Error, NoQuorum, Overloaded
@@ -17,7 +17,7 @@ from fdn.runtime.request_fields import TIMEOUT_S, bounded, read
 from fdn.settings import ReplicaSettings
 from fdn.topologies.anti_entropy.tree import digest_of
 
-__all__ = ("Asked", "Cluster", "Registers")
+__all__ = ("RegisterNetwork", "RegisterRequest", "Registers")
 
 _OWN: Final = "own"  # on the disk
 _FOR: Final = "for "
@@ -26,7 +26,7 @@ _ATTEMPT_S: Final = 1.0  # without an answer
 _HAND_OVER_S: Final = 1.0
 
 
-class Asked(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
+class RegisterRequest(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     """A read or a write. `name` is of the registers, `key` of one of them; `replicas` are names of nodes.
 
     Attributes:
@@ -60,7 +60,7 @@ class _Store(_Load, forbid_unknown_fields=True, kw_only=True):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Cluster:
+class RegisterNetwork:
     """What is needed of the cluster.
 
     Attributes:
@@ -84,7 +84,7 @@ class Registers:
 
     def __init__(
         self,
-        cluster: Cluster,
+        cluster: RegisterNetwork,
         settings: ReplicaSettings,
         keep: Keep,
         loop: asyncio.AbstractEventLoop,
@@ -159,7 +159,7 @@ class Registers:
 
     # -- for whoever asks
 
-    async def operate(self, asked: Asked, new: tuple[bytes | None] | None) -> Operation:
+    async def operate(self, asked: RegisterRequest, new: tuple[bytes | None] | None) -> Operation:
         """Read, or write `new`; returns the operation once it is done.
 
         Raises:
@@ -190,7 +190,7 @@ class Registers:
             raise run.failure() from None
         return operation
 
-    def _stand_ins(self, asked: Asked) -> list[str]:
+    def _stand_ins(self, asked: RegisterRequest) -> list[str]:
         """In an order that depends on the register, so that others who cannot reach its replicas ask the same."""
         spare = [name for name in self._cluster.living() if name not in asked.replicas]
         return sorted(spare, key=lambda name: digest_of(f"{asked.name}/{asked.key}/{name}".encode()))
@@ -254,7 +254,9 @@ class Registers:
 class _Run:
     """An operation that somebody waits for."""
 
-    def __init__(self, operation: Operation, asked: Asked, done: asyncio.Future[None], ends_at: float) -> None:
+    def __init__(
+        self, operation: Operation, asked: RegisterRequest, done: asyncio.Future[None], ends_at: float
+    ) -> None:
         self.operation = operation
         self.asked = asked
         self.done = done
@@ -274,7 +276,7 @@ class _Run:
         )
 
 
-def _told(ask: Store) -> dict[str, Any]:
+def _told(ask: StoreCopy) -> dict[str, Any]:
     owner = "" if ask.node == ask.replica else ask.replica
     return {"stamp": ask.register.stamp, "value": ask.register.value, "owner": owner}
 

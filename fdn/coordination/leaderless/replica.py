@@ -4,8 +4,8 @@ Each part of an object is an entry there. What is changed here is handed out to 
 not reach somebody is found when replicas are compared.
 
 The driver's duties are those of `fdn.topologies.anti_entropy.anti_entropy`, and two more: to keep each `EntryChanged`
-and `Forgotten` on the disk, if there is one, and to hand all of it in as `Restore` at the next start; and to say
-`Forget` now and then, so that what was removed long ago makes room.
+and `Forgotten` on the disk, if there is one, and to hand all of it in as `RestoreEntry` at the next start; and to say
+`ForgetRemoved` now and then, so that what was removed long ago makes room.
 """
 
 import dataclasses
@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from fdn.coordination.leaderless.clock import HybridClock
-from fdn.coordination.leaderless.objects import Change, Held, Kind, changed, gone_since_ms, shown
+from fdn.coordination.leaderless.objects import CrdtKind, ObjectUpdate, StoredPart, changed, gone_since_ms, shown
 from fdn.topologies.anti_entropy import (
     AntiEntropy,
     AntiEntropyEffect,
@@ -24,35 +24,35 @@ from fdn.topologies.anti_entropy import (
     AntiEntropySettings,
     AntiEntropyStats,
     Drop,
-    Entry,
     EntryChanged,
-    Put,
+    LearnEntry,
+    VersionedEntry,
 )
 from fdn.topologies.identity import NodeId
 
-__all__ = ("Forget", "Forgotten", "Make", "Replica", "ReplicaEffect", "ReplicaInput", "Restore")
+__all__ = ("ForgetRemoved", "Forgotten", "Make", "Replica", "ReplicaEffect", "ReplicaInput", "RestoreEntry")
 
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decoder: Final = msgspec.msgpack.Decoder(tuple[Kind, str, str, str])
+_decoder: Final = msgspec.msgpack.Decoder(tuple[CrdtKind, str, str, str])
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Make:
     """Change something here. `wall_ms` is the time of the machine, since 1970."""
 
-    change: Change
+    change: ObjectUpdate
     wall_ms: int
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Restore:
+class RestoreEntry:
     """An entry that was on the disk."""
 
-    entry: Entry
+    entry: VersionedEntry
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Forget:
+class ForgetRemoved:
     """Forget what was removed before this time, in milliseconds since 1970."""
 
     before_ms: int
@@ -62,10 +62,10 @@ class Forget:
 class Forgotten:
     """An entry is gone here."""
 
-    entry: Entry
+    entry: VersionedEntry
 
 
-ReplicaInput = Make | Restore | Forget | AntiEntropyInput
+ReplicaInput = Make | RestoreEntry | ForgetRemoved | AntiEntropyInput
 ReplicaEffect = Forgotten | AntiEntropyEffect
 
 
@@ -82,7 +82,7 @@ class Replica:
         self._me = me
         self._core = AntiEntropy(settings, rng)
         self._clock = HybridClock()
-        self._objects: dict[tuple[Kind, str], dict[str, dict[str, Held]]] = {}
+        self._objects: dict[tuple[CrdtKind, str], dict[str, dict[str, StoredPart]]] = {}
         self._gone: list[tuple[int, bytes]] = []  # a heap of what was removed, and when
         self._ignored = 0
 
@@ -95,11 +95,11 @@ class Replica:
         match input:
             case Make(change, wall_ms):
                 return self._make(change, self._clock.tick(wall_ms), now)
-            case Restore(entry):
-                self._core.handle(Put(entry), now)
+            case RestoreEntry(entry):
+                self._core.handle(LearnEntry(entry), now)
                 self._index(entry)
                 return []
-            case Forget(before_ms):
+            case ForgetRemoved(before_ms):
                 return self._forget(before_ms, now)
         effects = self._core.handle(input, now)
         for effect in effects:
@@ -110,7 +110,7 @@ class Replica:
     def next_deadline(self) -> float | None:
         return self._core.next_deadline()
 
-    def read(self, kind: Kind, name: str, key: str | None = None) -> int | list[str] | dict[str, bytes]:
+    def read(self, kind: CrdtKind, name: str, key: str | None = None) -> int | list[str] | dict[str, bytes]:
         """An object as it is here, or what there is of one key; what nobody has changed is empty."""
         parts = self._objects.get((kind, name), {})
         return shown(kind, parts if key is None else {key: parts.get(key, {})})
@@ -122,22 +122,22 @@ class Replica:
     def stats(self) -> AntiEntropyStats:
         return self._core.stats()
 
-    def _make(self, change: Change, time: int, now: float) -> list[ReplicaEffect]:
+    def _make(self, change: ObjectUpdate, time: int, now: float) -> list[ReplicaEffect]:
         parts = self._objects.get((change.kind, change.name), {})
         effects: list[ReplicaEffect] = []
         for key, writer, held in [*changed(change, parts, self._me, time)]:
-            entry = Entry(_encode((change.kind, change.name, key, writer)), held.version, held.value)
-            self._core.handle(Put(entry), now)
+            entry = VersionedEntry(_encode((change.kind, change.name, key, writer)), held.version, held.value)
+            self._core.handle(LearnEntry(entry), now)
             self._index(entry)
             effects.append(EntryChanged(entry, self._me))
         return effects
 
-    def _index(self, entry: Entry) -> None:
+    def _index(self, entry: VersionedEntry) -> None:
         try:
             kind, name, key, writer = _decoder.decode(entry.key)
-            held = Held(entry.version, entry.value)
+            held = StoredPart(entry.version, entry.value)
             since_ms = gone_since_ms(held)
-            if kind is Kind.COUNTER:
+            if kind is CrdtKind.COUNTER:
                 int(held.value)
         except (msgspec.MsgspecError, ValueError):
             self._ignored += 1  # a later version's: it is passed on, and not understood
@@ -152,7 +152,7 @@ class Replica:
         while self._gone and self._gone[0][0] < before_ms:
             since_ms, packed = heapq.heappop(self._gone)
             entry = self._core.get(packed)
-            if entry is None or gone_since_ms(Held(entry.version, entry.value)) != since_ms:
+            if entry is None or gone_since_ms(StoredPart(entry.version, entry.value)) != since_ms:
                 continue  # it came back, or was removed again
             self._core.handle(Drop(packed), now)
             kind, name, key, writer = _decoder.decode(packed)

@@ -27,7 +27,7 @@ from fdn.events.delivery.frames import (
     read_handled,
     read_query,
 )
-from fdn.events.delivery.intake import Intake
+from fdn.events.delivery.intake import DeliveryIntake
 from fdn.events.delivery.local import LocalDelivery
 from fdn.events.delivery.pump import DeliveryPump
 from fdn.events.delivery.receiver import Outcome, Receiver, ReceiverStats
@@ -39,7 +39,7 @@ from fdn.events.delivery.sender import (
     Way,
 )
 from fdn.events.delivery.window import DedupWindow
-from fdn.events.interests import Group
+from fdn.events.interests import QueueGroup
 from fdn.events.service import Events
 from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.workers import loop_pass
@@ -149,7 +149,7 @@ class Courier:
             publish_fact=publish_fact,
             on_change=self._on_change,
         )
-        self.intake = Intake(
+        self.intake = DeliveryIntake(
             self._receiver, self._past, dispatcher, events, loop, self._set_clock, self._redelivery.adopt, bounds
         )
         self._ledger = self.intake.ledger
@@ -519,7 +519,7 @@ class Courier:
             return ()
         return [node for node in nodes if (not self._stopping if node == self._node else node in self._living)]
 
-    async def _give_group_here(self, message: Message, group: Group, asked: Promise) -> Message | None:
+    async def _give_group_here(self, message: Message, group: QueueGroup, asked: Promise) -> Message | None:
         """Hand it to a member on this node. Should that end before it has room, the message goes to another one: what
         is then to be acknowledged is returned.
         """

@@ -12,7 +12,7 @@ __all__ = (
     "DEPENDENCIES_MAX",
     "HANDLED",
     "QUERY",
-    "Ack",
+    "DeliveryAck",
     "Dependency",
     "MessageId",
     "Tag",
@@ -86,7 +86,7 @@ class Dependency(NamedTuple):
     sequence: int
 
 
-class Ack(NamedTuple):
+class DeliveryAck(NamedTuple):
     """What a receiver has of one stream.
 
     Attributes:
@@ -150,12 +150,12 @@ def _dependency(packed: object) -> Dependency | None:
     return None
 
 
-def pack_ack(ack: Ack) -> tuple[int, Any]:
+def pack_ack(ack: DeliveryAck) -> tuple[int, Any]:
     """`id` and body (not encoded yet) of an ACK."""
     return ack.stream, (ack.upto, tuple(ack.ranges), tuple(ack.refused))
 
 
-def read_ack(stream: int, body: Any) -> Ack | None:
+def read_ack(stream: int, body: Any) -> DeliveryAck | None:
     """What an ACK says; None if it cannot be read."""
     try:
         upto, ranges, refused = _ack_decoder.decode(body)
@@ -163,7 +163,7 @@ def read_ack(stream: int, body: Any) -> Ack | None:
         return None
     if len(ranges) > ACK_RANGES_MAX or len(refused) > ACK_RANGES_MAX or any(last < first for first, last in ranges):
         return None
-    return Ack(stream, upto, ranges, refused)
+    return DeliveryAck(stream, upto, ranges, refused)
 
 
 def pack_handled(stream: int, handled: Sequence[int], returned: Sequence[int]) -> Iterator[Envelope]:

@@ -21,7 +21,7 @@ from fdn.runtime.sessions import Session
 from fdn.settings import DeliverySettings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
-__all__ = ("Intake",)
+__all__ = ("DeliveryIntake",)
 
 
 class _Incoming:
@@ -42,7 +42,7 @@ class _Incoming:
         self.holds = False  # the credit of its batch, because it waits
 
 
-class Intake:
+class DeliveryIntake:
     """See the module.
 
     Args:

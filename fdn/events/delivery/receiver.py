@@ -20,8 +20,8 @@ import itertools
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from fdn.events.delivery.frames import ACK_RANGES_MAX, Ack, Dependency, MessageId, Tag
-from fdn.events.delivery.window import DedupWindow, Progress
+from fdn.events.delivery.frames import ACK_RANGES_MAX, DeliveryAck, Dependency, MessageId, Tag
+from fdn.events.delivery.window import DedupWindow, SettledNumbers
 from fdn.messages.outcome import Outcome
 
 __all__ = ("Arrival", "Outcome", "Receiver", "ReceiverStats")
@@ -83,7 +83,7 @@ class _Inbound:
     __slots__ = ("held", "progress", "refused")
 
     def __init__(self, floor: int) -> None:
-        self.progress = Progress(floor)
+        self.progress = SettledNumbers(floor)
         self.held: dict[int, Arrival] = {}
         self.refused: collections.deque[int] = collections.deque(maxlen=ACK_RANGES_MAX)
 
@@ -206,7 +206,7 @@ class Receiver:
         """When `on_time` has something to do."""
         return self._overdue_at[0][0] if self._overdue_at else None
 
-    def take_acks(self) -> list[tuple[str, Ack]]:
+    def take_acks(self) -> list[tuple[str, DeliveryAck]]:
         """What is to be acknowledged, and to whom: once for all that came since the last time."""
         acks = []
         for peer, stream in self._to_acknowledge:
@@ -214,7 +214,7 @@ class Receiver:
             if inbound is not None:
                 refused = tuple(inbound.refused)
                 inbound.refused.clear()
-                acks.append((peer, Ack(stream, inbound.progress.upto, inbound.progress.ranges(), refused)))
+                acks.append((peer, DeliveryAck(stream, inbound.progress.upto, inbound.progress.ranges(), refused)))
         self._to_acknowledge.clear()
         return acks
 

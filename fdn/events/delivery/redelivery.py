@@ -14,9 +14,9 @@ from typing import Final
 
 from fdn.events.delivery.backoff import Backoff
 from fdn.events.delivery.consignment import CHANNELS, Consignment, Message, Way, way_to
-from fdn.events.delivery.frames import Ack, pack_query, read_message_id
+from fdn.events.delivery.frames import DeliveryAck, pack_query, read_message_id
 from fdn.events.delivery.pump import DeliveryPump
-from fdn.events.delivery.sender import Effect, GaveUp, Reroute, Sender, Settled
+from fdn.events.delivery.sender import Effect, GaveUp, MessageSettled, Reroute, Sender
 from fdn.events.delivery.unhandled import UnhandledCopies
 from fdn.messages.outcome import Outcome
 from fdn.messages.receipt import Receipt, attempt_of
@@ -96,7 +96,7 @@ class Redelivery:
         """The way that a message must take so that it does not overtake unhandled messages of its key."""
         return self._sender.holder(group, key) or self._copies.holder(group, key)
 
-    def on_ack(self, way: Way, ack: Ack, generation: int | None) -> None:
+    def on_ack(self, way: Way, ack: DeliveryAck, generation: int | None) -> None:
         """Process an ACK. `generation` is the receiver's boot generation, or None if the receiver sends no HANDLED."""
         keep = None
         if generation is not None:
@@ -148,7 +148,7 @@ class Redelivery:
         queue = collections.deque(effects)
         while queue:
             match queue.popleft():
-                case Settled(message):
+                case MessageSettled(message):
                     if message.waiter is not None and not message.waiter.done():
                         message.waiter.set_result(None)
                 case Reroute(copies, reason):

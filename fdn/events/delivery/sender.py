@@ -24,17 +24,17 @@ from typing import Final, NamedTuple, TypeAlias
 
 from fdn.events.delivery.backoff import Backoff
 from fdn.events.delivery.consignment import CHANNELS, Consignment, Message, Way
-from fdn.events.delivery.frames import Ack, Tag
+from fdn.events.delivery.frames import DeliveryAck, Tag
 
 __all__ = (
     "Consignment",
     "Effect",
     "GaveUp",
     "Message",
+    "MessageSettled",
     "Reroute",
     "Sender",
     "SenderStats",
-    "Settled",
     "Transmission",
     "Way",
 )
@@ -49,7 +49,7 @@ class Reroute(NamedTuple):
     reason: str
 
 
-class Settled(NamedTuple):
+class MessageSettled(NamedTuple):
     """Nothing of this message is open any more."""
 
     message: Message
@@ -62,7 +62,7 @@ class GaveUp(NamedTuple):
     reason: str
 
 
-Effect: TypeAlias = Reroute | Settled | GaveUp
+Effect: TypeAlias = Reroute | MessageSettled | GaveUp
 
 
 class Transmission(NamedTuple):
@@ -207,7 +207,7 @@ class Sender:
         self._bytes -= message.size
         self._weigh()
         message.open -= 1
-        return [] if message.open else [Settled(message)]
+        return [] if message.open else [MessageSettled(message)]
 
     def readmit(self, copies: Iterable[Consignment], reason: str) -> list[Effect]:
         """Take back acknowledged copies that lost their receiver. The buffer admits them even if it is full."""
@@ -330,7 +330,9 @@ class Sender:
         outbound.again.clear()
         outbound.resends.clear()
 
-    def on_ack(self, way: Way, ack: Ack, now: float, keep: Callable[[Consignment], None] | None = None) -> list[Effect]:
+    def on_ack(
+        self, way: Way, ack: DeliveryAck, now: float, keep: Callable[[Consignment], None] | None = None
+    ) -> list[Effect]:
         """Process an ACK, and pass each accepted copy to `keep`. An ACK of another stream is ignored."""
         outbound = self._streams.get(way)
         if outbound is None or outbound.stream != ack.stream:

@@ -10,12 +10,12 @@ from typing import Final
 
 from fdn.events.delivery.frames import ACK_RANGES_MAX, MessageId
 
-__all__ = ("DedupWindow", "NumberRanges", "Progress")
+__all__ = ("DedupWindow", "NumberRanges", "SettledNumbers")
 
 _FIRST: Final = 1
 
 
-class Progress:
+class SettledNumbers:
     """The numbers of one stream that are settled here.
 
     Attributes:

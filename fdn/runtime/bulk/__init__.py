@@ -12,7 +12,7 @@ beginning when the receiver has forgotten it. The last piece carries the BLAKE3 
 """
 
 from fdn.runtime.bulk.messages import Ack, BulkMessage, Piece, Refuse, RefuseCode, decode, encode
-from fdn.runtime.bulk.receiver import BulkReceiver, BulkReceiverStats, Delivered
+from fdn.runtime.bulk.receiver import BulkReceiver, BulkReceiverStats, Reassembled
 from fdn.runtime.bulk.sender import BulkSender, BulkSenderStats, Ended, Idle, PeerGone, PeerUp, Submit, WaitIdle
 from fdn.runtime.bulk.settings import BulkSettings
 
@@ -24,12 +24,12 @@ __all__ = (
     "BulkSender",
     "BulkSenderStats",
     "BulkSettings",
-    "Delivered",
     "Ended",
     "Idle",
     "PeerGone",
     "PeerUp",
     "Piece",
+    "Reassembled",
     "Refuse",
     "RefuseCode",
     "Submit",

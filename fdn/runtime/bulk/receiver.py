@@ -17,13 +17,13 @@ from fdn.runtime.bulk.messages import DIGEST_BYTES, Ack, Piece, Refuse, RefuseCo
 from fdn.runtime.bulk.settings import BulkSettings
 from fdn.topologies.errors import RemoteProtocolError
 
-__all__ = ("BulkReceiver", "BulkReceiverStats", "Delivered")
+__all__ = ("BulkReceiver", "BulkReceiverStats", "Reassembled")
 
 _DONE_MAX: Final = 64  # of one peer: ids of transfers that are complete, so that a repeated last piece is known
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Delivered:
+class Reassembled:
     """A whole message has come. `body` belongs to the receiver of this from now on."""
 
     peer: str
@@ -69,7 +69,7 @@ class BulkReceiver:
         self._announced = 0
         self._n_delivered = self._n_pieces = self._n_repeated = self._n_refused = self._n_expired = 0
 
-    def on_piece(self, peer: str, piece: Piece, now: float) -> tuple[Ack | Refuse, Delivered | None]:
+    def on_piece(self, peer: str, piece: Piece, now: float) -> tuple[Ack | Refuse, Reassembled | None]:
         """Take in a piece.
 
         Returns:
@@ -108,7 +108,7 @@ class BulkReceiver:
             return Refuse(transfer, RefuseCode.CORRUPT), None
         self._done.setdefault(peer, collections.deque(maxlen=_DONE_MAX)).append((transfer, piece.size))
         self._n_delivered += 1
-        return Ack(transfer, piece.size), Delivered(peer, assembly.protocol, assembly.body)
+        return Ack(transfer, piece.size), Reassembled(peer, assembly.protocol, assembly.body)
 
     def on_gone(self, peer: str) -> None:
         """A member is dead, has left or is forgotten: so is what it was sending."""

@@ -5,7 +5,7 @@ from typing import Final
 
 from fdn.services.balancing.ewma import PeakEwma
 
-__all__ = ("Backend", "Seats")
+__all__ = ("Backend", "Backends")
 
 _LEAST_SHARE: Final = 0.1  # of its weight, with which an instance begins
 
@@ -70,7 +70,7 @@ class Backend:
         self._weight = weight
 
 
-class Seats(list[Backend]):
+class Backends(list[Backend]):
     """Those of which one is to be chosen.
 
     Attributes:

@@ -10,14 +10,14 @@ import math
 from typing import Final
 
 from fdn.runtime.send_options import Key, rank_by
-from fdn.services.balancing.backend import Backend, Seats
+from fdn.services.balancing.backend import Backend, Backends
 
 __all__ = ("LOAD_MAX", "seat_of_key")
 
 LOAD_MAX: Final = 1.25  # c: times its share
 
 
-def seat_of_key(key: Key, seats: Seats, now: float) -> Backend:
+def seat_of_key(key: Key, seats: Backends, now: float) -> Backend:
     """The instance for a call of this key."""
     rank = rank_by(key)
     first = max(seats, key=lambda seat: rank(seat.node))

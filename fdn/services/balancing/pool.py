@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
 from fdn.runtime.send_options import Key
-from fdn.services.balancing.backend import Backend, Seats
+from fdn.services.balancing.backend import Backend, Backends
 from fdn.services.balancing.keys import seat_of_key
 from fdn.services.balancing.outliers import ejected_s
 from fdn.services.balancing.strategies import STRATEGIES
@@ -185,7 +185,7 @@ class Choice:
         self._rng = rng
         self._seen = -1  # the pool's changes
         # Turns begin elsewhere with each change of the cluster, so that the first in order is not favoured.
-        self._usable = Seats(seats, clock(), int(rng.random() * len(seats)))
+        self._usable = Backends(seats, clock(), int(rng.random() * len(seats)))
 
     @property
     def watch(self) -> Callable[[str, Any], None] | None:
@@ -206,7 +206,7 @@ class Choice:
         others = [seat for seat in self._usable if seat.node not in avoid]
         # Rather one that was left out, or is far away, than one that has just failed.
         others = others or [seat for seat in self._seats if seat.node not in avoid] or self._usable
-        return self._choose(Seats(others, now, int(self._rng.random() * len(others))), now, self._rng).node
+        return self._choose(Backends(others, now, int(self._rng.random() * len(others))), now, self._rng).node
 
     def of_key(self, key: Key) -> str | None:
         """The node for a call with this key; None leaves it to what holds for every key."""
@@ -219,7 +219,7 @@ class Choice:
             pool.look(now)
         if self._seen != pool.changes:
             self._seen = pool.changes
-            self._usable = Seats(self._those_that_are_well(), now, self._usable.turn)
+            self._usable = Backends(self._those_that_are_well(), now, self._usable.turn)
         return now
 
     def _those_that_are_well(self) -> Sequence[Backend]:

@@ -17,15 +17,15 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, TypeAlias
 
-from fdn.services.balancing.backend import Backend, Seats
+from fdn.services.balancing.backend import Backend, Backends
 
 __all__ = ("STRATEGIES", "Strategy", "by_turns", "expected_first", "least_loaded", "lighter_of_two", "random_one")
 
-Strategy: TypeAlias = Callable[[Seats, float, random.Random], Backend]
+Strategy: TypeAlias = Callable[[Backends, float, random.Random], Backend]
 _UNKNOWN_S: Final = 60.0  # for each call that is under way where none has been answered yet
 
 
-def by_turns(seats: Seats, now: float, rng: random.Random) -> Backend:
+def by_turns(seats: Backends, now: float, rng: random.Random) -> Backend:
     """Each as often as its weight says, and those turns spread evenly: 5, 1, 1 gives a a b a c a a, not a a a a a b c.
 
     All get their weight as credit; who has most is next, and pays for everybody.
@@ -36,14 +36,14 @@ def by_turns(seats: Seats, now: float, rng: random.Random) -> Backend:
     return _by_credit(seats, now)
 
 
-def random_one(seats: Seats, now: float, rng: random.Random) -> Backend:
+def random_one(seats: Backends, now: float, rng: random.Random) -> Backend:
     """Anyone, by weight."""
     if seats.even:
         return seats[int(rng.random() * len(seats))]
     return rng.choices(seats, [seat.weight(now) for seat in seats])[0]
 
 
-def least_loaded(seats: Seats, now: float, rng: random.Random) -> Backend:
+def least_loaded(seats: Backends, now: float, rng: random.Random) -> Backend:
     """The one with the fewest calls for its weight; by turns among equals."""
     loads = [seat.calls / seat.weight(now) for seat in seats]
     least = min(loads)
@@ -54,7 +54,7 @@ def least_loaded(seats: Seats, now: float, rng: random.Random) -> Backend:
     return tied[seats.turn % len(tied)]
 
 
-def lighter_of_two(seats: Seats, now: float, rng: random.Random) -> Backend:
+def lighter_of_two(seats: Backends, now: float, rng: random.Random) -> Backend:
     """Of two at random, the one with fewer calls for its weight.
 
     Nearly as good as the least loaded of all, at the cost of two looks; and callers that know the same do not all run
@@ -64,7 +64,7 @@ def lighter_of_two(seats: Seats, now: float, rng: random.Random) -> Backend:
     return other if other.calls / other.weight(now) < one.calls / one.weight(now) else one
 
 
-def expected_first(seats: Seats, now: float, rng: random.Random) -> Backend:
+def expected_first(seats: Backends, now: float, rng: random.Random) -> Backend:
     """Of two at random, the one that is expected to answer first: its usual time, for each call that waits there."""
     one, other = _two(seats, now, rng)
     return other if _wait_s(other, now) < _wait_s(one, now) else one
@@ -100,7 +100,7 @@ def _wait_s(seat: Backend, now: float) -> float:
     return latency_s * (1.0 + seat.calls / seat.weight(now))
 
 
-def _two(seats: Seats, now: float, rng: random.Random) -> tuple[Backend, Backend]:
+def _two(seats: Backends, now: float, rng: random.Random) -> tuple[Backend, Backend]:
     """Two different ones, the first by weight; the same twice if there is but one."""
     count = len(seats)
     one = random_one(seats, now, rng)

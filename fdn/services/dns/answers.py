@@ -32,7 +32,7 @@ import dns.rdtypes.IN.AAAA
 import dns.rdtypes.IN.SRV
 import dns.rrset
 
-from fdn.services.catalog import Catalog, Entry
+from fdn.services.catalog import Catalog, CatalogEntry
 from fdn.services.registry.instance import Health
 
 __all__ = ("UDP_BYTES_MAX", "DnsZone", "Unintelligible", "UnresolvedHosts")
@@ -143,7 +143,7 @@ class DnsZone:
                 return _hosts(entries, kind, resolved) if kind in _ADDRESSES.values() else None
         return None
 
-    def _entries(self, name: Sequence[str]) -> list[Entry]:
+    def _entries(self, name: Sequence[str]) -> list[CatalogEntry]:
         """Those of a service that take work, the best first, and equals in any order."""
         service = _service(name)
         known = [entry for entry in self._catalog.entries(service) if entry.health is not Health.CRITICAL]
@@ -197,7 +197,7 @@ def _fitting(records: Iterable[dns.rdata.Rdata], room: int) -> tuple[list[dns.rd
     return fitting, False
 
 
-def _hosts(entries: Sequence[Entry], kind: dns.rdatatype.RdataType, resolved: _Resolved) -> _Records | None:
+def _hosts(entries: Sequence[CatalogEntry], kind: dns.rdatatype.RdataType, resolved: _Resolved) -> _Records | None:
     """The addresses of the best; a name instead if none of them has an address at all."""
     best = [entry for entry in entries if entry.health is entries[0].health]
     addresses = [address for address in (_parsed(entry.host) for entry in best) if address is not None]
@@ -228,7 +228,7 @@ def _host(address: _Address) -> dns.rdata.Rdata:
     return _record(dns.rdtypes.IN.AAAA.AAAA, dns.rdatatype.AAAA, str(address))
 
 
-def _srv(entry: Entry) -> dns.rdata.Rdata:
+def _srv(entry: CatalogEntry) -> dns.rdata.Rdata:
     address = _parsed(entry.host)
     if address is None:
         target = dns.name.from_text(_absolute(entry.host))

@@ -22,7 +22,7 @@ from fdn.runtime.send_options import SendOptions, clusters_of
 from fdn.services.federation.summary import EXPORTS, GATES, Filter, Summary
 from fdn.settings.federation import FederationSettings
 
-__all__ = ("Gate", "Here", "WayBack", "gate_of")
+__all__ = ("Here", "ReverseGateway", "WayBack", "gate_of")
 
 _ONCE: Final = Retry(0)
 _CAST_S: Final = 30.0  # for what nobody waits for
@@ -55,7 +55,7 @@ def gate_of(cluster: str) -> str:
     return f"{GATES}{cluster}"
 
 
-class Gate:
+class ReverseGateway:
     """What the side that dials serves over there. Its methods are handlers of a thin client.
 
     Args:

@@ -25,12 +25,12 @@ from fdn.messages.payloads import PLAIN, decode, encode
 from fdn.runtime.facts import ClusterLinkDown, ClusterLinkUp, Fact
 from fdn.runtime.send_options import clusters_of
 from fdn.services.federation.crossing import Crossing
-from fdn.services.federation.gate import Gate, Here, WayBack, gate_of
+from fdn.services.federation.gate import Here, ReverseGateway, WayBack, gate_of
 from fdn.services.federation.summary import EXPORTS, Exported, Summary, imported, may_pass
 from fdn.settings.federation import FederationSettings
 from fdn.transports.wire.envelope import MetaKey
 
-__all__ = ("Host", "Link", "LinkState")
+__all__ = ("FederationLink", "FederationLinkState", "Host")
 
 _log = logging.getLogger(__name__)
 _PATIENCE_S: Final = 1.0  # for one answer, at least
@@ -42,7 +42,7 @@ _DRAIN_S: Final = 30.0  # for what is under way at a gateway that will stop
 _PASSED_ON: Final = (MetaKey.PARTITION_KEY, MetaKey.PRIORITY)  # beside trace and headers
 
 
-class LinkState(msgspec.Struct, frozen=True):
+class FederationLinkState(msgspec.Struct, frozen=True):
     """What there is to tell of a link; made anew when something changes, so that any thread may read it.
 
     Attributes:
@@ -79,14 +79,14 @@ class Host(Here, Protocol):
     rng: random.Random
     publish: Callable[[Fact], object]
 
-    def offers_changed(self, link: "Link") -> None:
+    def offers_changed(self, link: "FederationLink") -> None:
         """`link.offers` are others now."""
 
     async def subscribe(self, pattern: str, queue: str) -> Subscription[Any]:
         """Events of this cluster, for one of the gateways that ask with the same `queue`."""
 
 
-class Link:
+class FederationLink:
     """See the module.
 
     Attributes:
@@ -106,14 +106,16 @@ class Link:
         self.cluster = settings.cluster or name
         self.offers: dict[str, tuple[Offer, str]] = {}
         self.refused = self.calls = self.events = self.events_lost = 0
-        self.state = LinkState(name, self.cluster, "new" if settings.gateways else "passive", host.loop.time())
+        self.state = FederationLinkState(
+            name, self.cluster, "new" if settings.gateways else "passive", host.loop.time()
+        )
         self._host = host
         self._loop = host.loop
         self._patience_s = max(_PATIENCE_S, settings.check_interval_s)
         self._gateways = list(settings.gateways)
         host.rng.shuffle(self._gateways)  # so that several gateways here do not all use the same one there
         self._crossing: Crossing | WayBack | None = None
-        self._gate = Gate(settings, self.cluster, host)
+        self._gate = ReverseGateway(settings, self.cluster, host)
         self._gate_at: Crossing | WayBack | None = None  # where it is served
         self._digest = ""
         self._services: Sequence[Exported] = ()
@@ -200,7 +202,7 @@ class Link:
             found = imported(self._services, self.settings, self.name, self._host.cluster)
             self.offers = {offer.name: (offer, there) for offer, there in found}
         since_s = self.state.since_s if was_up else self._loop.time()
-        self.state = LinkState(self.name, self.cluster, "up", since_s, "", gateway, tuple(self.offers), rtt_s)
+        self.state = FederationLinkState(self.name, self.cluster, "up", since_s, "", gateway, tuple(self.offers), rtt_s)
         if is_new or not was_up or self.refused:
             self._host.offers_changed(self)
         if not was_up:
@@ -216,11 +218,11 @@ class Link:
             self._crossing = self._dial()  # it may be that one gateway only: calls go to its neighbour from now on
             return
         if self.state.state in ("new", "passive") and not self._gateways:
-            self.state = LinkState(self.name, self.cluster, "passive", self.state.since_s)
+            self.state = FederationLinkState(self.name, self.cluster, "passive", self.state.since_s)
             return
         reason, before = error.message, self.state
         since_s = before.since_s if before.state == "cut" else self._loop.time()
-        self.state = LinkState(self.name, self.cluster, "cut", since_s, reason, "", before.services)
+        self.state = FederationLinkState(self.name, self.cluster, "cut", since_s, reason, "", before.services)
         if before.state == "cut":
             return
         _log.warning("link %s to cluster %s is cut: %s", self.name, self.cluster, reason)

@@ -21,13 +21,13 @@ from fdn.runtime.loop_call import run_on
 from fdn.runtime.part import Part
 from fdn.runtime.view import NodeState, View
 from fdn.services.federation.stand_in import StandIn
-from fdn.services.federation.summary import EXPORTS, Asked, Summary, by_cluster, exported, summary
+from fdn.services.federation.summary import EXPORTS, Summary, SummaryRequest, by_cluster, exported, summary
 from fdn.settings import Settings
 from fdn.settings.federation import FederationSettings
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
-    from fdn.services.federation.link import Link
+    from fdn.services.federation.link import FederationLink
 
 __all__ = ("Federation",)
 
@@ -49,8 +49,8 @@ class Federation(Part):
         self.caller = kernel.caller
         self.streams = kernel.streams
         self._dispatcher = kernel.dispatcher
-        self._links: Mapping[str, Link] = {}
-        self._offered: dict[str, Link] = {}
+        self._links: Mapping[str, FederationLink] = {}
+        self._offered: dict[str, FederationLink] = {}
         self._ending: set[asyncio.Task[None]] = set()
 
     def on_ready(self) -> None:
@@ -65,9 +65,9 @@ class Federation(Part):
         await asyncio.gather(*self._ending, return_exceptions=True)
 
     def _open(self, name: str, settings: FederationSettings) -> None:
-        from fdn.services.federation.link import Link  # here, so that only gateways pay for a client
+        from fdn.services.federation.link import FederationLink  # here, so that only gateways pay for a client
 
-        link = Link(name, settings, self)
+        link = FederationLink(name, settings, self)
         self._links = {**self._links, name: link}
         link.start()
 
@@ -80,7 +80,7 @@ class Federation(Part):
 
     # -- what links need
 
-    def offers_changed(self, link: "Link") -> None:
+    def offers_changed(self, link: "FederationLink") -> None:
         """Offer here what a link brings now, as far as nobody else on this node does, and there is room."""
         changed = False
         for name in [name for name, owner in self._offered.items() if owner is link and name not in link.offers]:
@@ -150,7 +150,7 @@ class Federation(Part):
 
     def _told(self, payload: Any, view: View) -> Summary:
         try:
-            asked = msgspec.convert(payload, Asked)
+            asked = msgspec.convert(payload, SummaryRequest)
         except msgspec.ValidationError as misfit:
             raise BadRequest(f"{EXPORTS}: {misfit}") from misfit
         link = by_cluster({name: link.settings for name, link in self._links.items()}, asked.cluster)

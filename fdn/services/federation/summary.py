@@ -20,10 +20,10 @@ __all__ = (
     "CLUSTERS_MAX",
     "EXPORTS",
     "GATES",
-    "Asked",
     "Exported",
     "Filter",
     "Summary",
+    "SummaryRequest",
     "exported",
     "imported",
     "may_pass",
@@ -36,7 +36,7 @@ CLUSTERS_MAX: Final = 8  # that a call passes, the first and the last included
 _SERVICES_MAX: Final = 2000  # in one summary, on either side
 
 
-class Asked(msgspec.Struct, frozen=True):
+class SummaryRequest(msgspec.Struct, frozen=True):
     """The question.
 
     Attributes:

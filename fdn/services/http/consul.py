@@ -13,17 +13,17 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.services.catalog import Catalog, Entry
+from fdn.services.catalog import Catalog, CatalogEntry
 from fdn.services.registry.instance import Health
 
-__all__ = ("Consul", "Question", "Refused")
+__all__ = ("ConsulApi", "ConsulQuery", "ConsulRefusal")
 
 _VERSION: Final = "1.20.0"  # whose API this is; some clients ask, and expect a number
 _NO_FILTERS: Final = ("filter", "node-meta")
 _IDS: Final = uuid.UUID("6ba7b810-9dad-11d1-80b4-00c04fd430c8")
 
 
-class Refused(Exception):
+class ConsulRefusal(Exception):
     """This cannot be answered.
 
     Attributes:
@@ -36,7 +36,7 @@ class Refused(Exception):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Question:
+class ConsulQuery:
     """What was asked; both may be called again and again, and tell what is so by then.
 
     Attributes:
@@ -48,7 +48,7 @@ class Question:
     read: Callable[[], Any]
 
 
-class Consul:
+class ConsulApi:
     """See the module.
 
     Args:
@@ -65,11 +65,11 @@ class Consul:
         self._agent = self._node(node, node_id, address)
         self._checks: dict[str, tuple[int, list[msgspec.Raw]]] = {}  # of each service, as JSON, with its index
 
-    def understand(self, path: str, query: Mapping[str, Sequence[str]]) -> Question | None:
+    def understand(self, path: str, query: Mapping[str, Sequence[str]]) -> ConsulQuery | None:
         """What is asked by a path and its query; None if there is no such path.
 
         Raises:
-            Refused: It names another datacenter, or a way to filter that there is not.
+            ConsulRefusal: It names another datacenter, or a way to filter that there is not.
         """
         for pattern, make in self._PATHS:
             match = re.fullmatch(pattern, path)
@@ -81,14 +81,14 @@ class Consul:
     def _check(self, query: Mapping[str, Sequence[str]]) -> None:
         for name in _NO_FILTERS:
             if any(query.get(name, ())):
-                raise Refused(400, f"fdn does not filter by {name}; tag= and passing are understood")
+                raise ConsulRefusal(400, f"fdn does not filter by {name}; tag= and passing are understood")
         for datacenter in query.get("dc", ()):
             if datacenter.lower() not in ("", self._datacenter.lower()):
-                raise Refused(500, f"No path to datacenter: this is {self._datacenter}")
+                raise ConsulRefusal(500, f"No path to datacenter: this is {self._datacenter}")
 
     # -- what can be asked
 
-    def _self(self, query: Mapping[str, Sequence[str]]) -> Question:
+    def _self(self, query: Mapping[str, Sequence[str]]) -> ConsulQuery:
         config = {
             "Datacenter": self._datacenter,
             "PrimaryDatacenter": self._datacenter,
@@ -101,35 +101,35 @@ class Consul:
         member = {"Name": self._agent["Node"], "Addr": self._agent["Address"], "Tags": {}, "Status": 1}
         return _always({"Config": config, "Member": member, "Meta": {}})
 
-    def _datacenters(self, query: Mapping[str, Sequence[str]]) -> Question:
+    def _datacenters(self, query: Mapping[str, Sequence[str]]) -> ConsulQuery:
         return _always([self._datacenter])
 
-    def _leader(self, query: Mapping[str, Sequence[str]]) -> Question:
+    def _leader(self, query: Mapping[str, Sequence[str]]) -> ConsulQuery:
         return _always(f"{self._agent['Address']}:8300")
 
-    def _nodes(self, query: Mapping[str, Sequence[str]]) -> Question:
+    def _nodes(self, query: Mapping[str, Sequence[str]]) -> ConsulQuery:
         def read() -> list[dict[str, Any]]:
             every = {entry.instance.node: self._node_of(entry) for entry in self._every()}
             return [self._agent] + [node for node in every.values() if node["Node"] != self._agent["Node"]]
 
-        return Question(lambda: self._catalog.index, read)
+        return ConsulQuery(lambda: self._catalog.index, read)
 
-    def _services(self, query: Mapping[str, Sequence[str]]) -> Question:
+    def _services(self, query: Mapping[str, Sequence[str]]) -> ConsulQuery:
         def read() -> dict[str, list[str]]:
             services = self._catalog.services()
             return {
                 name: sorted({tag for entry in entries for tag in entry.tags}) for name, entries in services.items()
             }
 
-        return Question(lambda: self._catalog.names_index, read)
+        return ConsulQuery(lambda: self._catalog.names_index, read)
 
-    def _catalog_of(self, service: str, query: Mapping[str, Sequence[str]]) -> Question:
+    def _catalog_of(self, service: str, query: Mapping[str, Sequence[str]]) -> ConsulQuery:
         def read() -> list[dict[str, Any]]:
             return [self._flat(entry) for entry in self._chosen(service, query)]
 
-        return Question(lambda: self._catalog.index_of(service), read)
+        return ConsulQuery(lambda: self._catalog.index_of(service), read)
 
-    def _health_of(self, service: str, query: Mapping[str, Sequence[str]]) -> Question:
+    def _health_of(self, service: str, query: Mapping[str, Sequence[str]]) -> ConsulQuery:
         def read() -> list[dict[str, Any]]:
             return [
                 {
@@ -140,15 +140,15 @@ class Consul:
                 for entry in self._chosen(service, query)
             ]
 
-        return Question(lambda: self._catalog.index_of(service), read)
+        return ConsulQuery(lambda: self._catalog.index_of(service), read)
 
-    def _checks_of(self, service: str, query: Mapping[str, Sequence[str]]) -> Question:
+    def _checks_of(self, service: str, query: Mapping[str, Sequence[str]]) -> ConsulQuery:
         def read() -> list[dict[str, Any]]:
             return [check for entry in self._catalog.entries(service) for check in _checks_of_service(entry)]
 
-        return Question(lambda: self._catalog.index_of(service), read)
+        return ConsulQuery(lambda: self._catalog.index_of(service), read)
 
-    def _checks_in(self, state: str, query: Mapping[str, Sequence[str]]) -> Question:
+    def _checks_in(self, state: str, query: Mapping[str, Sequence[str]]) -> ConsulQuery:
         def read() -> list[Any]:
             nodes = {entry.instance.node: entry for entry in self._every()}
             found = [_check_of_node(entry) for _, entry in sorted(nodes.items())]
@@ -157,7 +157,7 @@ class Consul:
             found += (check for entry in self._every() for check in _checks_of_service(entry))
             return [check for check in found if check["Status"] == state]
 
-        return Question(lambda: self._catalog.index, read)
+        return ConsulQuery(lambda: self._catalog.index, read)
 
     def _all_checks(self) -> list[msgspec.Raw]:
         """Traefik waits for any change of any check: of thousands, few are other ones than the last time."""
@@ -171,7 +171,7 @@ class Consul:
         self._checks = now
         return [check for _, checks in now.values() for check in checks]
 
-    _PATHS: Final[tuple[tuple[str, Callable[..., Question]], ...]] = (
+    _PATHS: Final[tuple[tuple[str, Callable[..., ConsulQuery]], ...]] = (
         ("/v1/agent/self", _self),
         ("/v1/catalog/datacenters", _datacenters),
         ("/v1/catalog/nodes", _nodes),
@@ -185,11 +185,11 @@ class Consul:
 
     # -- in Consul's words
 
-    def _every(self) -> Iterator[Entry]:
+    def _every(self) -> Iterator[CatalogEntry]:
         for entries in self._catalog.services().values():
             yield from entries
 
-    def _chosen(self, service: str, query: Mapping[str, Sequence[str]]) -> Iterator[Entry]:
+    def _chosen(self, service: str, query: Mapping[str, Sequence[str]]) -> Iterator[CatalogEntry]:
         tags = {tag.lower() for tag in query.get("tag", ())}
         # `?passing`, `?passing=1` and `?passing=true` are all written.
         only_passing = any(value.lower() not in ("0", "f", "false") for value in query.get("passing", ()))
@@ -197,7 +197,7 @@ class Consul:
             if tags <= {*map(str.lower, entry.tags)} and not (only_passing and entry.health is not Health.PASSING):
                 yield entry
 
-    def _node_of(self, entry: Entry) -> dict[str, Any]:
+    def _node_of(self, entry: CatalogEntry) -> dict[str, Any]:
         return self._node(entry.instance.node_name, entry.instance.node, entry.host)
 
     def _node(self, name: str, node: str, address: str) -> dict[str, Any]:
@@ -210,7 +210,7 @@ class Consul:
             "Meta": {},
         }
 
-    def _service(self, entry: Entry) -> dict[str, Any]:
+    def _service(self, entry: CatalogEntry) -> dict[str, Any]:
         instance = entry.instance
         return {
             "ID": entry.id,
@@ -223,7 +223,7 @@ class Consul:
             "EnableTagOverride": False,
         }
 
-    def _flat(self, entry: Entry) -> dict[str, Any]:
+    def _flat(self, entry: CatalogEntry) -> dict[str, Any]:
         node, service = self._node_of(entry), self._service(entry)
         return {
             "ID": node["ID"],
@@ -243,17 +243,17 @@ class Consul:
         }
 
 
-def _always(answer: Any) -> Question:
-    return Question(lambda: 0, lambda: answer)
+def _always(answer: Any) -> ConsulQuery:
+    return ConsulQuery(lambda: 0, lambda: answer)
 
 
-def _check_of_node(entry: Entry) -> dict[str, Any]:
+def _check_of_node(entry: CatalogEntry) -> dict[str, Any]:
     status = entry.instance.status
     health = Health.PASSING if status == "alive" else Health.WARNING
     return _check(entry, "serfHealth", "fdn membership", health, status)
 
 
-def _checks_of_service(entry: Entry) -> Iterator[dict[str, Any]]:
+def _checks_of_service(entry: CatalogEntry) -> Iterator[dict[str, Any]]:
     instance = entry.instance
     yield _check(
         entry, f"service:{entry.id}", instance.service, instance.health, instance.note, (instance.service, entry.tags)
@@ -270,7 +270,7 @@ def _checks_of_service(entry: Entry) -> Iterator[dict[str, Any]]:
 
 
 def _check(
-    entry: Entry, check: str, name: str, health: Health, output: str, of: tuple[str, Iterable[str]] = ("", ())
+    entry: CatalogEntry, check: str, name: str, health: Health, output: str, of: tuple[str, Iterable[str]] = ("", ())
 ) -> dict[str, Any]:
     service, tags = of
     return {

@@ -4,23 +4,23 @@ import re
 from collections.abc import Iterable
 from typing import Any, Final
 
-from fdn.services.catalog import Entry
+from fdn.services.catalog import CatalogEntry
 
 __all__ = ("target_groups",)
 
 _NOT_IN_LABELS: Final = re.compile(r"[^a-zA-Z0-9_]")
 
 
-def target_groups(entries: Iterable[Entry]) -> list[dict[str, Any]]:
+def target_groups(entries: Iterable[CatalogEntry]) -> list[dict[str, Any]]:
     """One group an instance, because its labels are its own."""
     return [{"targets": [_target(entry)], "labels": _labels(entry)} for entry in entries]
 
 
-def _target(entry: Entry) -> str:
+def _target(entry: CatalogEntry) -> str:
     return f"[{entry.host}]:{entry.port}" if ":" in entry.host else f"{entry.host}:{entry.port}"
 
 
-def _labels(entry: Entry) -> dict[str, str]:
+def _labels(entry: CatalogEntry) -> dict[str, str]:
     instance = entry.instance
     labels = {
         "__meta_fdn_service": instance.service,

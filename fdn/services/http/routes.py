@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from fdn.parts import PartOf
-from fdn.services.http.consul import Refused
+from fdn.services.http.consul import ConsulRefusal
 
 __all__ = ("HttpRoute", "HttpRoutes")
 
@@ -35,17 +35,17 @@ class HttpRoutes:
         """Return the route of a request.
 
         Raises:
-            Refused: No part declares the path, or the request lacks the route's role.
+            ConsulRefusal: No part declares the path, or the request lacks the route's role.
         """
         route = next((route for route in self._routes if _matches(route.path, path)), None)
         if method not in ("GET", "HEAD") and (route is None or route.role != "operator"):
-            raise Refused(405, "nothing can be changed here")
+            raise ConsulRefusal(405, "nothing can be changed here")
         if route is None:
-            raise Refused(404, f"there are {', '.join(sorted(each.path for each in self._routes))}")
+            raise ConsulRefusal(404, f"there are {', '.join(sorted(each.path for each in self._routes))}")
         if route.role != "public" and not on_loopback:
-            raise Refused(403, f"{route.path} needs the role {route.role}, which only a loopback listener grants")
+            raise ConsulRefusal(403, f"{route.path} needs the role {route.role}, which only a loopback listener grants")
         if route.role == "operator" and _is_cross_site(headers):
-            raise Refused(403, f"{route.path} takes no request from a page of another site")
+            raise ConsulRefusal(403, f"{route.path} takes no request from a page of another site")
         return route
 
 

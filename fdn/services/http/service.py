@@ -27,7 +27,7 @@ from aiohttp import web
 from fdn.errors import BadRequest, Conflict, Error
 from fdn.parts import PARTS
 from fdn.services.catalog import Catalog, entry_of
-from fdn.services.http.consul import Consul, Question, Refused
+from fdn.services.http.consul import ConsulApi, ConsulQuery, ConsulRefusal
 from fdn.services.http.prometheus import target_groups
 from fdn.services.http.routes import HttpRoutes
 from fdn.services.registry.service import Registry
@@ -78,7 +78,7 @@ class HttpService:
         self,
         registry: Registry,
         catalog: Catalog,
-        consul: Consul,
+        consul: ConsulApi,
         is_ready: Callable[[], bool],
         loop: asyncio.AbstractEventLoop,
         load: Callable[[str], Awaitable[Any]],
@@ -143,11 +143,11 @@ class HttpService:
         try:
             if self._stays_here and not _is_this_machine(request.host):
                 # A web page can have its own name lead to this machine, and a browser here then reads for it.
-                raise Refused(421, "only this machine may ask, by its address or as localhost")
+                raise ConsulRefusal(421, "only this machine may ask, by its address or as localhost")
             route = self._routes.admit(request.method, request.path, request.headers, on_loopback=self._stays_here)
             answer = await (await self._load(route.part)).answer_http(route.path, request)
             return answer if isinstance(answer, web.StreamResponse) else _json(msgspec.json.encode(answer))
-        except Refused as error:
+        except ConsulRefusal as error:
             self.refused += 1
             return web.Response(status=error.status, text=f"{error}\n")
         except Error as error:
@@ -169,7 +169,7 @@ class HttpService:
         query = {name: request.query.getall(name) for name in request.query}
         question = self._consul.understand(request.path, query)
         if question is None:
-            raise Refused(404, "there are /v1/catalog/services, /v1/health/service/NAME, /sd, /livez and /readyz")
+            raise ConsulRefusal(404, "there are /v1/catalog/services, /v1/health/service/NAME, /sd, /livez and /readyz")
         return await self._answer_consul(question, request.path, request.query)
 
     def _for_prometheus(self, query: Mapping[str, str]) -> Any:
@@ -182,10 +182,10 @@ class HttpService:
             else:
                 found = tuple(one for instances in self._registry.services().values() for one in instances)
         except BadRequest as error:
-            raise Refused(400, str(error)) from error
+            raise ConsulRefusal(400, str(error)) from error
         return filter(None, map(entry_of, found))
 
-    async def _answer_consul(self, question: Question, path: str, query: "MultiMapping[str]") -> web.Response:
+    async def _answer_consul(self, question: ConsulQuery, path: str, query: "MultiMapping[str]") -> web.Response:
         self._catalog.refresh()
         known = _whole(query.get("index") or "0")
         if known and question.index():
@@ -208,7 +208,7 @@ class HttpService:
     async def _wait(self, is_new: Callable[[], bool], seconds: float) -> None:
         """Return when that is so, or after this time."""
         if self.waiting >= _WAITING_MAX:
-            raise Refused(429, f"{_WAITING_MAX} questions wait already")
+            raise ConsulRefusal(429, f"{_WAITING_MAX} questions wait already")
         self.waiting += 1
         try:
             with contextlib.suppress(TimeoutError):
@@ -263,7 +263,7 @@ def _is_this_machine(host: str) -> bool:
 
 def _whole(written: str) -> int:
     if not re.fullmatch(r"[0-9]{1,20}", written):
-        raise Refused(400, "Invalid index")
+        raise ConsulRefusal(400, "Invalid index")
     return int(written)
 
 
@@ -272,6 +272,6 @@ def _seconds(written: str) -> float:
     if not written.strip("0123456789.+- "):
         written = f"{written or 0}s"
     if not _DURATION.fullmatch(written):
-        raise Refused(400, "Invalid wait time")
+        raise ConsulRefusal(400, "Invalid wait time")
     seconds = sum(float(number) * _SECONDS[unit] for number, unit in _DURATION_PART.findall(written))
     return min(seconds, _WAIT_MAX_S) if seconds and not written.startswith("-") else _WAIT_S

@@ -13,8 +13,8 @@ from fdn.exits import ends_task
 from fdn.services.registry.check import Check
 from fdn.services.registry.instance import Health
 from fdn.services.registry.probes import Result, ask_http, brief, connect_tcp, run_script
-from fdn.services.registry.standing import Standing
-from fdn.services.registry.verdict import Verdict
+from fdn.services.registry.standing import ServiceStanding
+from fdn.services.registry.verdict import CheckState
 
 __all__ = ("Checking",)
 
@@ -44,7 +44,7 @@ class _Running:
         self.service = service
         self.check = check
         self.endpoint = endpoint
-        self.verdict = Verdict(check.fall, check.rise)
+        self.verdict = CheckState(check.fall, check.rise)
         self.result: Health | None = None
         self.note = "not looked at yet"
         self.looked_at = 0.0
@@ -68,7 +68,7 @@ class Checking:
         loop: asyncio.AbstractEventLoop,
         rng: random.Random,
         call: Callable[[str, float], Awaitable[Any]],
-        changed: Callable[[str, Standing], None],
+        changed: Callable[[str, ServiceStanding], None],
         scripts_max: int,
     ) -> None:
         self._loop = loop
@@ -91,7 +91,7 @@ class Checking:
                     if one.check.scheme != "heartbeat":
                         await one.looked.wait()
 
-    def watch_over(self, service: str, checks: Sequence[Check], endpoint: str) -> Standing:
+    def watch_over(self, service: str, checks: Sequence[Check], endpoint: str) -> ServiceStanding:
         """Look at a service from now on; returns how it stands before: not ready, if there are checks."""
         self.forget(service)
         running = [_Running(service, check, endpoint) for check in checks]
@@ -248,14 +248,18 @@ def _said(result: object) -> Result:
     return Health.PASSING, "it answers"
 
 
-def _standing(running: Sequence[_Running]) -> Standing:
+def _standing(running: Sequence[_Running]) -> ServiceStanding:
     waiting = next((one for one in running if one.verdict.health is None), None)
     if waiting is not None:
-        return Standing(Health.PASSING, False, waiting.check.name, waiting.note, is_known=False)
+        return ServiceStanding(Health.PASSING, False, waiting.check.name, waiting.note, is_known=False)
     unready = next((one for one in running if one.check.readiness and one.verdict.health is not Health.PASSING), None)
     tell = [one for one in running if not one.check.readiness]
     for health in (Health.CRITICAL, Health.WARNING):
         for one in tell:
             if one.verdict.health is health:
-                return Standing(health, unready is None, one.check.name, one.note)
-    return Standing() if unready is None else Standing(Health.PASSING, False, unready.check.name, unready.note)
+                return ServiceStanding(health, unready is None, one.check.name, one.note)
+    return (
+        ServiceStanding()
+        if unready is None
+        else ServiceStanding(Health.PASSING, False, unready.check.name, unready.note)
+    )

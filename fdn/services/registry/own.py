@@ -9,7 +9,7 @@ from fdn.errors import NotFound
 from fdn.messages.offers import Offer, Offers
 from fdn.services.registry.description import Description
 from fdn.services.registry.load import CoarseLoad
-from fdn.services.registry.standing import Standing
+from fdn.services.registry.standing import ServiceStanding
 
 __all__ = ("Condition", "OwnInstances")
 
@@ -24,7 +24,7 @@ class Condition:
         load: How busy it is, as far as others are told.
     """
 
-    standing: Standing = dataclasses.field(default_factory=Standing)
+    standing: ServiceStanding = dataclasses.field(default_factory=ServiceStanding)
     is_held: bool = False
     load: CoarseLoad = dataclasses.field(default_factory=CoarseLoad)
 

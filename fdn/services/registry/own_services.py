@@ -18,7 +18,7 @@ from fdn.services.registry.check import Check
 from fdn.services.registry.checking import Checking
 from fdn.services.registry.description import Description
 from fdn.services.registry.own import OwnInstances
-from fdn.services.registry.standing import Standing
+from fdn.services.registry.standing import ServiceStanding
 from fdn.settings import RegistrySettings
 
 __all__ = ("OwnServices",)
@@ -154,11 +154,11 @@ class OwnServices:
 
     # -- what is worth telling
 
-    def _on_standing(self, service: str, standing: Standing) -> None:
+    def _on_standing(self, service: str, standing: ServiceStanding) -> None:
         if self._set_standing(service, standing):
             self._announce_soon()
 
-    def _set_standing(self, service: str, standing: Standing) -> bool:
+    def _set_standing(self, service: str, standing: ServiceStanding) -> bool:
         """Returns whether it is worth telling: that a check says the same in other words is not."""
         condition = self._own.condition(service)
         if dataclasses.replace(standing, said="") == dataclasses.replace(condition.standing, said=""):

@@ -4,11 +4,11 @@ import dataclasses
 
 from fdn.services.registry.instance import Health
 
-__all__ = ("Standing",)
+__all__ = ("ServiceStanding",)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Standing:
+class ServiceStanding:
     """See the module.
 
     Attributes:

@@ -2,10 +2,10 @@
 
 from fdn.services.registry.instance import HEALTH_RANK, Health
 
-__all__ = ("Verdict",)
+__all__ = ("CheckState",)
 
 
-class Verdict:
+class CheckState:
     """The standing of one check.
 
     Args:

@@ -12,7 +12,7 @@ import zmq
 import zmq.asyncio
 
 import fdn
-from fdn.keys.authorized import Entry
+from fdn.keys.authorized import AuthorizedKey
 from fdn.keys.files import KeyFolder
 from fdn.keys.rules import Rule
 from fdn.runtime.facts import HandshakeRefused
@@ -35,7 +35,7 @@ class Keys(KeyFolder):
 
     def make(self, name: str, role: str = "node") -> str:
         public, secret = new_keypair()
-        return str(self.issue(Entry(role, name, public), secret))
+        return str(self.issue(AuthorizedKey(role, name, public), secret))
 
     def of(self, name: str) -> str:
         return str(self.path / f"{name}.key")

@@ -13,7 +13,7 @@ import fdn
 from fdn.errors import ConfigError, Denied, Unreachable
 from fdn.keys import spreading
 from fdn.keys.audit import check, entries
-from fdn.keys.authorized import Entry, utc
+from fdn.keys.authorized import AuthorizedKey, utc
 from fdn.keys.files import AUTHORIZED, read_authorized, read_key
 from fdn.runtime.binding import bind_all
 from fdn.transports.channel import Channel
@@ -169,7 +169,7 @@ def test_a_revoked_client_is_not_heard_any_more(keys: Keys) -> None:
 def test_an_authorisation_ends_by_itself(keys: Keys) -> None:
     now = 1000.0
     public, secret = new_keypair()
-    guest = str(keys.issue(Entry("client", "guest", public, utc(now + 60)), secret))
+    guest = str(keys.issue(AuthorizedKey("client", "guest", public, utc(now + 60)), secret))
 
     async def scenario() -> None:
         nonlocal now

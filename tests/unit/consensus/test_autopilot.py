@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from fdn.consensus.autopilot import Autopilot, AutopilotSettings, Candidate, Plan
+from fdn.consensus.autopilot import Autopilot, AutopilotSettings, Candidate, MembershipPlan
 from fdn.consensus.identity import LogIndex, NodeId, Term
-from fdn.consensus.raft import Configuration, PeerStatus, ProgressState, RaftStatus, Role
+from fdn.consensus.raft import Configuration, PeerStatus, ProgressState, RaftRole, RaftStatus
 from tests.unit.consensus.raft.driver import Cluster
 
 SETTINGS = AutopilotSettings(dead_after_s=5.0, stable_s=10.0)
@@ -19,11 +19,11 @@ def names(nodes: Iterable[str]) -> tuple[NodeId, ...]:
     return tuple(NodeId(node) for node in nodes)
 
 
-def voters_of(plan: Plan) -> str:
+def voters_of(plan: MembershipPlan) -> str:
     return "".join(sorted(plan.voters))
 
 
-def learners_of(plan: Plan) -> str:
+def learners_of(plan: MembershipPlan) -> str:
     return "".join(sorted(plan.learners))
 
 
@@ -43,7 +43,7 @@ class Scene:
         self.behind: dict[str, int] = {}
         self.now = 100.0
         self.term = 3
-        self.role = Role.LEADER
+        self.role = RaftRole.LEADER
 
     @property
     def status(self) -> RaftStatus:
@@ -71,10 +71,10 @@ class Scene:
         del self.candidates[NodeId(node)]
         self.silent.add(node)
 
-    def decide(self) -> Plan | None:
+    def decide(self) -> MembershipPlan | None:
         return self.autopilot.decide(self.status, self.candidates, self.now)
 
-    def after(self, seconds: float) -> Plan | None:
+    def after(self, seconds: float) -> MembershipPlan | None:
         """Asked every second."""
         plan = self.decide()
         end = self.now + seconds
@@ -233,17 +233,17 @@ def test_nothing_while_a_change_is_under_way_or_by_who_does_not_lead():
     scene.configuration = Configuration(names("abc"), (), names("abd"))
     assert scene.after(60) is None
     scene = Scene("abc", "", "xyz")
-    scene.role = Role.FOLLOWER
+    scene.role = RaftRole.FOLLOWER
     assert scene.after(60) is None
 
 
 def test_a_new_leader_sees_for_itself_who_is_well_and_has_seen_who_is_dead():
     scene = Scene("abcde", "fg")
-    scene.role = Role.FOLLOWER
+    scene.role = RaftRole.FOLLOWER
     scene.after(11)
     scene.kill("c")
     scene.after(4)
-    scene.role, scene.term = Role.LEADER, 4
+    scene.role, scene.term = RaftRole.LEADER, 4
     assert scene.after(4) is None
     assert scene.autopilot.dead_for(NodeId("c"), scene.now) == 8.0
     assert scene.autopilot.well_for(NodeId("b"), scene.now) == 4.0
@@ -283,7 +283,7 @@ def pilot(cluster: Cluster, pilots: dict[NodeId, Autopilot], dead: set[NodeId]) 
 
 
 def leader_of(cluster: Cluster) -> str:
-    return next(name for name, node in cluster.nodes.items() if node.is_up and node.role is Role.LEADER)
+    return next(name for name, node in cluster.nodes.items() if node.is_up and node.role is RaftRole.LEADER)
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -305,7 +305,7 @@ def test_nine_voters_lose_one_after_another_until_five_are_dead(seed: int, with_
             cluster.elapse(1.0)
             if with_autopilot:
                 pilot(cluster, pilots, dead)
-        leaders = [name for name, node in cluster.nodes.items() if node.is_up and node.role is Role.LEADER]
+        leaders = [name for name, node in cluster.nodes.items() if node.is_up and node.role is RaftRole.LEADER]
         request = cluster.propose(leaders[0]) if leaders else 0
         cluster.settle()
         writable = request in cluster.acknowledged

@@ -16,8 +16,8 @@ from fdn.consensus.raft import (
     Persist,
     Persisted,
     Raft,
+    RaftRole,
     RaftSettings,
-    Role,
     Snapshot,
     Tick,
 )
@@ -79,6 +79,6 @@ def test_the_new_group_serves_with_all_that_the_survivor_held(tmp_path: Path):
         storage.write(writes)
         effects = raft.handle(Persisted(writes[-1].token), 100.0) if writes else []
     storage.close()
-    assert raft.status().role is Role.LEADER
+    assert raft.status().role is RaftRole.LEADER
     assert raft.status().configuration == Configuration((best.node,))
     assert applied[:3] == list(entries(1, 1, 2))

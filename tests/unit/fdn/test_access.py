@@ -6,7 +6,7 @@ import pytest
 from fdn.access import Access
 from fdn.errors import ConfigError
 from fdn.keys.audit import entries
-from fdn.keys.authorized import Entry
+from fdn.keys.authorized import AuthorizedKey
 from fdn.keys.files import KeyFolder
 from fdn.keys.repetitions import OF_ONE_MAX
 from fdn.runtime.facts import Fact
@@ -19,7 +19,7 @@ from tests.unit.fdn.harness import virtual
 def key_file(tmp_path: Path) -> str:
     folder = KeyFolder(tmp_path / "keys")
     folder.init()
-    return str(folder.issue(Entry("node", "n1", b"\1" * 32), b"s" * 32))
+    return str(folder.issue(AuthorizedKey("node", "n1", b"\1" * 32), b"s" * 32))
 
 
 @virtual
@@ -55,7 +55,7 @@ async def test_what_has_changed_is_written_down_also_where_a_file_was(key_file: 
     access = Access(settings, asyncio.get_running_loop(), lambda fact: None, lambda: 0.0)
     folder = KeyFolder(Path(key_file).parent)
     for _ in range(2):
-        folder.authorize(Entry("client", "shop", b"\2" * 32))
+        folder.authorize(AuthorizedKey("client", "shop", b"\2" * 32))
         assert access.keyring.take_over()
         folder.revoke("shop")
         assert access.keyring.take_over()

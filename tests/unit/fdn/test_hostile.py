@@ -10,7 +10,7 @@ import pytest
 import fdn
 from fdn.runtime.facts import HandshakeRefused
 from fdn.topologies import records, swim
-from fdn.topologies.anti_entropy import Entries, Entry
+from fdn.topologies.anti_entropy import Entries, VersionedEntry
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.messages import Gossip, Message, Ping
 from fdn.transports.channel import Channel
@@ -66,9 +66,9 @@ def core(message: Message) -> Envelope:
     return Envelope(Kind.CORE, "fdn.swim", body=msgspec.Raw(swim.encode(message)))
 
 
-def claim(about: fdn.Node, status: swim.Status, incarnation: tuple[int, int], **changes: Any) -> swim.Claim:
+def claim(about: fdn.Node, status: swim.Status, incarnation: tuple[int, int], **changes: Any) -> swim.MemberClaim:
     given = {"name": about.name, "endpoints": about.endpoints, "by": NodeId("mallory-1")} | changes
-    return swim.Claim(NodeId(about.id), incarnation, status, **given)
+    return swim.MemberClaim(NodeId(about.id), incarnation, status, **given)
 
 
 # -- garbage
@@ -212,7 +212,7 @@ async def test_a_forged_record_does_not_last():
     async with World() as world:
         first, second = await world.cluster(2, who())
         line = await Mallory(world).dial(first, Channel.GOSSIP)
-        forged = Entries((Entry(second.id.encode(), (1, 99), b"\xc1"),))
+        forged = Entries((VersionedEntry(second.id.encode(), (1, 99), b"\xc1"),))
         line.connection.send_exempt(Envelope(Kind.CORE, "fdn.records", body=msgspec.Raw(records.encode(forged))))
         await asyncio.sleep(30)  # until replicas are compared again
         assert [offer.name for offer in first.offers()[second.id]] == ["who"]
@@ -226,7 +226,7 @@ async def test_invented_members_are_found_out():
         line = await Mallory(world).dial(first, Channel.GOSSIP)
         for number in range(100):
             where = {channel.value: f"memory://x{number}.{channel.value}" for channel in Channel}
-            invented = swim.Claim(NodeId(f"x{number}-1"), (1, 0), swim.Status.ALIVE, f"x{number}", where)
+            invented = swim.MemberClaim(NodeId(f"x{number}-1"), (1, 0), swim.Status.ALIVE, f"x{number}", where)
             line.connection.send_exempt(core(Gossip((invented,))))
         await until(lambda: len(first.members()) == 102)
         await until(lambda: len([m for m in second.members() if m.status == "dead"]) == 100, timeout_s=300)

@@ -13,9 +13,20 @@ from fdn.topologies import records, swim
 from fdn.topologies.full_mesh import FullMesh
 from fdn.topologies.healer import Healer, HealerSettings, SeedAnswered
 from fdn.topologies.identity import NodeId
-from fdn.topologies.overlay import Connect, Disconnect
+from fdn.topologies.overlay import Connect, DropLink
 from fdn.topologies.records import PeerGone, PeerUp, Publish, RecordChanged, RecordReceived, Records, RecordSend
-from fdn.topologies.swim import Claim, Evidence, EvidenceKind, MemberChanged, Met, Received, Send, Status, Swim, Tick
+from fdn.topologies.swim import (
+    Evidence,
+    EvidenceKind,
+    MemberChanged,
+    MemberClaim,
+    Met,
+    Received,
+    Send,
+    Status,
+    Swim,
+    Tick,
+)
 
 LATENCY_S = (0.0002, 0.002)
 HANDSHAKE_TIMEOUT_S = 2.0
@@ -35,7 +46,7 @@ class Link:
 class Node:
     """All cores of one node and a driver for them."""
 
-    def __init__(self, cluster: "Cluster", claim: Claim, seeds: list[str], rng: random.Random) -> None:
+    def __init__(self, cluster: "Cluster", claim: MemberClaim, seeds: list[str], rng: random.Random) -> None:
         self.cluster = cluster
         self.id = claim.subject
         self.endpoint = claim.endpoints["coordination"]
@@ -96,7 +107,7 @@ class Node:
                 case Connect(peer, endpoints):
                     self.links[peer] = Link(endpoints["gossip"])
                     self.cluster.dial(self, peer, self.links[peer])
-                case Disconnect(peer):
+                case DropLink(peer):
                     del self.links[peer]
                 case _ if hasattr(effect, "endpoint"):
                     self.cluster.dial_once(self, effect.endpoint)
@@ -166,7 +177,7 @@ class Cluster:
         endpoint = f"tcp://{name}"
         node_id = NodeId(name)
         endpoints = {"coordination": endpoint, "gossip": endpoint}
-        claim = Claim(node_id, (generation, 0), Status.ALIVE, name=name, endpoints=endpoints, by=node_id)
+        claim = MemberClaim(node_id, (generation, 0), Status.ALIVE, name=name, endpoints=endpoints, by=node_id)
         node = Node(self, claim, seeds, random.Random(self.rng.getrandbits(64)))
         self.nodes[node_id] = self.listening[endpoint] = node
         node.feed_records(Publish(f"offers of {name} in its life {generation}".encode()))
@@ -327,7 +338,7 @@ class Cluster:
             target.feed_swim(Met(node.swim.me))
             self.at(self.latency(), lambda: node.deliver(lambda: welcome(target.swim.me)))
 
-        def welcome(claim: Claim) -> None:
+        def welcome(claim: MemberClaim) -> None:
             if not is_on() or claim.subject != peer:
                 return
             link.open = True
@@ -364,12 +375,12 @@ def make_cluster() -> Callable[..., Cluster]:
 
 def claim_about(
     subject: str, incarnation: tuple[int, int] = (1, 0), status: Status = Status.ALIVE, by: str = "", reason: str = ""
-) -> Claim:
+) -> MemberClaim:
     endpoints = {"coordination": f"tcp://{subject}:1", "gossip": f"tcp://{subject}:2"}
-    return Claim(NodeId(subject), incarnation, status, subject, endpoints, {}, NodeId(by or subject), reason)
+    return MemberClaim(NodeId(subject), incarnation, status, subject, endpoints, {}, NodeId(by or subject), reason)
 
 
 @pytest.fixture(name="claim_about")
-def claim_about_fixture() -> Callable[..., Claim]:
+def claim_about_fixture() -> Callable[..., MemberClaim]:
     """Makes claims: `claim_about("n1", (1, 0), Status.DEAD, by="n2")`."""
     return claim_about

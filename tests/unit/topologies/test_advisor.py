@@ -1,4 +1,14 @@
-from fdn.topologies.advisor import Advisor, AdvisorSettings, Changed, Look, Looked, News, Recommend, Seen, costs
+from fdn.topologies.advisor import (
+    Advisor,
+    AdvisorSettings,
+    BroadcastHeard,
+    Looked,
+    Recommend,
+    Seen,
+    Survey,
+    TopologyInstalled,
+    costs,
+)
 from fdn.topologies.swim import Tick
 from fdn.topologies.switching import Shape
 
@@ -45,7 +55,7 @@ def looks(advisor: Advisor, shape: Shape, members: int, until: float) -> list[tu
     found = []
     while (now := advisor.next_deadline()) <= until:
         for effect in advisor.handle(Tick(), now):
-            assert isinstance(effect, Look)
+            assert isinstance(effect, Survey)
             found += [
                 (now, it) for it in advisor.handle(Looked(shape, seen(members)), now) if isinstance(it, Recommend)
             ]
@@ -63,7 +73,7 @@ def test_nothing_is_recommended_before_it_was_better_for_a_while():
 def test_after_a_change_there_is_peace():
     advisor = Advisor(SETTINGS, 0.0)
     looks(advisor, Shape.FULL_MESH, 200, 35.0)
-    advisor.handle(Changed(), 35.0)
+    advisor.handle(TopologyInstalled(), 35.0)
     assert looks(advisor, Shape.FULL_MESH, 200, 35.0 + SETTINGS.cooldown_s + SETTINGS.hold_s - 1) == []
 
 
@@ -86,6 +96,6 @@ def test_clients_without_servers_are_advised_to_leave():
 def test_news_is_counted_and_forgotten():
     advisor = Advisor(SETTINGS, 0.0)
     for second in range(600):
-        advisor.handle(News(), float(second))
+        advisor.handle(BroadcastHeard(), float(second))
     assert 0.9 < advisor.news_per_s(600.0) < 1.1
     assert advisor.news_per_s(1200.0) < 0.001

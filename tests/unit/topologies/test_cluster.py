@@ -3,7 +3,7 @@
 import pytest
 
 from fdn.topologies.records import Publish
-from fdn.topologies.swim import Leave, Status
+from fdn.topologies.swim import LeaveCluster, Status
 
 SEEDS = range(5)
 
@@ -147,7 +147,7 @@ def test_who_left_never_comes_back(make_cluster, seed):
     cluster = make_cluster(5, seed)
     cluster.converge()
     leaver = cluster.nodes["n1"]
-    leaver.feed_swim(Leave("done"))
+    leaver.feed_swim(LeaveCluster("done"))
     cluster.run(0.2)
     cluster.kill("n1")
     assert cluster.held("n1", "left")

@@ -2,7 +2,7 @@ import msgspec
 import pytest
 
 from fdn.topologies.full_mesh import FullMesh
-from fdn.topologies.overlay import Connect, Disconnect
+from fdn.topologies.overlay import Connect, DropLink
 from fdn.topologies.swim import MemberChanged, Status
 
 
@@ -29,14 +29,14 @@ def test_a_suspect_keeps_its_link(mesh, claim_about):
 @pytest.mark.parametrize("status", [Status.DEAD, Status.LEFT])
 def test_who_is_gone_loses_its_link_and_gets_it_back_with_a_new_life(mesh, claim_about, status):
     gone, back = claim_about("n1", status=status), claim_about("n1", (2, 0))
-    assert [type(effect) for effect in mesh.handle(changed(claim_about("n1"), gone), 0.0)] == [Disconnect]
+    assert [type(effect) for effect in mesh.handle(changed(claim_about("n1"), gone), 0.0)] == [DropLink]
     assert mesh.handle(changed(gone, back), 0.0) == [Connect(back.subject, back.endpoints)]
 
 
 def test_who_moved_is_dialled_at_the_new_address(mesh, claim_about):
     moved = msgspec.structs.replace(claim_about("n1", (2, 0)), endpoints={"gossip": "tcp://elsewhere:1"})
     assert mesh.handle(changed(claim_about("n1"), moved), 0.0) == [
-        Disconnect(moved.subject, "it moved"),
+        DropLink(moved.subject, "it moved"),
         Connect(moved.subject, {"gossip": "tcp://elsewhere:1"}),
     ]
 

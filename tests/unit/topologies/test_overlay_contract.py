@@ -12,7 +12,7 @@ from fdn.topologies.full_mesh import FullMesh
 from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
 from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import LinkDown, LinkUp, Overlay, OverlayMessage, OverlayReceived, OverlaySend
-from fdn.topologies.static import Static
+from fdn.topologies.static import StaticOverlay
 from fdn.topologies.swim import MemberChanged, Status, Tick
 from fdn.topologies.switching import Shape, Switcher, SwitchingSettings
 from tools.sim.graphs import components
@@ -35,7 +35,7 @@ def hyparview(me: Peer, rng: random.Random) -> Overlay:
 
 
 def static(me: Peer, rng: random.Random) -> Overlay:
-    return Static(me.node, me.node, itertools.combinations((f"n{index}" for index in range(40)), 2))
+    return StaticOverlay(me.node, me.node, itertools.combinations((f"n{index}" for index in range(40)), 2))
 
 
 def client_server(me: Peer, rng: random.Random) -> Overlay:

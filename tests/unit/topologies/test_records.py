@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fdn.topologies.anti_entropy.messages import Compare, Entries, Entry, Listing, Want
+from fdn.topologies.anti_entropy.messages import Compare, Entries, Listing, VersionedEntry, Want
 from fdn.topologies.errors import RemoteProtocolError
 from fdn.topologies.identity import NodeId
 from fdn.topologies.records import (
@@ -36,7 +36,7 @@ def make(me=A, generation=1, seed=1, **settings):
 
 
 def push(*records):
-    return Entries(tuple(Entry(record.owner.encode(), record.version, record.payload) for record in records))
+    return Entries(tuple(VersionedEntry(record.owner.encode(), record.version, record.payload) for record in records))
 
 
 def payloads(node, owners):

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import pytest
 
 from fdn.testing import until, virtual
-from fdn.transports.answers import HELD_S_MAX, ListenerSender, Outcome
+from fdn.transports.answers import HELD_S_MAX, ListenerSender, SendOutcome
 from fdn.transports.errors import LocalProtocolError
 from fdn.transports.limits import Limits
 from fdn.transports.parcel import Buffer
@@ -18,18 +18,18 @@ class Wire:
     """A network that takes what it is told to take."""
 
     def __init__(self) -> None:
-        self.outcome = Outcome.SENT
+        self.outcome = SendOutcome.SENT
         self.frames: list[tuple[bytes, list[int]]] = []
         self.tries = 0
         self.answers = ListenerSender(asyncio.get_running_loop(), Limits(), self.write)
 
-    def write(self, source: bytes, frame: bytes, attachments: Sequence[Buffer]) -> Outcome:
+    def write(self, source: bytes, frame: bytes, attachments: Sequence[Buffer]) -> SendOutcome:
         self.tries += 1
-        if self.outcome is Outcome.SENT:
+        if self.outcome is SendOutcome.SENT:
             self.frames.append((source, [envelope.id for envelope in decode_batch(frame)[0]]))
         return self.outcome
 
-    def send(self, number: int, source: bytes = b"a", body: bytes = b"") -> Outcome:
+    def send(self, number: int, source: bytes = b"a", body: bytes = b"") -> SendOutcome:
         return self.answers.send(source, Envelope(Kind.ITEM, "", number, 0, None, body))
 
 
@@ -41,7 +41,7 @@ async def passes(count: int = 3) -> None:
 @virtual
 async def test_the_first_leaves_at_once_and_the_rest_with_the_pass():
     wire = Wire()
-    assert {wire.send(number) for number in range(5)} == {Outcome.SENT}
+    assert {wire.send(number) for number in range(5)} == {SendOutcome.SENT}
     assert wire.frames == [(b"a", [0])]
     await asyncio.sleep(0)
     assert wire.frames == [(b"a", [0]), (b"a", [1, 2, 3, 4])]
@@ -90,7 +90,7 @@ async def test_the_end_of_a_session_goes_behind_what_was_said_before_and_at_once
     wire = Wire()
     wire.send(1)
     wire.send(2)
-    assert wire.answers.send(b"a", Envelope(Kind.BYE, "", 3)) is Outcome.SENT
+    assert wire.answers.send(b"a", Envelope(Kind.BYE, "", 3)) is SendOutcome.SENT
     assert [numbers for _, numbers in wire.frames] == [[1], [2], [3]]
 
 
@@ -99,15 +99,15 @@ async def test_who_has_no_room_is_refused_and_what_was_accepted_is_kept_in_order
     wire = Wire()
     wire.send(0)
     wire.send(1)
-    wire.outcome = Outcome.FULL
+    wire.outcome = SendOutcome.FULL
     await asyncio.sleep(0)
-    assert [wire.send(2), wire.send(3)] == [Outcome.FULL] * 2
+    assert [wire.send(2), wire.send(3)] == [SendOutcome.FULL] * 2
     assert wire.answers.refused == 2
-    assert wire.send(4, b"other") is Outcome.FULL  # by its own queue, not by that of the first
-    wire.outcome = Outcome.SENT
+    assert wire.send(4, b"other") is SendOutcome.FULL  # by its own queue, not by that of the first
+    wire.outcome = SendOutcome.SENT
     await until(lambda: len(wire.frames) == 2)
     assert wire.frames == [(b"a", [0]), (b"a", [1])]
-    assert wire.send(5) is Outcome.SENT
+    assert wire.send(5) is SendOutcome.SENT
     assert wire.frames[-1] == (b"a", [5])
     assert wire.answers.refused == 3
 
@@ -117,10 +117,10 @@ async def test_a_large_one_behind_what_is_held_is_refused_too():
     wire = Wire()
     wire.send(0)
     wire.send(1)
-    wire.outcome = Outcome.FULL
-    assert wire.send(2, body=bytes(100_000)) is Outcome.FULL
-    wire.outcome = Outcome.SENT
-    assert wire.send(3, body=bytes(100_000)) is Outcome.FULL
+    wire.outcome = SendOutcome.FULL
+    assert wire.send(2, body=bytes(100_000)) is SendOutcome.FULL
+    wire.outcome = SendOutcome.SENT
+    assert wire.send(3, body=bytes(100_000)) is SendOutcome.FULL
     await until(lambda: len(wire.frames) == 2)
     assert wire.frames[-1] == (b"a", [1])
     assert wire.answers.refused == 2
@@ -132,19 +132,19 @@ async def test_who_takes_nothing_for_long_or_goes_has_its_batch_dropped_and_coun
     for number in range(4):
         wire.send(number, b"a")
         wire.send(number, b"b")
-    wire.outcome = Outcome.FULL
+    wire.outcome = SendOutcome.FULL
     await asyncio.sleep(HELD_S_MAX / 2)
     assert wire.answers.refused == 0
     assert wire.tries < 1000  # each pause is longer than the last
     await asyncio.sleep(HELD_S_MAX)
     assert wire.answers.refused == 6
-    wire.outcome = Outcome.SENT
+    wire.outcome = SendOutcome.SENT
     wire.send(8)
     wire.send(9)
-    wire.outcome = Outcome.GONE
+    wire.outcome = SendOutcome.GONE
     await passes()
     assert wire.answers.refused == 7
-    assert wire.send(10) is Outcome.GONE
+    assert wire.send(10) is SendOutcome.GONE
 
 
 @virtual
@@ -155,7 +155,7 @@ async def test_closing_lets_go_what_waits_and_tries_nothing_again():
     wire.answers.close()
     assert [numbers for _, numbers in wire.frames] == [[0], [1]]
     wire.send(2)
-    wire.outcome = Outcome.FULL
+    wire.outcome = SendOutcome.FULL
     wire.send(3)
     tries = wire.tries
     await asyncio.sleep(1)

@@ -3,7 +3,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from fdn.transports.assembly import Assembled, Assembly, BufferPool, Refusal
+from fdn.transports.assembly import Assembled, BufferPool, Reassembly, TransferRefusal
 from fdn.transports.limits import Limits
 from fdn.transports.parcel import Parcel
 from fdn.transports.wire.batch import encode_batch
@@ -33,11 +33,11 @@ def pool() -> BufferPool:
 
 
 @pytest.fixture
-def assembly(pool: BufferPool) -> Assembly:
-    return Assembly(pool, LIMITS)
+def assembly(pool: BufferPool) -> Reassembly:
+    return Reassembly(pool, LIMITS)
 
 
-def test_a_message_of_two_parts(assembly: Assembly, pool: BufferPool):
+def test_a_message_of_two_parts(assembly: Reassembly, pool: BufferPool):
     frame = bytearray(b"cd")
     for at, part in ((0, b"aaa"), (3, b"bb")):
         assert assembly.on_chunk(1, piece(7, 0, 5, at, part)) is None
@@ -54,7 +54,7 @@ def test_a_message_of_two_parts(assembly: Assembly, pool: BufferPool):
     assert pool.held_bytes == 0
 
 
-def test_transfers_may_be_mixed(assembly: Assembly):
+def test_transfers_may_be_mixed(assembly: Reassembly):
     for at in (0, 2, 4):
         for transfer in (1, 2):
             assembly.on_chunk(transfer, piece(6, 0, 6, at, bytes([transfer]) * 2))
@@ -86,7 +86,7 @@ def test_transfers_may_be_mixed(assembly: Assembly):
     ],
 )
 def test_what_does_not_fit_together_is_dropped_and_counted(
-    assembly: Assembly, pool: BufferPool, hostile: list[msgspec.Raw | Parcel]
+    assembly: Reassembly, pool: BufferPool, hostile: list[msgspec.Raw | Parcel]
 ):
     assembly.on_chunk(1, piece(10, 0, 10, 0, b"abcde"))
     assert [assembly.on_chunk(1, each) for each in hostile] == [None] * len(hostile)
@@ -98,55 +98,55 @@ def test_what_does_not_fit_together_is_dropped_and_counted(
 @pytest.mark.parametrize(
     "head", [[1, 2, 3], "x", [1.5, 0, 1, 0], [2**64 - 1, 0, 1, 0], [5, 0, -1, 0], [5, 0, 6, 0], [5, 1, 1, 0]]
 )
-def test_a_first_piece_that_makes_no_sense_begins_nothing(assembly: Assembly, pool: BufferPool, head: object):
+def test_a_first_piece_that_makes_no_sense_begins_nothing(assembly: Reassembly, pool: BufferPool, head: object):
     assert assembly.on_chunk(1, Parcel(raw(head), [memoryview(b"a")])) is None
     assert (assembly.stats().malformed, assembly.stats().open, pool.held_bytes) == (1, 0, 0)
 
 
 @pytest.mark.parametrize("total", [0, -5, 1001, 1 << 48])
-def test_absurd_totals_are_refused_and_take_no_memory(assembly: Assembly, pool: BufferPool, total: int):
+def test_absurd_totals_are_refused_and_take_no_memory(assembly: Reassembly, pool: BufferPool, total: int):
     refusal = assembly.on_chunk(1, piece(total, 0, 1, 0, b"a"))
-    assert isinstance(refusal, Refusal)
+    assert isinstance(refusal, TransferRefusal)
     assert "body_bytes_max" in refusal.reason
     assert (pool.held_bytes, pool.pooled_bytes) == (0, 0)
 
 
 @pytest.mark.parametrize("size", [0, 1])
-def test_a_part_that_is_less_than_its_first_piece_is_dropped(assembly: Assembly, pool: BufferPool, size: int):
+def test_a_part_that_is_less_than_its_first_piece_is_dropped(assembly: Reassembly, pool: BufferPool, size: int):
     assert assembly.on_chunk(1, piece(10, 0, size, 0, b"ab")) is None
     assert (assembly.stats().malformed, assembly.stats().open, pool.held_bytes) == (1, 0, 0)
 
 
-def test_more_transfers_than_allowed_are_refused(assembly: Assembly):
+def test_more_transfers_than_allowed_are_refused(assembly: Reassembly):
     results = [assembly.on_chunk(number, piece(10, 0, 10, 0, b"a")) for number in range(5)]
-    assert [type(each) for each in results] == [type(None)] * 3 + [Refusal] * 2
+    assert [type(each) for each in results] == [type(None)] * 3 + [TransferRefusal] * 2
     assert assembly.stats().refused == 2
 
 
-def test_one_that_begins_more_than_it_was_granted_is_refused(assembly: Assembly):
+def test_one_that_begins_more_than_it_was_granted_is_refused(assembly: Reassembly):
     assert assembly.on_chunk(1, piece(900, 0, 900, 0, b"a")) is None  # one may go past it
     refusal = assembly.on_chunk(2, piece(10, 0, 10, 0, b"a"))
-    assert isinstance(refusal, Refusal)
+    assert isinstance(refusal, TransferRefusal)
     assert "granted" in refusal.reason
 
 
 def test_all_peers_together_are_bounded(pool: BufferPool):
-    peers = [Assembly(pool, LIMITS) for _ in range(3)]
+    peers = [Reassembly(pool, LIMITS) for _ in range(3)]
     results = [peer.on_chunk(1, piece(700, 0, 700, 0, b"a")) for peer in peers]
-    assert [type(each) for each in results] == [type(None), type(None), Refusal]
+    assert [type(each) for each in results] == [type(None), type(None), TransferRefusal]
     peers[0].close()
     assert peers[0].stats().lost == 1
     assert peers[2].regrant() == 1100
     assert peers[2].on_chunk(2, piece(700, 0, 700, 0, b"a")) is None
 
 
-def test_a_sender_that_gives_up_frees_what_it_held(assembly: Assembly, pool: BufferPool):
+def test_a_sender_that_gives_up_frees_what_it_held(assembly: Reassembly, pool: BufferPool):
     assembly.on_chunk(1, piece(10, 0, 10, 0, b"abcde"))
     assert assembly.on_chunk(1, raw(None)) is None
     assert (assembly.stats().given_up, pool.held_bytes) == (1, 0)
 
 
-def test_more_is_granted_as_messages_are_taken_up(assembly: Assembly):
+def test_more_is_granted_as_messages_are_taken_up(assembly: Reassembly):
     grants = []
     for number in range(8):
         assembly.on_chunk(number, piece(60, 0, 60, 0, bytes(60)))
@@ -156,14 +156,14 @@ def test_more_is_granted_as_messages_are_taken_up(assembly: Assembly):
     assert grants == [None, 520, None, 640, None, 760, None, 880]  # a quarter of the window at a time
 
 
-def test_one_larger_than_the_window_is_granted_for_at_once(assembly: Assembly):
+def test_one_larger_than_the_window_is_granted_for_at_once(assembly: Reassembly):
     assembly.on_chunk(1, piece(900, 0, 900, 0, bytes(900)))
     whole = assembly.on_chunk(1, end())
     assert isinstance(whole, Assembled)
     assert assembly.consumed(900) == 1300
 
 
-def test_what_was_refused_does_not_use_the_window_up(assembly: Assembly):
+def test_what_was_refused_does_not_use_the_window_up(assembly: Reassembly):
     granted = assembly.granted
     for number in range(10):
         assembly.on_chunk(number, piece(2000, 0, 2000, 0, b"a"))

@@ -4,8 +4,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from fdn.transports.assembly import Assembled, Assembly, BufferPool
-from fdn.transports.bulk import Bulk, Piece, is_bulk
+from fdn.transports.assembly import Assembled, BufferPool, Reassembly
+from fdn.transports.bulk import Bulk, TransferChunk, is_bulk
 from fdn.transports.limits import Limits
 from fdn.transports.parcel import Parcel, whole
 from fdn.transports.wire.batch import decode_batch
@@ -27,7 +27,7 @@ def queue(*messages: Envelope, granted: int = 0, limits: Limits = LIMITS) -> Bul
     return bulk
 
 
-def pieces(bulk: Bulk, now: float = 0.0, departed: int = 0) -> Iterator[Piece]:
+def pieces(bulk: Bulk, now: float = 0.0, departed: int = 0) -> Iterator[TransferChunk]:
     while (piece := bulk.next_piece(now, departed)) is not None:
         yield piece
 
@@ -39,7 +39,7 @@ def who(bulk: Bulk) -> list[int]:
 
 def received(bulk: Bulk) -> list[Envelope]:
     """What a receiver makes of everything that is sent."""
-    assembly = Assembly(BufferPool(LIMITS), LIMITS)
+    assembly = Reassembly(BufferPool(LIMITS), LIMITS)
     messages = []
     for piece in pieces(bulk):
         [envelope], _ = whole(decode_batch(piece.frame)[0], [memoryview(part) for part in piece.attachments])

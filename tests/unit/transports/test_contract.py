@@ -5,7 +5,7 @@ import dataclasses
 
 import pytest
 
-from fdn.transports.assembly import Assembled, Assembly, BufferPool
+from fdn.transports.assembly import Assembled, BufferPool, Reassembly
 from fdn.transports.channel import Channel
 from fdn.transports.errors import EndpointInUse, EndpointInvalid, OversizedEnvelope, TransportClosed
 from fdn.transports.limits import Limits
@@ -590,7 +590,7 @@ async def test_large_parts_arrive_beside_the_message_and_pieces_as_one(rig: Rig)
     first, *chunks = await listening.inbox.count(5)
     assert [bytes(part) for part in first.body.attachments] == parts
     assert [chunk.kind for chunk in chunks] == [Kind.CHUNK] * 4
-    assembly = Assembly(BufferPool(limits), limits)
+    assembly = Reassembly(BufferPool(limits), limits)
     results = [assembly.on_chunk(chunk.id, chunk.body) for chunk in chunks]
     assert isinstance(results[-1], Assembled)
     assert len(results[-1].envelope.body) == 250_001

@@ -7,13 +7,13 @@ import pytest
 from fdn.consensus.claims import (
     Claim,
     ClaimQueue,
+    ClaimRefused,
     ClaimTable,
     Enter,
     Kind,
     Leave,
     LineOperation,
     Push,
-    Refused,
     Resize,
     Tell,
 )
@@ -127,7 +127,7 @@ def test_what_would_wait_for_ever_is_refused(log: Log):
         Enter(Kind.SEMAPHORE, "y", size=0),
         Enter(Kind.BARRIER, "y"),
     ):
-        with pytest.raises(Refused) as caught:
+        with pytest.raises(ClaimRefused) as caught:
             log.do(operation)
         assert not caught.value.is_limit
     assert len(log.lines) == 1
@@ -181,11 +181,11 @@ def test_limits():
         Push("x", bytes(101)),
         Enter(Kind.LOCK, "x", value=bytes(101)),
     ):
-        with pytest.raises(Refused) as caught:
+        with pytest.raises(ClaimRefused) as caught:
             log.do(operation)
         assert caught.value.is_limit
     log.do(Push("x", bytes(100)))
-    with pytest.raises(Refused, match="exceed 250"):
+    with pytest.raises(ClaimRefused, match="exceed 250"):
         log.do(Push("x", b""))
 
 
@@ -273,7 +273,7 @@ def test_names_take_room_too():
     log = Log(bytes_max=1000)
     for number in range(8):
         log.do(Resize(f"{number:050}", 1))
-    with pytest.raises(Refused, match="exceed 1000"):
+    with pytest.raises(ClaimRefused, match="exceed 1000"):
         log.do(Resize("one more" * 10, 1))
     for line in list(log.lines):
         log.do(Resize(line.name, 0))
@@ -302,7 +302,7 @@ def test_a_size_that_was_taken_back_is_what_those_who_come_say(log: Log):
     log.do(Resize("x", 5))
     log.do(Leave(Kind.SEMAPHORE, "x", 1))
     log.enter(Kind.SEMAPHORE, size=2, permits=5)
-    with pytest.raises(Refused, match="waits for 5 permits"):
+    with pytest.raises(ClaimRefused, match="waits for 5 permits"):
         log.do(Resize("x", 0))
 
 

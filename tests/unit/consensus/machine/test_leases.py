@@ -1,13 +1,13 @@
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine.leases import Leases
-from fdn.consensus.machine.sessions import Session
+from fdn.consensus.machine.sessions import MachineSession
 
 A, B = LogIndex(5), LogIndex(9)
 
 
 def leading(now: float = 100.0) -> Leases:
     leases = Leases()
-    leases.lead([Session(A, "a", 10.0), Session(B, "b", 3.0)], now)
+    leases.lead([MachineSession(A, "a", 10.0), MachineSession(B, "b", 3.0)], now)
     return leases
 
 
@@ -51,7 +51,7 @@ def test_a_new_leader_gives_everybody_the_whole_time():
     leases.follow()
     assert leases.next_deadline() is None
     assert not leases.renew(A, 103.0), "who does not lead renews nothing"
-    leases.lead([Session(A, "a", 10.0), Session(B, "b", 3.0)], 110.0)
+    leases.lead([MachineSession(A, "a", 10.0), MachineSession(B, "b", 3.0)], 110.0)
     assert leases.expired(112.9) == ()
     assert leases.renew(B, 112.9)
 

@@ -2,7 +2,7 @@ import pytest
 
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import Do, Failure, FailureCode, MachineLimits, OpenSession, Txn
-from fdn.consensus.machine.sessions import HANDLE_BITS, Sessions
+from fdn.consensus.machine.sessions import HANDLE_BITS, MachineSessions
 
 LIMITS = MachineLimits(sessions_max=2, window_max=3, ttl_max_s=60.0)
 
@@ -12,32 +12,32 @@ def do(sequence: int, acknowledged: int = 0, session: int = 5) -> Do:
 
 
 @pytest.fixture
-def sessions() -> Sessions:
-    made = Sessions(LIMITS)
+def sessions() -> MachineSessions:
+    made = MachineSessions(LIMITS)
     assert made.open(LogIndex(5), OpenSession("me", 10.0)) == 5
     return made
 
 
-def answer(sessions: Sessions, command: Do, value: int) -> None:
+def answer(sessions: MachineSessions, command: Do, value: int) -> None:
     session, _ = sessions.before(command)
     assert session is not None
     session.answers[command.sequence] = value
 
 
-def test_the_same_request_has_the_same_answer(sessions: Sessions):
+def test_the_same_request_has_the_same_answer(sessions: MachineSessions):
     answer(sessions, do(1), 11)
     assert sessions.before(do(1)) == (None, 11)
     answer(sessions, do(2), 12)
     assert sessions.before(do(1)) == (None, 11)
 
 
-def test_requests_may_come_out_of_order(sessions: Sessions):
+def test_requests_may_come_out_of_order(sessions: MachineSessions):
     answer(sessions, do(2), 12)
     answer(sessions, do(1), 11)
     assert sessions.before(do(2)) == (None, 12)
 
 
-def test_what_is_acknowledged_is_forgotten_and_not_done_again(sessions: Sessions):
+def test_what_is_acknowledged_is_forgotten_and_not_done_again(sessions: MachineSessions):
     answer(sessions, do(1), 11)
     answer(sessions, do(2, acknowledged=1), 12)
     session, told = sessions.before(do(1))
@@ -46,12 +46,12 @@ def test_what_is_acknowledged_is_forgotten_and_not_done_again(sessions: Sessions
     assert told.code is FailureCode.ANSWERED
 
 
-def test_nobody_acknowledges_what_he_asks_for(sessions: Sessions):
+def test_nobody_acknowledges_what_he_asks_for(sessions: MachineSessions):
     answer(sessions, do(1, acknowledged=99), 11)
     assert sessions.before(do(1, acknowledged=99)) == (None, 11)
 
 
-def test_answers_are_bounded(sessions: Sessions):
+def test_answers_are_bounded(sessions: MachineSessions):
     for sequence in (1, 2, 3):
         answer(sessions, do(sequence), sequence)
     _, told = sessions.before(do(4))
@@ -60,7 +60,7 @@ def test_answers_are_bounded(sessions: Sessions):
     answer(sessions, do(4, acknowledged=1), 4)
 
 
-def test_a_session_that_has_ended(sessions: Sessions):
+def test_a_session_that_has_ended(sessions: MachineSessions):
     assert sessions.close(LogIndex(5))
     assert not sessions.close(LogIndex(5))
     _, told = sessions.before(do(1))
@@ -69,11 +69,11 @@ def test_a_session_that_has_ended(sessions: Sessions):
 
 
 @pytest.mark.parametrize("ttl_s", [0.0, -1.0, 61.0, float("nan"), float("inf")])
-def test_a_time_that_is_none(sessions: Sessions, ttl_s: float):
+def test_a_time_that_is_none(sessions: MachineSessions, ttl_s: float):
     assert isinstance(sessions.open(LogIndex(6), OpenSession("me", ttl_s)), Failure)
 
 
-def test_sessions_are_bounded(sessions: Sessions):
+def test_sessions_are_bounded(sessions: MachineSessions):
     assert sessions.open(LogIndex(6), OpenSession("me", 1.0)) == 6
     assert isinstance(sessions.open(LogIndex(7), OpenSession("me", 1.0)), Failure)
     assert len(sessions) == 2
@@ -82,7 +82,7 @@ def test_sessions_are_bounded(sessions: Sessions):
 
 
 def test_a_session_with_a_handle_goes_by_that_alone():
-    sessions = Sessions(MachineLimits())
+    sessions = MachineSessions(MachineLimits())
     handle = (1 << HANDLE_BITS) - 1
     assert int(float(handle)) == handle, "whole in a double"
     assert sessions.open(LogIndex(5), OpenSession("me", 10.0, handle=handle)) == handle
@@ -102,4 +102,4 @@ def test_a_session_with_a_handle_goes_by_that_alone():
 
 
 def test_a_handle_that_could_be_the_number_of_another_is_refused():
-    assert isinstance(Sessions(MachineLimits()).open(LogIndex(5), OpenSession("me", 10.0, handle=6)), Failure)
+    assert isinstance(MachineSessions(MachineLimits()).open(LogIndex(5), OpenSession("me", 10.0, handle=6)), Failure)

@@ -1,6 +1,6 @@
 import pytest
 
-from fdn.consensus.claims import Refused
+from fdn.consensus.claims import ClaimRefused
 from fdn.consensus.machine import (
     ABSENT,
     Add,
@@ -61,7 +61,7 @@ def test_sums():
     assert len(kept.changes) == 1
     kept.do(Put("text", b"1.5"))
     for branch in ((Add("text"),), (Put("n", b"x"), Add("n"))):
-        with pytest.raises(Refused):
+        with pytest.raises(ClaimRefused):
             kept.do(*branch)
     assert kept.store.get(Get("n"))[0].value == b"-5"
 

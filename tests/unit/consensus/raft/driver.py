@@ -29,6 +29,7 @@ from fdn.consensus.raft import (
     Proposal,
     Propose,
     Raft,
+    RaftRole,
     RaftSettings,
     Read,
     ReadChunk,
@@ -36,7 +37,6 @@ from fdn.consensus.raft import (
     RequestResult,
     Restore,
     Restored,
-    Role,
     Send,
     Snapshot,
     SnapshotTaken,
@@ -153,7 +153,7 @@ class Node:
         return self.cluster.now * self.drift
 
     @property
-    def role(self) -> Role:
+    def role(self) -> RaftRole:
         return self.raft.status().role
 
     def changes(self) -> list[Changed]:
@@ -243,7 +243,7 @@ class Cluster:
                 node.disk.snapshot = effect.snapshot
                 node.disk.entries = [it for it in node.disk.entries if it.index > effect.snapshot.index]
             case Changed():
-                if effect.role is Role.LEADER:
+                if effect.role is RaftRole.LEADER:
                     self._check_leader(node, effect)
 
     def _apply(self, node: Node, effect: Apply) -> None:
@@ -302,7 +302,7 @@ class Cluster:
         assert after.applied_index >= before.applied_index
         assert after.snapshot_index <= after.applied_index <= after.commit_index <= after.last_index
         assert after.stable_index <= after.last_index
-        if after.role is Role.LEADER and after.commit_index > before.commit_index:
+        if after.role is RaftRole.LEADER and after.commit_index > before.commit_index:
             self._check_quorum(node, before.configuration, after.commit_index)
 
     def _check_quorum(self, node: Node, configuration: Configuration, index: LogIndex) -> None:
@@ -423,7 +423,7 @@ class Cluster:
             other.raft._timer.heard_at = float("-inf")
         self.give(name, Tick())
         self.settle()
-        assert node.role is Role.LEADER, f"{name} is {node.raft.status()}"
+        assert node.role is RaftRole.LEADER, f"{name} is {node.raft.status()}"
 
     def isolate(self, *names: str) -> None:
         """Cut these off from everybody else, both ways."""
@@ -451,7 +451,7 @@ class Cluster:
 
     def leader(self) -> NodeId | None:
         """The one with the highest term."""
-        leaders = [it for it in self.nodes.values() if it.is_up and it.role is Role.LEADER]
+        leaders = [it for it in self.nodes.values() if it.is_up and it.role is RaftRole.LEADER]
         return max(leaders, key=lambda it: it.raft.status().term).name if leaders else None
 
     def logs(self) -> dict[NodeId, list[tuple[int, int]]]:

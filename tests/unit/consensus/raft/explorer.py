@@ -17,7 +17,7 @@ import dataclasses
 import sys
 from collections.abc import Hashable, Iterator
 
-from fdn.consensus.raft import Cause, RaftSettings, Role
+from fdn.consensus.raft import Cause, RaftRole, RaftSettings
 from fdn.consensus.raft.messages import Heartbeat, HeartbeatReply
 from tests.unit.consensus.raft.driver import Cluster, Letter, nid
 
@@ -77,7 +77,7 @@ def _steps(cluster: Cluster, way: tuple[Step, ...]) -> Iterator[Step]:
         if spent["lose"] < _LIMITS["lose"]:
             yield "lose", link
     for name in _NAMES:
-        leads = cluster.nodes[nid(name)].role is Role.LEADER
+        leads = cluster.nodes[nid(name)].role is RaftRole.LEADER
         for kind, may in (("campaign", not leads and (way or name == "a")), ("propose", leads), ("crash", way)):
             if may and spent[kind] < _LIMITS[kind]:
                 yield kind, name

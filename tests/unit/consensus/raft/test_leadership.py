@@ -10,11 +10,11 @@ from fdn.consensus.raft import (
     Cause,
     ClockJumped,
     EntryKind,
-    Outcome,
+    RaftRole,
     Read,
     Received,
     Refusal,
-    Role,
+    RequestOutcome,
     Send,
     Tick,
 )
@@ -51,12 +51,12 @@ def elect_with(cluster: Cluster, name: str, *voters: str) -> None:
     for voter in voters:
         cluster.nodes[nid(voter)].raft._timer.heard_at = float("-inf")
     for _ in range(2):  # the first time it may only learn of a higher term
-        if node.role is not Role.LEADER:
+        if node.role is not RaftRole.LEADER:
             node.raft._timer.deadline = cluster.now
             cluster.give(name, Tick())
             cluster.settle(drop=is_append)
     cluster.heal()
-    assert node.role is Role.LEADER
+    assert node.role is RaftRole.LEADER
 
 
 # -- commitment
@@ -118,7 +118,7 @@ def test_proposals_are_answered_where_they_were_made_when_they_are_applied():
 def test_a_follower_refuses_and_names_the_leader():
     cluster = led()
     answer = cluster.answer(cluster.propose("b"))
-    assert (answer.outcome, answer.refusal, answer.leader) == (Outcome.REFUSED, Refusal.NOT_LEADER, A)
+    assert (answer.outcome, answer.refusal, answer.leader) == (RequestOutcome.REFUSED, Refusal.NOT_LEADER, A)
 
 
 def test_what_a_fallen_leader_cannot_know_it_calls_unknown():
@@ -127,7 +127,7 @@ def test_what_a_fallen_leader_cannot_know_it_calls_unknown():
     request = cluster.propose("a")
     cluster.give("a", Received(B, HeartbeatReply(T(9), 0)))
     answer = cluster.answer(request)
-    assert (answer.outcome, answer.refusal) == (Outcome.UNKNOWN, Refusal.NOT_LEADER)
+    assert (answer.outcome, answer.refusal) == (RequestOutcome.UNKNOWN, Refusal.NOT_LEADER)
 
 
 def test_but_what_was_committed_is_answered_though_its_own_disk_is_still_at_it():
@@ -201,7 +201,7 @@ def test_committed_entries_are_handed_over_a_piece_at_a_time_and_whole():
 # -- reads
 
 
-def outcome(cluster: Cluster, request: int) -> tuple[Outcome, Refusal | None]:
+def outcome(cluster: Cluster, request: int) -> tuple[RequestOutcome, Refusal | None]:
     answer = cluster.answer(request)
     return answer.outcome, answer.refusal
 
@@ -228,7 +228,7 @@ def test_reads_share_rounds():
     requests = [cluster.read("a") for _ in range(10)]
     assert sum(isinstance(it.message, Heartbeat) for it in cluster.letters) == 2  # one round, two followers
     cluster.settle()
-    assert all(cluster.answer(it).outcome is Outcome.DONE for it in requests)
+    assert all(cluster.answer(it).outcome is RequestOutcome.DONE for it in requests)
 
 
 def test_a_read_waits_for_the_leaders_first_own_commit():
@@ -252,7 +252,7 @@ def test_a_deposed_leader_serves_no_read():
     cluster.propose(cluster.leader() or "b")
     cluster.heal()
     cluster.elapse(0.5)
-    assert outcome(cluster, request) == (Outcome.REFUSED, Refusal.NOT_LEADER)
+    assert outcome(cluster, request) == (RequestOutcome.REFUSED, Refusal.NOT_LEADER)
 
 
 def test_a_read_at_a_follower_asks_the_leader_and_waits_until_it_has_applied():
@@ -272,7 +272,7 @@ def test_a_follower_whose_leader_does_not_answer_says_so():
     cluster.cut.add((B, A))
     request = cluster.read("b")
     cluster.elapse(0.3)
-    assert outcome(cluster, request) == (Outcome.REFUSED, Refusal.NO_ANSWER)
+    assert outcome(cluster, request) == (RequestOutcome.REFUSED, Refusal.NO_ANSWER)
 
 
 def test_reads_are_bounded_at_leader_and_follower():
@@ -286,7 +286,7 @@ def test_reads_are_bounded_at_leader_and_follower():
 def test_a_group_of_one_reads_at_once():
     cluster = Cluster("a")
     cluster.elapse(0.1)
-    assert cluster.answer(cluster.read("a")).outcome is Outcome.DONE
+    assert cluster.answer(cluster.read("a")).outcome is RequestOutcome.DONE
 
 
 LEASES: Final[dict[str, Any]] = {"lease_s": 0.2, "clock_drift_max": 0.05}
@@ -301,7 +301,7 @@ def under_lease(cluster: Cluster) -> None:
 def test_under_a_lease_a_read_is_served_without_a_message():
     cluster = led(**LEASES)
     under_lease(cluster)
-    assert cluster.answer(cluster.read("a", lease=True)).outcome is Outcome.DONE
+    assert cluster.answer(cluster.read("a", lease=True)).outcome is RequestOutcome.DONE
     assert cluster.read("a", lease=False) not in cluster.answers
 
 
@@ -333,7 +333,7 @@ def test_a_clock_that_jumped_voids_the_lease_until_the_next_round():
     request = cluster.read("a", lease=True)
     assert request not in cluster.answers
     cluster.settle()
-    assert cluster.answer(cluster.read("a", lease=True)).outcome is Outcome.DONE
+    assert cluster.answer(cluster.read("a", lease=True)).outcome is RequestOutcome.DONE
 
 
 def test_who_was_told_to_take_over_ends_the_lease_for_the_rest_of_the_term():
@@ -341,7 +341,7 @@ def test_who_was_told_to_take_over_ends_the_lease_for_the_rest_of_the_term():
     under_lease(cluster)
     transfer = cluster.transfer("a", "b")
     cluster.elapse(0.3, drop=lambda it: isinstance(it.message, TimeoutNow))
-    assert outcome(cluster, transfer) == (Outcome.UNKNOWN, Refusal.TIMED_OUT)
+    assert outcome(cluster, transfer) == (RequestOutcome.UNKNOWN, Refusal.TIMED_OUT)
     # The message may arrive yet, and no promise holds anybody back then.
     assert cluster.read("a", lease=True) not in cluster.answers
 
@@ -355,7 +355,7 @@ def test_a_target_that_is_up_to_date_takes_over_at_once_whatever_the_others_hear
     cluster.settle()
     cluster.elapse(0.01)
     assert cluster.leader() == "b"
-    assert cluster.answer(request).outcome is Outcome.DONE
+    assert cluster.answer(request).outcome is RequestOutcome.DONE
     assert [it.cause for it in cluster["b"].status().history][-2:] == [Cause.TRANSFER, Cause.ELECTED]
 
 
@@ -391,7 +391,7 @@ def test_it_times_out_and_proposals_are_taken_again():
     cluster.settle()
     transfer = cluster.transfer("a", "c")
     cluster.elapse(SETTINGS.election_timeout_s + 0.01)
-    assert outcome(cluster, transfer) == (Outcome.REFUSED, Refusal.TIMED_OUT)
+    assert outcome(cluster, transfer) == (RequestOutcome.REFUSED, Refusal.TIMED_OUT)
     write = cluster.propose("a")
     cluster.settle()
     assert write in cluster.acknowledged
@@ -403,7 +403,7 @@ def test_to_itself_to_a_stranger_or_to_a_learner_it_is_refused(target: str):
     cluster.add("d")
     cluster.change("a", "abc", "d")
     cluster.settle()
-    assert outcome(cluster, cluster.transfer("a", target)) == (Outcome.REFUSED, Refusal.INVALID)
+    assert outcome(cluster, cluster.transfer("a", target)) == (RequestOutcome.REFUSED, Refusal.INVALID)
 
 
 def test_a_second_request_takes_the_place_of_the_first():
@@ -415,8 +415,8 @@ def test_a_second_request_takes_the_place_of_the_first():
     second = cluster.transfer("a", "c")
     cluster.settle()
     cluster.elapse(0.01)
-    assert outcome(cluster, first) == (Outcome.REFUSED, Refusal.SUPERSEDED)
-    assert cluster.answer(second).outcome is Outcome.DONE
+    assert outcome(cluster, first) == (RequestOutcome.REFUSED, Refusal.SUPERSEDED)
+    assert cluster.answer(second).outcome is RequestOutcome.DONE
     assert cluster.leader() == "c"
 
 
@@ -427,10 +427,10 @@ def test_a_vote_of_a_higher_term_ends_it():
     cluster.settle()
     transfer = cluster.transfer("a", "c")
     cluster.give("a", Received(B, RequestVote(T(5), I(9), T(1), True)))
-    assert cluster["a"].status().role is Role.FOLLOWER
+    assert cluster["a"].status().role is RaftRole.FOLLOWER
     cluster.heal()
     cluster.elapse(2.0)
-    assert cluster.answer(transfer).outcome in (Outcome.UNKNOWN, Outcome.DONE)
+    assert cluster.answer(transfer).outcome in (RequestOutcome.UNKNOWN, RequestOutcome.DONE)
 
 
 def test_a_learner_does_not_campaign_when_told_to():
@@ -439,7 +439,7 @@ def test_a_learner_does_not_campaign_when_told_to():
     cluster.change("a", "abc", "d")
     cluster.elapse(0.2)
     cluster.give("d", Received(A, TimeoutNow(T(1))))
-    assert cluster["d"].status().role is Role.FOLLOWER
+    assert cluster["d"].status().role is RaftRole.FOLLOWER
 
 
 def test_a_leadership_says_why_it_ends():

@@ -6,7 +6,16 @@ import itertools
 import pytest
 
 from fdn.consensus.identity import LogIndex, Term
-from fdn.consensus.raft import Cause, ChangeMembers, Configuration, EntryKind, Outcome, Received, Refusal, Role
+from fdn.consensus.raft import (
+    Cause,
+    ChangeMembers,
+    Configuration,
+    EntryKind,
+    RaftRole,
+    Received,
+    Refusal,
+    RequestOutcome,
+)
 from fdn.consensus.raft.configuration import MEMBERS_MAX, decode
 from fdn.consensus.raft.membership import MemberChange, flaw_of_change
 from fdn.consensus.raft.messages import AppendEntries, TimeoutNow
@@ -89,7 +98,7 @@ def test_a_newcomer_learns_first_then_both_majorities_then_the_new_one():
     cluster = led()
     request = cluster.change("a", "abcd")
     cluster.elapse(0.5)
-    assert cluster.answer(request).outcome is Outcome.DONE
+    assert cluster.answer(request).outcome is RequestOutcome.DONE
     assert configurations(cluster) == [
         Configuration((A, B, C), (D,)),
         Configuration((A, B, C, D), (), (A, B, C)),
@@ -178,20 +187,20 @@ def test_a_second_change_is_refused_while_one_is_under_way():
     cluster.elapse(0.1)
     request = cluster.change("a", "abc")
     cluster.elapse(0.5)
-    assert cluster.answer(request).outcome is Outcome.DONE
+    assert cluster.answer(request).outcome is RequestOutcome.DONE
 
 
 def test_none_before_the_leader_has_committed_in_its_term():
     cluster = Cluster("abc")
     cluster.nodes[A].raft._timer.deadline = cluster.now
     cluster.elapse(0.01, drop=lambda it: isinstance(it.message, AppendEntries))
-    assert cluster["a"].status().role is Role.LEADER
+    assert cluster["a"].status().role is RaftRole.LEADER
     assert cluster.answer(cluster.change("a", "ab")).refusal is Refusal.CHANGE_UNDER_WAY
 
 
 def test_what_is_so_already_is_done():
     cluster = led()
-    assert cluster.answer(cluster.change("a", "abc")).outcome is Outcome.DONE
+    assert cluster.answer(cluster.change("a", "abc")).outcome is RequestOutcome.DONE
     assert configurations(cluster) == []
 
 
@@ -200,7 +209,7 @@ def test_removing_one_who_is_not_there_is_harmless():
     request = cluster.change("a", "abc", "d")
     cluster.settle()
     again = cluster.change("a", "abc", "d")
-    assert [cluster.answer(it).outcome for it in (request, again)] == [Outcome.DONE] * 2
+    assert [cluster.answer(it).outcome for it in (request, again)] == [RequestOutcome.DONE] * 2
 
 
 def test_a_newcomer_that_does_not_catch_up_does_not_vote():
@@ -210,7 +219,7 @@ def test_a_newcomer_that_does_not_catch_up_does_not_vote():
     cluster.elapse(1.1)
     answer = cluster.answer(request)
     assert (answer.outcome, answer.refusal, answer.detail) == (
-        Outcome.REFUSED,
+        RequestOutcome.REFUSED,
         Refusal.NOT_CAUGHT_UP,
         "d; they stay learners",
     )
@@ -233,7 +242,7 @@ def test_a_demoted_voter_counts_until_the_joint_configuration_is_left():
     request = cluster.change("a", "ab", "c")
     assert cluster["a"].status().configuration == Configuration((A, B), (), (A, B, C), (C,))
     cluster.settle()
-    assert cluster.answer(request).outcome is Outcome.DONE
+    assert cluster.answer(request).outcome is RequestOutcome.DONE
     assert cluster["c"].status().configuration == Configuration((A, B), (C,))
 
 
@@ -248,11 +257,11 @@ def test_a_removed_leader_commits_without_itself_hands_over_and_steps_down():  #
     cluster.sync("a")
     cluster.letters = [it for it in cluster.letters if it.receiver != "c"]
     cluster.settle(drop=is_to("c"))
-    assert cluster["a"].status().role is Role.LEADER
+    assert cluster["a"].status().role is RaftRole.LEADER
     cluster.elapse(0.1)
-    assert cluster.answer(request).outcome is Outcome.DONE
+    assert cluster.answer(request).outcome is RequestOutcome.DONE
     last = [it for it in cluster["a"].status().history if it.cause is Cause.REMOVED]
-    assert last[0].role is Role.FOLLOWER
+    assert last[0].role is RaftRole.FOLLOWER
     assert last[0].detail.startswith("handed over to ")
     cluster.elapse(0.02)
     assert cluster.leader() in ("b", "c")
@@ -298,7 +307,7 @@ def test_replace_the_leader_in_one_change_hand_over_while_joint_and_the_old_one_
     assert cluster.leader() in ("b", "c", "d")
     cluster.give("a", Received(nid(cluster.leader() or "b"), TimeoutNow(cluster["a"].status().term)))
     cluster.elapse(3.0)
-    assert cluster["a"].status().role is Role.FOLLOWER
+    assert cluster["a"].status().role is RaftRole.FOLLOWER
     assert cluster[cluster.leader() or "b"].status().configuration == Configuration((B, C, D))
 
 

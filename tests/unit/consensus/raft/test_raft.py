@@ -14,14 +14,14 @@ from fdn.consensus.raft import (
     Durable,
     Entry,
     EntryKind,
-    Outcome,
     Persist,
     Persisted,
     PersistFailed,
+    RaftRole,
     RaftSettings,
     Received,
     Refusal,
-    Role,
+    RequestOutcome,
     Send,
     Snapshot,
     Tick,
@@ -53,7 +53,7 @@ def messages(effects) -> list[object]:
 
 def test_all_nodes_start_as_followers():
     cluster = Cluster("abc")
-    assert [it.role for it in cluster.nodes.values()] == [Role.FOLLOWER] * 3
+    assert [it.role for it in cluster.nodes.values()] == [RaftRole.FOLLOWER] * 3
     cluster.give("a", ConnectionLost(B))
     assert cluster["a"].status().history[0].cause is Cause.STARTED
 
@@ -63,7 +63,7 @@ def test_a_group_elects_one_leader_that_all_know(size: int):
     cluster = Cluster("abcdefg"[:size])
     cluster.elapse(1.0)
     assert len({it.raft.status().leader for it in cluster.nodes.values()} - {None}) == 1
-    assert sum(it.role is Role.LEADER for it in cluster.nodes.values()) == 1
+    assert sum(it.role is RaftRole.LEADER for it in cluster.nodes.values()) == 1
 
 
 @pytest.mark.parametrize("size", [1, 3, 5, 7, 9])
@@ -80,15 +80,15 @@ def test_an_election_is_won_lost_or_open_as_the_votes_fall(size: int):
         for place, voter in enumerate(others):
             cluster.give("a", Received(nid(voter), RequestVoteReply(T(5), place < granted)))
         majority = size // 2 + 1
-        assert cluster["a"].status().role is (Role.LEADER if granted + 1 >= majority else Role.FOLLOWER)
+        assert cluster["a"].status().role is (RaftRole.LEADER if granted + 1 >= majority else RaftRole.FOLLOWER)
 
 
 def test_a_message_of_a_higher_term_makes_any_role_a_follower_in_that_term():
-    for role in (Role.FOLLOWER, Role.PRE_CANDIDATE, Role.CANDIDATE, Role.LEADER):
+    for role in (RaftRole.FOLLOWER, RaftRole.PRE_CANDIDATE, RaftRole.CANDIDATE, RaftRole.LEADER):
         cluster = in_role(role)
         cluster.give("a", Received(B, AppendEntries(T(9), I(0), T(0), I(0))))
         status = cluster["a"].status()
-        assert (status.role, status.term, status.leader) == (Role.FOLLOWER, 9, B)
+        assert (status.role, status.term, status.leader) == (RaftRole.FOLLOWER, 9, B)
         assert status.history[-1].cause is Cause.HIGHER_TERM
 
 
@@ -101,27 +101,27 @@ def test_no_lie_leaves_a_group_without_terms():
     assert cluster["a"].status().messages_ignored == 2
 
 
-def in_role(role: Role) -> Cluster:
+def in_role(role: RaftRole) -> Cluster:
     cluster = Cluster("abc")
-    if role is not Role.FOLLOWER:
+    if role is not RaftRole.FOLLOWER:
         cluster.nodes[A].raft._timer.deadline = cluster.now
         cluster.give("a", Tick())
-    if role in (Role.CANDIDATE, Role.LEADER):
+    if role in (RaftRole.CANDIDATE, RaftRole.LEADER):
         cluster.give("a", Received(B, PreVoteReply(T(1), True)))
         cluster.sync("a")
-    if role is Role.LEADER:
+    if role is RaftRole.LEADER:
         cluster.give("a", Received(B, RequestVoteReply(T(1), True)))
     assert cluster["a"].status().role is role
     cluster.letters.clear()
     return cluster
 
 
-@pytest.mark.parametrize("role", [Role.PRE_CANDIDATE, Role.CANDIDATE])
-def test_a_candidate_that_hears_the_leader_of_its_term_concedes(role: Role):
+@pytest.mark.parametrize("role", [RaftRole.PRE_CANDIDATE, RaftRole.CANDIDATE])
+def test_a_candidate_that_hears_the_leader_of_its_term_concedes(role: RaftRole):
     cluster = in_role(role)
     term = cluster["a"].status().term
     cluster.give("a", Received(C, Heartbeat(term, I(0), 1)))
-    assert (cluster["a"].status().role, cluster["a"].status().leader) == (Role.FOLLOWER, C)
+    assert (cluster["a"].status().role, cluster["a"].status().leader) == (RaftRole.FOLLOWER, C)
     assert cluster["a"].status().history[-1].cause is Cause.LEADER_HEARD
 
 
@@ -162,15 +162,15 @@ def test_a_vote_leaves_when_it_is_on_the_disk_and_survives_a_crash():
 
 
 def test_a_candidate_asks_and_counts_itself_when_its_vote_is_on_the_disk():
-    cluster = in_role(Role.PRE_CANDIDATE)
+    cluster = in_role(RaftRole.PRE_CANDIDATE)
     cluster.give("a", Received(B, PreVoteReply(T(1), True)))
-    assert cluster["a"].status().role is Role.CANDIDATE
+    assert cluster["a"].status().role is RaftRole.CANDIDATE
     assert not cluster.letters
     cluster.give("a", Received(B, RequestVoteReply(T(1), True)))  # an answer to an earlier life's question
-    assert cluster["a"].status().role is Role.CANDIDATE
+    assert cluster["a"].status().role is RaftRole.CANDIDATE
     cluster.sync("a")
     assert kinds(cluster.letters) >= {"RequestVote"}
-    assert cluster["a"].status().role is Role.LEADER
+    assert cluster["a"].status().role is RaftRole.LEADER
 
 
 @pytest.mark.parametrize(
@@ -198,7 +198,7 @@ def test_a_pre_vote_with_an_old_log_fails_and_changes_nobodys_term():
         cluster.nodes[A].raft._timer.deadline = cluster.now
         cluster.give("a", Tick())
         cluster.settle()
-    assert cluster["a"].status().role is Role.PRE_CANDIDATE
+    assert cluster["a"].status().role is RaftRole.PRE_CANDIDATE
     assert {it.raft.status().term for it in cluster.nodes.values()} == {1}
 
 
@@ -208,7 +208,7 @@ def test_campaigning_on_a_leader_is_nothing():
     before = cluster["a"].status().term
     cluster.give("a", Received(B, TimeoutNow(before)))
     cluster.give("a", Received(A, TimeoutNow(before)))
-    assert (cluster["a"].status().term, cluster["a"].status().role) == (before, Role.LEADER)
+    assert (cluster["a"].status().term, cluster["a"].status().role) == (before, RaftRole.LEADER)
 
 
 def test_dueling_candidates_the_loser_steps_down_and_the_isolated_one_unseats_nobody():
@@ -216,7 +216,7 @@ def test_dueling_candidates_the_loser_steps_down_and_the_isolated_one_unseats_no
     cluster.isolate("c")
     cluster.elect("a")
     cluster.elapse(3.0)  # c asks in vain
-    assert cluster["c"].status().role is Role.PRE_CANDIDATE
+    assert cluster["c"].status().role is RaftRole.PRE_CANDIDATE
     cluster.heal()
     term = cluster["a"].status().term
     cluster.elapse(1.0)
@@ -287,7 +287,7 @@ def test_two_that_lost_faith_elect_despite_the_third():
     cluster.nodes[B].raft._timer.deadline = cluster.now
     cluster.give("b", Tick())
     cluster.settle()
-    assert cluster["b"].status().role is Role.PRE_CANDIDATE
+    assert cluster["b"].status().role is RaftRole.PRE_CANDIDATE
     cluster.give("d", ConnectionLost(A))
     cluster.elapse(0.2)
     assert cluster.leader() in ("b", "c", "d")
@@ -395,7 +395,7 @@ def test_whoever_gave_way_to_one_that_died_campaigns_a_moment_later():
     cluster.cut |= {(nid(it), C) for it in "bde"}
     cluster.settle()  # all have heard both, and c has no answer
     cluster.crash("c")
-    assert cluster["b"].status().role is Role.PRE_CANDIDATE
+    assert cluster["b"].status().role is RaftRole.PRE_CANDIDATE
     cluster.elapse(2 * SETTINGS.stagger_s)
     assert cluster.leader() == "b"
 
@@ -466,9 +466,9 @@ def test_a_leader_without_a_quorum_steps_down_and_says_who_is_missing():
     request = cluster.propose("a")
     cluster.elapse(SETTINGS.election_timeout_s + 0.01)
     last = cluster["a"].status().history[-1]
-    assert (last.role, last.cause) == (Role.FOLLOWER, Cause.QUORUM_LOST)
+    assert (last.role, last.cause) == (RaftRole.FOLLOWER, Cause.QUORUM_LOST)
     assert last.detail == "nothing heard from b, c"
-    assert cluster.answer(request).outcome is Outcome.UNKNOWN
+    assert cluster.answer(request).outcome is RequestOutcome.UNKNOWN
 
 
 def test_with_one_it_does_not():
@@ -494,19 +494,19 @@ def test_a_leader_that_was_stopped_for_a_while_steps_down_before_anything_else()
     cluster.elect("a")
     cluster.now += 10
     cluster.give("a", Tick())
-    assert cluster["a"].status().role is not Role.LEADER
+    assert cluster["a"].status().role is not RaftRole.LEADER
 
 
-@pytest.mark.parametrize("role", [Role.FOLLOWER, Role.CANDIDATE, Role.LEADER])
-def test_a_node_whose_disk_failed_takes_part_in_nothing(role: Role):
+@pytest.mark.parametrize("role", [RaftRole.FOLLOWER, RaftRole.CANDIDATE, RaftRole.LEADER])
+def test_a_node_whose_disk_failed_takes_part_in_nothing(role: RaftRole):
     cluster = in_role(role)
-    pending = cluster.propose("a") if role is Role.LEADER else None
+    pending = cluster.propose("a") if role is RaftRole.LEADER else None
     cluster.give("a", PersistFailed("input/output error"))
     status = cluster["a"].status()
-    assert (status.role, status.history[-1].cause) == (Role.STOPPED, Cause.STORAGE_FAILED)
+    assert (status.role, status.history[-1].cause) == (RaftRole.STOPPED, Cause.STORAGE_FAILED)
     assert cluster["a"].next_deadline() is None
     if pending is not None:
-        assert cluster.answer(pending).outcome is Outcome.UNKNOWN
+        assert cluster.answer(pending).outcome is RequestOutcome.UNKNOWN
     for request in (cluster.propose("a"), cluster.read("a"), cluster.change("a", "ab"), cluster.transfer("a")):
         answer = cluster.answer(request)
         assert (answer.refusal, answer.detail) == (Refusal.STOPPED, "the disk failed: input/output error")
@@ -700,14 +700,14 @@ def test_clocks_that_drift_within_the_bound_never_make_a_lease_read_stale(seed: 
     reads = []
     for _ in range(60):
         cluster.elapse(0.01)
-        leader = next((it for it in "bc" if cluster[it].status().role is Role.LEADER), None)
+        leader = next((it for it in "bc" if cluster[it].status().role is RaftRole.LEADER), None)
         if leader:
             cluster.propose(leader)
             cluster.settle()
         # The driver asserts that a read sees everything acknowledged before it came.
         reads.append(cluster.read("a", lease=True))
     assert cluster.acknowledged
-    done = [it for it in reads if it in cluster.answers and cluster.answer(it).outcome is Outcome.DONE]
+    done = [it for it in reads if it in cluster.answers and cluster.answer(it).outcome is RequestOutcome.DONE]
     assert done, "the lease served nothing: the test shows nothing"
 
 

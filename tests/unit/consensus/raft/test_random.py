@@ -6,7 +6,7 @@ import random
 import pytest
 
 from fdn.consensus.identity import NodeId
-from fdn.consensus.raft import ConnectionLost, RaftSettings, Role, Tick
+from fdn.consensus.raft import ConnectionLost, RaftRole, RaftSettings, Tick
 from tests.unit.consensus.raft.driver import Cluster
 
 SEEDS = range(40)
@@ -86,7 +86,7 @@ class Storm:
                 cluster.propose(cluster.leader() or name, bytes([chance.randrange(256)]) * 8, chance.randint(1, 4))
             case "read":
                 # Also at those who lead no more and may not know.
-                leaders = [it for it in self.up if cluster.nodes[it].role is Role.LEADER]
+                leaders = [it for it in self.up if cluster.nodes[it].role is RaftRole.LEADER]
                 cluster.read(chance.choice([*leaders, name]), chance.random() < 0.7)
             case "crash":
                 self.crash(name)

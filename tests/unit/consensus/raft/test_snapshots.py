@@ -10,10 +10,10 @@ from fdn.consensus.identity import LogIndex, NodeId, Term
 from fdn.consensus.raft import (
     ChunkRead,
     ProgressState,
+    RaftRole,
     RaftSettings,
     Received,
     Restore,
-    Role,
     SnapshotFailed,
     TakeSnapshot,
     Tick,
@@ -308,4 +308,4 @@ def test_who_still_loads_a_snapshot_does_not_stand_for_election():
     cluster.serve("c")
     cluster.now += 10.0
     cluster.give("c", Tick())
-    assert cluster["c"].status().role is Role.PRE_CANDIDATE
+    assert cluster["c"].status().role is RaftRole.PRE_CANDIDATE

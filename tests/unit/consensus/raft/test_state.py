@@ -9,8 +9,8 @@ from fdn.consensus.raft.interface import (
     Cause,
     Changed,
     Durable,
-    Outcome,
     Persist,
+    RequestOutcome,
     RequestResult,
     Restore,
     Send,
@@ -69,7 +69,7 @@ def test_entries_are_applied_when_they_are_committed_and_then_reads_are_served()
     it.commit(I(2))
     applied, read = it.flush()
     assert applied == Apply((entry(1), entry(2)), {I(2): 7})
-    assert (read.request, read.outcome, read.index) == (8, Outcome.DONE, 1)  # type: ignore[union-attr]
+    assert (read.request, read.outcome, read.index) == (8, RequestOutcome.DONE, 1)  # type: ignore[union-attr]
 
 
 def test_who_stops_leaves_nobody_waiting():
@@ -80,7 +80,7 @@ def test_who_stops_leaves_nobody_waiting():
     it.flush()
     it.abandon()
     answers = [(it.request, it.outcome) for it in it.flush() if isinstance(it, RequestResult)]
-    assert answers == [(7, Outcome.UNKNOWN), (8, Outcome.REFUSED)]
+    assert answers == [(7, RequestOutcome.UNKNOWN), (8, RequestOutcome.REFUSED)]
 
 
 def test_a_committed_entry_is_never_truncated():

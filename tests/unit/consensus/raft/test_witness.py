@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from fdn.consensus.identity import Term
-from fdn.consensus.raft import ConnectionLost, Outcome, Refusal, Role
+from fdn.consensus.raft import ConnectionLost, RaftRole, Refusal, RequestOutcome
 from fdn.consensus.raft.messages import AppendEntries, InstallSnapshot
 from tests.unit.consensus.raft.driver import Cluster, nid
 
@@ -112,7 +112,7 @@ def test_it_never_leads(cluster):
     assert cluster.answer(cluster.transfer("a", "w")).refusal is Refusal.INVALID
     cluster.isolate("w")
     cluster.elapse(5.0)
-    assert cluster.nodes[nid("w")].role is Role.FOLLOWER
+    assert cluster.nodes[nid("w")].role is RaftRole.FOLLOWER
     assert cluster["w"].status().term == Term(1)
 
 
@@ -124,7 +124,7 @@ def test_it_comes_without_catching_up_and_goes():
     cluster.settle()
     request = cluster.change("a", ("a", "b", "w"), witnesses="w")
     cluster.settle()
-    assert cluster.answer(request).outcome is Outcome.DONE
+    assert cluster.answer(request).outcome is RequestOutcome.DONE
     assert cluster["a"].status().configuration.witnesses == ("w",)
     lose(cluster, "b")
     cluster.propose("a")
@@ -134,7 +134,7 @@ def test_it_comes_without_catching_up_and_goes():
     cluster.elapse(0.2)
     request = cluster.change("a", ("a", "b"))
     cluster.settle()
-    assert cluster.answer(request).outcome is Outcome.DONE
+    assert cluster.answer(request).outcome is RequestOutcome.DONE
     assert cluster["a"].status().configuration.witnesses == ()
 
 

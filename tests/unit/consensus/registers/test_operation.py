@@ -1,6 +1,6 @@
 """Step by step what an operation asks; that promises are kept under faults is shown by the scenario `registers`."""
 
-from fdn.consensus.registers import NEVER, Load, Operation, Quorum, Register, Store
+from fdn.consensus.registers import NEVER, Load, Operation, Quorum, Register, StoreCopy
 
 THREE = Quorum(("a", "b", "c"), 2, 2)
 OLD, NEW = Register((1, 5), b"old"), Register((2, 3), b"new")
@@ -10,8 +10,8 @@ def load(replica: str) -> Load:
     return Load(replica, replica)
 
 
-def store(replica: str, register: Register) -> Store:
-    return Store(replica, replica, register)
+def store(replica: str, register: Register) -> StoreCopy:
+    return StoreCopy(replica, replica, register)
 
 
 def test_a_write_goes_above_what_a_quorum_has_seen():
@@ -78,4 +78,4 @@ def test_others_stand_in_where_that_is_allowed():
     assert write.failed(load("b")) is None, "nobody is left"
     write.loaded(Load("d", "a"), NEVER)
     mine = Register((100, 0), b"x")
-    assert write.loaded(load("c"), NEW) == [Store("d", "a", mine), store("b", mine), store("c", mine)]
+    assert write.loaded(load("c"), NEW) == [StoreCopy("d", "a", mine), store("b", mine), store("c", mine)]

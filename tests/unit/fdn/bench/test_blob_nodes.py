@@ -3,7 +3,7 @@ from pathlib import Path
 import pytest
 
 from fdn.bench.blob_nodes import _fill, _write
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 
 
 def test_an_original_has_its_size(tmp_path: Path) -> None:
@@ -18,8 +18,8 @@ def test_an_original_has_its_size(tmp_path: Path) -> None:
 def test_it_is_made_once_and_fetched_often(shared: bool, tmp_path: Path) -> None:
     endpoint = "tcp://127.0.0.1:0"
     with (
-        Worker("blob-holder", endpoint=endpoint, folder=str(tmp_path), shared=shared) as holder,
-        Worker("blob-taker", endpoint=endpoint, join=holder.ready["endpoint"], shared=shared) as taker,
+        BenchProcess("blob-holder", endpoint=endpoint, folder=str(tmp_path), shared=shared) as holder,
+        BenchProcess("blob-taker", endpoint=endpoint, join=holder.ready["endpoint"], shared=shared) as taker,
     ):
         assert taker.ask("make", 120.0, size=1_500_000) == {"size": 1_500_000}
         for _ in range(2):

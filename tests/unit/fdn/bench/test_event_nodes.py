@@ -1,15 +1,15 @@
 import pytest
 
-from fdn.bench.event_nodes import FORMS, Tally
-from fdn.bench.worker import Worker
+from fdn.bench.event_nodes import FORMS, EventTally
+from fdn.bench.worker import BenchProcess
 from tests.unit.fdn.harness import virtual
 
 
 @pytest.mark.parametrize("form", FORMS)
 def test_each_event_is_counted_in_each_subscription(form: str) -> None:
     with (
-        Worker("event-publisher", endpoint="tcp://127.0.0.1:0") as publisher,
-        Worker("event-subscriber", endpoint="tcp://127.0.0.1:0", join=publisher.ready["endpoint"]) as subscriber,
+        BenchProcess("event-publisher", endpoint="tcp://127.0.0.1:0") as publisher,
+        BenchProcess("event-subscriber", endpoint="tcp://127.0.0.1:0", join=publisher.ready["endpoint"]) as subscriber,
     ):
         for count in (1, 3):
             assert subscriber.ask("subscribe", 120.0, form=form, count=count) == {"unaware": 0}
@@ -23,6 +23,6 @@ def test_each_event_is_counted_in_each_subscription(form: str) -> None:
 
 @virtual
 async def test_what_does_not_come_is_not_waited_for_for_ever() -> None:
-    tally = Tally()
+    tally = EventTally()
     tally.count = 3
     assert (await tally.wait(3))["received"] == 3

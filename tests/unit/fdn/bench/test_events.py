@@ -2,7 +2,7 @@ import json
 from typing import Any
 
 from fdn.bench.event_nodes import FORMS
-from fdn.bench.events import Contestant, EventPlan, Figure, measure_events, one_round, report
+from fdn.bench.events import EventContestant, EventPlan, Figure, measure_events, one_round, report
 from fdn.bench.plan import ROUNDS
 
 
@@ -44,7 +44,7 @@ def test_a_round_spreads_subscribers_and_counts_what_comes() -> None:
         FakeWorker(tally={"received": 30, "ended_at": 101.0, "used_s": 0.1}, **shared),
         FakeWorker(tally={"received": 19, "ended_at": 102.0, "used_s": 0.2}, **shared),
     ]
-    figure = one_round(Contestant(publisher, subscribers), 5, "iterator", {"size": 1})  # type: ignore[arg-type]
+    figure = one_round(EventContestant(publisher, subscribers), 5, "iterator", {"size": 1})  # type: ignore[arg-type]
     assert figure == Figure(10, 49, 24.5, 100.0, figure.subscriber_us)
     assert round(figure.subscriber_us) == round(0.3 / 49 * 1e6)
     assert [worker.orders[0][1]["count"] for worker in subscribers] == [3, 2]

@@ -1,13 +1,13 @@
 import pytest
 
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 
 
 @pytest.mark.parametrize("kind", ["cast", "call"])
 def test_every_byte_is_counted(kind: str) -> None:
     with (
-        Worker("large-receiver", endpoint="tcp://127.0.0.1:0") as receiver,
-        Worker("large-sender", endpoint="tcp://127.0.0.1:0", join=receiver.ready["endpoint"]) as sender,
+        BenchProcess("large-receiver", endpoint="tcp://127.0.0.1:0") as receiver,
+        BenchProcess("large-sender", endpoint="tcp://127.0.0.1:0", join=receiver.ready["endpoint"]) as sender,
     ):
         for size, count in ((100_000, 20), (3_000_000, 5)):
             result = sender.ask(kind, 120.0, size=size, seconds=30.0, count=count)
@@ -17,8 +17,8 @@ def test_every_byte_is_counted(kind: str) -> None:
 
 def test_lanes_and_another_address() -> None:
     with (
-        Worker("large-receiver", endpoint="tcp://127.0.0.1:0", lanes=2) as receiver,
-        Worker(
+        BenchProcess("large-receiver", endpoint="tcp://127.0.0.1:0", lanes=2) as receiver,
+        BenchProcess(
             "large-sender",
             endpoint="tcp://127.0.0.1:0",
             advertise="127.0.0.1",

@@ -1,15 +1,15 @@
 import contextlib
 
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 
 
 def test_all_call_the_others_on_schedule() -> None:
     names = ["node-1", "node-2", "node-3"]
     with contextlib.ExitStack() as stack:
-        members: list[Worker] = []
+        members: list[BenchProcess] = []
         for seed, name in enumerate(names):
             join = {"join": members[0].ready["endpoint"]} if members else {}
-            worker = Worker("load-member", endpoint="tcp://127.0.0.1:0", name=name, seed=seed, **join)
+            worker = BenchProcess("load-member", endpoint="tcp://127.0.0.1:0", name=name, seed=seed, **join)
             members.append(stack.enter_context(worker))
         for member in members:
             assert member.ask("ready", 120.0, names=names) == {}

@@ -2,15 +2,15 @@ from pathlib import Path
 
 import pytest
 
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 
 
 @pytest.mark.timeout(120)
 def test_a_member_takes_locks_as_ordered(tmp_path: Path) -> None:
     place = {"endpoint": "tcp://127.0.0.1:0", "join": "", "data_dir": str(tmp_path)}
     with (
-        Worker("kv-voter", voters=1, **place) as voter,
-        Worker("lock-member", join=voter.ready["endpoint"], voters=1) as member,
+        BenchProcess("kv-voter", voters=1, **place) as voter,
+        BenchProcess("lock-member", join=voter.ready["endpoint"], voters=1) as member,
     ):
         assert member.ask("alone", 120.0, seconds=0.05)["locks"] >= 1
         many = member.ask("contended", 120.0, seconds=0.05, contenders=4)

@@ -3,7 +3,7 @@ from typing import Any
 
 import pytest
 
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 
 RATE, SECONDS = 100.0, 0.25
 
@@ -11,9 +11,9 @@ RATE, SECONDS = 100.0, 0.25
 def test_round_trips_on_coordination_whatever_data_does() -> None:
     endpoint = "tcp://127.0.0.1:0"
     with (
-        Worker("mixed-receiver", endpoint=endpoint, name="receiver") as receiver,
-        Worker("mixed-receiver", endpoint=endpoint, name="stopped", join=receiver.ready["endpoint"]) as stopped,
-        Worker("mixed-sender", endpoint=endpoint, join=receiver.ready["endpoint"]) as sender,
+        BenchProcess("mixed-receiver", endpoint=endpoint, name="receiver") as receiver,
+        BenchProcess("mixed-receiver", endpoint=endpoint, name="stopped", join=receiver.ready["endpoint"]) as stopped,
+        BenchProcess("mixed-sender", endpoint=endpoint, join=receiver.ready["endpoint"]) as sender,
     ):
 
         def run(order: str, seconds: float = SECONDS, **arguments: int) -> dict[str, Any]:
@@ -39,8 +39,8 @@ def test_round_trips_on_coordination_whatever_data_does() -> None:
 
 
 def test_an_unknown_load_ends_the_worker(capfd: pytest.CaptureFixture[str]) -> None:
-    with Worker("mixed-receiver", endpoint="tcp://127.0.0.1:0", name="receiver") as receiver:
-        sender = Worker("mixed-sender", endpoint="tcp://127.0.0.1:0", join=receiver.ready["endpoint"])
+    with BenchProcess("mixed-receiver", endpoint="tcp://127.0.0.1:0", name="receiver") as receiver:
+        sender = BenchProcess("mixed-sender", endpoint="tcp://127.0.0.1:0", join=receiver.ready["endpoint"])
         with pytest.raises(Exception, match="ended with status 1"):
             sender.ask("pigeons", 120.0, rate=RATE, seconds=SECONDS)
         sender.close()

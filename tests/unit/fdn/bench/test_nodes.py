@@ -1,7 +1,7 @@
 import pytest
 
 from fdn.bench.nodes import service_app
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 
 
 def test_every_app_counts_for_itself() -> None:
@@ -14,8 +14,8 @@ def test_every_app_counts_for_itself() -> None:
 def test_each_message_is_counted_and_each_call_answered(handler: str) -> None:
     amount = {"size": 10, "seconds": 30.0, "count": 1000, "handler": handler}
     with (
-        Worker("node-receiver", endpoint="tcp://127.0.0.1:0") as receiver,
-        Worker("node-sender", endpoint="tcp://127.0.0.1:0", join=receiver.ready["endpoint"]) as sender,
+        BenchProcess("node-receiver", endpoint="tcp://127.0.0.1:0") as receiver,
+        BenchProcess("node-sender", endpoint="tcp://127.0.0.1:0", join=receiver.ready["endpoint"]) as sender,
     ):
         for _ in range(2):
             cast = sender.ask("cast", 120.0, **amount)

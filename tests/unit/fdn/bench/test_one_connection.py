@@ -2,15 +2,15 @@ from typing import Any
 
 import pytest
 
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 
 RATE, SECONDS = 200.0, 0.25
 
 
 def test_round_trips_share_the_connection_with_everything_else() -> None:
     with (
-        Worker("b0-receiver", endpoint="tcp://127.0.0.1:*") as receiver,
-        Worker("b0-sender", **receiver.ready) as sender,
+        BenchProcess("b0-receiver", endpoint="tcp://127.0.0.1:*") as receiver,
+        BenchProcess("b0-sender", **receiver.ready) as sender,
     ):
 
         def run(order: str, **arguments: int) -> dict[str, Any]:
@@ -36,8 +36,8 @@ def test_round_trips_share_the_connection_with_everything_else() -> None:
 @pytest.mark.parametrize("order", ["idle", "saturated"])
 def test_an_answer_that_is_late_for_its_round_is_nobodys(order: str) -> None:
     with (
-        Worker("b0-receiver", endpoint="tcp://127.0.0.1:*") as receiver,
-        Worker("b0-sender", **receiver.ready) as sender,
+        BenchProcess("b0-receiver", endpoint="tcp://127.0.0.1:*") as receiver,
+        BenchProcess("b0-sender", **receiver.ready) as sender,
     ):
         for _ in range(2):
             receiver.tell("serve")

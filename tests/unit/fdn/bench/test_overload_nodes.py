@@ -3,7 +3,7 @@ import time
 import pytest
 
 from fdn.bench.overload_nodes import spin
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 
 
 def test_work_uses_the_processor() -> None:
@@ -15,8 +15,8 @@ def test_work_uses_the_processor() -> None:
 @pytest.mark.parametrize("handler", ["def", "async"])
 def test_every_request_is_accounted_for(handler: str) -> None:
     with (
-        Worker("overload-server", endpoint="tcp://127.0.0.1:0", work_s=20e-6) as server,
-        Worker("overload-client", endpoint="tcp://127.0.0.1:0", join=server.ready["endpoint"], seed=1) as client,
+        BenchProcess("overload-server", endpoint="tcp://127.0.0.1:0", work_s=20e-6) as server,
+        BenchProcess("overload-client", endpoint="tcp://127.0.0.1:0", join=server.ready["endpoint"], seed=1) as client,
     ):
         closed = client.ask("capacity", 120.0, handler=handler, seconds=0.1, in_flight=8)
         assert closed["answered"] > 0

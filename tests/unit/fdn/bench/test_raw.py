@@ -1,11 +1,11 @@
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 
 
 def test_each_message_is_counted_and_echoed() -> None:
     amount = {"size": 10, "seconds": 30.0, "count": 1000}
     with (
-        Worker("raw-receiver", endpoint="tcp://127.0.0.1:*") as receiver,
-        Worker("raw-sender", **receiver.ready) as sender,
+        BenchProcess("raw-receiver", endpoint="tcp://127.0.0.1:*") as receiver,
+        BenchProcess("raw-sender", **receiver.ready) as sender,
     ):
         for _ in range(2):
             receiver.tell("count")

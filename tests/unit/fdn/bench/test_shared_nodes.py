@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 
 from fdn.bench.shared_nodes import fill, read
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 
 
 def test_every_byte_is_written_and_read() -> None:
@@ -15,8 +15,8 @@ def test_every_byte_is_written_and_read() -> None:
 @pytest.mark.parametrize("again", [True, False])
 def test_what_is_passed_is_read(again: bool) -> None:
     with (
-        Worker("shared-receiver", endpoint="tcp://127.0.0.1:0") as receiver,
-        Worker("shared-sender", endpoint="tcp://127.0.0.1:0", join=receiver.ready["endpoint"]) as sender,
+        BenchProcess("shared-receiver", endpoint="tcp://127.0.0.1:0") as receiver,
+        BenchProcess("shared-sender", endpoint="tcp://127.0.0.1:0", join=receiver.ready["endpoint"]) as sender,
     ):
         result = sender.ask("pass", 120.0, size=131_072, count=12, again=again)
         assert (result["sent"], result["received"]) == (12, 12)

@@ -1,8 +1,8 @@
-from fdn.bench.worker import Worker
+from fdn.bench.worker import BenchProcess
 
 
 def test_nodes_of_one_process_see_each_other_and_hear_news():
-    with Worker("soak-host", settings={}) as host:
+    with BenchProcess("soak-host", settings={}) as host:
         first = host.ask("start", 120.0, binds={"n0": "tcp://127.0.0.1:0"}, join=[])
         host.ask("start", 120.0, binds={"n1": "tcp://127.0.0.1:0"}, join=[first["endpoint"]])
         assert host.ask("see", 120.0, count=2, within_s=30.0)["missing"] == []

@@ -1,4 +1,4 @@
-from fdn.bench.switching import Ledger, switch_under_traffic
+from fdn.bench.switching import SequenceLedger, switch_under_traffic
 from fdn.settings import OverlaySettings
 from tests.unit.fdn.harness import World, virtual
 
@@ -6,7 +6,7 @@ WAY = ("cast", "a", "b")
 
 
 def test_what_is_lost_comes_twice_or_out_of_order():
-    ledger = Ledger()
+    ledger = SequenceLedger()
     for number in (0, 1, 4, 2, 2, 5):
         ledger.add(WAY, number)
     assert (ledger.received, ledger.reordered, ledger.duplicated) == (6, 1, 1)

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from fdn.bench.worker import ROLES, Worker, orders, until
+from fdn.bench.worker import ROLES, BenchProcess, orders, until
 from fdn.errors import Error
 
 
@@ -24,7 +24,7 @@ def test_a_worker_answers_each_order_until_there_are_none(monkeypatch: pytest.Mo
 
 
 def test_a_worker_is_a_process_of_its_own_and_ends_with_its_block() -> None:
-    with Worker("raw-receiver", endpoint="tcp://127.0.0.1:*") as worker:
+    with BenchProcess("raw-receiver", endpoint="tcp://127.0.0.1:*") as worker:
         assert set(worker.ready) == {"pull", "dealer", "bulk"}
         pid = worker._process.pid
         assert pid != os.getpid()
@@ -33,7 +33,7 @@ def test_a_worker_is_a_process_of_its_own_and_ends_with_its_block() -> None:
 
 
 def test_a_failure_does_not_wait_for_the_round() -> None:
-    worker = Worker("raw-receiver", endpoint="tcp://127.0.0.1:*")
+    worker = BenchProcess("raw-receiver", endpoint="tcp://127.0.0.1:*")
 
     def measure() -> None:
         with worker:
@@ -47,9 +47,9 @@ def test_a_failure_does_not_wait_for_the_round() -> None:
 
 def test_a_worker_that_ends_or_hangs_is_an_error(capfd: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(Error, match="raw-receiver process ended with status 1"):
-        Worker("raw-receiver", endpoint="pigeon://")
+        BenchProcess("raw-receiver", endpoint="pigeon://")
     assert "Traceback" in capfd.readouterr().err
-    with Worker("raw-receiver", endpoint="tcp://127.0.0.1:*") as worker:
+    with BenchProcess("raw-receiver", endpoint="tcp://127.0.0.1:*") as worker:
         worker.tell("count")
         with pytest.raises(Error, match="did not answer within"):
             worker.answer(0.01)
@@ -80,5 +80,5 @@ def test_every_role_is_there() -> None:
 
 def test_a_program_of_somebody_else_speaks_the_same_lines() -> None:
     said = 'import json, sys; print(json.dumps({"role": sys.argv[1], **json.loads(sys.argv[2])}), flush=True)'
-    with Worker("publisher", (sys.executable, "-c", said), server="s:1") as worker:
+    with BenchProcess("publisher", (sys.executable, "-c", said), server="s:1") as worker:
         assert worker.ready == {"role": "publisher", "server": "s:1"}

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from fdn.blobs.fetching import Fetcher, Transfer
-from fdn.blobs.holdings import OutlineOf, Read, Stat
+from fdn.blobs.fetching import BlobFetch, Fetcher
+from fdn.blobs.holdings import BlobRead, OutlineOf, Stat
 from fdn.context import deadline
 from fdn.errors import Conflict, Corrupt, DeadlineExceeded, Error, NotFound, Unreachable
 from fdn.messages.blob_outline import DIGEST_BYTES, PIECE_BYTES_MIN, Outline, OutlineHasher
@@ -47,7 +47,7 @@ class Holder:
                 return {"size": OUTLINE.size, "piece": OUTLINE.piece_bytes, "outline": OUTLINE.digest}
             case OutlineOf(_, first, count):
                 return OUTLINE.pieces[first * DIGEST_BYTES : (first + count) * DIGEST_BYTES]
-            case Read(_, offset, length):
+            case BlobRead(_, offset, length):
                 return DATA[offset : offset + length]
 
 
@@ -79,9 +79,9 @@ class Net:
         self.paused.append(seconds)
         await asyncio.sleep(seconds)
 
-    def transfer(self, *holders: str, outline: Outline = OUTLINE) -> Transfer:
+    def transfer(self, *holders: str, outline: Outline = OUTLINE) -> BlobFetch:
         reference = Reference(outline.id, outline.size, outline.piece_bytes, outline.digest, holders)
-        return Transfer(self.fetcher, reference)
+        return BlobFetch(self.fetcher, reference)
 
     async def fetch(self, *holders: str, first: int = 0) -> bytes:
         transfer = self.transfer(*holders)
@@ -112,7 +112,7 @@ async def test_pieces_come_in_order_a_window_at_a_time():
     net = Net(BlobSettings(window_pieces=4), a=Holder())
     assert await net.fetch("a") == DATA
     assert net.most_under_way == 4
-    assert len([r for r in net.holders["a"].asked if isinstance(r, Read)]) == COUNT
+    assert len([r for r in net.holders["a"].asked if isinstance(r, BlobRead)]) == COUNT
     assert net.fetcher.stats().pieces == COUNT
     assert net.fetcher.stats().bytes == len(DATA)
 
@@ -121,7 +121,7 @@ async def test_pieces_come_in_order_a_window_at_a_time():
 async def test_it_begins_at_any_piece():
     net = Net(a=Holder())
     assert await net.fetch("a", first=7) == DATA[7 * PIECE_BYTES_MIN :]
-    assert min(r.offset for r in net.holders["a"].asked if isinstance(r, Read)) == 7 * PIECE_BYTES_MIN
+    assert min(r.offset for r in net.holders["a"].asked if isinstance(r, BlobRead)) == 7 * PIECE_BYTES_MIN
 
 
 @virtual
@@ -169,7 +169,7 @@ async def test_a_deadline_of_the_caller_ends_it():
 @virtual
 async def test_a_piece_that_does_not_match_is_found_when_it_comes_and_fetched_elsewhere():
     def lies(request: Any) -> bytes | None:
-        return bytes(request.length) if isinstance(request, Read) and request.offset else None
+        return bytes(request.length) if isinstance(request, BlobRead) and request.offset else None
 
     net = Net(a=Holder(lies), b=Holder())
     assert await net.fetch("a", "b") == DATA
@@ -182,7 +182,7 @@ async def test_a_piece_that_does_not_match_is_found_when_it_comes_and_fetched_el
 @pytest.mark.parametrize("answer", [None, "text", 17, b"short", {"a": 1}])
 async def test_an_answer_of_another_shape_is_a_mismatch(answer):
     def lies(request: Any) -> Any:
-        return answer if isinstance(request, Read) else None
+        return answer if isinstance(request, BlobRead) else None
 
     net = Net(a=Holder(lies if answer is not None else lambda request: []), b=Holder())
     assert await net.fetch("a", "b") == DATA

@@ -7,10 +7,10 @@ from fdn.blobs.content import FileContent, MemoryContent
 from fdn.blobs.holdings import (
     OUTLINE_PIECES_MAX,
     READ_BYTES_MAX,
+    BlobRead,
     BlobService,
     Holdings,
     OutlineOf,
-    Read,
     Stat,
     blob_requests,
 )
@@ -65,7 +65,7 @@ async def test_requests_are_answered_from_what_is_held():
     assert await service.stat(Stat(outline.id)) == {"size": len(data), "piece": PIECE, "outline": outline.digest}
     assert await service.outline(OutlineOf(outline.id)) == outline.pieces
     assert await service.outline(OutlineOf(outline.id, 1, 2)) == outline.pieces[32:96]
-    assert bytes(await service.read(Read(outline.id, 10, 20))) == data[10:30]
+    assert bytes(await service.read(BlobRead(outline.id, 10, 20))) == data[10:30]
     assert (holdings.stats().reads, holdings.stats().bytes_read) == (1, 20)
 
 
@@ -76,7 +76,7 @@ async def test_requests_that_make_no_sense_are_refused():
     service = service_of(holdings)
     for offset, length in ((-1, 10), (0, 0), (90, 11), (0, READ_BYTES_MAX + 1)):
         with pytest.raises(BadRequest):
-            await service.read(Read(outline.id, offset, length))
+            await service.read(BlobRead(outline.id, offset, length))
     for first, count in ((-1, 1), (0, 0), (0, OUTLINE_PIECES_MAX + 1)):
         with pytest.raises(BadRequest):
             await service.outline(OutlineOf(outline.id, first, count))
@@ -101,7 +101,7 @@ async def test_a_file_is_not_closed_under_a_read(tmp_path):
     outline = content.outline(PIECE)
     holdings = Holdings(10, 0)
     holdings.add(outline, content)
-    reading = asyncio.ensure_future(service_of(holdings).read(Read(outline.id, 0, 10)))
+    reading = asyncio.ensure_future(service_of(holdings).read(BlobRead(outline.id, 0, 10)))
     await asyncio.to_thread(began.wait, 10)
     holdings.release(outline.id)
     go.set()

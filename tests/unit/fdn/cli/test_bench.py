@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from fdn.bench.plan import Plan
-from fdn.bench.stall import Outcome
+from fdn.bench.stall import ScenarioResult
 from fdn.cli.root import run
 
 FIGURES = {"messages_per_s": 5, "calls_per_s": 7, "p50_us": 1.5, "p99_us": 2.5, "sent": 9, "lost": 0, "wire_bytes": 99}
@@ -127,7 +127,7 @@ def test_stall_tells_what_each_scenario_did(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def measure(folder: Any, names: Any, say: Any) -> dict[str, Any]:
-        return {name: dataclasses.asdict(Outcome(blocked_s=None)) for name in names}
+        return {name: dataclasses.asdict(ScenarioResult(blocked_s=None)) for name in names}
 
     monkeypatch.setattr("fdn.bench.stall.measure", measure)
     assert run(["bench", "stall", "--json", "--scenario", "idle"]) == 0

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from fdn.cli import checks
-from fdn.cli.checks import Check, Verdict, examine
+from fdn.cli.checks import CheckResult, Verdict, examine
 from fdn.cli.contexts import ClusterContext
 from fdn.cli.options import Invocation
 from fdn.settings import setting_fields
@@ -129,7 +129,7 @@ def test_clock(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_shared_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert checks._shared_memory(tmp_path).detail.endswith(f"free in {tmp_path}")
     monkeypatch.setattr(shutil, "disk_usage", lambda folder: types.SimpleNamespace(free=1024))
-    assert checks._shared_memory(tmp_path) == Check(
+    assert checks._shared_memory(tmp_path) == CheckResult(
         "shared memory",
         Verdict.WARN,
         f"1KiB free in {tmp_path}",
@@ -182,7 +182,9 @@ def test_configuration() -> None:
     assert "did you mean FDN_JOIN?" in environment.detail
     Path("fdn.toml").write_text("clutser = 1")
     (found,) = checks._configuration({})
-    assert found == Check("configuration", Verdict.FAIL, "fdn.toml:1: unknown key clutser", "did you mean cluster?")
+    assert found == CheckResult(
+        "configuration", Verdict.FAIL, "fdn.toml:1: unknown key clutser", "did you mean cluster?"
+    )
 
 
 def test_context(listener: int, closed_port: int) -> None:

@@ -3,17 +3,17 @@ import json
 import pytest
 
 from fdn.cli import doctor
-from fdn.cli.checks import Check, Verdict
+from fdn.cli.checks import CheckResult, Verdict
 from fdn.cli.root import run
 
-WELL = Check("clock", Verdict.OK, "ticks")
-ODD = Check("ports", Verdict.WARN, "7401 in use", "take others")
-BAD = Check("libzmq", Verdict.FAIL, "gone", "install it")
+WELL = CheckResult("clock", Verdict.OK, "ticks")
+ODD = CheckResult("ports", Verdict.WARN, "7401 in use", "take others")
+BAD = CheckResult("libzmq", Verdict.FAIL, "gone", "install it")
 
 
 @pytest.mark.parametrize(("found", "status"), [([WELL], 0), ([WELL, ODD], 0), ([WELL, ODD, BAD], 9)])
 def test_only_a_failure_is_degraded(
-    found: list[Check], status: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    found: list[CheckResult], status: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(doctor, "examine", lambda invocation: found[:1])
     monkeypatch.setattr(doctor, "examine_security", lambda invocation: found[1:])

@@ -9,7 +9,7 @@ from fdn import running
 from fdn.cli.root import run
 from fdn.node import Node
 from fdn.processes import workers
-from fdn.processes.workers import Order, Voice
+from fdn.processes.workers import WorkerOptions, WorkerReporter
 
 
 @pytest.fixture(autouse=True)
@@ -37,11 +37,11 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[Node]:
 
 
 @pytest.fixture
-def ordered(monkeypatch: pytest.MonkeyPatch) -> list[Order]:
+def ordered(monkeypatch: pytest.MonkeyPatch) -> list[WorkerOptions]:
     """What would have been supervised; it says that it is ready, and ends."""
-    orders: list[Order] = []
+    orders: list[WorkerOptions] = []
 
-    async def supervise(order: Order, voice: Voice) -> int:
+    async def supervise(order: WorkerOptions, voice: WorkerReporter) -> int:
         orders.append(order)
         voice.ready([{"event": "ready", "name": plan.name, "pid": 1, "endpoint": "tcp://h:1"} for plan in order.plans])
         return 0
@@ -50,7 +50,7 @@ def ordered(monkeypatch: pytest.MonkeyPatch) -> list[Order]:
     return orders
 
 
-def words(order: Order) -> list[dict[str, str]]:
+def words(order: WorkerOptions) -> list[dict[str, str]]:
     """The options of each worker."""
     return [
         dict(word.removeprefix("--").split("=", 1) for word in plan.arguments if word.startswith("--") and "=" in word)
@@ -58,7 +58,7 @@ def words(order: Order) -> list[dict[str, str]]:
     ]
 
 
-def test_one_worker_is_this_process(started: list[Node], ordered: list[Order]) -> None:
+def test_one_worker_is_this_process(started: list[Node], ordered: list[WorkerOptions]) -> None:
     assert run(["run", "shop_of_this_test:app", "--name", "n1", "--alone"]) == 0
     assert run(["run", "shop_of_this_test:make"]) == 0
     assert [(node.settings.name, len(node._apps)) for node in started] == [("n1", 1), ("", 1)]
@@ -66,7 +66,7 @@ def test_one_worker_is_this_process(started: list[Node], ordered: list[Order]) -
 
 
 def test_workers_have_names_ports_and_folders_of_their_own(
-    ordered: list[Order], capsys: pytest.CaptureFixture[str]
+    ordered: list[WorkerOptions], capsys: pytest.CaptureFixture[str]
 ) -> None:
     flags = ["--name", "n", "--bind", "tcp://127.0.0.1:7400+", "--data-dir", "d", "--cluster", "c", "-j", "h:1"]
     assert run(["run", "shop_of_this_test:app", "--workers", "3", *flags]) == 0
@@ -82,7 +82,7 @@ def test_workers_have_names_ports_and_folders_of_their_own(
     assert capsys.readouterr().out.splitlines()[0] == "worker n-1 is ready at tcp://h:1 (pid 1)"
 
 
-def test_workers_answer_outsiders_on_ports_of_their_own(ordered: list[Order]) -> None:
+def test_workers_answer_outsiders_on_ports_of_their_own(ordered: list[WorkerOptions]) -> None:
     where = ["--http", "127.0.0.1:7480", "--dns", "127.0.0.1:7453+"]
     assert run(["run", "shop_of_this_test:app", "--workers", "2", *where]) == 0
     assert [(each["http"], each["dns"]) for each in words(ordered[0])] == [
@@ -91,7 +91,7 @@ def test_workers_answer_outsiders_on_ports_of_their_own(ordered: list[Order]) ->
     ]
 
 
-def test_ephemeral_ports_and_a_name_that_stays(ordered: list[Order]) -> None:
+def test_ephemeral_ports_and_a_name_that_stays(ordered: list[WorkerOptions]) -> None:
     assert run(["run", "shop_of_this_test:app", "--workers", "2", "--bind", "tcp://127.0.0.1:0"]) == 0
     first, second = words(ordered[0])
     assert first["bind"] == second["bind"] == "tcp://127.0.0.1:0"
@@ -99,7 +99,7 @@ def test_ephemeral_ports_and_a_name_that_stays(ordered: list[Order]) -> None:
     assert "data-dir" not in first
 
 
-def test_reload_watches_the_source(ordered: list[Order], tmp_path: Path) -> None:
+def test_reload_watches_the_source(ordered: list[WorkerOptions], tmp_path: Path) -> None:
     Path("inner_of_this_test").mkdir()
     Path("inner_of_this_test/__init__.py").write_text("")
     assert run(["run", "shop_of_this_test:app", "--reload", "--name", "n"]) == 0
@@ -108,7 +108,9 @@ def test_reload_watches_the_source(ordered: list[Order], tmp_path: Path) -> None
     assert [order.watch for order in ordered] == [[Path.cwd()], [Path.cwd()]]
 
 
-def test_source_that_lies_elsewhere(ordered: list[Order], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_source_that_lies_elsewhere(
+    ordered: list[WorkerOptions], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     elsewhere = tmp_path / "elsewhere" / "far_of_this_test"
     elsewhere.mkdir(parents=True)
     (elsewhere / "__init__.py").write_text("")
@@ -117,7 +119,7 @@ def test_source_that_lies_elsewhere(ordered: list[Order], tmp_path: Path, monkey
     assert ordered[0].watch == [elsewhere]
 
 
-def test_one_line_for_programs(ordered: list[Order], capsys: pytest.CaptureFixture[str]) -> None:
+def test_one_line_for_programs(ordered: list[WorkerOptions], capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["run", "shop_of_this_test:app", "--workers", "2", "--name", "n", "--json"]) == 0
     (line,) = capsys.readouterr().out.splitlines()
     said = json.loads(line)
@@ -149,7 +151,7 @@ def test_mistakes_are_found_before_anything_starts(
     arguments: tuple[str, ...],
     said: str,
     started: list[Node],
-    ordered: list[Order],
+    ordered: list[WorkerOptions],
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert run(["run", *arguments]) == 2

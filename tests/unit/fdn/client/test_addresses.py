@@ -1,15 +1,15 @@
 import random
 from typing import Any
 
-from fdn.client.addresses import Addresses
+from fdn.client.addresses import SeedAddresses
 
 
 def row(endpoint: str, **changes: Any) -> dict[str, Any]:
     return {"endpoints": {"coordination": endpoint}, "reachable": True, "state": "serving"} | changes
 
 
-def addresses(*seeds: str) -> Addresses:
-    return Addresses(seeds, random.Random(3).random)
+def addresses(*seeds: str) -> SeedAddresses:
+    return SeedAddresses(seeds, random.Random(3).random)
 
 
 def test_seeds_in_their_order():
@@ -59,7 +59,7 @@ def test_the_list_is_bounded():
 
 
 def test_pauses_grow_with_jitter_and_start_over():
-    some = Addresses(["a"], lambda: 1.0)
+    some = SeedAddresses(["a"], lambda: 1.0)
     assert [some.pause_s() for _ in range(8)] == [0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 2.0, 2.0]
     some.on_connected()
     assert some.pause_s() == 0.05

@@ -6,7 +6,7 @@ import msgpack
 import msgspec
 import pytest
 
-from fdn.client.codec import Kind, Received, batch, decode, encode, envelope, headers_of, pair_of, wishes_of
+from fdn.client.codec import Kind, ReceivedEnvelope, batch, decode, encode, envelope, headers_of, pair_of, wishes_of
 from fdn.errors import BadRequest
 
 
@@ -31,8 +31,8 @@ def test_batches_of_every_size(count: int):
 
 def test_reading_fills_in_what_was_left_out_and_passes_over_what_is_more():
     assert decode(frame([6], [6, "a", 3, 4, {1: 2}, "body", "more", "still more"])) == [
-        Received(6, "", 0, 0, {}, None, 0),
-        Received(6, "a", 3, 4, {1: 2}, "body", 0),
+        ReceivedEnvelope(6, "", 0, 0, {}, None, 0),
+        ReceivedEnvelope(6, "a", 3, 4, {1: 2}, "body", 0),
     ]
 
 
@@ -66,7 +66,7 @@ def test_one_envelope_that_cannot_be_read_does_not_take_its_neighbours_with_it()
 
 
 def test_strange_fields_count_as_left_out():
-    assert decode(frame([6, 5, 1, 0, "meta"])) == [Received(6, "", 1, 0, {}, None, 0)]
+    assert decode(frame([6, 5, 1, 0, "meta"])) == [ReceivedEnvelope(6, "", 1, 0, {}, None, 0)]
 
 
 def test_plain_values_dataclasses_and_structs():

@@ -6,7 +6,7 @@ import pytest
 
 import fdn
 from fdn.client.codec import Kind
-from fdn.client.connection import Dial, Hang, Phase, Tell
+from fdn.client.connection import Hang, LogNotice, OpenSocket, Phase
 from fdn.client.pending import Pending
 from tests.unit.fdn.client.virtual import ENDPOINTS, World, welcome
 
@@ -60,7 +60,7 @@ def test_seeds_in_turn_each_with_its_share_of_the_time():
     assert world.dialled() == [("coordination", "tcp://a:1")]
     assert world.core.next_deadline() == world.now + 2.0
     world.pass_time(2.0)
-    assert world.effects() == [Hang("coordination", None), Dial("coordination", "tcp://b:1")]
+    assert world.effects() == [Hang("coordination", None), OpenSocket("coordination", "tcp://b:1")]
     world.lose("coordination")
     assert world.core.connection.phase is Phase.IDLE
     failure = world.core.connection.failure()
@@ -112,11 +112,11 @@ def test_a_lost_node_is_left_for_another_at_once():
     world.lose("data")
     effects = world.effects()
     assert [effect.channel for effect in effects if isinstance(effect, Hang)] == ["coordination", "data"]
-    assert Dial("coordination", "tcp://n2:1") in effects
-    assert any(isinstance(effect, Tell) and effect.is_warning for effect in effects)
+    assert OpenSocket("coordination", "tcp://n2:1") in effects
+    assert any(isinstance(effect, LogNotice) and effect.is_warning for effect in effects)
     world.hear("coordination", welcome())
     assert world.core.connection.connected == 2
-    assert any(isinstance(effect, Tell) and not effect.is_warning for effect in world.effects())
+    assert any(isinstance(effect, LogNotice) and not effect.is_warning for effect in world.effects())
 
 
 def test_a_connection_that_does_not_last_is_followed_by_a_pause():
@@ -167,7 +167,7 @@ def test_without_reconnecting_a_loss_is_the_end_until_somebody_wants_it():
     world.lose("coordination")
     assert world.core.connection.phase is Phase.IDLE
     assert world.core.next_deadline() is None
-    assert not any(isinstance(effect, Tell) for effect in world.effects()), "whoever waits is told"
+    assert not any(isinstance(effect, LogNotice) for effect in world.effects()), "whoever waits is told"
     world.core.connection.want("coordination", world.now)
     assert world.dialled() == [("coordination", "tcp://n1:1")]
 

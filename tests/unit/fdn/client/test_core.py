@@ -5,12 +5,12 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.client.codec import Kind, Meta, Received, encode
-from fdn.client.connection import Dial, Hang, Tell
-from fdn.client.core import Run, Stop
+from fdn.client.codec import Kind, Meta, ReceivedEnvelope, encode
+from fdn.client.connection import Hang, LogNotice, OpenSocket
+from fdn.client.core import StartJob, Stop
 from fdn.client.inbox import Inbox
 from fdn.client.pending import Pending, ReplyStream
-from fdn.client.serving import Job, Service
+from fdn.client.serving import ClientJob, ServedName
 from tests.unit.fdn.client.virtual import World, welcome
 
 NIL = encode(None)
@@ -37,19 +37,19 @@ def stream(world: World) -> ReplyStream:
     return made
 
 
-def serve(world: World, name: str = "x", **settings: Any) -> Service:
-    service = Service(name, world.core.new_number(), **settings)
+def serve(world: World, name: str = "x", **settings: Any) -> ServedName:
+    service = ServedName(name, world.core.new_number(), **settings)
     world.core.serve(service)
     world.sent("data")
     world.hear("data", (Kind.REPLY, "", service.number, 0, None, None))
     return service
 
 
-def jobs(world: World) -> list[Job]:
-    return [effect.job for effect in world.effects(Run) if isinstance(effect, Run)]
+def jobs(world: World) -> list[ClientJob]:
+    return [effect.job for effect in world.effects(StartJob) if isinstance(effect, StartJob)]
 
 
-def kinds(received: list[Received]) -> list[int]:
+def kinds(received: list[ReceivedEnvelope]) -> list[int]:
     return [each.kind for each in received]
 
 
@@ -60,7 +60,7 @@ def test_what_is_denied_is_told_once(world: World):
         world.hear("data", (Kind.ERROR, "", call.number, 0, None, {"code": "denied", "message": why}))
         with pytest.raises(fdn.Denied):
             call.result()
-    told = [effect.text for effect in world.effects(Tell) if isinstance(effect, Tell)]
+    told = [effect.text for effect in world.effects(LogNotice) if isinstance(effect, LogNotice)]
     assert told == [f"denied by the node: 'shop' may not call '{what}'" for what in "xy"]
 
 
@@ -149,7 +149,7 @@ def test_what_was_sent_fails_and_what_was_not_waits_for_the_next_node(world: Wor
     assert sent.error.facts["maybe_carried_out"] is True
     assert "was lost before it answered a" in str(sent.error)
     assert not unsent.over
-    assert Dial("coordination", "tcp://n2:1") in world.effects()
+    assert OpenSocket("coordination", "tcp://n2:1") in world.effects()
     world.hear("coordination", welcome())
     assert ("data" in [channel for channel, _ in world.dialled()]) is True
     world.hear("data", welcome())
@@ -393,7 +393,7 @@ def test_more_than_can_wait(world: World):
 def test_a_name_is_served_once_and_withdrawn(world: World):
     service = serve(world)
     with pytest.raises(fdn.Conflict):
-        world.core.serve(Service("x", 5))
+        world.core.serve(ServedName("x", 5))
     world.core.withdraw(service)
     world.core.withdraw(service)
     assert service.withdrawn
@@ -445,7 +445,7 @@ def test_a_client_leaves_a_node_that_drains_once_it_has_its_answers(world: World
     farewells = [effect for effect in effects if isinstance(effect, Hang)]
     assert {effect.channel for effect in farewells} == {"coordination", "data", "events"}
     assert all(effect.farewell for effect in farewells), "it says goodbye"
-    assert [effect.endpoint for effect in effects if isinstance(effect, Dial)] == ["tcp://n2:1"]
+    assert [effect.endpoint for effect in effects if isinstance(effect, OpenSocket)] == ["tcp://n2:1"]
     assert not later.over, "it waits for the next node"
 
 

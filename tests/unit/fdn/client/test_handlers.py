@@ -3,15 +3,15 @@ from typing import Any
 
 import pytest
 
-from fdn.client.codec import Received
+from fdn.client.codec import ReceivedEnvelope
 from fdn.client.handlers import ClientContext, Handler
-from fdn.client.serving import Job, Service
+from fdn.client.serving import ClientJob, ServedName
 from fdn.errors import BadRequest, ConfigError
 
 
 def call(function: Any, payload: Any = None, items: Any = None, **meta: Any) -> Any:
-    received = Received(5, "x", 1, 0, {7: "n1-1", 11: {"h": "1"}}, payload, 0)
-    return Handler("x", function).call(Job(Service("x", 1), received, 1, 0.0), items)
+    received = ReceivedEnvelope(5, "x", 1, 0, {7: "n1-1", 11: {"h": "1"}}, payload, 0)
+    return Handler("x", function).call(ClientJob(ServedName("x", 1), received, 1, 0.0), items)
 
 
 def test_no_one_and_several_parameters():

@@ -5,7 +5,7 @@ import pytest
 
 from fdn.client.keys import ClientKeys
 from fdn.errors import ConfigError
-from fdn.keys.authorized import Entry
+from fdn.keys.authorized import AuthorizedKey
 from fdn.keys.files import AUTHORIZED, KeyFolder
 
 ONE, TWO, THREE, SHOP = b"\1" * 32, b"\2" * 32, b"\3" * 32, b"\4" * 32
@@ -14,14 +14,16 @@ ONE, TWO, THREE, SHOP = b"\1" * 32, b"\2" * 32, b"\3" * 32, b"\4" * 32
 def test_whom_a_client_may_talk_to(tmp_path: Path):
     folder = KeyFolder(tmp_path / "keys")
     folder.init()
-    path = str(folder.issue(Entry("client", "shop", SHOP), b"s" * 32))
-    folder.authorize(Entry("node", "n1", ONE))
+    path = str(folder.issue(AuthorizedKey("client", "shop", SHOP), b"s" * 32))
+    folder.authorize(AuthorizedKey("node", "n1", ONE))
     keys = ClientKeys(path, time.time)
     assert (keys.name, keys.public, keys.secret, keys.nodes()) == ("shop", SHOP, b"s" * 32, [ONE])
-    folder.authorize(Entry("node", "n2", TWO))
+    folder.authorize(AuthorizedKey("node", "n2", TWO))
     assert keys.nodes() == [ONE, TWO]
     assert keys.nodes(first=[TWO]) == [TWO, ONE]
-    folder.authorize(Entry("node", "n3", THREE, "2001-01-01T00:00:00Z"))  # whoever has that secret now is no node
+    folder.authorize(
+        AuthorizedKey("node", "n3", THREE, "2001-01-01T00:00:00Z")
+    )  # whoever has that secret now is no node
     assert keys.nodes() == [ONE, TWO]
     (folder.path / AUTHORIZED).unlink()
     assert keys.nodes() == [ONE, TWO]  # the last that could be read

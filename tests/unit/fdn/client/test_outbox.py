@@ -1,11 +1,11 @@
 from fdn.client.codec import Kind, decode, encode
-from fdn.client.outbox import Credit, Outbox, Outgoing
+from fdn.client.outbox import ClientOutbox, Credit, QueuedEnvelope
 
 FREE = Credit((0, 0), 1)
 
 
-def call(number: int, body: object = None, **settings: object) -> Outgoing:
-    return Outgoing(Kind.CALL, "x", number, encode(body), **settings)  # type: ignore[arg-type]
+def call(number: int, body: object = None, **settings: object) -> QueuedEnvelope:
+    return QueuedEnvelope(Kind.CALL, "x", number, encode(body), **settings)  # type: ignore[arg-type]
 
 
 def numbers(frame: bytes | None) -> list[int]:
@@ -13,7 +13,7 @@ def numbers(frame: bytes | None) -> list[int]:
 
 
 def test_what_waits_goes_out_as_one_batch():
-    outbox = Outbox()
+    outbox = ClientOutbox()
     for number in range(3):
         outbox.put(call(number))
     assert numbers(outbox.next_batch(FREE, 0)) == [0, 1, 2]
@@ -22,7 +22,7 @@ def test_what_waits_goes_out_as_one_batch():
 
 
 def test_batches_are_bounded():
-    outbox = Outbox()
+    outbox = ClientOutbox()
     for number in range(600):
         outbox.put(call(number))
     outbox.put(call(600, bytes(70_000)))
@@ -32,22 +32,22 @@ def test_batches_are_bounded():
 
 
 def test_what_needs_no_credit_goes_ahead_in_a_batch_of_its_own():
-    outbox, credit = Outbox(), Credit((1, 10_000), 5)
+    outbox, credit = ClientOutbox(), Credit((1, 10_000), 5)
     outbox.put(call(1))
-    outbox.put(Outgoing(Kind.CANCEL, "", 9))
+    outbox.put(QueuedEnvelope(Kind.CANCEL, "", 9))
     assert numbers(outbox.next_batch(credit, 0)) == [9]
     assert numbers(outbox.next_batch(credit, 0)) == [1]
     outbox.put(call(2))
     assert not outbox.ready(credit)
     assert outbox.next_batch(credit, 0) is None
-    outbox.put(Outgoing(Kind.CANCEL, "", 2))
+    outbox.put(QueuedEnvelope(Kind.CANCEL, "", 2))
     assert numbers(outbox.next_batch(credit, 0)) == [2], "exempt"
     credit.on_credit([5, 3, 10_000])
     assert numbers(outbox.next_batch(credit, 0)) == [2]
 
 
 def test_the_deadline_is_what_is_left_when_the_batch_is_written():
-    outbox = Outbox()
+    outbox = ClientOutbox()
     outbox.put(call(1, deadline_at=10.0))
     outbox.put(call(2, deadline_at=12.0005))
     outbox.put(call(3, deadline_at=12.00001))
@@ -57,7 +57,7 @@ def test_the_deadline_is_what_is_left_when_the_batch_is_written():
 
 
 def test_what_was_given_up_is_not_sent():
-    outbox, sent = Outbox(), []
+    outbox, sent = ClientOutbox(), []
     given_up = call(1, on_sent=lambda: sent.append(1))
     outbox.put(given_up)
     outbox.put(call(2, on_sent=lambda: sent.append(2)))
@@ -71,7 +71,7 @@ def test_what_was_given_up_is_not_sent():
 
 
 def test_full_and_room_again():
-    outbox, woken = Outbox(), []
+    outbox, woken = ClientOutbox(), []
     for number in range(1024):
         assert not outbox.full
         outbox.put(call(number))
@@ -88,29 +88,29 @@ def test_full_and_room_again():
 
 
 def test_whoever_waits_hears_that_all_is_sent_also_when_nothing_of_it_needed_credit():
-    outbox, woken = Outbox(), []
+    outbox, woken = ClientOutbox(), []
     outbox.room.add(lambda: woken.append(1))
-    outbox.put(Outgoing(Kind.CANCEL, "", 9))
+    outbox.put(QueuedEnvelope(Kind.CANCEL, "", 9))
     outbox.next_batch(FREE, 0)
     assert woken
 
 
 def test_another_connection_gets_what_had_not_begun():
-    outbox, woken = Outbox(), []
+    outbox, woken = ClientOutbox(), []
     outbox.room.add(lambda: woken.append(1))
     for kind in (Kind.CALL, Kind.ITEM, Kind.END, Kind.CAST, Kind.EVENT, Kind.REPLY, Kind.CANCEL, Kind.SUBSCRIBE):
-        outbox.put(Outgoing(kind, "", kind))
+        outbox.put(QueuedEnvelope(kind, "", kind))
     outbox.on_lost()
     assert numbers(outbox.next_batch(FREE, 0)) == [Kind.CALL, Kind.CAST, Kind.EVENT]
     assert woken
 
 
 def test_what_would_begin_something_new_rests_and_what_goes_on_does_not():
-    outbox = Outbox()
+    outbox = ClientOutbox()
     outbox.put(call(1))
     outbox.rest()
     outbox.put(call(2))
-    outbox.put(Outgoing(Kind.ITEM, "request", 1))
+    outbox.put(QueuedEnvelope(Kind.ITEM, "request", 1))
     assert numbers(outbox.next_batch(FREE, 0)) == [1, 1]
     assert not outbox.ready(FREE)
     assert len(outbox) == 1
@@ -119,7 +119,7 @@ def test_what_would_begin_something_new_rests_and_what_goes_on_does_not():
 
 
 def test_another_connection_gets_what_rested():
-    outbox = Outbox()
+    outbox = ClientOutbox()
     outbox.rest()
     outbox.put(call(1))
     outbox.on_lost()

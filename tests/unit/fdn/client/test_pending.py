@@ -3,12 +3,12 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.client.codec import Kind, Received
+from fdn.client.codec import Kind, ReceivedEnvelope
 from fdn.client.pending import WINDOW_ITEMS, Pending, ReplyStream
 
 
-def received(kind: int, body: Any = None, size: int = 1) -> Received:
-    return Received(kind, "", 1, 0, {}, body, size)
+def received(kind: int, body: Any = None, size: int = 1) -> ReceivedEnvelope:
+    return ReceivedEnvelope(kind, "", 1, 0, {}, body, size)
 
 
 def pending() -> Pending:

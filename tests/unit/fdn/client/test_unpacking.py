@@ -7,7 +7,7 @@ import pytest
 
 import fdn
 from fdn.client.codec import Kind, batch, decode, encode, envelope, wishes_of
-from fdn.client.connection import Tell
+from fdn.client.connection import LogNotice
 from fdn.client.inbox import Inbox
 from tests.unit.fdn.client.test_core import pending, stream
 from tests.unit.fdn.client.virtual import World
@@ -54,7 +54,7 @@ def test_an_undecodable_value_spoils_only_itself(world, bad):
     assert [(each.kind, each.id) for each in world.sent("data")] == [(Kind.CANCEL, items.number), (Kind.ERROR, 9)]
     world.core.on_frame("events", frame(*((Kind.EVENT, 7, body) for body in (b"\x01", bad, bad, b"\x02"))), world.now)
     assert [(event.payload, event.missed) for event in (inbox.take(), inbox.take())] == [(1, 0), (2, 2)]
-    assert len(world.effects(Tell)) == 1
+    assert len(world.effects(LogNotice)) == 1
 
 
 @pytest.mark.parametrize(

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.client.codec import Kind, Meta, Received
-from fdn.client.core import Run
+from fdn.client.codec import Kind, Meta, ReceivedEnvelope
+from fdn.client.core import StartJob
 from fdn.client.pending import ReplyStream
 from fdn.client.verbs import END
 from tests.unit.fdn.client.virtual import Running, World, welcome
@@ -32,12 +32,12 @@ def open_stream(world: World, *, streams_reply: bool = True, streams_request: bo
     return world.run(opening).value()
 
 
-def only(received: list[Received]) -> Received:
+def only(received: list[ReceivedEnvelope]) -> ReceivedEnvelope:
     [one] = received
     return one
 
 
-def answer(world: World, call: Received, body: Any = None, kind: int = Kind.REPLY) -> None:
+def answer(world: World, call: ReceivedEnvelope, body: Any = None, kind: int = Kind.REPLY) -> None:
     world.hear("data", (kind, "", call.id, 0, None, body))
 
 
@@ -259,7 +259,7 @@ def test_items_of_the_caller_keep_to_the_window(world: World):
     assert put.value() is True
     second = world.run(world.verbs.put_item(call, 2))
     assert second.waits
-    answer(world, Received(0, "", number, 0, {}, None, 0), "enough")
+    answer(world, ReceivedEnvelope(0, "", number, 0, {}, None, 0), "enough")
     assert second.value() is False
     assert world.run(world.verbs.answer(call)).value() == "enough"
     assert world.run(world.verbs.put_item(call, 3)).value() is False
@@ -459,8 +459,8 @@ def test_a_handler_reads_items_and_yields_items(world: World):
     world.hear("data", (Kind.REPLY, "", only(world.sent("data")).id, 0, None, None))
     begun.value()
     world.hear("data", (Kind.CALL, "x", 5, 0, {18: [1, 100], 19: True}, None))
-    [run] = world.effects(Run)
-    assert isinstance(run, Run)
+    [run] = world.effects(StartJob)
+    assert isinstance(run, StartJob)
     read = world.run(world.verbs.next_request(run.job))
     assert only(world.sent("data")).to == "request"
     assert read.waits
@@ -482,8 +482,8 @@ def test_items_that_failed_over_there(world: World):
     world.hear("data", (Kind.REPLY, "", only(world.sent("data")).id, 0, None, None))
     begun.value()
     world.hear("data", (Kind.CALL, "x", 5, 0, {19: True}, None))
-    [run] = world.effects(Run)
-    assert isinstance(run, Run)
+    [run] = world.effects(StartJob)
+    assert isinstance(run, StartJob)
     world.hear("data", (Kind.END, "request", 5, 0, None, {"code": "error", "message": "no more"}))
     with pytest.raises(fdn.Error, match="no more"):
         world.run(world.verbs.next_request(run.job)).value()

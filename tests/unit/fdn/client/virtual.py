@@ -6,8 +6,8 @@ from typing import Any
 
 import msgpack
 
-from fdn.client.codec import Received, decode
-from fdn.client.connection import Dial, Hang, Sweep
+from fdn.client.codec import ReceivedEnvelope, decode
+from fdn.client.connection import Hang, OpenSocket, Sweep
 from fdn.client.core import Core, Effect
 from fdn.client.signals import Wait
 from fdn.client.verbs import Verbs
@@ -54,12 +54,14 @@ class World:
         return [effect for effect in found if not kinds or isinstance(effect, kinds)]
 
     def dialled(self) -> list[tuple[str, str]]:
-        return [(effect.channel, effect.endpoint) for effect in self.effects(Dial) if isinstance(effect, Dial)]
+        return [
+            (effect.channel, effect.endpoint) for effect in self.effects(OpenSocket) if isinstance(effect, OpenSocket)
+        ]
 
     def hung(self) -> list[str]:
         return [effect.channel for effect in self.effects(Hang) if isinstance(effect, Hang)]
 
-    def sent(self, channel: str) -> list[Received]:
+    def sent(self, channel: str) -> list[ReceivedEnvelope]:
         """What goes out on a channel now."""
         frames = iter(lambda: self.links[channel].next_frame(self.now), None)
         return [each for frame in frames for each in decode(frame)]

@@ -24,7 +24,7 @@ from fdn.consensus.machine import (
     Txn,
     TxnResult,
 )
-from fdn.consensus.raft import Changed, Configuration, Entry, EntryKind, RaftSettings, Role, Snapshot, encode
+from fdn.consensus.raft import Changed, Configuration, Entry, EntryKind, RaftRole, RaftSettings, Snapshot, encode
 from fdn.consensus.raft.messages import AppendEntries, InstallSnapshot
 from fdn.consensus.storage import MemoryStorage, Opened, SqliteStorage, Storage, StorageError, StorageFailed, Write
 from fdn.coordination.group import Group, state_of
@@ -99,7 +99,7 @@ class Cluster:
     async def leader(self) -> Group:
         def leading() -> list[Group]:
             up = [it for it in self.members.values() if it.is_up and it.name not in self.cut]
-            return [it.group for it in up if it.group.status().role is Role.LEADER]
+            return [it.group for it in up if it.group.status().role is RaftRole.LEADER]
 
         await until(leading, "somebody leads")
         return leading()[0]
@@ -211,7 +211,7 @@ async def _failover(path: Path) -> None:
             if member.is_up:
                 member.group.lost(former.name)
         leader = await cluster.leader()
-        assert cluster.members[cluster.name_of(leader)].changes[-1].role is Role.LEADER
+        assert cluster.members[cluster.name_of(leader)].changes[-1].role is RaftRole.LEADER
         await leader.propose(put(session, 2, "k", b"2"), 5.0)
         await former.start()
         assert values(await former.group.get(Get("k"), 5.0)) == [b"2"]
@@ -231,7 +231,7 @@ async def _no_quorum(path: Path) -> None:
         with pytest.raises((NoQuorum, Error)) as told:
             await leader.propose(put(session, 1, "k", b"1"), 0.2)
         assert isinstance(told.value, DeadlineExceeded | NoQuorum)
-        await until(lambda: leader.status().role is not Role.LEADER, "it steps down")
+        await until(lambda: leader.status().role is not RaftRole.LEADER, "it steps down")
         with pytest.raises(NoQuorum, match="none of a, b, c leads"):
             await leader.get(Get("k"), 1.0)
         cluster.cut.clear()
@@ -259,7 +259,7 @@ async def _sessions(path: Path) -> None:
         told = await leader.propose(put(silent, 2, "silent", b""), 5.0)
         assert isinstance(told, Failure)
         await leader.transfer(None, 5.0)
-        await until(lambda: leader.status().role is not Role.LEADER)
+        await until(lambda: leader.status().role is not RaftRole.LEADER)
         assert not leader.renew(kept), "only the leader renews"
         leader = await cluster.leader()
         assert leader.renew(kept), "and the next one gives everybody the whole time again"
@@ -311,7 +311,7 @@ async def _bad_disk(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(storage, "write", fails)
         with pytest.raises(Error):
             await leader.propose(put(session, 1, "k", b"1"), 5.0)
-        assert leader.status().role is Role.STOPPED
+        assert leader.status().role is RaftRole.STOPPED
         other = await cluster.leader()
         assert other is not leader
         await other.propose(put(session, 1, "k", b"1"), 5.0)
@@ -436,7 +436,7 @@ async def _overtaken() -> None:
         group.receive(NodeId("a"), whole_snapshot(index))
         await asyncio.sleep(0.01)
     files.work_off()  # the first of them is not there any more
-    assert group.status().role is Role.FOLLOWER
+    assert group.status().role is RaftRole.FOLLOWER
     assert group.machine.index == 9
     group.close()
 

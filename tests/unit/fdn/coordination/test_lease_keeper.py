@@ -7,7 +7,7 @@ import pytest
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import CloseSession, Command, Failure, FailureCode, OpenSession, decode_command
 from fdn.coordination.lease_keeper import LeaseKeeper
-from fdn.coordination.messages import Answer, Ask
+from fdn.coordination.messages import Answer, QuestionKind
 from fdn.coordination.requester import Done
 from fdn.errors import BadRequest, NoQuorum
 from fdn.testing import virtual
@@ -18,14 +18,14 @@ class Cluster:
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
-        self.heard: list[Command | Ask] = []
+        self.heard: list[Command | QuestionKind] = []
         self.answers = True
         self.lives = True
         self.keeper = LeaseKeeper("me", self, self.loop, self.loop.time, lambda: self.is_well)  # type: ignore[arg-type]
         self.is_well = True
 
-    def ask(self, about: Ask, body: bytes, timeout_s: float, done: Done) -> None:
-        command = decode_command(body) if about is Ask.COMMAND else None
+    def ask(self, about: QuestionKind, body: bytes, timeout_s: float, done: Done) -> None:
+        command = decode_command(body) if about is QuestionKind.COMMAND else None
         self.heard.append(about if command is None else command)
         if not self.answers:
             self.loop.call_later(timeout_s, done, NoQuorum("nobody"))
@@ -39,7 +39,7 @@ class Cluster:
     def late(self, maybe: bool) -> NoQuorum:
         return NoQuorum("nobody")
 
-    def count(self, kind: type | Ask) -> int:
+    def count(self, kind: type | QuestionKind) -> int:
         return len([each for each in self.heard if each is kind or (isinstance(kind, type) and isinstance(each, kind))])
 
 
@@ -92,7 +92,7 @@ async def test_a_node_whose_users_loop_is_wedged_renews_nothing() -> None:
     held.users += 1
     cluster.is_well = False
     await asyncio.sleep(20.0)
-    assert (held.state, cluster.count(Ask.RENEW)) == ("expired", 0)
+    assert (held.state, cluster.count(QuestionKind.RENEW)) == ("expired", 0)
 
 
 @virtual

@@ -2,7 +2,7 @@ import pytest
 
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import KeyChange, KeyValue, TxnResult
-from fdn.coordination.messages import Answer, Answers, Ask, Changes, Question, Questions, decode, encode
+from fdn.coordination.messages import Answer, Answers, Changes, Question, QuestionKind, Questions, decode, encode
 
 ROW = KeyValue("k", b"v", 1, 2, 2)
 
@@ -10,7 +10,7 @@ ROW = KeyValue("k", b"v", 1, 2, 2)
 @pytest.mark.parametrize(
     "message",
     [
-        Questions((Question(1, Ask.COMMAND, b"..."), Question(2, Ask.LOCAL_READ, b"", 0.5))),
+        Questions((Question(1, QuestionKind.COMMAND, b"..."), Question(2, QuestionKind.LOCAL_READ, b"", 0.5))),
         Answers(
             (
                 Answer(1, TxnResult(True, ((ROW,),), 2)),

@@ -18,7 +18,7 @@ from fdn.consensus.machine import (
     Put,
     Txn,
 )
-from fdn.coordination.messages import Ask, CopyFor, LineFor, Question, WatchFor
+from fdn.coordination.messages import CopyFor, LineFor, Question, QuestionKind, WatchFor
 from fdn.coordination.permissions import objection
 from fdn.errors import Denied, Error
 
@@ -34,22 +34,22 @@ OF_TXN = [("read", "a"), ("write", "b"), ("write", "c/>"), ("read", "e"), ("writ
 @pytest.mark.parametrize(
     ("about", "body", "acts"),
     [
-        (Ask.READ, Get("a/b"), [("read", "a/b")]),
-        (Ask.LOCAL_READ, Get("a/b", True), [("read", "a/>")]),
-        (Ask.WATCH, WatchFor("a/", True, 0, 1.0), [("read", "a/>")]),
-        (Ask.COPY, CopyFor(7), [("read", ">")]),
-        (Ask.LINE, LineFor(Kind.QUEUE, ""), [("hold", "queue/>")]),
-        (Ask.RENEW, 7, []),
-        (Ask.COMMAND, OpenSession("n1", 1.0), []),
-        (Ask.COMMAND, Do(LogIndex(1), 1, 0, TXN), OF_TXN),
-        (Ask.COMMAND, Do(LogIndex(1), 1, 0, Enter(Kind.ELECTION, "chief")), [("hold", "election/chief")]),
-        (Ask.COMMAND, Do(LogIndex(1), 1, 0, Leave(Kind.BARRIER, "gate", 1)), [("hold", "barrier/gate")]),
-        (Ask.COMMAND, Do(LogIndex(1), 1, 0, Push("jobs", b"")), [("hold", "queue/jobs")]),
-        (Ask.COMMAND, Do(LogIndex(1), 1, 0, Resize("db", 3)), [("hold", "semaphore/db")]),
-        (Ask.COMMAND, "no command", []),
+        (QuestionKind.READ, Get("a/b"), [("read", "a/b")]),
+        (QuestionKind.LOCAL_READ, Get("a/b", True), [("read", "a/>")]),
+        (QuestionKind.WATCH, WatchFor("a/", True, 0, 1.0), [("read", "a/>")]),
+        (QuestionKind.COPY, CopyFor(7), [("read", ">")]),
+        (QuestionKind.LINE, LineFor(Kind.QUEUE, ""), [("hold", "queue/>")]),
+        (QuestionKind.RENEW, 7, []),
+        (QuestionKind.COMMAND, OpenSession("n1", 1.0), []),
+        (QuestionKind.COMMAND, Do(LogIndex(1), 1, 0, TXN), OF_TXN),
+        (QuestionKind.COMMAND, Do(LogIndex(1), 1, 0, Enter(Kind.ELECTION, "chief")), [("hold", "election/chief")]),
+        (QuestionKind.COMMAND, Do(LogIndex(1), 1, 0, Leave(Kind.BARRIER, "gate", 1)), [("hold", "barrier/gate")]),
+        (QuestionKind.COMMAND, Do(LogIndex(1), 1, 0, Push("jobs", b"")), [("hold", "queue/jobs")]),
+        (QuestionKind.COMMAND, Do(LogIndex(1), 1, 0, Resize("db", 3)), [("hold", "semaphore/db")]),
+        (QuestionKind.COMMAND, "no command", []),
     ],
 )
-def test_what_a_question_does(about: Ask, body: Any, acts: list[tuple[str, str]]):
+def test_what_a_question_does(about: QuestionKind, body: Any, acts: list[tuple[str, str]]):
     question = Question(1, about, msgspec.msgpack.encode(body))
     asked: list[tuple[str, str]] = []
 

@@ -15,7 +15,7 @@ from fdn.consensus.machine import (
     TxnResult,
     decode_command,
 )
-from fdn.coordination.messages import Answer, Ask, Question
+from fdn.coordination.messages import Answer, Question, QuestionKind
 from fdn.coordination.requester import Requester, new_handle
 from fdn.errors import Conflict, Error, NoQuorum, NotLeader, Overloaded, to_wire
 from fdn.testing import until, virtual
@@ -100,7 +100,7 @@ async def test_what_changes_state_is_asked_again_with_the_same_number() -> None:
 @virtual
 async def test_one_that_does_not_lead_names_the_one_that_does() -> None:
     played = Played()
-    played.asker.ask(Ask.READ, b"", 5.0, played.outcomes.append)
+    played.asker.ask(QuestionKind.READ, b"", 5.0, played.outcomes.append)
     _, question = await played.next()
     played.answer(question, NotLeader("no", leader="c"))
     node, again = await played.next()
@@ -113,7 +113,7 @@ async def test_one_that_does_not_lead_names_the_one_that_does() -> None:
 async def test_without_a_leader_it_says_who_is_missing() -> None:
     played = Played()
     played.leads = ""
-    played.asker.ask(Ask.READ, b"", 2.0, played.outcomes.append)
+    played.asker.ask(QuestionKind.READ, b"", 2.0, played.outcomes.append)
     await until(lambda: played.outcomes, "the end")
     assert played.begun
     assert not played.asked
@@ -146,7 +146,7 @@ async def test_a_session_that_ended_is_replaced_for_what_it_never_did() -> None:
 async def test_more_than_it_may_hold_is_refused() -> None:
     played = Played()
     for _ in range(5):
-        played.asker.ask(Ask.READ, b"", 5.0, played.outcomes.append)
+        played.asker.ask(QuestionKind.READ, b"", 5.0, played.outcomes.append)
     await until(lambda: played.outcomes, "a refusal")
     assert isinstance(played.outcomes[0], Overloaded)
     await played.asker.close()
@@ -156,7 +156,7 @@ async def test_more_than_it_may_hold_is_refused() -> None:
 @virtual
 async def test_anybody_who_holds_the_log_is_asked_for_what_he_holds() -> None:
     played = Played()
-    played.asker.ask(Ask.LOCAL_READ, b"", 5.0, played.outcomes.append)
+    played.asker.ask(QuestionKind.LOCAL_READ, b"", 5.0, played.outcomes.append)
     assert (await played.next())[0] == "spare"
 
 
@@ -173,7 +173,7 @@ async def test_who_refuses_is_asked_again_after_a_pause() -> None:
     async def refuse(errors: dict[str, Error]) -> int:
         """How often a question is asked within a second; each who is asked answers after a moment."""
         asked, ends_at = 0, asyncio.get_running_loop().time() + 1.0
-        played.asker.ask(Ask.READ, b"", 1.0, played.outcomes.append)
+        played.asker.ask(QuestionKind.READ, b"", 1.0, played.outcomes.append)
         while asyncio.get_running_loop().time() < ends_at:
             await asyncio.sleep(0.0001)
             while played.asked and asked < 1000:

@@ -5,7 +5,7 @@ import math
 
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import ExpireSessions, KeyChange, encode_command
-from fdn.coordination.messages import Answer, Ask, WatchFor, encode
+from fdn.coordination.messages import Answer, QuestionKind, WatchFor, encode
 from fdn.coordination.responder import cut
 from fdn.errors import BadRequest
 from fdn.testing import Cluster, virtual
@@ -29,7 +29,7 @@ async def test_no_member_says_whose_session_has_ended():
         seat = await cluster[0]._place.seat()
         for body in (encode_command(ExpireSessions((LogIndex(1),))), b"\xdc\x00\x02\xd9\x10ExpireSessions/1\x91\x01"):
             answered = asyncio.get_running_loop().create_future()
-            seat.asker.ask(Ask.COMMAND, body, 5.0, answered.set_result)
+            seat.asker.ask(QuestionKind.COMMAND, body, 5.0, answered.set_result)
             assert isinstance(await answered, BadRequest)
 
 
@@ -39,6 +39,6 @@ async def test_a_watch_for_a_time_that_is_no_number_ends_as_the_longest_does():
         seat = await cluster[0]._place.seat()
         loop = asyncio.get_running_loop()
         answered, began_at = loop.create_future(), loop.time()
-        seat.asker.ask(Ask.WATCH, encode(WatchFor("a", True, 0, math.nan)), 100.0, answered.set_result)
+        seat.asker.ask(QuestionKind.WATCH, encode(WatchFor("a", True, 0, math.nan)), 100.0, answered.set_result)
         assert isinstance(await answered, Answer)
         assert 59.0 < loop.time() - began_at < 62.0

@@ -2,10 +2,10 @@ import pytest
 
 from fdn.demo.indexer import Indexed
 from fdn.demo.ledger import Ledger
-from fdn.demo.source import Entry, index_source
+from fdn.demo.source import IndexEntry, index_source
 
 
-def entry(path: str, source: bytes = b"x = 1\n") -> Entry:
+def entry(path: str, source: bytes = b"x = 1\n") -> IndexEntry:
     return index_source(path, source)
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import fdn
-from fdn.demo.indexer import Index, Indexed
+from fdn.demo.indexer import Indexed, IndexShard
 from fdn.demo.show import QUERIES, Demonstration
 from fdn.demo.source import index_source
 from fdn.processes.cluster import ClusterPlan, LocalCluster, LocalNode
@@ -27,7 +27,7 @@ class Driver:
         turn = self.calls % 3
         await asyncio.sleep(0)
         context = fdn.Context(f"n{turn + 1}", "driver", target, "", "", 0.0)
-        made = Index().file(payload, context)
+        made = IndexShard().file(payload, context)
         return Indexed(made.entry, made.node, 100 + turn)
 
 

@@ -4,7 +4,7 @@ from pathlib import Path
 import pytest
 from blake3 import blake3
 
-from fdn.demo.source import FILE_BYTES_MAX, Entry, choose_files, index_source, library_root
+from fdn.demo.source import FILE_BYTES_MAX, IndexEntry, choose_files, index_source, library_root
 
 SOURCE = b"""
 import os
@@ -20,7 +20,7 @@ def area(): ...
 
 def test_counts_and_names_of_a_file():
     entry = index_source("shape.py", SOURCE)
-    assert entry == Entry(
+    assert entry == IndexEntry(
         "shape.py",
         blake3(SOURCE).hexdigest(),
         len(SOURCE),

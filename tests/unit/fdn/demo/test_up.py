@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from fdn.demo.up import Order, Voice, _finished, up
+from fdn.demo.up import ClusterReporter, UpOptions, _finished, up
 from fdn.errors import ConfigError, Error
 from fdn.processes.cluster import ClusterPlan
 from fdn.processes.interrupt import Interrupt
@@ -60,6 +60,6 @@ def test_an_error_on_the_way_out_of_an_interrupted_task_is_not_news():
 
 def test_a_node_that_cannot_start_is_an_error_and_leaves_nothing(tmp_path: Path):
     (tmp_path / "n1").write_text("a file where the data directory should be")
-    voice = Voice(lambda rows, form_s: None, lambda text: None, lambda text: None, lambda result: None)
+    voice = ClusterReporter(lambda rows, form_s: None, lambda text: None, lambda text: None, lambda result: None)
     with pytest.raises(ConfigError, match="cannot be used for node n1: File exists"):
-        asyncio.run(up(Order(ClusterPlan(tmp_path), 1), voice))
+        asyncio.run(up(UpOptions(ClusterPlan(tmp_path), 1), voice))

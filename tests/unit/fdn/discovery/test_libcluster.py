@@ -7,7 +7,7 @@ import pytest
 
 from fdn.cli.root import run
 from fdn.config_file import load
-from fdn.discovery.libcluster import Verdict, migrate, read_topologies
+from fdn.discovery.libcluster import OptionVerdict, migrate, read_topologies
 from fdn.discovery.libcluster_strategies import STRATEGIES
 from fdn.discovery.strategies import sources_of
 from fdn.errors import ConfigError
@@ -81,7 +81,7 @@ def test_settings_refuse_what_is_not_done_here() -> None:
 def test_options_that_it_never_had_are_refused_by_name() -> None:
     topology = {"strategy": "Cluster.Strategy.LocalEpmd", "config": {"hosts": []}, "since": 3}
     steps = {step.option: step for step in migrate({"a": topology}).steps}
-    assert steps["hosts"].verdict is steps["since"].verdict is Verdict.REFUSED
+    assert steps["hosts"].verdict is steps["since"].verdict is OptionVerdict.REFUSED
     assert steps["hosts"].why == "the strategy has no such option"
 
 

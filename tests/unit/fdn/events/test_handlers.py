@@ -10,7 +10,7 @@ import pytest
 import fdn
 from fdn.context import current_scope
 from fdn.events.handlers import HandledSubscription, OrderedBy
-from fdn.events.queue import Delivery, Policy
+from fdn.events.queue import Delivery, OverflowPolicy
 from fdn.messages.interceptors import Dispatch, Incoming
 from fdn.runtime.data_plane import NoTicket, Ticket
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
@@ -32,7 +32,7 @@ class Order(msgspec.Struct):
 
 def handled(
     handler: Callable[..., Any],
-    policy: Policy = Policy.WAIT,
+    policy: OverflowPolicy = OverflowPolicy.WAIT,
     events_max: int = 100,
     concurrency: int = 1,
     intercept: Dispatch | None = None,
@@ -220,9 +220,9 @@ async def test_a_deadline_drops_what_waits_and_cancels_what_runs():
     await ours.close()
 
 
-@pytest.mark.parametrize("policy", [Policy.DROP_OLDEST, Policy.DROP_NEWEST])
+@pytest.mark.parametrize("policy", [OverflowPolicy.DROP_OLDEST, OverflowPolicy.DROP_NEWEST])
 @virtual
-async def test_a_full_queue_drops_and_the_rest_is_handled(policy: Policy):
+async def test_a_full_queue_drops_and_the_rest_is_handled(policy: OverflowPolicy):
     seen: list[int] = []
 
     async def slow(number: int) -> None:
@@ -454,9 +454,11 @@ async def test_closing_drops_what_is_held_back_for_a_key():
 # -- what was dropped, and the end
 
 
-@pytest.mark.parametrize(("policy", "missed"), [(Policy.DROP_OLDEST, {8: 7}), (Policy.DROP_NEWEST, {10: 7})])
+@pytest.mark.parametrize(
+    ("policy", "missed"), [(OverflowPolicy.DROP_OLDEST, {8: 7}), (OverflowPolicy.DROP_NEWEST, {10: 7})]
+)
 @virtual
-async def test_the_context_tells_what_was_dropped_before(policy: Policy, missed: dict[int, int]):
+async def test_the_context_tells_what_was_dropped_before(policy: OverflowPolicy, missed: dict[int, int]):
     found: dict[int, int] = {}
     seen: list[int] = []
 

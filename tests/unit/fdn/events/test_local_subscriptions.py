@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from fdn.events.local_subscriptions import LocalSubscriptions
-from fdn.events.queue import Delivery, Policy
+from fdn.events.queue import Delivery, OverflowPolicy
 from fdn.events.subscriptions import Subscription
 from fdn.messages.offers import Interest
 from fdn.runtime.data_plane import NoTicket
@@ -18,7 +18,9 @@ async def no_wait(subscription: Any) -> None:
     pass
 
 
-def subscription(pattern: str, queue: str = "", policy: Policy = Policy.WAIT, events_max: int = 1) -> Subscription[Any]:
+def subscription(
+    pattern: str, queue: str = "", policy: OverflowPolicy = OverflowPolicy.WAIT, events_max: int = 1
+) -> Subscription[Any]:
     return Subscription(
         pattern,
         queue=queue,
@@ -90,9 +92,9 @@ async def test_turns_are_fair_over_subjects_and_over_changes():
     assert [picked[each] for each in members] == [100, 100, 100]
 
 
-@pytest.mark.parametrize("policy", Policy)
+@pytest.mark.parametrize("policy", OverflowPolicy)
 @virtual
-async def test_a_member_whose_queue_is_full_is_passed_over(policy: Policy):
+async def test_a_member_whose_queue_is_full_is_passed_over(policy: OverflowPolicy):
     ours = LocalSubscriptions()
     slow, other = subscription("a", "q", policy), subscription("a", "q", policy, events_max=100)
     ours.add(slow)
@@ -109,7 +111,7 @@ async def test_a_member_whose_queue_is_full_is_passed_over(policy: Policy):
 @virtual
 async def test_what_was_counted_is_kept_when_it_is_closed():
     ours = LocalSubscriptions()
-    dropping, other = subscription("a", policy=Policy.DROP_OLDEST), subscription("a")
+    dropping, other = subscription("a", policy=OverflowPolicy.DROP_OLDEST), subscription("a")
     for each in (dropping, other):
         ours.add(each)
         each.failed = 1

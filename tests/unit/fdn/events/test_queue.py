@@ -1,7 +1,7 @@
 import msgspec
 import pytest
 
-from fdn.events.queue import Delivery, EventQueue, Gap, Policy
+from fdn.events.queue import Delivery, EventQueue, Gap, OverflowPolicy
 from fdn.runtime.data_plane import NoTicket
 from fdn.transports.wire.envelope import Envelope, Kind
 
@@ -23,7 +23,7 @@ def event(number: int, size: int = 1) -> Delivery:
     return Delivery(Envelope(Kind.EVENT, str(number), body=body), "n1")
 
 
-def queue(policy: Policy, events_max: int = 3, bytes_max: int = 1000) -> EventQueue:
+def queue(policy: OverflowPolicy, events_max: int = 3, bytes_max: int = 1000) -> EventQueue:
     return EventQueue(policy, events_max, bytes_max)
 
 
@@ -35,8 +35,8 @@ def taken(queue: EventQueue) -> list[object]:
     return found
 
 
-@pytest.mark.parametrize("policy", Policy)
-def test_in_order_and_bounded_by_nothing_while_there_is_room(policy: Policy):
+@pytest.mark.parametrize("policy", OverflowPolicy)
+def test_in_order_and_bounded_by_nothing_while_there_is_room(policy: OverflowPolicy):
     ours = queue(policy)
     for number in range(3):
         ours.put(event(number), NO_TICKET)
@@ -47,7 +47,7 @@ def test_in_order_and_bounded_by_nothing_while_there_is_room(policy: Policy):
 
 
 def test_drop_oldest_tells_the_gap_before_what_is_left():
-    ours = queue(Policy.DROP_OLDEST)
+    ours = queue(OverflowPolicy.DROP_OLDEST)
     for number in range(5):
         ours.put(event(number), NO_TICKET)
     assert ours.dropped == 2
@@ -55,7 +55,7 @@ def test_drop_oldest_tells_the_gap_before_what_is_left():
 
 
 def test_drop_newest_tells_the_gap_behind_what_was_there():
-    ours = queue(Policy.DROP_NEWEST)
+    ours = queue(OverflowPolicy.DROP_NEWEST)
     for number in range(5):
         ours.put(event(number), NO_TICKET)
     assert ours.take() == event(0)
@@ -66,7 +66,7 @@ def test_drop_newest_tells_the_gap_behind_what_was_there():
 
 
 def test_a_large_one_drops_as_many_oldest_as_it_takes():
-    ours = queue(Policy.DROP_OLDEST, events_max=100, bytes_max=100)
+    ours = queue(OverflowPolicy.DROP_OLDEST, events_max=100, bytes_max=100)
     for number in range(30):
         ours.put(event(number), NO_TICKET)
     ours.put(event(30, size=150), NO_TICKET)
@@ -75,8 +75,8 @@ def test_a_large_one_drops_as_many_oldest_as_it_takes():
     assert ours.dropped == 31
 
 
-@pytest.mark.parametrize("policy", Policy)
-def test_bytes_are_bounded_too(policy: Policy):
+@pytest.mark.parametrize("policy", OverflowPolicy)
+def test_bytes_are_bounded_too(policy: OverflowPolicy):
     ours = queue(policy, events_max=100, bytes_max=100)
     ours.put(event(0, size=90), NO_TICKET)
     assert not ours.full
@@ -87,7 +87,7 @@ def test_bytes_are_bounded_too(policy: Policy):
 
 
 def test_wait_keeps_the_credit_of_what_is_beyond_the_queue():
-    ours, ticket = queue(Policy.WAIT), Ticket()
+    ours, ticket = queue(OverflowPolicy.WAIT), Ticket()
     for number in range(3):
         ours.put(event(number), ticket)
     assert ticket.held == 0
@@ -105,7 +105,7 @@ def test_wait_keeps_the_credit_of_what_is_beyond_the_queue():
 
 
 def test_release_gives_the_credit_back_and_keeps_what_came():
-    ours, ticket = queue(Policy.WAIT), Ticket()
+    ours, ticket = queue(OverflowPolicy.WAIT), Ticket()
     for number in range(5):
         ours.put(event(number), ticket)
     ours.release()
@@ -114,7 +114,7 @@ def test_release_gives_the_credit_back_and_keeps_what_came():
 
 
 def test_clear_gives_the_credit_back_and_drops_what_came():
-    ours, ticket = queue(Policy.WAIT), Ticket()
+    ours, ticket = queue(OverflowPolicy.WAIT), Ticket()
     room: list[int] = []
     ours.on_room = lambda: room.append(ours.count)
     for number in range(5):
@@ -125,7 +125,7 @@ def test_clear_gives_the_credit_back_and_drops_what_came():
 
 
 def test_tells_when_there_is_more_and_when_there_is_room():
-    ours = queue(Policy.WAIT, events_max=2)
+    ours = queue(OverflowPolicy.WAIT, events_max=2)
     told: list[str] = []
     ours.on_more = lambda: told.append("more")
     ours.on_room = lambda: told.append("room")
@@ -139,7 +139,7 @@ def test_tells_when_there_is_more_and_when_there_is_room():
 def test_a_small_body_does_not_keep_its_batch_alive():
     frame = memoryview(msgspec.msgpack.encode([b"small", b"x" * 60_000]))
     small, large = msgspec.msgpack.decode(frame, type=list[msgspec.Raw])
-    ours = queue(Policy.WAIT, bytes_max=1_000_000)
+    ours = queue(OverflowPolicy.WAIT, bytes_max=1_000_000)
     for body in (small, large):
         ours.put(Delivery(Envelope(Kind.EVENT, "0", body=body), "n1"), NO_TICKET)
     bodies = [item.envelope.body for item in (ours.take(), ours.take()) if isinstance(item, Delivery)]
@@ -148,7 +148,7 @@ def test_a_small_body_does_not_keep_its_batch_alive():
 
 
 def test_drop_oldest_tells_one_gap_for_all_that_nobody_has_heard_of():
-    ours = queue(Policy.DROP_OLDEST)
+    ours = queue(OverflowPolicy.DROP_OLDEST)
     for number in range(5):
         ours.put(event(number), NO_TICKET)
     assert ours.take() == Gap(2)
@@ -160,7 +160,7 @@ def test_drop_oldest_tells_one_gap_for_all_that_nobody_has_heard_of():
 
 
 def test_what_came_without_credit_is_not_kept_beyond_the_queue():
-    ours = queue(Policy.WAIT)
+    ours = queue(OverflowPolicy.WAIT)
     ticket = Ticket()
     for number in range(10):
         ours.put(event(number), ticket if number == 4 else NO_TICKET)

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 import fdn
-from fdn.events.queue import Delivery, Policy
+from fdn.events.queue import Delivery, OverflowPolicy
 from fdn.events.subscriptions import Subscription, policy_of
 from fdn.runtime.data_plane import NoTicket
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
@@ -198,7 +198,7 @@ async def test_full_only_where_a_publisher_must_wait():
 
 @virtual
 async def test_what_cannot_be():
-    assert policy_of("wait") is Policy.WAIT
+    assert policy_of("wait") is OverflowPolicy.WAIT
     with pytest.raises(fdn.ConfigError, match="policy='drop'; expected wait, drop_oldest, drop_newest"):
         policy_of("drop")
     with pytest.raises(fdn.ConfigError, match="queue_max=0"):

@@ -3,7 +3,7 @@ from typing import Any
 import pytest
 
 from fdn.errors import Denied, from_wire
-from fdn.handlers.guard import Guard
+from fdn.handlers.guard import AccessGuard
 from fdn.messages.payloads import decode
 from fdn.runtime.data_plane import NoTicket
 from fdn.transports.wire.envelope import Envelope, Kind
@@ -26,7 +26,7 @@ class Rig:
     def __init__(self) -> None:
         self.asked: list[tuple[str, str, str]] = []
         self.handled: list[Envelope] = []
-        self.guard = Guard("n1-1", self._object_to)
+        self.guard = AccessGuard("n1-1", self._object_to)
         self.shop, self.node = Peer("shop-1", True), Peer("n2-1", False)
 
     def _object_to(self, *asked: str) -> Denied | None:

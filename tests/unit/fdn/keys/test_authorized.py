@@ -1,12 +1,12 @@
 import pytest
 
-from fdn.keys.authorized import Authorized, Entry, utc
+from fdn.keys.authorized import Authorized, AuthorizedKey, utc
 from fdn.keys.rules import DEFAULTS, Rule
 
 N1, N1_NEW, SHOP = (
-    Entry("node", "n1", b"\1" * 32),
-    Entry("node", "n1", b"\2" * 32),
-    Entry("client", "shop", b"\3" * 32),
+    AuthorizedKey("node", "n1", b"\1" * 32),
+    AuthorizedKey("node", "n1", b"\2" * 32),
+    AuthorizedKey("client", "shop", b"\3" * 32),
 )
 
 

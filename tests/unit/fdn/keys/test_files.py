@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from fdn.errors import ConfigError, Conflict, NotFound
-from fdn.keys.authorized import Entry
+from fdn.keys.authorized import AuthorizedKey
 from fdn.keys.files import AUTHORIZED, KeyFolder, read_authorized, read_key
 
 
@@ -17,8 +17,8 @@ def folder(tmp_path: Path) -> KeyFolder:
     return made
 
 
-def entry(name: str, number: int, role: str = "node") -> Entry:
-    return Entry(role, name, bytes([number]) * 32)
+def entry(name: str, number: int, role: str = "node") -> AuthorizedKey:
+    return AuthorizedKey(role, name, bytes([number]) * 32)
 
 
 def test_what_is_issued_is_authorised_and_secret(folder: KeyFolder):
@@ -45,8 +45,8 @@ def test_a_rotated_key_stands_beside_the_former_one(folder: KeyFolder):
 
 
 def test_what_cannot_be_revoked(folder: KeyFolder):
-    folder.authorize(Entry("node", "n1", b"\1" * 32))
-    folder.authorize(Entry("node", "n2", b"\1" * 31 + b"\2"))
+    folder.authorize(AuthorizedKey("node", "n1", b"\1" * 32))
+    folder.authorize(AuthorizedKey("node", "n2", b"\1" * 31 + b"\2"))
     with pytest.raises(Conflict, match="2 keys begin with"):
         folder.revoke("01010101")
     for nothing in ("n3", "0101010", "02020202"):
@@ -111,6 +111,6 @@ def test_a_full_disk_is_named_and_leaves_no_secret_lying_about(tmp_path: Path, m
     with monkeypatch.context() as patch:
         patch.setattr(os, "fsync", full)
         with pytest.raises(ConfigError, match="No space left on device"):
-            folder.issue(Entry("node", "n1", bytes(32)), bytes(32))
-    folder.issue(Entry("node", "n1", bytes(32)), bytes(32))
+            folder.issue(AuthorizedKey("node", "n1", bytes(32)), bytes(32))
+    folder.issue(AuthorizedKey("node", "n1", bytes(32)), bytes(32))
     assert sorted(path.name for path in tmp_path.iterdir()) == ["authorized", "n1.key"]

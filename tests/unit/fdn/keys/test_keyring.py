@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from fdn.errors import ConfigError
-from fdn.keys.authorized import Authorized, Entry, utc
+from fdn.keys.authorized import Authorized, AuthorizedKey, utc
 from fdn.keys.files import AUTHORIZED, KeyFolder
 from fdn.keys.keyring import Keyring, KeyWatch
 from fdn.transports.keys import OTHER_KEY
@@ -18,9 +18,9 @@ class Rig:
     def __init__(self, path: Path) -> None:
         self.folder = KeyFolder(path)
         self.folder.init()
-        self.path = str(self.folder.issue(Entry("node", "n1", ONE), b"s" * 32))
-        self.folder.authorize(Entry("node", "n2", TWO))
-        self.folder.authorize(Entry("client", "shop", SHOP))
+        self.path = str(self.folder.issue(AuthorizedKey("node", "n1", ONE), b"s" * 32))
+        self.folder.authorize(AuthorizedKey("node", "n2", TWO))
+        self.folder.authorize(AuthorizedKey("client", "shop", SHOP))
         self.told: list[tuple[str, str]] = []
         self.ring = Keyring(self.path, lambda who, reason: self.told.append((who, reason)))
 
@@ -72,10 +72,10 @@ def test_a_member_is_called_as_its_key_is(rig: Rig):
 def test_over_relays_any_key_of_a_name_is_good_enough(tmp_path: Path):
     now = 1000.0
     rig = Rig(tmp_path / "keys")
-    rig.folder.authorize(Entry("node", "n3", b"\6" * 32, utc(now)))
+    rig.folder.authorize(AuthorizedKey("node", "n3", b"\6" * 32, utc(now)))
     ring = Keyring(rig.path, lambda who, reason: None, lambda: now)
     assert "was authorised until" in ring.objection(None, "n3-1", Role.NODE)
-    rig.folder.authorize(Entry("node", "n3", b"\7" * 32))
+    rig.folder.authorize(AuthorizedKey("node", "n3", b"\7" * 32))
     assert ring.take_over()
     assert ring.objection(None, "n3-1", Role.NODE) == ""
 
@@ -110,7 +110,7 @@ def test_our_own_end_is_an_error(rig: Rig, caplog: pytest.LogCaptureFixture):
 
 
 def test_only_an_authorised_node_begins(rig: Rig):
-    client = rig.folder.issue(Entry("client", "app", b"\5" * 32), b"t" * 32)
+    client = rig.folder.issue(AuthorizedKey("client", "app", b"\5" * 32), b"t" * 32)
     rig.folder.revoke("n1")
     for path in (str(client), rig.path):
         with pytest.raises(ConfigError, match="not the key of an authorised node"):
@@ -157,7 +157,7 @@ def test_a_revocation_survives_a_restart_that_resets_the_key_folder(rig, tmp_pat
     assert not restart().refusal(SHOP)
     anew = KeyFolder(tmp_path / "anew")
     anew.init()
-    assert restart(str(anew.issue(Entry("node", "n1", b"n" * 32), b"s" * 32))).refusal(TWO)
+    assert restart(str(anew.issue(AuthorizedKey("node", "n1", b"n" * 32), b"s" * 32))).refusal(TWO)
     (tmp_path / "authorized").write_text("")
     with pytest.raises(ConfigError, match="is damaged"):
         restart()

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from fdn.keys.authorized import Entry
+from fdn.keys.authorized import AuthorizedKey
 from fdn.keys.files import KeyFolder
 from fdn.keys.keyring import Keyring
 from fdn.keys.permissions import Permissions
@@ -17,8 +17,10 @@ class Rig:
     def __init__(self, path: Path) -> None:
         self.folder = KeyFolder(path)
         self.folder.init()
-        ring = Keyring(str(self.folder.issue(Entry("node", "n1", b"\1" * 32), b"s" * 32)), lambda who, why: None)
-        self.folder.authorize(Entry("client", "shop", b"\2" * 32))
+        ring = Keyring(
+            str(self.folder.issue(AuthorizedKey("node", "n1", b"\1" * 32), b"s" * 32)), lambda who, why: None
+        )
+        self.folder.authorize(AuthorizedKey("client", "shop", b"\2" * 32))
         self.folder.rule(Rule("allow", "shop", "call", "billing.*"))
         assert ring.take_over()
         self.ring = ring

@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 
 from fdn.errors import BadRequest, Conflict, NoQuorum
-from fdn.keys.authorized import Authorized, Entry
+from fdn.keys.authorized import Authorized, AuthorizedKey
 from fdn.keys.files import KeyFolder, read_authorized, write_authorized
 from fdn.keys.keyring import Keyring, KeyWatch
 from fdn.keys.spreading import KEY, Spreading, reserved
 from fdn.testing.clock import until
 
-N1, N2, N3 = (Entry("node", f"n{number}", bytes([number]) * 32) for number in (1, 2, 3))
+N1, N2, N3 = (AuthorizedKey("node", f"n{number}", bytes([number]) * 32) for number in (1, 2, 3))
 
 
 class Store:

@@ -13,7 +13,7 @@ import pytest
 from fdn.errors import Conflict, Error
 from fdn.processes import leash, workers
 from fdn.processes.watching import SourceWatch
-from fdn.processes.workers import INTERRUPTED, Order, Voice, WorkerPlan, Workers, supervise
+from fdn.processes.workers import INTERRUPTED, WorkerOptions, WorkerPlan, WorkerProcesses, WorkerReporter, supervise
 
 STAND_IN = """
 import json, os, pathlib, signal, sys
@@ -44,8 +44,8 @@ class Heard:
         self._news = asyncio.Event()
 
     @property
-    def voice(self) -> Voice:
-        return Voice(self.ready, self.note)
+    def voice(self) -> WorkerReporter:
+        return WorkerReporter(self.ready, self.note)
 
     def ready(self, rows: Sequence[Mapping[str, Any]]) -> None:
         self.rows.append(rows)
@@ -82,14 +82,14 @@ def behave(name: str, how: str) -> None:
     Path(f"{name}.mode").write_text(how)
 
 
-def order(*names: str, **more: Any) -> Order:
-    return Order([WorkerPlan(name, (name,)) for name in names], **more)
+def order(*names: str, **more: Any) -> WorkerOptions:
+    return WorkerOptions([WorkerPlan(name, (name,)) for name in names], **more)
 
 
-def with_workers(wanted: Order, test: Callable[[Workers, Heard], Any]) -> Heard:
+def with_workers(wanted: WorkerOptions, test: Callable[[WorkerProcesses, Heard], Any]) -> Heard:
     async def run() -> Heard:
         heard = Heard()
-        some = Workers(wanted, heard.note)
+        some = WorkerProcesses(wanted, heard.note)
         try:
             async with asyncio.timeout(30):
                 await test(some, heard)
@@ -104,7 +104,7 @@ def with_workers(wanted: Order, test: Callable[[Workers, Heard], Any]) -> Heard:
 
 
 def test_they_join_one_another(capfd: pytest.CaptureFixture[str]):
-    async def test(some: Workers, heard: Heard) -> None:
+    async def test(some: WorkerProcesses, heard: Heard) -> None:
         await some.start()
         joins = {row["name"]: row["joins"] for row in some.rows()}
         assert joins["a"] == ["--join", "tcp://seed"], "the first is there before the others"
@@ -119,7 +119,7 @@ def test_they_join_one_another(capfd: pytest.CaptureFixture[str]):
 
 
 def test_one_alone_has_no_label(capfd: pytest.CaptureFixture[str]):
-    async def test(some: Workers, heard: Heard) -> None:
+    async def test(some: WorkerProcesses, heard: Heard) -> None:
         await some.start()
         assert some.rows()[0]["joins"] == ["--alone"]
 
@@ -131,11 +131,11 @@ def test_why_one_cannot_start():
     behave("b", "fail")
     behave("c", "crash")
 
-    async def conflict(some: Workers, heard: Heard) -> None:
+    async def conflict(some: WorkerProcesses, heard: Heard) -> None:
         with pytest.raises(Conflict, match="the port is taken"):
             await some.start()
 
-    async def crash(some: Workers, heard: Heard) -> None:
+    async def crash(some: WorkerProcesses, heard: Heard) -> None:
         with pytest.raises(Error, match="worker c ended with status 1 before it was ready"):
             await some.start()
 
@@ -147,7 +147,7 @@ def test_one_that_is_never_ready(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(workers, "_START_S", 0.01)
     monkeypatch.setattr(leash, "command", lambda *_: [sys.executable, "-S", "-c", "import sys; sys.stdin.read()"])
 
-    async def test(some: Workers, heard: Heard) -> None:
+    async def test(some: WorkerProcesses, heard: Heard) -> None:
         with pytest.raises(TimeoutError, match="was not ready within"):
             await some.start()
         assert await some.workers[0].ended() == -signal.SIGKILL
@@ -156,7 +156,7 @@ def test_one_that_is_never_ready(monkeypatch: pytest.MonkeyPatch):
 
 
 def test_one_that_dies_is_started_again():
-    async def test(some: Workers, heard: Heard) -> None:
+    async def test(some: WorkerProcesses, heard: Heard) -> None:
         await some.start()
         before = some.workers[1].ready["pid"]
         keep = asyncio.create_task(some.keep())
@@ -173,7 +173,7 @@ def test_one_that_dies_is_started_again():
 def test_one_that_leaves_is_let_go_and_one_that_dies_too_often_given_up(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(workers, "_DEATHS_MAX", 2)
 
-    async def test(some: Workers, heard: Heard) -> None:
+    async def test(some: WorkerProcesses, heard: Heard) -> None:
         await some.start()
         behave("b", "fail")
         some.workers[0].send(signal.SIGTERM)
@@ -192,7 +192,7 @@ def test_one_that_leaves_is_let_go_and_one_that_dies_too_often_given_up(monkeypa
 def test_one_that_does_not_end_is_killed():
     behave("a", "stubborn")
 
-    async def test(some: Workers, heard: Heard) -> None:
+    async def test(some: WorkerProcesses, heard: Heard) -> None:
         await some.start()
         assert not await some.stop(asyncio.Event())
         assert await some.workers[0].ended() == -signal.SIGKILL
@@ -205,7 +205,7 @@ def test_a_change_replaces_them(tmp_path: Path):
     source.mkdir()
     app = source / "app.py"
 
-    async def test(some: Workers, heard: Heard) -> None:
+    async def test(some: WorkerProcesses, heard: Heard) -> None:
         watch = SourceWatch([source], poll_s=0.01)
         await some.start()
         first = some.workers[0].ready["pid"]
@@ -235,7 +235,7 @@ def test_a_change_replaces_them(tmp_path: Path):
     assert any("SyntaxError" in note for note in notes)
 
 
-def run_supervised(wanted: Order, then: Callable[[Heard], Any]) -> tuple[int, Heard]:
+def run_supervised(wanted: WorkerOptions, then: Callable[[Heard], Any]) -> tuple[int, Heard]:
     async def run() -> tuple[int, Heard]:
         heard = Heard()
         other = asyncio.create_task(then(heard))

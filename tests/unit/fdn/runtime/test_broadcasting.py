@@ -8,7 +8,7 @@ from fdn.runtime.pump import CorePump
 from fdn.topologies import plumtree
 from fdn.topologies.errors import RemoteProtocolError
 from fdn.topologies.identity import NodeId
-from fdn.topologies.plumtree.messages import SHARED, Announcement, Gossip, IHave
+from fdn.topologies.plumtree.messages import SHARED, Gossip, HeldBroadcast, IHave
 from tests.unit.fdn.harness import until, virtual
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
@@ -64,7 +64,7 @@ async def test_whoever_has_somebody_to_tell_at_last_is_told_so():
 @virtual
 async def test_what_does_not_come_is_repaired_by_one_who_has_it():
     three = Three()
-    said = IHave((Announcement(plumtree.MessageId(A, 1, 9), 2, SHARED),))
+    said = IHave((HeldBroadcast(plumtree.BroadcastId(A, 1, 9), 2, SHARED),))
     three.nodes[C].on_message(B, msgspec.Raw(plumtree.encode(said)))
     await until(lambda: three.repaired == [B])
 
@@ -74,7 +74,7 @@ async def test_what_is_none_is_refused_and_a_payload_that_cannot_be_read_dropped
     three = Three()
     with pytest.raises(RemoteProtocolError):
         three.nodes[A].on_message(B, msgspec.Raw(b"\xc0"))
-    gossip = Gossip(plumtree.MessageId(B, 1, 1), 1, b"\xc0")
+    gossip = Gossip(plumtree.BroadcastId(B, 1, 1), 1, b"\xc0")
     three.nodes[A].on_message(B, msgspec.Raw(plumtree.encode(gossip)))
     assert three.heard == []
     assert three.nodes[A].stats().delivered == 1

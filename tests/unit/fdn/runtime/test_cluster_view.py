@@ -5,13 +5,13 @@ from fdn.runtime.cluster_view import make_view
 from fdn.runtime.view import Member, NodeRecord, NodeState
 from fdn.topologies.identity import NodeId
 from fdn.topologies.records import Record
-from fdn.topologies.swim import Claim, Status
+from fdn.topologies.swim import MemberClaim, Status
 
 ME, A, B = NodeId("me"), NodeId("a"), NodeId("b")
 
 
-def claim(node: NodeId, status: Status = Status.ALIVE) -> Claim:
-    return Claim(node, (1, 0), status, node)
+def claim(node: NodeId, status: Status = Status.ALIVE) -> MemberClaim:
+    return MemberClaim(node, (1, 0), status, node)
 
 
 def seen(

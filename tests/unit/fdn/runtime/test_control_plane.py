@@ -463,7 +463,9 @@ async def test_whoever_refutes_greets_with_its_new_incarnation():
     network = MemoryNetwork()
     plane, liar = Plane(network).start(), Peer(network, GOSSIP, name="liar")
     dialled = await plane.heard_from(liar.who)
-    claim = swim.Claim(NodeId("me-id"), (1, 0), swim.Status.DEAD, "me", plane.identity.endpoints, by=NodeId(liar.node))
+    claim = swim.MemberClaim(
+        NodeId("me-id"), (1, 0), swim.Status.DEAD, "me", plane.identity.endpoints, by=NodeId(liar.node)
+    )
     dialled.connection.send_exempt(core("fdn.swim", swim.encode(swim.messages.Gossip((claim,)))))
     await until(lambda: plane.greeter.identity.incarnation == (1, 1))
     assert plane.last.members["me-id"].incarnation == (1, 1)
@@ -500,7 +502,9 @@ async def accuse(liar: Peer, listener: Plane, *accused: Plane, **changes: Any) -
     """The liar tells one of them something of others."""
     dialled = await listener.heard_from(liar.who)
     lies = [
-        swim.Claim(NodeId(each.node), (1, 0), swim.Status.DEAD, "x", each.identity.endpoints, by=NodeId(liar.node))
+        swim.MemberClaim(
+            NodeId(each.node), (1, 0), swim.Status.DEAD, "x", each.identity.endpoints, by=NodeId(liar.node)
+        )
         for each in accused
     ]
     message = swim.messages.Gossip(tuple(msgspec.structs.replace(lie, **changes) for lie in lies))
@@ -568,7 +572,7 @@ async def test_a_forged_record_lasts_no_longer_than_its_owner_needs_to_hear_of_i
     [liar, *_] = await surrounded(two)
     said = await two.heard_from(liar.who)
     nothing = msgspec.msgpack.encode(NodeRecord())
-    lie = anti_entropy.Entries((anti_entropy.Entry(one.node.encode(), version, nothing),))
+    lie = anti_entropy.Entries((anti_entropy.VersionedEntry(one.node.encode(), version, nothing),))
     said.connection.send_exempt(core("fdn.records", records.encode(lie)))
     await asyncio.sleep(0.5)
     assert two.last.offers[one.node] == OFFERS
@@ -667,7 +671,7 @@ async def test_clients_have_no_say_in_the_cores():
     plane = Plane(MemoryNetwork()).start()
     client = await plane.heard_from(Identity("client-1"), Role.CLIENT)
     plane.control.requests.answers = {"fdn.ping": lambda payload: "pong"}
-    gossip = swim.messages.Gossip((swim.Claim(NodeId("x-id"), (1, 0), swim.Status.ALIVE),))
+    gossip = swim.messages.Gossip((swim.MemberClaim(NodeId("x-id"), (1, 0), swim.Status.ALIVE),))
     client.connection.send_exempt(core("fdn.swim", swim.encode(gossip)))
     client.connection.send_exempt(Envelope(Kind.CALL, "fdn.ping", 3, body=body(None)))
     envelopes = await client.inbox.count(2)

@@ -3,13 +3,13 @@ import pytest
 from fdn.runtime import facts
 from fdn.runtime.member_facts import clashes, fact_of
 from fdn.topologies.identity import NodeId
-from fdn.topologies.swim import Claim, MemberChanged, Status
+from fdn.topologies.swim import MemberChanged, MemberClaim, Status
 
 A, B = NodeId("a-1"), NodeId("b-1")
 
 
-def claim(status: Status, node: NodeId = A, name: str = "a") -> Claim:
-    return Claim(node, (1, 2), status, name, by=B, reason="why")
+def claim(status: Status, node: NodeId = A, name: str = "a") -> MemberClaim:
+    return MemberClaim(node, (1, 2), status, name, by=B, reason="why")
 
 
 @pytest.mark.parametrize(

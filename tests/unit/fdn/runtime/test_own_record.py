@@ -4,7 +4,7 @@ import msgspec
 
 from fdn.runtime import facts
 from fdn.runtime.own_record import OwnRecord
-from fdn.runtime.stall_watch import Watched
+from fdn.runtime.stall_watch import StallAction
 from fdn.runtime.view import NodeRecord, NodeState, Standing, View
 from fdn.settings import DataSettings
 from fdn.topologies.records import RecordsSettings
@@ -39,11 +39,11 @@ async def test_what_is_served_is_said_with_the_state_of_the_users_loop() -> None
     assert (said[-1].state, said[-1].offers) == (NodeState.SERVING, msgspec.Raw(b"\x01"))
 
     assert own.watch.due(loop.time())
-    own.carry_out(Watched.BEAT)
+    own.carry_out(StallAction.BEAT)
     assert side.beats == 1
     await asyncio.sleep(1.0)  # no answer
     assert own.watch.check(loop.time())
-    own.carry_out(Watched.TELL)
+    own.carry_out(StallAction.TELL)
     assert (said[-1].state, said[-1].lag_ms) == (NodeState.STALLED, 1000)
     assert isinstance(side.facts[-1], facts.DataPlaneLagging)
     assert (own.is_well, own.lag_s) == (True, 1.0)

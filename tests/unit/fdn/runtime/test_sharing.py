@@ -17,7 +17,7 @@ from fdn.settings import SharedSettings
 from fdn.transports.errors import SegmentUnavailable
 from fdn.transports.parcel import EXT_BUFFER
 from fdn.transports.shm.names import FOLDER, is_name
-from fdn.transports.shm.probe import Probe
+from fdn.transports.shm.probe import ProbeFile
 from fdn.transports.shm.segment import segment_of
 from fdn.transports.wire.batch import encode_batch
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
@@ -282,7 +282,7 @@ async def test_impossible_arrays_are_refused(shape: Any, dtype: Any):
 @virtual
 async def test_arrays_arrive_after_a_logout_has_removed_their_files(caplog, monkeypatch):
     probes = []
-    monkeypatch.setattr("fdn.runtime.sharing.Probe", lambda: probes.append(Probe()) or probes[-1])
+    monkeypatch.setattr("fdn.runtime.sharing.ProbeFile", lambda: probes.append(ProbeFile()) or probes[-1])
     async with World() as world:
         (_, two), _ = await cluster(world)
         old = two.shared_array((1000, 1000), "int32")

@@ -1,10 +1,10 @@
 import threading
 
-from fdn.sync.workers import Workers
+from fdn.sync.workers import WorkerThreads
 
 
 def test_as_many_threads_as_acts_at_once_and_then_the_same_again():
-    workers = Workers("test")
+    workers = WorkerThreads("test")
     together = threading.Barrier(3)
     done = threading.Semaphore(0)
 
@@ -24,7 +24,7 @@ def test_as_many_threads_as_acts_at_once_and_then_the_same_again():
 
 
 def test_the_end_waits_for_nothing_and_ends_the_threads():
-    workers = Workers("fdn-test-ends")
+    workers = WorkerThreads("fdn-test-ends")
     begun, go = threading.Event(), threading.Event()
 
     def act() -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import fdn
-from fdn.keys.authorized import Entry
+from fdn.keys.authorized import AuthorizedKey
 from fdn.keys.files import KeyFolder
 from fdn.keys.rules import Rule
 from fdn.testing import Cluster, until, virtual
@@ -197,7 +197,7 @@ async def test_nodes_with_keys_keep_the_rules(tmp_path: Path):
         keys = KeyFolder(tmp_path / folder)
         keys.init()
         for name in names:
-            keys.issue(Entry("node", name, f"{folder} {name}".encode().ljust(32)), bytes(32))
+            keys.issue(AuthorizedKey("node", name, f"{folder} {name}".encode().ljust(32)), bytes(32))
         return keys
 
     keys, others = issue("keys", "n1", "n2", "n3"), issue("others", "n1", "n3")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import fdn
-from fdn.testing.node_process import NodeProcess, Plan, audible_interrupts, eventually, first_line, tail_of
+from fdn.testing.node_process import LaunchPlan, NodeProcess, audible_interrupts, eventually, first_line, tail_of
 
 
 def test_eventually_returns_the_answer_and_takes_an_error_for_no():
@@ -41,7 +41,7 @@ def test_first_line_of_a_command():
 
 def test_a_node_that_cannot_start_says_why(tmp_path: Path):
     environment = {"PYTHONPATH": str(Path(fdn.__file__).parents[1])}
-    plan = Plan(tmp_path, environment, "test", "tcp://127.0.0.1:0", app="nowhere:app")
+    plan = LaunchPlan(tmp_path, environment, "test", "tcp://127.0.0.1:0", app="nowhere:app")
     node = NodeProcess("n1", plan, lambda node: [])
     assert (node.pid, node.runs, node.log) == (0, False, "")
     with pytest.raises(AssertionError, match=r"(?s)^node n1 ended with status 2:.*there is no module"):

@@ -3,7 +3,7 @@ import functools
 import pytest
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.swim import Claim, Status
+from fdn.topologies.swim import MemberClaim, Status
 from tools.sim.everybody import Everybody
 from tools.sim.membership import Member, MemberSettings
 from tools.sim.simulation import Simulation
@@ -12,7 +12,7 @@ NAMES = [NodeId(f"n{number}") for number in range(5)]
 
 
 def everybody() -> Everybody:
-    return Everybody({node: Claim(node, (1, 0), Status.ALIVE) for node in NAMES})
+    return Everybody({node: MemberClaim(node, (1, 0), Status.ALIVE) for node in NAMES})
 
 
 def test_each_has_a_table_of_the_others_and_writes_into_its_own() -> None:

@@ -2,7 +2,7 @@ import pytest
 
 from fdn.topologies.full_mesh import FullMesh
 from fdn.topologies.identity import NodeId
-from fdn.topologies.overlay import Connect, Disconnect
+from fdn.topologies.overlay import Connect, DropLink
 from fdn.topologies.swim import Status
 from tools.sim.overlay_network import OverlayNetwork, claim_of, is_server, peer_of, pin
 
@@ -61,7 +61,7 @@ def test_a_closed_link_loses_what_is_on_it(network):
     network.hosts[B].inbox = lambda sender, message: got.append(message)
     host = network.hosts[A]
     network.send_app(host, B, (1,))
-    network._carry_out(host, [Disconnect(B, "test")])
+    network._carry_out(host, [DropLink(B, "test")])
     network.run(1.0)
     assert (got, network.app_lost) == ([], 1)
     network._carry_out(host, [Connect(B, {})])

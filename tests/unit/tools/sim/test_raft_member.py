@@ -2,7 +2,7 @@ import functools
 
 import pytest
 
-from fdn.consensus.raft import RaftSettings, Role
+from fdn.consensus.raft import RaftRole, RaftSettings
 from tools.sim.disk import DiskConditions, Journal
 from tools.sim.history import History
 from tools.sim.kv import KvClient, KvClientSettings
@@ -32,7 +32,7 @@ def leader(simulation):
 
 
 def is_leader(process):
-    return process.program.raft is not None and process.program.raft.status().role is Role.LEADER
+    return process.program.raft is not None and process.program.raft.status().role is RaftRole.LEADER
 
 
 def load(simulation, seconds, client="c"):

@@ -8,14 +8,14 @@ from fdn.topologies.anti_entropy import (
     AntiEntropySend,
     AntiEntropySettings,
     Drop,
-    Entry,
     EntryChanged,
+    LearnEntry,
     Peers,
-    Put,
     Sync,
+    VersionedEntry,
     encode,
 )
-from fdn.topologies.anti_entropy.messages import Compare, Entries, Listing, Summary, Want
+from fdn.topologies.anti_entropy.messages import Compare, Entries, EntrySummary, Listing, Want
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim import Tick
 
@@ -35,7 +35,7 @@ class Net:
 
     def put(self, name, *entries):
         for entry in entries:
-            assert self.replicas[name].handle(Put(entry), self.now) == []
+            assert self.replicas[name].handle(LearnEntry(entry), self.now) == []
 
     def connect(self):
         for name, replica in self.replicas.items():
@@ -74,7 +74,7 @@ class Net:
 
 
 def entry(number, version=1, value=b""):
-    return Entry(b"key %d" % number, (version, 0), value or b"value %d of version %d" % (number, version))
+    return VersionedEntry(b"key %d" % number, (version, 0), value or b"value %d of version %d" % (number, version))
 
 
 def test_equal_replicas_say_so_in_one_message():
@@ -178,16 +178,20 @@ def test_what_does_not_fit_is_refused_here_and_ignored_from_others():
     settings = AntiEntropySettings(entry_bytes_max=20, entries_max=1)
     replica = AntiEntropy(settings, random.Random(1))
     with pytest.raises(ValueError, match="exceeds entry_bytes_max=20"):
-        replica.handle(Put(entry(1, 1, b"x" * 30)), 0.0)
+        replica.handle(LearnEntry(entry(1, 1, b"x" * 30)), 0.0)
     with pytest.raises(ValueError, match="out of range"):
-        replica.handle(Put(Entry(b"", (-1, 0), b"")), 0.0)
-    replica.handle(Put(Entry(b"1", (1, 0), b"")), 0.0)
+        replica.handle(LearnEntry(VersionedEntry(b"", (-1, 0), b"")), 0.0)
+    replica.handle(LearnEntry(VersionedEntry(b"1", (1, 0), b"")), 0.0)
     with pytest.raises(ValueError, match="entries_max=1"):
-        replica.handle(Put(Entry(b"2", (1, 0), b"")), 0.0)
-    wrong = (Entry(b"1", (2, 0), b"y" * 30), Entry(b"2", (1, 0), b""), Entry(b"1", (2**64, 0), b""))
+        replica.handle(LearnEntry(VersionedEntry(b"2", (1, 0), b"")), 0.0)
+    wrong = (
+        VersionedEntry(b"1", (2, 0), b"y" * 30),
+        VersionedEntry(b"2", (1, 0), b""),
+        VersionedEntry(b"1", (2**64, 0), b""),
+    )
     assert replica.handle(AntiEntropyReceived(A, Entries(wrong)), 0.0) == []
     assert replica.stats().ignored == 3
-    assert replica.handle(AntiEntropyReceived(A, Entries((Entry(b"1", (2, 0), b"ok"),))), 0.0) != []
+    assert replica.handle(AntiEntropyReceived(A, Entries((VersionedEntry(b"1", (2, 0), b"ok"),))), 0.0) != []
 
 
 def test_one_message_is_answered_with_so_many_bytes_at_most_and_the_rest_follows():
@@ -204,7 +208,7 @@ def test_one_message_is_answered_with_so_many_bytes_at_most_and_the_rest_follows
 def test_what_others_have_is_held_up_to_a_total():
     replica = AntiEntropy(AntiEntropySettings(total_bytes_max=20), random.Random(1))
     for key, value in ((b"1", b"x" * 9), (b"2", b"x" * 9), (b"3", b"x"), (b"1", b"y" * 9)):
-        replica.handle(AntiEntropyReceived(A, Entries((Entry(key, (1, 0), value),))), 0.0)
+        replica.handle(AntiEntropyReceived(A, Entries((VersionedEntry(key, (1, 0), value),))), 0.0)
     assert replica.entries().keys() == {b"1", b"2"}
     assert replica.stats().total_bytes == 20
     replica.handle(Drop(b"1"), 0.0)
@@ -215,7 +219,7 @@ def test_hostile_messages_cost_little():
     settings = AntiEntropySettings(parts_max=4, list_entries_max=2)
     replica = AntiEntropy(settings, random.Random(1))
     for number in range(100):
-        replica.handle(Put(entry(number)), 0.0)
+        replica.handle(LearnEntry(entry(number)), 0.0)
     nonsense = tuple((part, b"") for part in ("x", "beef0", "A", ""))
     assert len(replica.handle(AntiEntropyReceived(A, Compare(nonsense)), 0.0)) == 4  # 16 children of the root, by four
     assert replica.stats().ignored == 3
@@ -224,7 +228,7 @@ def test_hostile_messages_cost_little():
     assert isinstance(effect, AntiEntropySend)
     assert isinstance(effect.message, Entries)
     assert len(effect.message.entries) == 8
-    wishes = Listing((("", tuple(Summary(b"%d" % number, (1, 0), b"") for number in range(100))),))
+    wishes = Listing((("", tuple(EntrySummary(b"%d" % number, (1, 0), b"") for number in range(100))),))
     given, want = replica.handle(AntiEntropyReceived(A, wishes), 0.0)
     assert isinstance(given, AntiEntropySend)
     assert isinstance(want, AntiEntropySend)

@@ -2,11 +2,11 @@ import dataclasses
 
 import pytest
 
-from fdn.topologies.anti_entropy.interface import Drop, Peers, Put, Sync
-from fdn.topologies.anti_entropy.messages import Entry
+from fdn.topologies.anti_entropy.interface import Drop, LearnEntry, Peers, Sync
+from fdn.topologies.anti_entropy.messages import VersionedEntry
 from fdn.topologies.identity import NodeId
 
-INPUTS = [Put(Entry(b"", (1, 0), b"")), Drop(b""), Peers(frozenset()), Sync(NodeId("a"))]
+INPUTS = [LearnEntry(VersionedEntry(b"", (1, 0), b"")), Drop(b""), Peers(frozenset()), Sync(NodeId("a"))]
 
 
 @pytest.mark.parametrize("input", INPUTS, ids=lambda it: type(it).__name__)

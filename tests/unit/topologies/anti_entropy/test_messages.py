@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 from fdn.topologies.anti_entropy.messages import (
     Compare,
     Entries,
-    Entry,
+    EntrySummary,
     Listing,
     Message,
-    Summary,
+    VersionedEntry,
     Want,
     decode,
     encode,
@@ -22,9 +22,9 @@ from fdn.topologies.errors import RemoteProtocolError
 
 MESSAGES: list[Message] = [
     Compare((("", b"root"), ("a", b"part"))),
-    Listing((("ab", (Summary(b"key", (1, 2), b"digest"),)),)),
+    Listing((("ab", (EntrySummary(b"key", (1, 2), b"digest"),)),)),
     Want((b"key",)),
-    Entries((Entry(b"key", (1, 2), b"value"),)),
+    Entries((VersionedEntry(b"key", (1, 2), b"value"),)),
 ]
 
 

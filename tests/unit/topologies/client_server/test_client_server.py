@@ -7,7 +7,7 @@ import pytest
 from fdn.topologies.client_server import ClientServer, ClientServerSettings
 from fdn.topologies.client_server.messages import Attach, Attached, Detach, Detached, Refused
 from fdn.topologies.identity import NodeId
-from fdn.topologies.overlay import Connect, Disconnect, LinkDown, OverlayReceived, OverlaySend
+from fdn.topologies.overlay import Connect, DropLink, LinkDown, OverlayReceived, OverlaySend
 from fdn.topologies.swim import MemberChanged, Status, Tick
 from tools.sim.overlay_network import OverlayNetwork, claim_of, is_server
 
@@ -141,7 +141,7 @@ def test_a_place_that_the_server_gave_up_is_asked_for_again_elsewhere():
     joins(overlay, "n0")
     effects = hears(overlay, "n4", Detached(place), 1.0)
     assert overlay.neighbours() == frozenset()
-    assert effects[0] == Disconnect(S4, "it let us go")
+    assert effects[0] == DropLink(S4, "it let us go")
     assert [peer for peer, _ in sent(effects)] == [S0]
 
 
@@ -159,7 +159,7 @@ def test_a_client_that_is_not_heard_of_is_let_go():
     hears(overlay, "n1", Attach(7, claim_of("n1").endpoints))
     assert overlay.neighbours() == {C1}
     assert overlay.next_deadline() == 30.0
-    assert overlay.handle(Tick(), 30.0) == [Disconnect(C1, "not heard of for too long")]
+    assert overlay.handle(Tick(), 30.0) == [DropLink(C1, "not heard of for too long")]
     assert overlay.neighbours() == frozenset()
 
 
@@ -171,7 +171,7 @@ def test_goodbye_is_confirmed_and_the_link_closed_later():
     effects = hears(overlay, "n1", Detach(7))
     assert sent(effects) == [(C1, Detached(7))]
     assert overlay.neighbours() == frozenset()
-    assert overlay.handle(Tick(), 2.0) == [Disconnect(C1, "drained for long enough")]
+    assert overlay.handle(Tick(), 2.0) == [DropLink(C1, "drained for long enough")]
     assert overlay.stats().stale == 1
 
 
@@ -197,7 +197,7 @@ def test_a_link_that_is_lost_to_a_client_tells_the_client():
     hears(overlay, "n1", Attach(7, claim_of("n1").endpoints))
     effects = overlay.handle(LinkDown(C1, "closed"), 1.0)
     assert sent(effects) == [(C1, Detached(7))]
-    assert effects[-1] == Disconnect(C1, "closed")
+    assert effects[-1] == DropLink(C1, "closed")
 
 
 def test_clients_refuse_clients():
@@ -212,7 +212,7 @@ def test_a_member_whose_tag_changes_changes_its_part():
     assert overlay.neighbours() == {S4}
     before = claim_of("n4")
     after = msgspec.structs.replace(before, tags={}, incarnation=(1, 1))
-    assert overlay.handle(MemberChanged(S4, before, after, 0.0), 0.0) == [Disconnect(S4, "it has another part now")]
+    assert overlay.handle(MemberChanged(S4, before, after, 0.0), 0.0) == [DropLink(S4, "it has another part now")]
     assert overlay.neighbours() == frozenset()
 
 

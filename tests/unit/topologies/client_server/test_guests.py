@@ -1,6 +1,6 @@
 import math
 
-from fdn.topologies.client_server.guests import Guests
+from fdn.topologies.client_server.guests import AttachedClients
 from fdn.topologies.client_server.settings import ClientServerSettings
 from fdn.topologies.identity import NodeId
 
@@ -8,7 +8,7 @@ A, B, C = (NodeId(name) for name in "abc")
 
 
 def test_there_is_room_for_so_many_and_for_those_who_are_in():
-    guests = Guests(ClientServerSettings(clients_max=2))
+    guests = AttachedClients(ClientServerSettings(clients_max=2))
     assert [guests.let_in(client, 1, 0.0) for client in (A, B, C, A)] == [True, True, False, True]
     assert list(guests) == [A, B]
     assert len(guests) == 2
@@ -16,7 +16,7 @@ def test_there_is_room_for_so_many_and_for_those_who_are_in():
 
 
 def test_only_the_present_stay_can_be_left():
-    guests = Guests(ClientServerSettings())
+    guests = AttachedClients(ClientServerSettings())
     guests.let_in(A, 1, 0.0)
     guests.let_in(A, 2, 0.0)
     assert not guests.left(A, 1)
@@ -26,7 +26,7 @@ def test_only_the_present_stay_can_be_left():
 
 
 def test_who_renews_stays():
-    guests = Guests(ClientServerSettings(refresh_s=1.0))
+    guests = AttachedClients(ClientServerSettings(refresh_s=1.0))
     guests.let_in(A, 1, 0.0)
     guests.let_in(B, 5, 0.0)
     guests.let_in(A, 1, 2.0)

@@ -20,8 +20,16 @@ from fdn.topologies.hyparview.messages import (
     ShuffleReply,
 )
 from fdn.topologies.identity import NodeId
-from fdn.topologies.overlay import Connect, LinkDown, LinkUp, OverlayInput, OverlayReceived, OverlaySend, Pinned
-from fdn.topologies.overlay import Disconnect as DropLink
+from fdn.topologies.overlay import (
+    Connect,
+    DropLink,
+    LinkDown,
+    LinkUp,
+    OverlayInput,
+    OverlayReceived,
+    OverlaySend,
+    Pinned,
+)
 from fdn.topologies.swim import MemberChanged, Status, Tick
 from tools.sim.overlay_network import claim_of, peer_of
 

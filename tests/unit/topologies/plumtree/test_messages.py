@@ -8,11 +8,11 @@ from fdn.topologies.errors import RemoteProtocolError
 from fdn.topologies.identity import NodeId
 from fdn.topologies.plumtree.messages import (
     SHARED,
-    Announcement,
+    BroadcastId,
     Gossip,
     Graft,
+    HeldBroadcast,
     IHave,
-    MessageId,
     Prune,
     decode,
     encode,
@@ -20,14 +20,14 @@ from fdn.topologies.plumtree.messages import (
 )
 
 ROOT = NodeId("r")
-ID = MessageId(ROOT, 1, 7)
+ID = BroadcastId(ROOT, 1, 7)
 
 
 @pytest.mark.parametrize(
     "message",
     [
         Gossip(ID, 3, b"payload", ROOT),
-        IHave((Announcement(ID, 3, SHARED), Announcement(ID, 4, ROOT))),
+        IHave((HeldBroadcast(ID, 3, SHARED), HeldBroadcast(ID, 4, ROOT))),
         Graft(ROOT, ID),
         Graft(SHARED),
         Prune(SHARED),
@@ -40,7 +40,7 @@ def test_what_is_encoded_is_decoded(message):
 
 def test_messages_are_plain_arrays_for_any_language():
     assert msgpack.unpackb(encode(Gossip(ID, 3, b"x", ROOT))) == [1, ["Gossip", ["r", 1, 7], 3, b"x", "r"]]
-    assert msgpack.unpackb(encode(IHave((Announcement(ID, 3, SHARED),)))) == [1, ["IHave", [[["r", 1, 7], 3, ""]]]]
+    assert msgpack.unpackb(encode(IHave((HeldBroadcast(ID, 3, SHARED),)))) == [1, ["IHave", [[["r", 1, 7], 3, ""]]]]
 
 
 def test_fields_that_later_versions_append_are_ignored_and_absent_ones_have_defaults():
@@ -85,11 +85,11 @@ def test_a_sound_message_is_sane():
         (ID, 3, NodeId("other")),  # a tree is of the root of its messages
         (ID, -1, SHARED),
         (ID, 2**16, SHARED),
-        (MessageId(NodeId(""), 1, 1), 1, SHARED),
-        (MessageId(NodeId("x" * 257), 1, 1), 1, SHARED),
-        (MessageId(ROOT, -1, 1), 1, SHARED),
-        (MessageId(ROOT, 1, 0), 1, SHARED),
-        (MessageId(ROOT, 1, 2**60), 1, SHARED),
+        (BroadcastId(NodeId(""), 1, 1), 1, SHARED),
+        (BroadcastId(NodeId("x" * 257), 1, 1), 1, SHARED),
+        (BroadcastId(ROOT, -1, 1), 1, SHARED),
+        (BroadcastId(ROOT, 1, 0), 1, SHARED),
+        (BroadcastId(ROOT, 1, 2**60), 1, SHARED),
     ],
 )
 def test_an_absurd_message_is_found_out(id, round, tree):

@@ -1,14 +1,14 @@
 import math
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.plumtree.messages import SHARED, Announcement, MessageId
+from fdn.topologies.plumtree.messages import SHARED, BroadcastId, HeldBroadcast
 from fdn.topologies.plumtree.missing import Missing
 
 A, B, C = (NodeId(name) for name in "abc")
 
 
 def announcement(number, round=1):
-    return Announcement(MessageId(NodeId("r"), 1, number), round, SHARED)
+    return HeldBroadcast(BroadcastId(NodeId("r"), 1, number), round, SHARED)
 
 
 def test_announcers_are_asked_one_after_another_in_the_order_in_which_they_came():

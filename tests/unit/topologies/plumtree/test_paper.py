@@ -6,7 +6,7 @@ import pytest
 
 from fdn.topologies.hyparview import HyParViewSettings
 from fdn.topologies.identity import NodeId
-from fdn.topologies.plumtree import Broadcast, MessageId, PlumtreeSettings
+from fdn.topologies.plumtree import Broadcast, BroadcastId, PlumtreeSettings
 from tools.sim.broadcast_network import BroadcastNetwork
 from tools.sim.overlay_network import OverlayNetwork
 
@@ -26,7 +26,7 @@ def grown(seed: int, **changes: float) -> BroadcastNetwork:
     return BroadcastNetwork(network, PlumtreeSettings(**settings))  # type: ignore[arg-type]
 
 
-def cycle(broadcasts: BroadcastNetwork, sender: NodeId) -> MessageId:
+def cycle(broadcasts: BroadcastNetwork, sender: NodeId) -> BroadcastId:
     """One cycle of shuffles, one broadcast."""
     broadcasts.network.run(10.0)
     broadcasts.sent.clear()

@@ -5,9 +5,9 @@ import pytest
 from fdn.topologies.identity import NodeId
 from fdn.topologies.plumtree import (
     Broadcast,
+    BroadcastId,
     Delivered,
     Learned,
-    MessageId,
     Missed,
     NeighborDown,
     NeighborUp,
@@ -16,7 +16,7 @@ from fdn.topologies.plumtree import (
     PlumtreeSend,
     PlumtreeSettings,
 )
-from fdn.topologies.plumtree.messages import SHARED, Announcement, Gossip, Graft, IHave, Prune
+from fdn.topologies.plumtree.messages import SHARED, Gossip, Graft, HeldBroadcast, IHave, Prune
 from fdn.topologies.swim import Tick
 
 ROOT = NodeId("root")
@@ -44,11 +44,11 @@ class Driver:
 
 
 def message(number, round=1, tree=SHARED, payload=b"x"):
-    return Gossip(MessageId(ROOT, 1, number), round, payload, tree)
+    return Gossip(BroadcastId(ROOT, 1, number), round, payload, tree)
 
 
 def announced(number, round=1, tree=SHARED):
-    return IHave((Announcement(MessageId(ROOT, 1, number), round, tree),))
+    return IHave((HeldBroadcast(BroadcastId(ROOT, 1, number), round, tree),))
 
 
 def sent(effects, kind):
@@ -73,7 +73,7 @@ def delivered(effects):
 def test_a_broadcast_is_delivered_here_and_pushed_to_all_neighbours():
     driver = Driver()
     effects = driver.feed(Broadcast(b"hello"))
-    id = MessageId(NodeId("me"), 1, 1)
+    id = BroadcastId(NodeId("me"), 1, 1)
     assert effects[0] == Delivered(id, b"hello", 0)
     assert sent(effects, Gossip) == [(peer, Gossip(id, 1, b"hello", SHARED)) for peer in ("a", "b", "c")]
 
@@ -81,7 +81,7 @@ def test_a_broadcast_is_delivered_here_and_pushed_to_all_neighbours():
 def test_what_is_new_is_delivered_once_and_pushed_on_to_the_others_one_hop_further():
     driver = Driver()
     effects = driver.hear("a", message(1, round=4))
-    assert delivered(effects) == [Delivered(MessageId(ROOT, 1, 1), b"x", 4)]
+    assert delivered(effects) == [Delivered(BroadcastId(ROOT, 1, 1), b"x", 4)]
     assert to(effects, Gossip) == ["b", "c"]
     assert sent(effects, Gossip)[0][1].round == 5
     assert delivered(driver.hear("b", message(1, round=4))) == []
@@ -116,9 +116,9 @@ def test_who_pushes_something_new_is_eager():
 def test_our_own_message_that_comes_back_prunes_and_is_not_delivered():
     driver = Driver()
     driver.feed(Broadcast(b""))
-    effects = driver.hear("a", Gossip(MessageId(NodeId("me"), 1, 1), 3, b""))
+    effects = driver.hear("a", Gossip(BroadcastId(NodeId("me"), 1, 1), 3, b""))
     assert effects == [PlumtreeSend(NodeId("a"), Prune(SHARED))]
-    forged = driver.hear("a", Gossip(MessageId(NodeId("me"), 1, 99), 3, b""))
+    forged = driver.hear("a", Gossip(BroadcastId(NodeId("me"), 1, 99), 3, b""))
     assert delivered(forged) == []
 
 
@@ -168,7 +168,7 @@ def test_what_is_announced_and_does_not_come_is_asked_for_and_its_announcer_graf
     assert driver.hear("a", announced(1)) == []
     assert driver.tick(0.4) == []
     effects = driver.tick(0.1)
-    assert sent(effects, Graft) == [("a", Graft(SHARED, MessageId(ROOT, 1, 1)))]
+    assert sent(effects, Graft) == [("a", Graft(SHARED, BroadcastId(ROOT, 1, 1)))]
     assert driver.core.lazy_push_peers() == []
 
 
@@ -178,7 +178,7 @@ def test_the_next_announcer_is_asked_when_the_first_does_not_answer_and_then_it_
     driver.hear("b", announced(1))
     assert to(driver.tick(0.5), Graft) == ["a"]
     assert to(driver.tick(0.1), Graft) == ["b"]
-    assert driver.tick(0.1) == [Missed(MessageId(ROOT, 1, 1), (NodeId("a"), NodeId("b")))]
+    assert driver.tick(0.1) == [Missed(BroadcastId(ROOT, 1, 1), (NodeId("a"), NodeId("b")))]
     assert driver.core.next_deadline() is None
     assert delivered(driver.hear("c", message(1)))  # if it does come, it counts
 
@@ -195,7 +195,7 @@ def test_a_graft_is_answered_with_the_message_and_makes_its_sender_eager():
     driver = Driver()
     driver.hear("b", Prune(SHARED))
     driver.hear("a", message(1, round=3))
-    effects = driver.hear("b", Graft(SHARED, MessageId(ROOT, 1, 1)))
+    effects = driver.hear("b", Graft(SHARED, BroadcastId(ROOT, 1, 1)))
     assert effects == [PlumtreeSend(NodeId("b"), message(1, round=4))]
     assert driver.core.lazy_push_peers() == []
 
@@ -204,13 +204,13 @@ def test_a_graft_for_what_is_no_longer_kept_makes_its_sender_eager_and_sends_not
     driver = Driver(store_max=1)
     driver.hear("a", message(1))
     driver.hear("a", message(2))
-    assert driver.hear("b", Graft(SHARED, MessageId(ROOT, 1, 1))) == []
+    assert driver.hear("b", Graft(SHARED, BroadcastId(ROOT, 1, 1))) == []
 
 
 def test_what_was_learned_otherwise_is_neither_asked_for_nor_delivered():
     driver = Driver()
     driver.hear("a", announced(1))
-    driver.feed(Learned(MessageId(ROOT, 1, 1)))
+    driver.feed(Learned(BroadcastId(ROOT, 1, 1)))
     assert driver.core.next_deadline() is None
     assert delivered(driver.hear("b", message(1))) == []
 
@@ -219,7 +219,7 @@ def test_announcements_of_one_that_is_gone_are_forgotten():
     driver = Driver()
     driver.hear("a", announced(1))
     driver.feed(NeighborDown(NodeId("a")))
-    assert driver.tick(0.5) == [Missed(MessageId(ROOT, 1, 1), ())]
+    assert driver.tick(0.5) == [Missed(BroadcastId(ROOT, 1, 1), ())]
 
 
 # -- shorter ways (section 3.8)
@@ -294,7 +294,7 @@ def test_a_payload_that_is_too_large_is_refused_here_and_ignored_from_others():
 @pytest.mark.parametrize(
     "wrong",
     [
-        Gossip(MessageId(NodeId(""), 1, 1), 1, b""),
+        Gossip(BroadcastId(NodeId(""), 1, 1), 1, b""),
         message(1, round=-1),
         message(1, tree=NodeId("elsewhere")),
         announced(0),

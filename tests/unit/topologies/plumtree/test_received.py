@@ -2,16 +2,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.plumtree.messages import MessageId
-from fdn.topologies.plumtree.received import Received
+from fdn.topologies.plumtree.messages import BroadcastId
+from fdn.topologies.plumtree.received import ReceivedIds
 
 
 def message(number, root="r", generation=1):
-    return MessageId(NodeId(root), generation, number)
+    return BroadcastId(NodeId(root), generation, number)
 
 
 def test_a_message_is_new_once_in_whatever_order_they_come():
-    received = Received(window=100, roots_max=10)
+    received = ReceivedIds(window=100, roots_max=10)
     assert [received.add(message(number)) for number in (3, 1, 3, 2, 1, 2, 4)] == [
         True,
         True,
@@ -26,7 +26,7 @@ def test_a_message_is_new_once_in_whatever_order_they_come():
 
 
 def test_what_comes_later_than_the_window_counts_as_seen():
-    received = Received(window=10, roots_max=10)
+    received = ReceivedIds(window=10, roots_max=10)
     received.add(message(1))
     received.add(message(100))
     assert message(90) in received
@@ -34,13 +34,13 @@ def test_what_comes_later_than_the_window_counts_as_seen():
 
 
 def test_a_node_that_is_new_here_may_still_get_what_is_on_its_way():
-    received = Received(window=10, roots_max=10)
+    received = ReceivedIds(window=10, roots_max=10)
     assert received.add(message(5000))
     assert received.add(message(4995))
 
 
 def test_a_restarted_root_begins_anew_and_its_former_life_is_over():
-    received = Received(window=10, roots_max=10)
+    received = ReceivedIds(window=10, roots_max=10)
     received.add(message(50))
     assert received.add(message(1, generation=2))
     assert not received.add(message(51))
@@ -48,7 +48,7 @@ def test_a_restarted_root_begins_anew_and_its_former_life_is_over():
 
 
 def test_roots_are_bounded_and_the_one_that_was_silent_for_longest_is_forgotten():
-    received = Received(window=10, roots_max=2)
+    received = ReceivedIds(window=10, roots_max=2)
     for number, root in ((1, "a"), (1, "b"), (2, "a"), (1, "c")):
         received.add(message(number, root))
     assert message(1, "b") not in received
@@ -57,7 +57,7 @@ def test_roots_are_bounded_and_the_one_that_was_silent_for_longest_is_forgotten(
 
 @given(st.lists(st.integers(1, 60), max_size=80), st.integers(1, 60))
 def test_it_agrees_with_a_set_that_remembers_everything(numbers, window):
-    received = Received(window, roots_max=4)
+    received = ReceivedIds(window, roots_max=4)
     seen: set[int] = set()
     highest = 0
     for number in numbers:

@@ -1,10 +1,10 @@
 from fdn.topologies.identity import NodeId
-from fdn.topologies.plumtree.messages import SHARED, MessageId
-from fdn.topologies.plumtree.store import Store, Stored
+from fdn.topologies.plumtree.messages import SHARED, BroadcastId
+from fdn.topologies.plumtree.store import BroadcastCache, Stored
 
 
 def message(number):
-    return MessageId(NodeId("r"), 1, number)
+    return BroadcastId(NodeId("r"), 1, number)
 
 
 def stored(size):
@@ -12,7 +12,7 @@ def stored(size):
 
 
 def test_past_the_count_the_oldest_goes():
-    store = Store(count_max=2, bytes_max=1000)
+    store = BroadcastCache(count_max=2, bytes_max=1000)
     for number in (1, 2, 3):
         store.put(message(number), stored(1))
     assert store.get(message(1)) is None
@@ -21,7 +21,7 @@ def test_past_the_count_the_oldest_goes():
 
 
 def test_past_the_bytes_as_many_go_as_must():
-    store = Store(count_max=100, bytes_max=100)
+    store = BroadcastCache(count_max=100, bytes_max=100)
     for number in range(10):
         store.put(message(number), stored(10))
     assert len(store) == 10

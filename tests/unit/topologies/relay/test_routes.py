@@ -19,21 +19,21 @@ from fdn.topologies.relay import (
     Received,
     RelayRoutes,
     RelaySend,
-    RelaySettings,
     RouteChanged,
+    RouteSettings,
     Undeliverable,
 )
 from fdn.topologies.swim.interface import Tick
 
 A, B, C, D, E = (NodeId(name) for name in "abcde")
-SETTINGS = RelaySettings(factor=3.0, gain_s=0.02, hold_s=2.0)
+SETTINGS = RouteSettings(factor=3.0, gain_s=0.02, hold_s=2.0)
 
 
 class Node:
     """Core `a`, and a clock. Round trips over links are those of `rtt`; a peer without one does not answer."""
 
     def __init__(self, **settings: object) -> None:
-        self.core = RelayRoutes(A, RelaySettings(**settings) if settings else SETTINGS, random.Random(1))  # type: ignore[arg-type]
+        self.core = RelayRoutes(A, RouteSettings(**settings) if settings else SETTINGS, random.Random(1))  # type: ignore[arg-type]
         self.now = 0.0
         self.rtt: dict[NodeId, float] = {}
         self.paths: dict[tuple[NodeId, NodeId], tuple[NodeId, ...] | None] = {}

@@ -1,10 +1,10 @@
 import pytest
 
-from fdn.topologies.relay.settings import RelaySettings
+from fdn.topologies.relay.settings import RouteSettings
 
 
 def test_the_defaults_are_possible():
-    assert RelaySettings().ttl <= 5
+    assert RouteSettings().ttl <= 5
 
 
 @pytest.mark.parametrize(
@@ -18,4 +18,4 @@ def test_the_defaults_are_possible():
 )
 def test_what_makes_no_sense_is_refused(fields, complaint):
     with pytest.raises(ValueError, match=complaint):
-        RelaySettings(**fields)
+        RouteSettings(**fields)

@@ -8,14 +8,14 @@ from hypothesis import strategies as st
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.interface import MemberChanged
 from fdn.topologies.swim.membership import _OVERRIDES, Membership, outranks
-from fdn.topologies.swim.messages import COUNTER_MAX, GENERATION_MAX, Claim, Status
+from fdn.topologies.swim.messages import COUNTER_MAX, GENERATION_MAX, MemberClaim, Status
 from fdn.topologies.swim.settings import SwimSettings
 
 RANK = {Status.ALIVE: 0, Status.SUSPECT: 1, Status.DEAD: 2, Status.LEFT: 3}
-ME = Claim(NodeId("me"), (1, 0), Status.ALIVE)
+ME = MemberClaim(NodeId("me"), (1, 0), Status.ALIVE)
 
 claims = st.builds(
-    lambda subject, generation, counter, status, by: Claim(
+    lambda subject, generation, counter, status, by: MemberClaim(
         NodeId(subject), (generation, counter), status, endpoints={"gossip": f"{subject}@{generation}"}, by=NodeId(by)
     ),
     st.sampled_from(["n1", "n2"]),
@@ -94,7 +94,9 @@ def test_dead_yields_to_a_newer_life_but_left_only_to_a_newer_one_too(claim_abou
 def test_an_accuser_cannot_move_a_member_to_another_address(claim_about):
     membership = make()
     membership.on_claim(claim_about("n1"), 0.0)
-    lie = Claim(NodeId("n1"), (1, 0), Status.SUSPECT, "liar", {"gossip": "tcp://evil:1"}, {}, NodeId("x"), "because")
+    lie = MemberClaim(
+        NodeId("n1"), (1, 0), Status.SUSPECT, "liar", {"gossip": "tcp://evil:1"}, {}, NodeId("x"), "because"
+    )
     (change,) = membership.on_claim(lie, 0.0)
     expected = claim_about("n1", status=Status.SUSPECT, by="x", reason="because")
     assert change == MemberChanged(NodeId("n1"), claim_about("n1"), expected, 0.0)

@@ -10,9 +10,9 @@ from fdn.topologies.swim.messages import (
     COUNTER_MAX,
     GENERATION_MAX,
     Ack,
-    Claim,
     Compare,
     Gossip,
+    MemberClaim,
     Ping,
     PingReq,
     PushPull,
@@ -22,7 +22,9 @@ from fdn.topologies.swim.messages import (
     flaw,
 )
 
-CLAIM = Claim(NodeId("n1"), (2, 3), Status.SUSPECT, "one", {"gossip": "tcp://h:1"}, {"zone": "a"}, NodeId("n2"), "slow")
+CLAIM = MemberClaim(
+    NodeId("n1"), (2, 3), Status.SUSPECT, "one", {"gossip": "tcp://h:1"}, {"zone": "a"}, NodeId("n2"), "slow"
+)
 
 
 @pytest.mark.parametrize(

@@ -7,12 +7,12 @@ from hypothesis import strategies as st
 
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim import (
-    Claim,
     Evidence,
     EvidenceKind,
     Late,
-    Leave,
+    LeaveCluster,
     MemberChanged,
+    MemberClaim,
     Met,
     Neighbours,
     Received,
@@ -43,11 +43,11 @@ ME, N1, N2, N3 = (NodeId(name) for name in ("me", "n1", "n2", "n3"))
 class Driver:
     """One core and its clock."""
 
-    def __init__(self, *members: Claim, now: float = 100.0, **changes):
+    def __init__(self, *members: MemberClaim, now: float = 100.0, **changes):
         base = SwimSettings.local()
         merged = {name: getattr(base, name) for name in base.__dataclass_fields__} | changes
         self.now = now
-        self.swim = Swim(Claim(ME, (1, 0), Status.ALIVE, "me"), SwimSettings(**merged), random.Random(1))
+        self.swim = Swim(MemberClaim(ME, (1, 0), Status.ALIVE, "me"), SwimSettings(**merged), random.Random(1))
         for member in members:
             self.hear(N3, *[member])
         self.quiet()
@@ -438,7 +438,7 @@ def test_who_did_not_run_for_long_refutes_before_it_is_told_and_asks_what_it_mis
     assert any(driver.swim.me in effect.message.claims for effect in sends(effects, Gossip))
     driver.now += 2.0  # one that is always late does not tell everybody each time
     assert not any(isinstance(effect, Refuted) for effect in driver.feed(Late(2.0)))
-    accused = driver.hear(N1, claim_about("n1"), Claim(ME, (1, 0), Status.SUSPECT, "me", by=N1))
+    accused = driver.hear(N1, claim_about("n1"), MemberClaim(ME, (1, 0), Status.SUSPECT, "me", by=N1))
     assert not any(isinstance(effect, Refuted) for effect in accused)
 
 
@@ -530,10 +530,10 @@ def test_the_dead_are_forgotten_in_time(claim_about):
 
 def test_who_leaves_tells_all_and_watches_nobody(claim_about):
     driver = Driver(claim_about("n1"), claim_about("n2"), claim_about("n4", status=Status.SUSPECT))
-    effects = driver.feed(Leave("done"))
+    effects = driver.feed(LeaveCluster("done"))
     assert {effect.peer for effect in effects} == {N1, N2, "n4"}
     assert all(effect.message.claims[0].status is Status.LEFT for effect in effects)
-    assert driver.feed(Leave()) == []
+    assert driver.feed(LeaveCluster()) == []
     later = driver.tick(driver.now + 30.0)
     assert sends(later, Ping) == []
     assert changes(later) == []
@@ -542,8 +542,8 @@ def test_who_leaves_tells_all_and_watches_nobody(claim_about):
 
 def test_who_leaves_refutes_nothing_any_more(claim_about):
     driver = Driver(claim_about("n1"))
-    driver.feed(Leave("done"))
-    assert driver.hear(N1, Claim(ME, (1, 0), Status.DEAD)) == []
+    driver.feed(LeaveCluster("done"))
+    assert driver.hear(N1, MemberClaim(ME, (1, 0), Status.DEAD)) == []
     assert driver.feed(Evidence(N1, EvidenceKind.REFUSED)) == []
     (ack,) = driver.feed(Received(N1, Ping(1)))
     assert ack.message.claims[0].status is Status.LEFT
@@ -580,7 +580,7 @@ def test_nobody_speaks_in_our_name(claim_about):
 
 ids = st.sampled_from(["me", "n1", "n2", "n3", ""])
 any_claim = st.builds(
-    Claim,
+    MemberClaim,
     ids,
     st.tuples(st.integers(-1, 3) | st.just(2**63), st.integers(-1, 3) | st.just(2**53)),
     st.sampled_from(Status),
@@ -602,7 +602,7 @@ inputs = st.one_of(
     st.builds(Evidence, ids, st.sampled_from(EvidenceKind), st.text(max_size=3)),
     st.just(Tick()),
     st.just(Tick()),
-    st.builds(Leave),
+    st.builds(LeaveCluster),
 )
 
 
@@ -770,6 +770,6 @@ def test_a_member_that_is_heard_of_by_a_broadcast_is_not_asked_for_everything(cl
 
 def test_an_accusation_by_a_broadcast_is_refuted_by_every_way(claim_about):
     driver = Driver(claim_about("n1"))
-    (refuted,) = driver.feed(Told((Claim(ME, (1, 0), Status.SUSPECT, "me", by=N1),)))
+    (refuted,) = driver.feed(Told((MemberClaim(ME, (1, 0), Status.SUSPECT, "me", by=N1),)))
     assert isinstance(refuted, Refuted)
     assert driver.swim._news

@@ -8,7 +8,7 @@ from fdn.topologies.hyparview.messages import Join, Peer
 from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import (
     Connect,
-    Disconnect,
+    DropLink,
     LinkDown,
     LinkUp,
     OverlayEffect,
@@ -16,8 +16,8 @@ from fdn.topologies.overlay import (
     OverlaySend,
     Pinned,
 )
-from fdn.topologies.static import Static
-from fdn.topologies.swim import Claim, MemberChanged, Status
+from fdn.topologies.static import StaticOverlay
+from fdn.topologies.swim import MemberChanged, MemberClaim, Status
 from fdn.topologies.switching.layers import Layers
 from fdn.topologies.switching.messages import Layer, Said
 
@@ -26,7 +26,7 @@ OLD, NEW = Layer(0, NodeId(""), "full-mesh"), Layer(2, A, "hyparview")
 
 
 def changed(node: NodeId, port: int = 1, status: Status = Status.ALIVE) -> MemberChanged:
-    return MemberChanged(node, None, Claim(node, (1, 0), status, node, {"gossip": f"tcp://{node}:{port}"}), 0.0)
+    return MemberChanged(node, None, MemberClaim(node, (1, 0), status, node, {"gossip": f"tcp://{node}:{port}"}), 0.0)
 
 
 def both(*members: NodeId) -> Layers:
@@ -75,15 +75,15 @@ def test_a_link_is_closed_when_the_last_has_given_it_up():
     layers.add(NEW, hyparview(), 0.0)
     layers.freeze(OLD)
     assert layers.neighbours(OLD) == {A, B}
-    closed = {effect.peer for effect in layers.remove(OLD, "over") if isinstance(effect, Disconnect)}
+    closed = {effect.peer for effect in layers.remove(OLD, "over") if isinstance(effect, DropLink)}
     assert len(closed) == 1  # the new one asks the other
-    assert layers.remove(NEW, "over") == [Disconnect(({A, B} - closed).pop(), "over")]
+    assert layers.remove(NEW, "over") == [DropLink(({A, B} - closed).pop(), "over")]
 
 
 def test_links_of_an_overlay_that_was_left_follow_the_dead():
     layers = both(A)
     layers.freeze(OLD)
-    assert [type(effect) for effect in layers.handle(changed(A, status=Status.DEAD), 0.0)] == [Disconnect]
+    assert [type(effect) for effect in layers.handle(changed(A, status=Status.DEAD), 0.0)] == [DropLink]
     assert layers.members == {}
 
 
@@ -92,7 +92,7 @@ def test_a_member_that_moved_is_dialled_anew_once():
     layers.add(NEW, FullMesh(), 0.0)
     layers.handle(LinkUp(A), 0.0)
     effects = layers.handle(changed(A, port=2), 0.0)
-    assert [type(effect) for effect in effects] == [Disconnect, Connect]
+    assert [type(effect) for effect in effects] == [DropLink, Connect]
     assert not layers.stands(OLD)
     layers.handle(LinkUp(A), 0.0)
     assert layers.stands(OLD)
@@ -105,7 +105,7 @@ def test_one_that_begins_later_is_told_who_is_pinned():
     layers = Layers()
     layers.handle(changed(A), 0.0)
     layers.handle(Pinned({A: {"gossip": "tcp://a:1"}, B: {"gossip": "tcp://b:1"}}), 0.0)
-    (connect,) = layers.add(NEW, Static(ME, ME, []), 0.0)
+    (connect,) = layers.add(NEW, StaticOverlay(ME, ME, []), 0.0)
     assert connect == Connect(A, {"gossip": "tcp://a:1"})
     assert layers.neighbours(NEW) == {A}  # the other is dead, or not known yet
     assert layers.handle(changed(B, port=2), 0.0) == [Connect(B, {"gossip": "tcp://b:2"})]

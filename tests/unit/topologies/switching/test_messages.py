@@ -18,14 +18,14 @@ from fdn.topologies.switching.messages import (
     Ready,
     Said,
     Settle,
-    Settled,
+    TopologyDecision,
     decode,
     encode,
 )
 
 A, B = NodeId("a"), NodeId("b")
 LAYER = Layer(2, A, "hyparview")
-SETTLED = Settled(2, A, LAYER)
+SETTLED = TopologyDecision(2, A, LAYER)
 MESSAGES = {
     "01 95 a7Prepare 93 02 a1a a9hyparview a1a 01 c3": Prepare(LAYER, A, 1, True),
     "01 94 a5Ready 93 02 a1a a9hyparview 91 a1b a0": Ready(LAYER, (B,)),
@@ -71,7 +71,7 @@ def test_fields_that_a_later_version_appends_are_ignored():
 
 
 def test_of_two_decisions_the_later_counts_then_the_higher_leader():
-    assert Settled(3, A, LAYER) > Settled(2, B, LAYER) > Settled(2, A, LAYER)
+    assert TopologyDecision(3, A, LAYER) > TopologyDecision(2, B, LAYER) > TopologyDecision(2, A, LAYER)
 
 
 def test_an_overlay_message_knows_nothing_of_versions():

@@ -11,10 +11,10 @@ from fdn.topologies.full_mesh import FullMesh
 from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
 from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import Overlay, OverlayMessage, OverlayReceived, OverlaySend
-from fdn.topologies.static import Static
+from fdn.topologies.static import StaticOverlay
 from fdn.topologies.swim import MemberChanged, Status, Tick
 from fdn.topologies.switching import Decide, Decided, Shape, Switch, Switched, SwitchEnded, Switcher, SwitchingSettings
-from fdn.topologies.switching.messages import Agreed, Layer, Prepare, Ready, Said, Settle, Settled
+from fdn.topologies.switching.messages import Agreed, Layer, Prepare, Ready, Said, Settle, TopologyDecision
 from tools.sim.graphs import components
 from tools.sim.overlay_network import Host, OverlayNetwork, claim_of, is_server, peer_of, pin
 
@@ -33,7 +33,7 @@ def maker(me: Peer, rng: random.Random) -> Callable[[Shape], Overlay]:
             return ClientServer(me.node, me.endpoints, is_server(me.node), ClientServerSettings(), rng)
         if me.node == "n3":
             raise ValueError("it has no list")
-        return Static(me.node, me.node, [("n0", "n1")])
+        return StaticOverlay(me.node, me.node, [("n0", "n1")])
 
     return make
 
@@ -240,7 +240,7 @@ def test_a_leader_that_was_held_dead_follows_who_led_on():
     cluster.run(1.5)
     layer = cluster.core("n0").planned
     assert layer is not None
-    decided = Settled(layer.epoch, NodeId("n1"), layer)
+    decided = TopologyDecision(layer.epoch, NodeId("n1"), layer)
     cluster.feed(lead, OverlayReceived(NodeId("n1"), Settle(decided)))
     cluster.run(2 * SETTINGS.timeout_s)
     (end,) = cluster.ends()
@@ -255,7 +255,7 @@ def test_a_leader_that_slept_through_the_decision_is_told():
     cluster.run(3.0)
     layer = cluster.core("n0").planned
     assert layer is not None
-    decided = Settled(layer.epoch, NodeId("n1"), layer)  # by who led on, while n0 heard nothing
+    decided = TopologyDecision(layer.epoch, NodeId("n1"), layer)  # by who led on, while n0 heard nothing
     cluster.drop = lambda one, other, message: other == "n0"
     for host in cluster.living()[1:]:
         cluster.feed(host, OverlayReceived(NodeId("n1"), Settle(decided)))
@@ -286,7 +286,7 @@ def test_one_that_knows_no_server_yet_follows_when_it_does():
 
     core = Switcher(NodeId("n9"), FULL_MESH, make, SETTINGS, joins=True)
     core.handle(MemberChanged(NodeId("n1"), None, claim_of("n1"), 0.0), 0.0)
-    settled = Settled(2, NodeId("n0"), Layer(2, NodeId("n0"), CLIENT_SERVER))
+    settled = TopologyDecision(2, NodeId("n0"), Layer(2, NodeId("n0"), CLIENT_SERVER))
     core.handle(OverlayReceived(NodeId("n1"), Settle(settled)), 0.0)
     assert core.shape is FULL_MESH
     servers.append("n4")
@@ -371,7 +371,7 @@ def test_what_is_absurd_or_over_is_counted():
     cluster = Cluster(1, 3)
     host, other = cluster.hosts[NodeId("n0")], NodeId("n1")
     past = Layer(0, NodeId("n7"), HYPARVIEW)
-    later = Settled(9, other, Layer(9, other, "of-a-later-version"))
+    later = TopologyDecision(9, other, Layer(9, other, "of-a-later-version"))
 
     class Foreign(OverlayMessage, frozen=True):
         pass
@@ -386,7 +386,10 @@ def test_what_is_absurd_or_over_is_counted():
 def test_no_lie_leaves_a_cluster_without_epochs():
     cluster = Cluster(1, 3)
     last = Layer(2**64 - 1, NodeId("n9"), "hyparview")
-    for message in (Prepare(last, NodeId("n9"), 1, True), Settle(Settled(last.epoch, NodeId("n9"), last), 1, True)):
+    for message in (
+        Prepare(last, NodeId("n9"), 1, True),
+        Settle(TopologyDecision(last.epoch, NodeId("n9"), last), 1, True),
+    ):
         cluster.feed(cluster.hosts[NodeId("n1")], OverlayReceived(NodeId("n9"), message))
     cluster.run(5.0)
     assert cluster.shapes() == {FULL_MESH}

@@ -6,8 +6,16 @@ import pytest
 
 from fdn.transports.errors import SegmentUnavailable
 from fdn.transports.parcel import EXT_BODY, EXT_BUFFER, Parcel, lay_out, whole
-from fdn.transports.shm.handles import HANDLE_BYTES, Handle, Received, as_handles, handle_frames, read_handle, weight
-from fdn.transports.shm.pool import Loan, Pool
+from fdn.transports.shm.handles import (
+    HANDLE_BYTES,
+    Handle,
+    ReceivedHandle,
+    as_handles,
+    handle_frames,
+    read_handle,
+    weight,
+)
+from fdn.transports.shm.pool import Loan, SegmentPool
 from fdn.transports.shm.segment import segment_of
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
@@ -17,8 +25,8 @@ NAME = "fdn-" + "0" * 32
 
 
 @pytest.fixture
-def pool(tmp_path) -> Pool:
-    return Pool(16 * MIB, 100, 0, str(tmp_path))
+def pool(tmp_path) -> SegmentPool:
+    return SegmentPool(16 * MIB, 100, 0, str(tmp_path))
 
 
 def raw(value: object) -> msgspec.Raw:
@@ -61,11 +69,11 @@ def test_both_sides_weigh_a_handle_alike(pool):
     frames = handle_frames(parts, Loan(pool, "n2"))
     came = [frames[0], *map(read_handle, frames[1:])]
     assert weight(parts) == weight(came) == MIB // 4 + 1000
-    assert weight([Received(1, NAME, 0, 1 << 40)]) == 4 * MIB
+    assert weight([ReceivedHandle(1, NAME, 0, 1 << 40)]) == 4 * MIB
 
 
 def test_a_part_of_a_received_segment_can_be_passed_on(pool, tmp_path):
-    other = Pool(0, 100, 0, str(tmp_path))
+    other = SegmentPool(0, 100, 0, str(tmp_path))
     segment = pool.allocate(100_000)
     view = other.receive(segment.name, 10, 50_000)
     found = segment_of(view)
@@ -127,8 +135,8 @@ def test_a_message_with_handles_there_and_back(pool, tmp_path):
     assert unsound == 0
     assert came.meta == {1: "trace"}
     [handle] = came.body.handles
-    assert isinstance(handle, Received)
-    other = Pool(0, 100, 0, str(tmp_path))
+    assert isinstance(handle, ReceivedHandle)
+    other = SegmentPool(0, 100, 0, str(tmp_path))
     parcel = came.body.mapped(other.receive)
     assert parcel.handles == []
     assert bytes(parcel.attachments[0]) == b"frame"
@@ -136,4 +144,4 @@ def test_a_message_with_handles_there_and_back(pool, tmp_path):
     del segment, parts, attachments, envelope
     pool.close()
     with pytest.raises(SegmentUnavailable):
-        came.body.mapped(Pool(0, 100, 0, str(tmp_path / "elsewhere")).receive)
+        came.body.mapped(SegmentPool(0, 100, 0, str(tmp_path / "elsewhere")).receive)

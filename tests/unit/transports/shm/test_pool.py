@@ -3,7 +3,7 @@ import os
 import pytest
 
 from fdn.transports.errors import SegmentUnavailable
-from fdn.transports.shm.pool import Loan, Pool
+from fdn.transports.shm.pool import Loan, SegmentPool
 
 MIB = 1 << 20
 
@@ -14,13 +14,13 @@ def folder(tmp_path) -> str:
 
 
 @pytest.fixture
-def one(folder) -> Pool:
-    return Pool(16 * MIB, 10, 4 * MIB, folder)
+def one(folder) -> SegmentPool:
+    return SegmentPool(16 * MIB, 10, 4 * MIB, folder)
 
 
 @pytest.fixture
-def two(folder) -> Pool:
-    return Pool(16 * MIB, 3, 4 * MIB, folder)
+def two(folder) -> SegmentPool:
+    return SegmentPool(16 * MIB, 3, 4 * MIB, folder)
 
 
 def test_what_one_fills_the_other_receives(one, two):
@@ -177,7 +177,7 @@ def test_a_closed_pool_keeps_nothing(one, folder):
 def test_files_of_killed_processes_are_swept(one, folder):
     pid = os.fork()
     if not pid:
-        kept = Pool(MIB, 10, 0, folder).allocate(10)
+        kept = SegmentPool(MIB, 10, 0, folder).allocate(10)
         os._exit(0 if kept.own else 1)  # as SIGKILL would: no finalizer runs
     assert os.waitpid(pid, 0)[1] == 0
     assert len(os.listdir(folder)) == 1

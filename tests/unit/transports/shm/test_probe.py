@@ -1,11 +1,11 @@
 import os
 
-from fdn.transports.shm.probe import Probe, sees
+from fdn.transports.shm.probe import ProbeFile, sees
 
 
 def test_a_process_of_this_host_sees_it(tmp_path):
     folder = str(tmp_path)
-    probe = Probe(folder)
+    probe = ProbeFile(folder)
     assert sees(probe.name, folder)
     assert not sees("fdn-" + "0" * 32, folder)
     assert not sees("../../etc/passwd", folder)
@@ -19,14 +19,14 @@ def test_a_process_of_this_host_sees_it(tmp_path):
 
 
 def test_without_shared_memory_there_is_none():
-    probe = Probe("/nowhere")
+    probe = ProbeFile("/nowhere")
     assert probe.name == ""
     probe.close()
 
 
 def test_a_forked_child_does_not_remove_it(tmp_path):
     folder = str(tmp_path)
-    probe = Probe(folder)
+    probe = ProbeFile(folder)
     pid = os.fork()
     if not pid:
         probe.close()

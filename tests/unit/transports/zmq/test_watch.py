@@ -5,7 +5,7 @@ import threading
 import pytest
 
 from fdn.transports.zmq.unread import Traffic
-from fdn.transports.zmq.watch import Watch
+from fdn.transports.zmq.watch import TransportWatch
 
 MIB = 2**20
 
@@ -39,12 +39,12 @@ def memory(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 @pytest.fixture
-def watch(monkeypatch: pytest.MonkeyPatch) -> Watch:
+def watch(monkeypatch: pytest.MonkeyPatch) -> TransportWatch:
     monkeypatch.setattr("fdn.transports.zmq.watch._PAUSE_S", 3600)
-    return Watch()
+    return TransportWatch()
 
 
-def test_connections_are_looked_at_while_memory_grows(memory: list[int], watch: Watch) -> None:
+def test_connections_are_looked_at_while_memory_grows(memory: list[int], watch: TransportWatch) -> None:
     crowded = Crowded()
     watch.add(crowded)
     watch.look()
@@ -61,7 +61,7 @@ def test_connections_are_looked_at_while_memory_grows(memory: list[int], watch: 
     assert crowded.was_looked_at()
 
 
-def test_who_is_full_is_looked_at_until_there_is_room(memory: list[int], watch: Watch) -> None:
+def test_who_is_full_is_looked_at_until_there_is_room(memory: list[int], watch: TransportWatch) -> None:
     crowded = Crowded()
     watch.add(crowded)
     crowded.is_full = True
@@ -77,7 +77,7 @@ def test_the_thread_goes_on_after_a_bug_and_ends_when_there_is_nothing_to_watch(
     memory: list[int], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("fdn.transports.zmq.watch._PAUSE_S", 0.001)
-    watch, crowded = Watch(), Crowded()
+    watch, crowded = TransportWatch(), Crowded()
     crowded.is_full = crowded.fails = True
     watch.add(crowded)
     [thread] = [each for each in threading.enumerate() if each is watch.thread]

@@ -5,7 +5,7 @@ import pytest
 from fdn.errors import Overloaded
 from fdn.settings import ReplicaSettings
 from fdn.testing import Cluster, until, virtual
-from fdn.topologies.anti_entropy import Entry, encode
+from fdn.topologies.anti_entropy import VersionedEntry, encode
 from fdn.topologies.anti_entropy.messages import Entries
 
 
@@ -68,7 +68,7 @@ async def test_nobody_writes_in_the_name_of_the_future(caplog: pytest.LogCapture
         eventual = (await cluster[0]._parts.load("leaderless")).eventual
         [entry] = eventual._replica._core._entries.values()
         for time in (2**63 - 1, 1 << 61):
-            lie = Entry(entry.key, (time, 0), b"for ever")
+            lie = VersionedEntry(entry.key, (time, 0), b"for ever")
             eventual.on_message("n2-0000000000000002", bytearray(encode(Entries((lie,)))))
         assert "n2-0000000000000002 sent a change from a time to come" in caplog.text
         await cluster[0].eventual.map("m").put("a", b"changed")

@@ -7,26 +7,26 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fdn.coordination.leaderless.objects import Change, Kind
-from fdn.coordination.leaderless.replica import Forget, Forgotten, Make, Replica, Restore
+from fdn.coordination.leaderless.objects import CrdtKind, ObjectUpdate
+from fdn.coordination.leaderless.replica import ForgetRemoved, Forgotten, Make, Replica, RestoreEntry
 from fdn.topologies.anti_entropy import (
     AntiEntropyReceived,
     AntiEntropySend,
     AntiEntropySettings,
-    Entry,
     EntryChanged,
     Sync,
+    VersionedEntry,
 )
 from fdn.topologies.anti_entropy.messages import Entries
 from fdn.topologies.identity import NodeId
 
 NAMES = tuple(map(NodeId, "abc"))
 CHANGES = st.one_of(
-    st.builds(Change, st.just(Kind.COUNTER), st.just("o"), amount=st.integers(-5, 5)),
-    st.builds(Change, st.just(Kind.SET), st.just("o"), st.sampled_from("xy"), gone=st.booleans()),
+    st.builds(ObjectUpdate, st.just(CrdtKind.COUNTER), st.just("o"), amount=st.integers(-5, 5)),
+    st.builds(ObjectUpdate, st.just(CrdtKind.SET), st.just("o"), st.sampled_from("xy"), gone=st.booleans()),
     st.builds(
-        Change,
-        st.just(Kind.MAP),
+        ObjectUpdate,
+        st.just(CrdtKind.MAP),
         st.just("o"),
         st.sampled_from("xy"),
         st.sampled_from([b"1", b"2"]),
@@ -39,13 +39,13 @@ def a_replica(name: str) -> Replica:
     return Replica(NodeId(name), AntiEntropySettings(), random.Random(name))
 
 
-def make(replica: Replica, change: Change, wall_ms: int = 0) -> list[Entry]:
+def make(replica: Replica, change: ObjectUpdate, wall_ms: int = 0) -> list[VersionedEntry]:
     effects = replica.handle(Make(change, wall_ms), 0.0)
     assert all(isinstance(effect, EntryChanged) for effect in effects)
     return [effect.entry for effect in effects if isinstance(effect, EntryChanged)]
 
 
-def merged(entries: list[Entry]) -> Replica:
+def merged(entries: list[VersionedEntry]) -> Replica:
     replica = a_replica("z")
     for entry in entries:
         replica.handle(AntiEntropyReceived(NodeId("a"), Entries((entry,))), 0.0)
@@ -53,7 +53,7 @@ def merged(entries: list[Entry]) -> Replica:
 
 
 def contents(replica: Replica) -> list[object]:
-    return [replica.root(), *(replica.read(kind, "o") for kind in Kind)]
+    return [replica.root(), *(replica.read(kind, "o") for kind in CrdtKind)]
 
 
 def compare(one: Replica, other: Replica) -> None:
@@ -71,7 +71,7 @@ def compare(one: Replica, other: Replica) -> None:
 @given(st.lists(st.tuples(st.sampled_from(NAMES), CHANGES, st.integers(0, 3)), max_size=12), st.randoms())
 def test_order_and_repetition_do_not_matter(steps, chance):
     writers = {name: a_replica(name) for name in NAMES}
-    entries: list[Entry] = []
+    entries: list[VersionedEntry] = []
     for name, change, wall_ms in steps:
         for entry in make(writers[name], change, wall_ms):
             entries.append(entry)
@@ -91,35 +91,40 @@ def test_order_and_repetition_do_not_matter(steps, chance):
 
 def test_goes_on_with_what_was_on_the_disk():
     before = a_replica("a")
-    kept = make(before, Change(Kind.COUNTER, "o", amount=5)) + make(before, Change(Kind.COUNTER, "o", amount=2))
+    kept = make(before, ObjectUpdate(CrdtKind.COUNTER, "o", amount=5)) + make(
+        before, ObjectUpdate(CrdtKind.COUNTER, "o", amount=2)
+    )
     after = a_replica("a")
     for entry in kept:
-        after.handle(Restore(entry), 0.0)
+        after.handle(RestoreEntry(entry), 0.0)
     compare(after, before)
-    make(after, Change(Kind.COUNTER, "o", amount=1))
+    make(after, ObjectUpdate(CrdtKind.COUNTER, "o", amount=1))
     compare(before, after)
-    assert before.read(Kind.COUNTER, "o") == after.read(Kind.COUNTER, "o") == 8
+    assert before.read(CrdtKind.COUNTER, "o") == after.read(CrdtKind.COUNTER, "o") == 8
 
 
 def test_what_was_removed_long_ago_makes_room():
     replica = a_replica("a")
-    for kind in (Kind.SET, Kind.MAP):
-        make(replica, Change(kind, "o", "x"), 1000)
-        make(replica, Change(kind, "o", "x", gone=True), 2000)
-        make(replica, Change(kind, "o", "y", gone=True), 2000)
-    make(replica, Change(Kind.MAP, "o", "x", b"again"), 3000)
-    assert replica.handle(Forget(2000), 0.0) == []
-    forgotten = replica.handle(Forget(2001), 0.0)
+    for kind in (CrdtKind.SET, CrdtKind.MAP):
+        make(replica, ObjectUpdate(kind, "o", "x"), 1000)
+        make(replica, ObjectUpdate(kind, "o", "x", gone=True), 2000)
+        make(replica, ObjectUpdate(kind, "o", "y", gone=True), 2000)
+    make(replica, ObjectUpdate(CrdtKind.MAP, "o", "x", b"again"), 3000)
+    assert replica.handle(ForgetRemoved(2000), 0.0) == []
+    forgotten = replica.handle(ForgetRemoved(2001), 0.0)
     assert [type(effect) for effect in forgotten] == [Forgotten]
     assert replica.stats().entries == 1
-    assert replica.read(Kind.SET, "o") == []
-    assert replica.read(Kind.MAP, "o") == {"x": b"again"}
+    assert replica.read(CrdtKind.SET, "o") == []
+    assert replica.read(CrdtKind.MAP, "o") == {"x": b"again"}
 
 
 def test_passes_on_what_it_does_not_understand():
-    strange = [Entry(b"\xc1", (1, 0), b""), Entry(msgspec.msgpack.encode(("counter", "o", "", "q")), (1, 0), b"five")]
+    strange = [
+        VersionedEntry(b"\xc1", (1, 0), b""),
+        VersionedEntry(msgspec.msgpack.encode(("counter", "o", "", "q")), (1, 0), b"five"),
+    ]
     replica = merged(strange)
-    assert replica.read(Kind.COUNTER, "o") == 0
+    assert replica.read(CrdtKind.COUNTER, "o") == 0
     other = a_replica("b")
     compare(other, replica)
     assert other.root() == replica.root()
@@ -127,7 +132,7 @@ def test_passes_on_what_it_does_not_understand():
 
 def test_is_bounded():
     replica = Replica(NodeId("a"), AntiEntropySettings(entries_max=1), random.Random(0))
-    make(replica, Change(Kind.SET, "o", "x"))
+    make(replica, ObjectUpdate(CrdtKind.SET, "o", "x"))
     with pytest.raises(ValueError, match="entries_max"):
-        make(replica, Change(Kind.SET, "o", "y"))
-    assert replica.read(Kind.SET, "o") == ["x"]
+        make(replica, ObjectUpdate(CrdtKind.SET, "o", "y"))
+    assert replica.read(CrdtKind.SET, "o") == ["x"]

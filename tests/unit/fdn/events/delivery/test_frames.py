@@ -8,7 +8,7 @@ import pytest
 from fdn.events.delivery.frames import (
     ACK_RANGES_MAX,
     DEPENDENCIES_MAX,
-    Ack,
+    DeliveryAck,
     Dependency,
     MessageId,
     Tag,
@@ -74,9 +74,9 @@ def test_no_dependencies(said: Any):
 
 
 def test_an_ack():
-    number, body = pack_ack(Ack(7, 3, [(5, 6), (9, 9)], (8,)))
+    number, body = pack_ack(DeliveryAck(7, 3, [(5, 6), (9, 9)], (8,)))
     assert (number, body) == (7, (3, ((5, 6), (9, 9)), (8,)))
-    assert read_ack(number, encode(body)) == Ack(7, 3, [(5, 6), (9, 9)], [8])
+    assert read_ack(number, encode(body)) == DeliveryAck(7, 3, [(5, 6), (9, 9)], [8])
 
 
 @pytest.mark.parametrize(

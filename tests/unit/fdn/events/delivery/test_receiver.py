@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
-from fdn.events.delivery.frames import Ack, Dependency, MessageId, Tag
+from fdn.events.delivery.frames import DeliveryAck, Dependency, MessageId, Tag
 from fdn.events.delivery.receiver import Arrival, Outcome, Receiver
-from fdn.events.delivery.window import DedupWindow, Progress
+from fdn.events.delivery.window import DedupWindow, SettledNumbers
 
 
 class Here:
@@ -45,7 +45,7 @@ class Here:
             queue += self.receiver.on_outcome(arrival, self.outcome, 0.0)
         return self.got[before:]
 
-    def acks(self) -> list[tuple[str, Ack]]:
+    def acks(self) -> list[tuple[str, DeliveryAck]]:
         return self.receiver.take_acks()
 
 
@@ -54,10 +54,10 @@ def test_once_and_acknowledged():
     assert here.send(1) == [("p", 1)]
     assert here.send(3) == [("p", 3)]  # without a key nobody waits
     assert here.send(1) == here.send(3) == []
-    assert here.acks() == [("p", Ack(1, 1, [(3, 3)], ()))]
+    assert here.acks() == [("p", DeliveryAck(1, 1, [(3, 3)], ()))]
     assert here.acks() == []
     assert here.send(2) == [("p", 2)]
-    assert here.acks() == [("p", Ack(1, 3, [], ()))]
+    assert here.acks() == [("p", DeliveryAck(1, 3, [], ()))]
     assert here.receiver.stats().duplicates == 2
 
 
@@ -66,13 +66,13 @@ def test_a_duplicate_is_acknowledged_again():
     here.send(1)
     here.acks()
     here.send(1)
-    assert here.acks() == [("p", Ack(1, 1, [], ()))]
+    assert here.acks() == [("p", DeliveryAck(1, 1, [], ()))]
 
 
 def test_a_stream_met_in_its_middle_begins_at_its_floor():
     here = Here()
     assert here.send(9, floor=7) == [("p", 9)]
-    assert here.acks() == [("p", Ack(1, 6, [(9, 9)], ()))]
+    assert here.acks() == [("p", DeliveryAck(1, 6, [(9, 9)], ()))]
     assert here.send(6, floor=7) == []
 
 
@@ -80,10 +80,10 @@ def test_what_is_not_taken_comes_again_and_what_is_refused_does_not():
     here = Here()
     here.outcome = Outcome.FULL
     assert here.send(1) == []
-    assert here.acks() == [("p", Ack(1, 0, [], ()))]
+    assert here.acks() == [("p", DeliveryAck(1, 0, [], ()))]
     here.outcome = Outcome.REFUSED
     assert here.send(1) == []
-    assert here.acks() == [("p", Ack(1, 1, [], (1,)))]
+    assert here.acks() == [("p", DeliveryAck(1, 1, [], (1,)))]
     here.outcome = Outcome.ACCEPTED
     assert here.send(1) == []
     stats = here.receiver.stats()
@@ -96,10 +96,10 @@ def test_messages_of_a_key_wait_for_the_one_before():
     assert here.send(2, previous=1) == []
     assert here.send(4) == [("p", 4)]
     assert here.receiver.stats().held == 2
-    assert here.acks() == [("p", Ack(1, 0, [(4, 4)], ()))]  # what is held is not acknowledged
+    assert here.acks() == [("p", DeliveryAck(1, 0, [(4, 4)], ()))]  # what is held is not acknowledged
     assert here.send(1) == [("p", 1), ("p", 2), ("p", 3)]
     assert here.receiver.stats().held == 0
-    assert here.acks() == [("p", Ack(1, 4, [], ()))]
+    assert here.acks() == [("p", DeliveryAck(1, 4, [], ()))]
 
 
 def test_the_one_before_that_was_given_up_is_not_waited_for():
@@ -146,7 +146,7 @@ def test_by_origin_and_sequence_over_several_ways():
     identity = MessageId("client", 7)
     assert here.send(1, identity=identity) == [("p", 1)]
     assert here.send(1, peer="q", identity=identity) == []
-    assert here.acks() == [("p", Ack(1, 1, [], ())), ("q", Ack(1, 1, [], ()))]
+    assert here.acks() == [("p", DeliveryAck(1, 1, [], ())), ("q", DeliveryAck(1, 1, [], ()))]
     assert here.send(2, previous=1, peer="q", identity=MessageId("client", 8)) == [("q", 2)]
     assert here.receiver.stats().remembered == 2
 
@@ -157,9 +157,9 @@ def test_two_copies_on_two_ways_at_once():
     for peer in ("p", "q"):
         assert here.send(1, peer=peer, identity=MessageId("client", 7), past=(Dependency("r", "me", 5, 1),)) == []
     assert here.take(here.receiver.on_gone("r")) == [("p", 1)]
-    assert here.acks()[1] == ("q", Ack(1, 0, [], ()))  # had the first not been taken, this one would come again
+    assert here.acks()[1] == ("q", DeliveryAck(1, 0, [], ()))  # had the first not been taken, this one would come again
     assert here.send(1, peer="q", identity=MessageId("client", 7)) == []
-    assert here.acks() == [("q", Ack(1, 1, [], ()))]
+    assert here.acks() == [("q", DeliveryAck(1, 1, [], ()))]
 
 
 def test_what_is_held_and_went_elsewhere_is_dropped():
@@ -233,14 +233,14 @@ def test_what_is_held_makes_others_no_slower(monkeypatch: pytest.MonkeyPatch):
     for number in range(3, 2003):
         here.send(2 * number + 1, previous=2 * number)  # each waits for another one, which does not come
     assert here.receiver.stats().held == 2000
-    has = Progress.has
+    has = SettledNumbers.has
     asked: list[int] = []
 
-    def count(self: Progress, number: int) -> bool:
+    def count(self: SettledNumbers, number: int) -> bool:
         asked.append(number)
         return has(self, number)
 
-    monkeypatch.setattr(Progress, "has", count)
+    monkeypatch.setattr(SettledNumbers, "has", count)
     for number in range(5000, 5100):
         assert here.send(number) == [("p", number)]
     assert len(asked) <= 1000

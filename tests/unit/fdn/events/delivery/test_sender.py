@@ -4,8 +4,8 @@ import random
 from typing import Any
 
 from fdn.events.delivery.backoff import Backoff
-from fdn.events.delivery.frames import Ack, Tag
-from fdn.events.delivery.sender import Consignment, GaveUp, Message, Reroute, Sender, Settled
+from fdn.events.delivery.frames import DeliveryAck, Tag
+from fdn.events.delivery.sender import Consignment, GaveUp, Message, MessageSettled, Reroute, Sender
 
 A, B, C = ("a", "events"), ("b", "events"), ("c", "events")
 
@@ -30,7 +30,7 @@ class There:
         return found
 
     def ack(self, way: Any, upto: int, ranges: Any = (), refused: Any = (), now: float = 0.0) -> list[Any]:
-        return self.sender.on_ack(way, Ack(self.sender.stream_of(way), upto, ranges, refused), now)
+        return self.sender.on_ack(way, DeliveryAck(self.sender.stream_of(way), upto, ranges, refused), now)
 
 
 def test_sent_once_and_again_until_it_is_acknowledged():
@@ -43,9 +43,9 @@ def test_sent_once_and_again_until_it_is_acknowledged():
     assert sorted(there.sent(A, 1.0)) == [(1, 1, 0), (2, 1, 0)]
     assert len(there.ack(A, 1)) == 0  # its other copy is open
     (settled,) = there.ack(B, 1)
-    assert isinstance(settled, Settled)
+    assert isinstance(settled, MessageSettled)
     assert there.sent(A, 20.0) == [(2, 2, 0)]
-    assert [type(effect) for effect in there.ack(A, 2)] == [Settled]
+    assert [type(effect) for effect in there.ack(A, 2)] == [MessageSettled]
     assert there.sender.next_deadline(A) is None
     assert there.sender.ways() == []
     stats = there.sender.stats()
@@ -79,8 +79,8 @@ def test_ranges_and_late_acks():
     assert there.ack(A, 1, [(3, 4)]) == []
     assert there.ack(A, 10**18, [(1, 2**63)]) != []
     assert there.sender.unacked == 0
-    assert there.sender.on_ack(A, Ack(12345, 9), 0.0) == []
-    assert there.sender.on_ack(C, Ack(1, 9), 0.0) == []
+    assert there.sender.on_ack(A, DeliveryAck(12345, 9), 0.0) == []
+    assert there.sender.on_ack(C, DeliveryAck(1, 9), 0.0) == []
 
 
 def test_a_new_connection_gets_all_that_is_open_in_order():
@@ -153,7 +153,7 @@ def test_what_has_expired_is_given_up_and_nobody_waits_for_it():
     assert there.sender.next_expiry() == 5.0
     assert there.sent(A, 6.0) == [(1, 1, 0), (2, 1, 0), (4, 1, 3)]
     effects = there.sender.on_time(6.0)
-    assert [type(effect) for effect in effects] == [GaveUp, Settled]
+    assert [type(effect) for effect in effects] == [GaveUp, MessageSettled]
     assert second[0].message.unconfirmed == [("a", "its deadline has passed")]
     assert first[0].message.unconfirmed == []
     assert there.sender.next_expiry() is None
@@ -182,7 +182,7 @@ def test_one_that_was_without_a_node_for_a_while_expires_all_the_same():
     assert there.sender.next_expiry() is None
     there.sender.redirect(grouped, B)
     assert there.sender.next_expiry() == 5.0
-    assert [type(effect) for effect in there.sender.on_time(5.0)] == [GaveUp, Settled]
+    assert [type(effect) for effect in there.sender.on_time(5.0)] == [GaveUp, MessageSettled]
     assert there.sender.unacked == 0
 
 
@@ -203,13 +203,13 @@ def test_a_gone_node_is_given_up_and_its_groups_go_elsewhere():
     reroute, gave_up, settled = there.sender.on_gone("a", "it is dead")
     assert reroute == Reroute((grouped,), "it is dead")
     assert isinstance(gave_up, GaveUp)
-    assert settled == Settled(plain.message)
+    assert settled == MessageSettled(plain.message)
     assert plain.message.unconfirmed == [("a", "it is dead")]
     assert grouped.tried == ["a"]
     there.sender.redirect(grouped, B)
     assert there.sent(B) == [(1, 1, 0)]
     assert grouped.sends == 2
-    assert there.ack(B, 1) == [Settled(grouped.message)]
+    assert there.ack(B, 1) == [MessageSettled(grouped.message)]
     assert there.sender.stats().redelivered == 1
 
 
@@ -220,7 +220,7 @@ def test_a_node_that_comes_back_has_a_new_stream():
     there.sender.on_gone("a", "it is dead")
     there.put(A)
     assert there.sender.stream_of(A) != former
-    assert there.sender.on_ack(A, Ack(former, 9), 0.0) == []
+    assert there.sender.on_ack(A, DeliveryAck(former, 9), 0.0) == []
 
 
 def test_what_is_refused_takes_along_those_behind_it_with_its_key():
@@ -248,7 +248,7 @@ def test_nobody_is_left():
     assert isinstance(reroute, Reroute)
     gave_up, settled = there.sender.give_up(grouped, reroute.reason)
     assert gave_up == GaveUp(grouped, "it is dead")
-    assert settled == Settled(grouped.message)
+    assert settled == MessageSettled(grouped.message)
     assert there.sender.unacked == 0
 
 
@@ -256,7 +256,7 @@ def test_accepted_here():
     there = There()
     (grouped,) = there.put((A, "g"))
     there.sender.on_gone("a", "it is dead")
-    assert there.sender.accepted_here(grouped) == [Settled(grouped.message)]
+    assert there.sender.accepted_here(grouped) == [MessageSettled(grouped.message)]
 
 
 def test_the_end():

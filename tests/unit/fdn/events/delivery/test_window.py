@@ -3,11 +3,11 @@
 import random
 
 from fdn.events.delivery.frames import ACK_RANGES_MAX, MessageId
-from fdn.events.delivery.window import DedupWindow, Progress
+from fdn.events.delivery.window import DedupWindow, SettledNumbers
 
 
 def test_progress_closes_up():
-    progress = Progress()
+    progress = SettledNumbers()
     for number in (1, 3, 4, 7):
         progress.settle(number)
     assert (progress.upto, progress.ranges()) == (1, [(3, 4), (7, 7)])
@@ -17,7 +17,7 @@ def test_progress_closes_up():
 
 
 def test_the_floor_settles_what_is_below():
-    progress = Progress(floor=5)
+    progress = SettledNumbers(floor=5)
     assert progress.upto == 4
     progress.settle(8)
     assert not progress.raise_floor(5)
@@ -28,7 +28,7 @@ def test_the_floor_settles_what_is_below():
 def test_progress_beside_a_set():
     for seed in range(50):
         rng = random.Random(seed)
-        progress, settled = Progress(), set[int]()
+        progress, settled = SettledNumbers(), set[int]()
         for _ in range(100):
             number = rng.randint(1, 40)
             if rng.random() < 0.1:
@@ -45,7 +45,7 @@ def test_progress_beside_a_set():
 
 
 def test_ranges_have_a_bound():
-    progress = Progress()
+    progress = SettledNumbers()
     for number in range(2, 4 * ACK_RANGES_MAX, 2):
         progress.settle(number)
     assert len(progress.ranges()) == ACK_RANGES_MAX

@@ -2,7 +2,7 @@ import pytest
 from blake3 import blake3
 
 from fdn.runtime.bulk.messages import Ack, Piece, Refuse, RefuseCode
-from fdn.runtime.bulk.receiver import BulkReceiver, Delivered
+from fdn.runtime.bulk.receiver import BulkReceiver, Reassembled
 from fdn.runtime.bulk.settings import BulkSettings
 from fdn.topologies.errors import RemoteProtocolError
 
@@ -26,7 +26,7 @@ def test_pieces_become_a_message(receiver):
     assert receiver.on_piece("a", piece(0, 4), 0.0) == (Ack(1, 4), None)
     assert receiver.on_piece("a", piece(4, 8), 0.0) == (Ack(1, 8), None)
     assert receiver.stats().held_bytes == 8
-    assert receiver.on_piece("a", piece(8, 10), 0.0) == (Ack(1, 10), Delivered("a", "p", bytearray(BODY)))
+    assert receiver.on_piece("a", piece(8, 10), 0.0) == (Ack(1, 10), Reassembled("a", "p", bytearray(BODY)))
     stats = receiver.stats()
     assert (stats.delivered, stats.pieces, stats.held, stats.held_bytes) == (1, 3, 0, 0)
     assert receiver.next_deadline() is None
@@ -71,8 +71,10 @@ def test_each_bound_refuses(receiver):
 def test_two_peers_may_use_one_number(receiver):
     receiver.on_piece("a", piece(0, 4), 0.0)
     receiver.on_piece("b", piece(0, 4, body=b"abcdefgh"), 0.0)
-    assert receiver.on_piece("b", piece(4, 8, body=b"abcdefgh"), 0.0)[1] == Delivered("b", "p", bytearray(b"abcdefgh"))
-    assert receiver.on_piece("a", piece(4, 10), 0.0)[1] == Delivered("a", "p", bytearray(BODY))
+    assert receiver.on_piece("b", piece(4, 8, body=b"abcdefgh"), 0.0)[1] == Reassembled(
+        "b", "p", bytearray(b"abcdefgh")
+    )
+    assert receiver.on_piece("a", piece(4, 10), 0.0)[1] == Reassembled("a", "p", bytearray(BODY))
 
 
 def test_what_is_stale_is_forgotten(receiver):

@@ -1,12 +1,12 @@
 import collections
 
 from fdn.runtime.send_options import node_of_key
-from fdn.services.balancing.backend import Backend, Seats
+from fdn.services.balancing.backend import Backend, Backends
 from fdn.services.balancing.keys import LOAD_MAX, seat_of_key
 
 
-def seats(count: int = 10) -> Seats:
-    return Seats([Backend(f"n{n}") for n in range(count)], 0.0)
+def seats(count: int = 10) -> Backends:
+    return Backends([Backend(f"n{n}") for n in range(count)], 0.0)
 
 
 def test_a_key_has_the_same_instance_as_every_other_message_of_it() -> None:

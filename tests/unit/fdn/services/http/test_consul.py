@@ -6,13 +6,13 @@ import msgspec
 import pytest
 
 from fdn.services.catalog import Catalog
-from fdn.services.http.consul import Consul, Refused
+from fdn.services.http.consul import ConsulApi, ConsulRefusal
 from fdn.services.registry.instance import Health, Instance
 from tests.unit.fdn.services.around import Held, catalog, instance
 
 
 def ask(path: str, *instances: Instance, **query: list[str]) -> Any:
-    consul = Consul(catalog(*instances), "shop", "n1", "n1-id", "10.0.0.9")
+    consul = ConsulApi(catalog(*instances), "shop", "n1", "n1-id", "10.0.0.9")
     question = consul.understand(path, {name.replace("_", "-"): values for name, values in query.items()})
     return None if question is None else msgspec.json.decode(msgspec.json.encode(question.read()))
 
@@ -79,7 +79,7 @@ def test_checks_say_what_is_wrong() -> None:
 def test_checks_that_are_kept_are_those_of_now() -> None:
     held = Held(WEB, instance("db"))
     made = Catalog(held, 100)
-    consul = Consul(made, "shop", "n1", "n1-id", "10.0.0.9")
+    consul = ConsulApi(made, "shop", "n1", "n1-id", "10.0.0.9")
 
     def statuses() -> dict[str, str]:
         made.refresh()
@@ -104,7 +104,7 @@ def test_the_cluster_is_the_datacenter() -> None:
 
 def test_what_cannot_be_answered_is_refused_and_not_ignored() -> None:
     for query, status in (({"dc": ["other"]}, 500), ({"filter": ["Node == a"]}, 400), ({"node_meta": ["a:b"]}, 400)):
-        with pytest.raises(Refused) as caught:
+        with pytest.raises(ConsulRefusal) as caught:
             ask("/v1/health/service/web", **query)
         assert caught.value.status == status
     assert ask("/v1/kv/a") is None

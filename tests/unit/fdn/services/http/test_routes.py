@@ -1,7 +1,7 @@
 import pytest
 
 from fdn.parts import PartOf
-from fdn.services.http.consul import Refused
+from fdn.services.http.consul import ConsulRefusal
 from fdn.services.http.routes import HttpRoutes
 
 ROUTES = HttpRoutes(
@@ -28,6 +28,6 @@ ROUTES = HttpRoutes(
 def test_a_request_reaches_its_part_only_with_the_role(method, path, headers, on_loopback, expected):
     try:
         outcome = ROUTES.admit(method, path, headers, on_loopback=on_loopback).part
-    except Refused as refused:
+    except ConsulRefusal as refused:
         outcome = refused.status
     assert outcome == expected

@@ -9,7 +9,7 @@ import pytest
 from fdn.errors import BadRequest, Conflict
 from fdn.services.catalog import Catalog
 from fdn.services.http import service as service_module
-from fdn.services.http.consul import Consul
+from fdn.services.http.consul import ConsulApi
 from fdn.services.http.service import HttpService
 from fdn.services.registry.instance import Instance
 from fdn.transports.endpoint import Endpoint
@@ -52,7 +52,7 @@ class World:
 async def world(*instances: Instance) -> AsyncIterator[World]:
     registry = Registry(*instances)
     catalog = Catalog(registry, 100)
-    consul = Consul(catalog, "fdn", "n1", "n1-id", "127.0.0.1")
+    consul = ConsulApi(catalog, "fdn", "n1", "n1-id", "127.0.0.1")
     loop = asyncio.get_running_loop()
 
     async def load(part):
@@ -207,5 +207,5 @@ def test_wait_takes_go_durations():
     good |= {"1000ns": 1e-6, "10ms": 0.01, "": 300, "0": 300, "0s": 300, "-1s": 300}
     assert {text: service_module._seconds(text) for text in good} == pytest.approx(good)
     for text in ("s", ".", "1m30", "1d", "1..5s", "1e3s", "-"):
-        with pytest.raises(service_module.Refused, match="Invalid wait"):
+        with pytest.raises(service_module.ConsulRefusal, match="Invalid wait"):
             service_module._seconds(text)

@@ -11,7 +11,7 @@ from fdn.services.registry import checking
 from fdn.services.registry.check import Check
 from fdn.services.registry.checking import Checking
 from fdn.services.registry.instance import Health
-from fdn.services.registry.standing import Standing
+from fdn.services.registry.standing import ServiceStanding
 from fdn.testing import virtual
 
 P, W, C = Health.PASSING, Health.WARNING, Health.CRITICAL
@@ -21,7 +21,7 @@ class Looked:
     """A `Checking`, what it has told, and what calls are answered with."""
 
     def __init__(self) -> None:
-        self.told: list[tuple[float, str, Standing]] = []
+        self.told: list[tuple[float, str, ServiceStanding]] = []
         self.answer: Callable[[str], Any] = lambda target: None
         loop = asyncio.get_running_loop()
         self.began_at = loop.time()
@@ -29,7 +29,7 @@ class Looked:
         async def call(target: str, timeout_s: float) -> Any:
             return self.answer(target)
 
-        def changed(service: str, standing: Standing) -> None:
+        def changed(service: str, standing: ServiceStanding) -> None:
             self.told.append((round(loop.time() - self.began_at, 1), service, standing))
 
         self.checking = Checking(loop, random.Random(1), call, changed, scripts_max=2)
@@ -79,7 +79,7 @@ async def test_readiness_alarms_nobody():
 @virtual
 async def test_the_worst_check_counts_and_says_why():
     async with looking(Check(lambda: "warning", name="disk"), Check(lambda: 1 / 0, name="sums")) as looked:
-        assert looked.told[-1][2] == Standing(C, True, "sums", "ZeroDivisionError: division by zero")
+        assert looked.told[-1][2] == ServiceStanding(C, True, "sums", "ZeroDivisionError: division by zero")
 
 
 @virtual
@@ -108,7 +108,7 @@ async def test_who_does_not_answer_in_time_has_failed():
         await asyncio.sleep(1000)
 
     async with looking(Check(stuck, timeout=0.5)) as looked:
-        assert looked.told[-1][2] == Standing(C, True, "stuck", "no answer within 0.5 s")
+        assert looked.told[-1][2] == ServiceStanding(C, True, "stuck", "no answer within 0.5 s")
 
 
 @virtual

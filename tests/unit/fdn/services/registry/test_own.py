@@ -5,7 +5,7 @@ from fdn.messages.offers import Offer
 from fdn.services.registry.description import Description
 from fdn.services.registry.instance import Health
 from fdn.services.registry.own import OwnInstances
-from fdn.services.registry.standing import Standing
+from fdn.services.registry.standing import ServiceStanding
 
 MATH, WHO = Offer("math", ("add",)), Offer("who")
 
@@ -14,7 +14,7 @@ def test_only_what_changes_gets_another_revision():
     own = OwnInstances()
     assert [(one.name, one.revision) for one in own.compose([MATH, WHO]).services] == [("math", 1), ("who", 1)]
     assert [one.revision for one in own.compose([MATH, WHO]).services] == [1, 1]
-    own.condition("who").standing = Standing(Health.WARNING)
+    own.condition("who").standing = ServiceStanding(Health.WARNING)
     assert [one.revision for one in own.compose([MATH, WHO]).services] == [1, 2]
     assert [one.revision for one in own.compose([WHO]).services] == [2]
     assert [one.revision for one in own.compose([MATH, WHO]).services] == [3, 2]
@@ -33,7 +33,7 @@ def test_what_must_not_be_called_is_set_aside():
 def test_a_service_that_ends_takes_its_condition_with_it():
     own = OwnInstances()
     own.describe(Description("math", {"zone": "eu"}))
-    own.condition("math").standing = Standing(Health.CRITICAL)
+    own.condition("math").standing = ServiceStanding(Health.CRITICAL)
     assert own.compose([MATH]).services[0].health == "critical"
     own.compose([])
     (again,) = own.compose([MATH]).services

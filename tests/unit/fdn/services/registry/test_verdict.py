@@ -1,7 +1,7 @@
 import pytest
 
 from fdn.services.registry.instance import Health
-from fdn.services.registry.verdict import Verdict
+from fdn.services.registry.verdict import CheckState
 
 RESULTS = {"p": Health.PASSING, "w": Health.WARNING, "c": Health.CRITICAL}
 
@@ -19,7 +19,7 @@ RESULTS = {"p": Health.PASSING, "w": Health.WARNING, "c": Health.CRITICAL}
     ],
 )
 def test_results_in_a_row(results: str, standings: str):
-    verdict = Verdict(fall=3, rise=2)
+    verdict = CheckState(fall=3, rise=2)
     seen, former = "", None
     for result in results:
         changed = verdict.take(RESULTS[result])
@@ -31,7 +31,7 @@ def test_results_in_a_row(results: str, standings: str):
 
 
 def test_doubt_lasts_until_it_is_settled():
-    verdict = Verdict(fall=2, rise=2)
+    verdict = CheckState(fall=2, rise=2)
     verdict.take(Health.PASSING)
     assert not verdict.in_doubt
     verdict.take(Health.CRITICAL)
