@@ -92,6 +92,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
         power_cuts,
         propagation,
         topologies,
+        traces,
         witness,
     )
     from tools import soak as soaker
@@ -106,6 +107,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
         "propagation": propagation.run,
         "snapshot": large_snapshot.run,
         "topologies": topologies.run,
+        "traces": traces.run,
         "witness": witness.run,
     }
     if arguments and arguments[0] in kinds:
@@ -148,7 +150,8 @@ VERBS: Final = {
     "sim": Verb("a scenario in virtual time with many seeds; a failure comes with its replay; --help", _RUN, sim),
     "soak": Verb(
         "many real nodes; also cuts, half, mesh, metrics, "
-        "orders, power-cuts, propagation, snapshot, topologies, witness",
+        "orders, power-cuts, propagation, snapshot, topologies, "
+        "traces, witness",
         _RUN,
         soak,
     ),

@@ -220,16 +220,23 @@ class StreamCaller:
         Raises:
             As `Caller.cast`.
         """
-        observer = self._observer
-        if observer is None:
+        if self._observer is None:
             return await self._send_call(target, payload, items, timeout_s, tried, options)
-        token = begin(observer, "call.out", target)
+        observer, recorder = self._caller.observer, self._caller.recorder
+        token = None if observer is None else begin(observer, "call.out", target)
+        recorded = recorder.begin("call.out", target, None)
+
+        def on_end(node: str, call_id: int, error: BaseException | None) -> None:
+            recorder.end(recorded, node, error, call_id)
+            if observer is not None:
+                end(observer, token, node, error)
+
         try:
             call = await self._send_call(target, payload, items, timeout_s, tried, options)
         except BaseException as error:
-            end(observer, token, "", error)
+            on_end("", 0, error)
             raise
-        call.on_end = functools.partial(end, observer, token, call.node)
+        call.on_end = functools.partial(on_end, call.node, call.call_id)
         if call.received.ended:  # this node answered inline
             call.tell_end(call.received.failure)
         return call

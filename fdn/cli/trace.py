@@ -1,6 +1,7 @@
 """`fdn trace`: the kept traces of slow and failed calls."""
 
 import contextlib
+import dataclasses
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -71,17 +72,20 @@ _add_list("errors", "errors", "List the traces of failed and retried calls, the 
 @command.command("show")
 @output_options
 @target_options
+@click.option("--also", metavar="CONTEXT", multiple=True, help="Add the spans of another cluster; may be repeated.")
 @click.argument("trace_id", metavar="ID")
 @click.pass_obj
-def show(invocation: Invocation, /, trace_id: str) -> None:
+def show(invocation: Invocation, /, trace_id: str, also: tuple[str, ...]) -> None:
     """Show one trace: waterfall, critical path, and the failing frame of each hop.
 
     ID is a trace id, a traceparent header, or the first digits of a kept trace. The timeline draws the critical path
     with #. QUEUED is time in the mailbox, WAITING is time in further calls, and WORKING is the handler's own time.
     """
     with connected(invocation) as client:
-        trace = ask_cluster(client, "fdn.trace.get", trace_id=trace_id)
+        trace = ask_cluster(client, "fdn.trace.get", trace_id=trace_id, records=bool(also))
     note_missing(trace)
+    if also:
+        _add_clusters(invocation, trace, also)
     if trace["truncated"]:
         note("note: the trace is truncated (traces.trace_spans_max)")
     if invocation.is_json:
@@ -123,6 +127,32 @@ def export(invocation: Invocation, /, trace_ids: tuple[str, ...]) -> None:
     for trace in traces:
         note_missing(trace, told)
     Printer(invocation.output if invocation.is_json else Output.JSON).emit(to_otlp(traces))
+
+
+def _add_clusters(invocation: Invocation, trace: dict[str, Any], contexts: tuple[str, ...]) -> None:
+    """Assemble the trace again, with the records of other clusters. Each is asked with the key of its own context."""
+    import msgspec
+
+    from fdn.services.traces.tree import SpanRecord, assemble
+
+    records = msgspec.convert(trace.pop("records"), list[SpanRecord])
+    env = {name: value for name, value in invocation.env.items() if not name.startswith("FDN_")}
+    for context in contexts:
+        with connected(dataclasses.replace(invocation, context=context, join=(), env=env)) as client:
+            try:
+                other = ask_cluster(client, "fdn.trace.get", trace_id=trace["trace_id"], records=True)
+            except NotFound:
+                note(f"note: {context} has no span of this trace")
+                continue
+        note_missing(other)
+        trace["truncated"] |= other["truncated"]
+        known = {(it.span_id, it.call_id, it.activity) for it in records}
+        records += [
+            msgspec.structs.replace(it, node=f"{context}/{it.node}", peer=it.peer and f"{context}/{it.peer}")
+            for it in msgspec.convert(other["records"], list[SpanRecord])
+            if (it.span_id, it.call_id, it.activity) not in known
+        ]
+    trace.update(assemble(records))
 
 
 def _waterfall_row(span: Mapping[str, Any], total_ms: float) -> dict[str, Any]:

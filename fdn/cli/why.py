@@ -76,7 +76,7 @@ def command(invocation: Invocation, /, name: str, origin: str | None, black_box:
         if black_box or (boxes and not is_member):  # a box outlasts the memory of a dead member
             (invocation.emit if invocation.is_json else _print_boxes)(boxes)
             return
-        member = find_member(members, name)
+        member = find_member(members_of(client) if boxes else members, name)  # it may have been declared dead meanwhile
         rows: list[dict[str, Any]] = ask(client, "fdn.node.why", member["node"])
         told_by = client.node["name"]
     note(f"{member['name']} is {member['status']} to {told_by}" + (f": {member['reason']}" if member["reason"] else ""))

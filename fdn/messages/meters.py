@@ -185,13 +185,13 @@ class Recorder(Observer):
             return None
         return meter, self.now(), scope_var.get()
 
-    def end(self, token: Any, peer: str, error: BaseException | None) -> None:
+    def end(self, token: Any, peer: str, error: BaseException | None, call_id: int = 0) -> None:
         if token is not None:
             meter, began, scope = token
             if error is None:
-                meter.done(began, scope, peer)
+                meter.done(began, scope, peer, call_id)
             else:
-                meter.failed(began, scope, peer, error)
+                meter.failed(began, scope, peer, error, call_id)
 
     def beside(self, observer: Observer | None) -> Observer | None:
         """Return one observer for this recorder and `observer`, for paths that do not call a meter directly."""

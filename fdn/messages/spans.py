@@ -131,8 +131,6 @@ class SpanRing:
         is_handler = meter.activity.endswith(".in")
         is_remote = isinstance(error, Error) and bool(error.node)
         if not call_id and not trace_id_of(entry):
-            if is_remote and not is_handler:
-                return  # a stream whose trace has begun at its handler
             scope = Scope(new_trace(), new_span())
         failure = _failure_of(error, is_handler)
         entry = meter, began, seconds, scope, peer, call_id, failure
@@ -146,7 +144,7 @@ class SpanRing:
         self._offer("deadline" if failure.type == "DeadlineExceeded" else "error", kind, entry)
         if is_remote and (is_handler or failure.type != "DeadlineExceeded"):
             return  # the node that raised the error has counted it
-        group = self.groups[kind] = self.groups.pop(kind, None) or ErrorGroup(failure, meter.target, began + seconds)
+        group = self.groups[kind] = self.groups.pop(kind, ErrorGroup(failure, meter.target, began + seconds))
         group.failure, group.last, group.count = failure, began + seconds, group.count + 1
         group.trace_id = trace_id_of(entry)
         if len(self.groups) > self._groups_max:

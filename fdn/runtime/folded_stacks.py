@@ -58,7 +58,7 @@ def is_idle(places: Places) -> bool:
     """Return whether a thread is an event loop without work, or a background thread that waits."""
     function, file, _ = places[-1]
     if file.endswith("selectors.py"):
-        return len(places) > 1 and places[-2][0].endswith("._run_once")
+        return any(function.endswith("._run_once") for function, _, _ in places[-3:])
     if file.endswith("asyncio/runners.py"):  # uvloop waits in C
         return True
     is_background = not any(is_users(file) or function == "Handle._run" for function, file, _ in places)

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from opentelemetry import context, trace
 from opentelemetry.sdk.trace import Event, ReadableSpan, TracerProvider
+from opentelemetry.sdk.trace.sampling import Decision
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
 from fdn.context import new_span, scope_var
@@ -45,7 +46,8 @@ class OtelObserver(Observer):
         if kind is not trace.SpanKind.CLIENT and not is_decided(scope):
             result = provider.sampler.should_sample(context.Context(), int.from_bytes(scope.trace_id), target, kind)
             state = result.trace_state.to_header() if result.trace_state else scope.tracestate
-            scope, parent_id = with_decision(scope, scope.flags | result.decision.is_sampled(), state), b""
+            is_sampled = result.decision is Decision.RECORD_AND_SAMPLE
+            scope, parent_id = with_decision(scope, scope.flags | is_sampled, state), b""
             scope_var.set(scope)
         return (provider, scope, parent_id, kind, target, time.time_ns()) if scope.flags & 1 else None
 

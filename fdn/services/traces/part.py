@@ -48,6 +48,7 @@ class _SpansQuery(ClusterQuery):
 
 class _GetQuery(ClusterQuery):
     trace_id: str
+    records: bool = False
 
 
 class _ListQuery(ClusterQuery):
@@ -88,7 +89,7 @@ class TracesPart(Part):
         self._wakeup = asyncio.Event()
         self._task = asyncio.create_task(self._keep_forever(), name="fdn-traces")
         if self._ring.on_symptom is not None:
-            self._ring.on_symptom = lambda: self._wakeup.is_set() or self.kernel.host.post(self._wakeup.set)
+            self._ring.on_symptom = self._wake
 
     async def close(self) -> None:
         self._ring.on_symptom = None
@@ -115,6 +116,10 @@ class TracesPart(Part):
         return await (self._list(query) if name == "fdn.trace.ls" else self._errors(query))
 
     # -- keeping
+
+    def _wake(self) -> None:
+        if not self._wakeup.is_set():
+            self.kernel.host.post(self._wakeup.set)
 
     async def _keep_forever(self) -> None:
         loop, symptoms = asyncio.get_running_loop(), self._ring.symptoms
@@ -181,9 +186,10 @@ class TracesPart(Part):
             for node, records in answers.items():
                 asked[node].update(step.keys)
                 for record in records:
-                    traces[record.trace_id].add(record)
+                    if re.fullmatch("([0-9a-f]{32})?", record.trace_id):
+                        traces[record.trace_id].add(record)
             for trace_id, found in traces.items():
-                if re.fullmatch("[0-9a-f]{32}", trace_id):
+                if trace_id:
                     for node in (nodes | {record.peer for record in found}) & members:
                         wanted.setdefault(node, set()).add(bytes.fromhex(trace_id))
                     for root in _roots(found):
@@ -214,18 +220,22 @@ class TracesPart(Part):
             raise BadRequest(f"{query.trace_id[:80]!r} is not a trace id", hint="pass 4 to 32 hex digits")
         trace_id = given[1]
         if len(trace_id) < 32:
-            rows = (await self._list(_ListQuery(prefix=trace_id, timeout_s=query.timeout_s)))["traces"]
+            listed = await self._list(_ListQuery(prefix=trace_id, timeout_s=query.timeout_s))
+            rows = listed["traces"]
             if len(rows) != 1:
                 kind = BadRequest if rows else NotFound
-                raise kind(f"{len(rows)} kept traces begin with {trace_id}", hint="pass all 32 digits")
+                raise kind(
+                    f"{len(rows)} kept traces begin with {trace_id}{_unanswered(listed)}", hint="pass all 32 digits"
+                )
             trace_id = rows[0].trace_id
         nodes = set(query.nodes or (member.name for member in self.kernel.control.last_view.members.values()))
         traces, coverage = await self._fetch({bytes.fromhex(trace_id)}, nodes, query, kept=True)
         records = self._bounded(record for found in traces.values() for record in found)
         if not records:
-            silent = f" (no answer from {', '.join(coverage['missing'])})" if coverage["missing"] else ""
             hint = "`fdn trace ls` lists the kept traces; raise traces.spans_max to hold other traces longer"
-            raise NotFound(f"no node has a span of trace {trace_id}{silent}", hint=hint)
+            raise NotFound(f"no node has a span of trace {trace_id}{_unanswered(coverage)}", hint=hint)
+        if query.records:
+            coverage["records"] = records
         truncated = len(records) == self._settings.trace_spans_max
         return {"trace_id": trace_id, **assemble(records), "truncated": truncated, **coverage}
 
@@ -262,6 +272,10 @@ class TracesPart(Part):
                 group.count += row.count
                 group.first_at, group.nodes = min(group.first_at, row.first_at), sorted({*group.nodes, *row.nodes})
         return {"groups": list(groups.values())[: query.limit], **coverage}
+
+
+def _unanswered(coverage: dict[str, Any]) -> str:
+    return f" (no answer from {', '.join(coverage['missing'])})" if coverage["missing"] else ""
 
 
 def _roots(records: Iterable[SpanRecord]) -> list[SpanRecord]:

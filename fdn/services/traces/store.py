@@ -13,7 +13,7 @@ _OVERHEAD_BYTES: Final = 600  # of the objects around one trace
 
 
 class TraceSummary(msgspec.Struct):
-    """One row of a list of traces. It describes the longest span, and the first error."""
+    """One row of a list of traces. It has the root's target, the longest duration and the first error."""
 
     trace_id: str
     causes: list[str]
@@ -78,15 +78,16 @@ def _size(kept: KeptTrace) -> int:
 
 
 def _summary(trace_id: str, cause: str, records: Collection[SpanRecord]) -> TraceSummary:
-    longest = max(records, key=lambda each: (each.seconds, not each.parent_id))
+    handlers = {each.span_id for each in records if each.is_handler}
+    root = max(records, key=lambda it: ((it.parent_id if it.is_handler else it.span_id) not in handlers, it.seconds))
     by_end = sorted(records, key=lambda each: each.at + each.seconds)
     failure = next((each.failure for each in by_end if each.failure and each.failure.type != "CancelledError"), None)
     return TraceSummary(
         trace_id,
         [cause],
-        longest.at,
-        round(longest.seconds * 1000, 3),
-        longest.target,
+        root.at,
+        round(max(each.seconds for each in records) * 1000, 3),
+        root.target,
         sorted({each.target for each in records}),
         sorted({each.node for each in records}),
         f"{failure.type}: {failure.message}" if failure else "",

@@ -4,17 +4,14 @@ A call leaves one record at the caller and one at the handler. The pair becomes 
 node's monotonic clock, so clock skew between nodes does not change the critical path of a call tree.
 """
 
-import collections
 from collections.abc import Iterable, Sequence
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
 from fdn.messages.spans import SpanFailure
 
 __all__ = ("SpanRecord", "assemble")
-
-_SLACK_S: Final = 1e-5  # the rounding of wall times
 
 
 class SpanRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -69,7 +66,7 @@ def assemble(records: Iterable[SpanRecord]) -> dict[str, Any]:
     hops = _paired(sorted(records, key=lambda record: record.at))
     ordered = _placed(_linked(hops), hops)
     begin, end = min(hop.at for hop in hops), max(hop.at + hop.seconds for hop in hops)
-    critical = _critical([hop for hop in ordered if not hop.depth], begin, end)
+    critical = _critical([hop for hop in ordered if not hop.depth], end)
     rows = {hop: _row(hop, begin, critical.get(hop, 0.0)) for hop in ordered}
     path = [rows[hop] for hop in sorted(critical, key=lambda hop: -critical[hop])]
     return {
@@ -86,17 +83,9 @@ def assemble(records: Iterable[SpanRecord]) -> dict[str, Any]:
 
 
 def _paired(records: Sequence[SpanRecord]) -> list[_Hop]:
-    """Pair by call id. A streaming caller records no call id, and is paired by parent, method and order."""
-    sent: dict[object, list[SpanRecord]] = collections.defaultdict(list)
-    for each in records:
-        if not each.is_handler:
-            sent[each.node, each.call_id or (each.span_id, each.target, each.peer)].append(each)
-    hops = []
-    for each in records:
-        if each.is_handler:
-            callers = sent[each.peer, each.call_id] or sent[each.peer, (each.parent_id, each.target, each.node)]
-            hops.append(_Hop(callers.pop(0) if callers and each.activity == "call.in" else None, each))
-    hops += [_Hop(each, None) for rest in sent.values() for each in rest]
+    sent = {(each.node, each.call_id or each): each for each in records if not each.is_handler}
+    hops = [_Hop(sent.pop((each.peer, each.call_id), None), each) for each in records if each.is_handler]
+    hops += [_Hop(each, None) for each in sent.values()]
     return sorted(hops, key=lambda hop: hop.at)
 
 
@@ -141,21 +130,20 @@ def _placed(roots: Sequence[_Hop], hops: Sequence[_Hop]) -> list[_Hop]:
     return ordered
 
 
-def _critical(roots: list[_Hop], begin: float, end: float) -> dict[_Hop, float]:
+def _critical(roots: list[_Hop], end: float) -> dict[_Hop, float]:
     """Walk back from the end, always into the call that ended last. Returns each hop's own seconds on that path."""
     own: dict[_Hop, float] = {}
-    stack: list[tuple[_Hop | None, list[_Hop], float, float]] = [(None, roots, begin, end)]
+    stack: list[tuple[_Hop | None, list[_Hop], float]] = [(None, roots, end)]
     while stack:
-        parent, children, first, last = stack.pop()
-        cursor = last
+        parent, children, cursor = stack.pop()
         for child in sorted(children, key=lambda hop: -hop.at - hop.seconds):
             ends_at = min(child.at + child.seconds, cursor)
-            if ends_at < child.at or (cursor < last and ends_at - max(child.at, first) <= _SLACK_S):
-                continue
+            if ends_at - child.at < child.seconds / 2:
+                continue  # it mostly ran beside a later call, or after its parent had ended
             own[child], cursor = ends_at - child.at, child.at
             if parent is not None:
                 own[parent] -= own[child]
-            stack.append((child, child.calls, child.runs_at, min(ends_at, child.runs_at + child.running_s)))
+            stack.append((child, child.calls, min(ends_at, child.runs_at + child.running_s)))
     return own
 
 

@@ -1,7 +1,10 @@
 import asyncio
+import sys
+import threading
 
-from fdn.runtime.folded_stacks import folded_stacks
-from fdn.testing import Cluster, virtual
+import fdn.sync
+from fdn.runtime.folded_stacks import folded_stacks, is_idle, places_of
+from fdn.testing import Cluster, eventually, virtual
 from tests.unit.fdn.services.traces.shop import started
 
 
@@ -19,3 +22,13 @@ async def test_waiting_handlers_and_streams_are_found_and_folded():
         counts = {frame.function: it.count for it in stacks for frame in it.frames if frame.file.endswith("shop.py")}
         assert counts == {"order": 3, "pay": 1, "count": 1}
         await work
+
+
+def test_the_threads_of_an_idle_node_are_idle():
+    before = set(threading.enumerate())
+    with fdn.sync.Node():
+        own = {thread.ident for thread in set(threading.enumerate()) - before}
+        assert own
+        eventually(
+            "idle", lambda: all(is_idle(places_of(it)) for id_, it in sys._current_frames().items() if id_ in own)
+        )

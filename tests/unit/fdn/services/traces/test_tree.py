@@ -28,5 +28,10 @@ def test_the_tree_keeps_its_shape_without_one_node(dead):
     assert [it["target"] for it in spans if not it["recorded"]] == [dead]
 
 
+def test_a_call_that_nobody_waited_for_is_not_critical():
+    trace = assemble([*hop("a", "_", 0, 3), *hop("b", "a", 0.5, 2), *hop("c", "a", 0.4, 30)])
+    assert [it["target"] for it in trace["critical_path"]] == ["b", "a"]
+
+
 def test_a_cycle_of_parents_is_cut():
     assert len(assemble([*hop("a", "b", 0, 1), *hop("b", "a", 0, 1), *hop("c", "c", 0, 1)])["spans"]) == 3
