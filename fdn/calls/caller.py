@@ -86,6 +86,23 @@ class Caller:
         streams: The calls with streams; set before anything comes in.
     """
 
+    # The hot attributes: CPython reaches all attributes more slowly once an instance's dict has 30.
+    __slots__ = (
+        "__dict__",
+        "_call_meters",
+        "_deadlines",
+        "_links",
+        "_n_calls",
+        "_next_id",
+        "_now",
+        "_pending",
+        "_routes",
+        "_run",
+        "_run_route",
+        "_sent",
+        "observer",
+    )
+
     def __init__(
         self,
         node: str,

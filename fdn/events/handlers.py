@@ -77,6 +77,9 @@ class HandledSubscription(Subscription[Any]):
         intercept: Runs the handler, if there are interceptors.
     """
 
+    # The hot attributes: CPython reaches all attributes more slowly once an instance's dict has 30.
+    __slots__ = ("_fast_decode", "_function", "_meters", "_now", "_observer", "_order", "_unfinished")
+
     def __init__(
         self,
         pattern: str,

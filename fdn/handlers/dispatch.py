@@ -89,6 +89,9 @@ class Dispatcher:
         results: What becomes of what handlers return or raise.
     """
 
+    # The hot attributes: CPython reaches all attributes more slowly once an instance's dict has 30.
+    __slots__ = ("__dict__", "_accepting", "_call_meters", "_cast_meters", "_methods", "_now", "_runner", "observer")
+
     def __init__(
         self,
         node_name: str,

@@ -21,7 +21,7 @@ __all__ = ("HistogramMetric",)
 _log = logging.getLogger(__name__)
 _BATCH_MIN: Final = 128
 _BATCH_MAX: Final = 4096
-_BUSY_S: Final = 0.5  # a batch that fills within this time doubles, so only busy histograms hold long lists
+_BUSY_S: Final = 5.0  # a batch that fills within this time doubles, so only busy histograms hold long lists
 _BATCHES_BEFORE_NUMPY: Final = 256
 
 
@@ -41,8 +41,9 @@ class HistogramMetric:
 
     def observe(self, sample: float) -> None:
         """Record one sample. NaN and infinities are dropped with a warning in the log."""
-        self._pending.append(sample + 0.0)
-        if len(self._pending) >= self._batch:
+        pending = self._pending
+        pending.append(sample + 0.0)
+        if len(pending) >= self._batch:
             self._fold()
 
     def time(self) -> "_Stopwatch":
@@ -62,7 +63,8 @@ class HistogramMetric:
             finally:
                 self._lock.release()
             then, self._folded_at = self._folded_at, time.monotonic()
-            self._batch = min(2 * self._batch, _BATCH_MAX) if self._folded_at - then < _BUSY_S else _BATCH_MIN
+            batch = 2 * self._batch if self._folded_at - then < _BUSY_S else self._batch // 2
+            self._batch = max(_BATCH_MIN, min(batch, _BATCH_MAX))
 
     def _take_pending(self) -> None:
         samples = self._pending[:]
@@ -129,9 +131,10 @@ class _Folder:
     def _fold_array(self, samples: list[float], into: Distribution) -> bool:
         numpy = self._numpy
         array = numpy.frombuffer(struct.Struct(f"{len(samples)}d").pack(*samples))
-        if not (array.min() >= 0 and 0 < array.max() <= MAGNITUDE_MAX):
+        lowest = array.min()
+        if not (lowest >= 0 and 0 < array.max() <= MAGNITUDE_MAX):
             return False
-        indexes = numpy.ceil(numpy.log2(array[array > 0]) * STEPS).astype(numpy.intp)
+        indexes = numpy.ceil(numpy.log2(array if lowest else array[array > 0]) * STEPS).astype(numpy.intp)
         first = indexes.min()
         counts = numpy.bincount(indexes - first)
         used = counts.nonzero()[0]
