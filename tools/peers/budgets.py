@@ -197,11 +197,11 @@ def _load(state: str) -> _Judge:
 BUDGETS: Final[tuple[tuple[str, str, _Judge], ...]] = (
     ("one way, 100 B, `def`, bytes", "1.5 M/s", _at_least("cast", 100, "fdn def", 1.5e6, "/s")),
     ("one way, 100 B, `async def`, Struct", "1.0 M/s", _at_least("cast", 100, "fdn async", 1.0e6, "/s")),
-    ("the same beside Zenoh", "1.3x", _times("cast", 100, "fdn def", "zenoh", 1.3)),
-    ("the same beside Distributed Erlang", "5x", _times("cast", 100, "fdn def", "erlang", 5.0)),
+    ("one way, 100 B, beside Zenoh", "1.3x", _times("cast", 100, "fdn def", "zenoh", 1.3)),
+    ("one way, 100 B, beside Distributed Erlang", "5x", _times("cast", 100, "fdn def", "erlang", 5.0)),
     ("call, 64 B, idle, p50, beside pyzmq", "1.7x at most", _latency("fdn def", "median", 1.7)),
     ("call, 64 B, idle, p99, beside pyzmq", "3x at most", _latency("fdn def", "p99_us", 3.0)),
-    ('the same with latency="spin", p50', "1.1x at most", _latency("fdn spin", "median", 1.1)),
+    ('call, 64 B, latency="spin", p50', "1.1x at most", _latency("fdn spin", "median", 1.1)),
     ("256 calls under way, `async def`", "100,000/s", _at_least("calls", 64, "fdn async", 100e3, "/s")),
     ("256 calls under way, `def`", "150,000/s", _at_least("calls", 64, "fdn def", 150e3, "/s")),
     ("64 KiB, beside Distributed Erlang", "above", _times("large", 64 * _KIB, "fdn def", "erlang", 1.0)),
@@ -209,7 +209,7 @@ BUDGETS: Final[tuple[tuple[str, str, _Judge], ...]] = (
     ("1 to 16 MiB, same host, every byte read, beside pyzmq ipc", "3x", _shared),
     ("handle pass, 1 MiB to 1 GiB, p50", "flat within 20 %", _handles),
     ("a blob, whole and checked: more memory at each end", "under 64 MiB", _blob),
-    ("the same, cut twice on the way", "under 64 MiB", _cut_blob),
+    ("a blob, cut twice: more memory", "under 64 MiB", _cut_blob),
     ("coordination while data is saturated, p99", "10x below Distributed Erlang", _mixed_tail),
     ("bulk beside it", "no less than Distributed Erlang", _mixed_bulk),
     ("incidents while data is saturated", "0; over one connection above 0", _incidents),
@@ -218,7 +218,7 @@ BUDGETS: Final[tuple[tuple[str, str, _Judge], ...]] = (
     ("memory at twice the capacity", "flat: 5 % at most", _memory),
     ("accepted and lost at twice the capacity", "0", _lost),
     ("call p99 with half of the processor time in use, 5 nodes", "under 10 ms", _load("quiet")),
-    ("the same beside bulk traffic", "under 10 ms", _load("bulk")),
+    ("call under load and bulk traffic, p99", "under 10 ms", _load("bulk")),
 )
 
 
