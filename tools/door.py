@@ -67,6 +67,7 @@ def docs(root: Path, arguments: Sequence[str]) -> int:
     from tools import overlays, performance, reference  # here, because it imports fdn, which is only in .venv
 
     changed = [*reference.write(root), *performance.write(root), *overlays.write(root)]
+    changed += performance.write(root, performance.README, performance.HEADLINE)
     print("\n".join(changed) or "the pages are up to date")
     return 0
 
