@@ -7,9 +7,11 @@ They live in one context variable, so that they follow the work through `await`,
 import asyncio
 import contextlib
 import contextvars
+import itertools
 import math
 import os
 import random
+import struct
 import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
@@ -50,7 +52,7 @@ _TRACE, _TRACESTATE, _HEADERS = int(MetaKey.TRACE), int(MetaKey.TRACESTATE), int
 HEADERS_BYTES_MAX: Final = 8192  # of names and values together, as UTF-8: they travel with every message
 _NONE: Final[Mapping[str, str]] = {}
 _ids = random.Random(random.SystemRandom().getrandbits(128))  # ids need to be unique, not secret
-_bits = _ids.getrandbits  # half the price of `randbytes`
+_IDS_PER_BLOCK: Final = 32
 
 
 class Scope(msgspec.Struct, frozen=True):  # made for every call: a frozen dataclass costs five times as much
@@ -266,14 +268,15 @@ def unpack_headers(packed: object) -> Mapping[str, str] | None:
     return packed if size <= HEADERS_BYTES_MAX else None
 
 
-def new_trace() -> bytes:
-    """A fresh trace id."""
-    return _bits(8 * _TRACE_BYTES).to_bytes(_TRACE_BYTES)
+def _id_source(size: int) -> Callable[[], bytes]:
+    """Return a function that gives fresh ids. It cuts them from random blocks in C code, so it is fast and atomic."""
+    numbers = map(_ids.getrandbits, itertools.repeat(8 * size * _IDS_PER_BLOCK))
+    blocks = map(int.to_bytes, numbers, itertools.repeat(size * _IDS_PER_BLOCK))
+    return itertools.chain.from_iterable(map(struct.Struct(f"{size}s" * _IDS_PER_BLOCK).unpack, blocks)).__next__
 
 
-def new_span() -> bytes:
-    """A fresh span id."""
-    return _bits(8 * _SPAN_BYTES).to_bytes(_SPAN_BYTES)
+new_trace: Final = _id_source(_TRACE_BYTES)
+new_span: Final = _id_source(_SPAN_BYTES)
 
 
 def unpack_trace(packed: Any) -> tuple[bytes, bytes]:
@@ -291,6 +294,9 @@ def unpack_trace(packed: Any) -> tuple[bytes, bytes]:
 
 def _after_fork() -> None:
     _ids.seed(random.SystemRandom().getrandbits(128))  # parent and child must not make the same ids
+    for _ in range(_IDS_PER_BLOCK):  # use up the parent's blocks
+        new_trace()
+        new_span()
     scope_var.set(None)  # a pool's worker outlives the deadline of the call that forked it
 
 

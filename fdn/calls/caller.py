@@ -20,7 +20,7 @@ from fdn.calls.connector import Connector, LaneSender, Way
 from fdn.calls.loopback import DirectOutlet, Loopback
 from fdn.calls.open_calls import OpenCalls
 from fdn.calls.retry import Retries, Retry
-from fdn.context import Scope, inherited_meta, scope_var
+from fdn.context import Scope, callees_var, inherited_meta, scope_var
 from fdn.errors import BadRequest, DeadlineExceeded, Error, Overloaded, Unreachable, from_wire, may_have_run
 from fdn.handlers.callees import note_callee
 from fdn.handlers.dispatch import PING, Dispatcher
@@ -276,7 +276,8 @@ class Caller:
                 self._n_late += 1
                 raise DeadlineExceeded(f"the deadline had passed before {target} was called", hint="nothing was sent")
             self._n_calls += 1
-            note_callee(target)
+            if (callees := callees_var.get()) is not None and target not in callees:
+                note_callee(target)
             tried: list[str] = []
             while True:
                 route = (self._routes.get(target) if options is None else None) or self.route(target, options)

@@ -25,6 +25,7 @@ OTHER: Final = "(other)"
 
 _log = logging.getLogger(__name__)
 _MAY_BE_SLOW: Final = ("call.out", "call.in", "cast.in", "event.in")
+_P99_SAMPLES_MIN: Final = 1000
 _ERROR_KINDS_MAX: Final = 16
 _TARGET_CHARACTERS_MAX: Final = 255
 _DEADLINE_SLACK_S: Final = 0.01  # a caller's CANCEL can arrive just before the receiver's copy of the deadline
@@ -51,6 +52,7 @@ class Meter(HistogramMetric):
         "_slow_s",
         "_spans",
         "_streak",
+        "_was_slow",
         "activity",
         "errors",
         "target",
@@ -62,6 +64,7 @@ class Meter(HistogramMetric):
         super().__init__(target)
         self._spans, self._ring = spans, spans.entries
         self._slow_s = spans.slow_min_s if activity in _MAY_BE_SLOW else float("inf")
+        self._was_slow = False
         self.activity = activity
         self.target = target
         self.errors: dict[str, int] = {}
@@ -77,6 +80,7 @@ class Meter(HistogramMetric):
         if call_id or scope is not None:
             self._ring.append((self, began, seconds, scope, peer, call_id, None))
         if seconds > self._slow_s:
+            self._was_slow = True
             self._spans.on_long((self, began, seconds, scope, peer, call_id, None))
         if len(self._pending) >= self._batch:
             self._fold()
@@ -116,6 +120,9 @@ class Meter(HistogramMetric):
 
     def _take_pending(self) -> None:
         super()._take_pending()
+        if self._was_slow and self._folded.count >= _P99_SAMPLES_MIN:  # spare the ring the calls that it would dismiss
+            self._slow_s = max(self._spans.slow_min_s, 0.99 * (self._folded.quantile(0.99) or 0.0))
+            self._was_slow = self._slow_s > self._spans.slow_min_s
         if messages := self.untimed - self._booked:
             self._booked += messages
             self._folded.add(self._sample_s, messages)
