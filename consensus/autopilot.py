@@ -13,6 +13,8 @@ one vote less.
 - The group grows only while all its voters live: three with a dead one and a spare become three, not four.
 - Of several, one in a failure zone that has the fewest voters comes first.
 - A witness votes beside an even number of voters with data, where it lets one more of them die.
+- Volatile members never hold exactly half of the votes. That survives no more failures than one volatile voter fewer,
+  and their end would leave the stored log without a majority for good.
 """
 
 import collections
@@ -73,11 +75,13 @@ class Candidate:
         alive: What membership says; whoever it does not name any more is gone.
         zone: What fails together: a rack, a data centre; empty if it does not matter.
         is_witness: It would vote, and hold no data.
+        is_volatile: The member loses its log, and its identity, when its process ends.
     """
 
     alive: bool
     zone: str = ""
     is_witness: bool = False
+    is_volatile: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -188,7 +192,7 @@ class _Chooser:
         """The first of these that is called for."""
         if not self._is_majority(self._voters):
             return None  # nothing could be committed anyway
-        return self._without_dead_learners() or self._replace() or self._promote() or self._recruit()
+        return self._without_dead_learners() or self._replace() or self._promote() or self._recruit() or self._demote()
 
     def _without_dead_learners(self) -> MembershipPlan | None:
         gone = frozenset(node for node in self._learners if self._is_gone(node))
@@ -227,6 +231,8 @@ class _Chooser:
             return None
         witness = self._witness()
         added = frozenset(self._spares(self._voters, missing - len(witness)))
+        if not witness:
+            added -= self._surplus(self._voters | added, added)
         with_data = len(self._voters) + len(added) - len(self._configuration.witnesses)
         if with_data % 2:
             witness = frozenset()  # it would help nobody: of three or four voters one may die
@@ -234,6 +240,20 @@ class _Chooser:
             return None
         reason = f"{len(self._voters)} of {self._settings.voters_target} vote: {_named(added | witness)} will, too"
         return MembershipPlan(self._voters | added | witness, self._learners - added, reason, witness)
+
+    def _demote(self) -> MembershipPlan | None:
+        surplus = self._surplus(self._voters, self._voters)
+        if not surplus or not all(map(self._is_alive, self._voters)) or not self._is_majority(self._voters - surplus):
+            return None
+        reason = f"{_named(surplus)} stores no log, and becomes a learner"
+        return MembershipPlan(self._voters - surplus, self._learners | surplus, reason)
+
+    def _surplus(self, voters: frozenset[NodeId], among: frozenset[NodeId]) -> frozenset[NodeId]:
+        """One volatile member of `among`, if exactly half of `voters` are volatile. The leader is the last choice."""
+        volatile = {node for node in voters if node in self._candidates and self._candidates[node].is_volatile}
+        if 2 * len(volatile) != len(voters):
+            return frozenset()
+        return frozenset(sorted(volatile & among, key=lambda it: (it == self._leader, it))[:1])
 
     def _witness(self) -> frozenset[NodeId]:
         """One that may become a witness, if there is none."""

@@ -10,6 +10,7 @@ from typing import Final
 
 from fdn.consensus.autopilot import Autopilot, AutopilotSettings, Candidate, MembershipPlan
 from fdn.consensus.identity import NodeId
+from fdn.coordination.departure import is_volatile
 from fdn.coordination.group import Group
 from fdn.coordination.lazy_consensus import LazyConsensus
 from fdn.coordination.log_problems import STORAGE, problem_of
@@ -106,7 +107,7 @@ def candidates(
         if standing is None or not (standing.aside or member.node in foreign):
             is_witness = standing is not None and standing.witness
             is_alive = member.status == "alive" and not problem_of(member, STORAGE)
-            found[node] = Candidate(is_alive, member.tags.get("zone", ""), is_witness)
+            found[node] = Candidate(is_alive, member.tags.get("zone", ""), is_witness, is_volatile(standing))
     return found
 
 

@@ -2,6 +2,8 @@
 
 An even number of voters tolerates no more failures than one voter fewer, so the node gives up its vote. A node without
 `data_dir` always does, because it never returns as the same member. The only voter first makes another member a voter.
+
+Stored data never comes to depend on processes without `data_dir` alone: the last voter with one keeps its vote.
 """
 
 import asyncio
@@ -11,12 +13,17 @@ from typing import Final
 
 from fdn.consensus.raft import Configuration
 from fdn.errors import BadRequest, Denied, Error, NotFound
-from fdn.runtime.view import Member, NodeState
+from fdn.runtime.view import Member, NodeState, Standing
 
-__all__ = ("change_before_stop", "give_up_vote")
+__all__ = ("change_before_stop", "give_up_vote", "is_volatile")
 
 _log = logging.getLogger(__name__)
 _RETRY_S: Final = 0.02
+
+
+def is_volatile(standing: Standing | None) -> bool:
+    """Whether a member says that it would hold the log in memory only."""
+    return standing is not None and standing.storage == "memory" and not standing.witness
 
 
 def change_before_stop(me: str, configuration: Configuration, members: Mapping[str, Member]) -> dict[str, str]:
@@ -38,15 +45,22 @@ def change_before_stop(me: str, configuration: Configuration, members: Mapping[s
             if it.storage == "disk" or not is_durable  # stored data must not come to depend on one process
         ]
         return {"add": min(successors)[-1]} if successors else {}
-    if is_durable and len(voters) % 2:
-        return {}
+    if is_durable:
+        lasting = {node for node in voters if not is_volatile(alive.get(node))}
+        if lasting == {me}:
+            return {"remove": others.pop()} if len(others) == 1 else {}
+        if len(voters) % 2 and len(lasting) % 2:
+            return {}
     # When a whole cluster stops, durable voters keep their votes: any majority of them can then restart it.
     remaining = others & (staying if is_durable else alive.keys())
     return {"remove": me} if 2 * len(remaining) > len(others) else {}
 
 
 async def give_up_vote(
-    next_change: Callable[[], dict[str, str]], request: Callable[[dict[str, str]], Awaitable[object]], timeout_s: float
+    me: str,
+    next_change: Callable[[], dict[str, str]],
+    request: Callable[[dict[str, str]], Awaitable[object]],
+    timeout_s: float,
 ) -> None:
     """Request changes from the leader until none is needed, or `timeout_s` has passed. Failures are logged."""
     problem = f"no answer within {timeout_s:g} s"
@@ -55,7 +69,7 @@ async def give_up_vote(
             while change := next_change():
                 try:
                     await request(change)
-                    if "remove" in change:
+                    if change.get("remove") == me:
                         _log.info("consensus: this node has given up its vote")
                         return
                 except NotFound:

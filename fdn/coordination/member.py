@@ -146,7 +146,7 @@ class ConsensusMember:
         await self.leases.close()
         await self.asker.close()
         timeout_s = self._settings.stop_timeout_s / 2
-        await give_up_vote(self._change_before_stop, lambda it: self.answer("fdn.raft.change", it), timeout_s)
+        await give_up_vote(self._me, self._change_before_stop, lambda it: self.answer("fdn.raft.change", it), timeout_s)
         group = self.group
         if (
             group is not None

@@ -49,3 +49,29 @@ async def test_two_nodes_that_stop_together_restart_with_their_data(apart_s):
         await asyncio.gather(first, cluster[1].stop())
         await cluster.start("n1")
         assert await (await cluster.start("n2")).counter("c").add() == 2
+
+
+@pytest.mark.parametrize("end", ["kill", "stop"])
+@pytest.mark.parametrize("founder", ["stored", "script"])
+@virtual
+async def test_a_stored_log_outlives_a_member_without_data_dir(founder, end):
+    async with Cluster(0) as cluster:
+        for name in sorted(("stored", "script"), key=lambda it: it != founder):
+            await cluster.start(name, **({"data_dir": ""} if name == "script" else {}))
+        await cluster[founder].counter("c").add()
+        await cluster.advance(8)
+        for name in ("stored", "script"):
+            cluster.kill(name) if end == "kill" else await cluster[name].stop()
+        assert await (await cluster.start("stored", join=[])).counter("c").add() == 2
+
+
+@pytest.mark.parametrize("order", [["script"], ["n2", "script"]])
+@virtual
+async def test_the_second_of_two_stored_nodes_does_not_depend_on_a_script(order):
+    async with Cluster(2) as cluster:
+        await (await cluster.start("script", data_dir="")).counter("c").add()
+        await until(lambda: voters(cluster[0]) == 3)
+        for name in ("n1", *order):
+            await cluster[name].stop()
+        second = await cluster.start("n2", join=[]) if "n2" in order else cluster["n2"]
+        assert await second.counter("c").add() == 2
