@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from fdn.client.driver import Driver
-from fdn.client.verbs import resolved
+from fdn.client.verbs import node_timeout_s, resolved
 from fdn.coordination.failed_items import TRIES
 from fdn.durations import TTL_S_MAX, Duration, to_seconds
 from fdn.errors import Error
@@ -214,8 +214,7 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         return self._in_our_way(Eventual(self._ask_node))
 
     async def _ask_node(self, request: str, payload: dict[str, Any], timeout: float | None) -> Any:
-        # The node gives up a moment earlier: its error says who is missing.
-        payload["timeout_s"] = 0.9 * (self.timeout if timeout is None else timeout)
+        payload["timeout_s"] = node_timeout_s(self.timeout if timeout is None else timeout)
         return await resolved(self.call(request, payload, timeout=timeout, channel="coordination"))
 
     async def _members(self, only: str = "") -> Any:
@@ -256,7 +255,7 @@ class AgreeingDriver(Driver, Generic[_Claim]):
             if opened and not got:
                 with contextlib.suppress(Error):  # the session expires by itself
                     await resolved(self._do(steps.leave(False, timeout and min(timeout, self.timeout))))
-        return got
+        return bool(got)
 
 
 def _since_boot() -> float:

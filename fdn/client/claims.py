@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from fdn.client.signals import Signal
-from fdn.client.verbs import FOREVER, Steps, Verbs
+from fdn.client.verbs import FOREVER, Steps, Verbs, node_timeout_s
 from fdn.coordination.failed_items import TRIES, describe_set_aside, failed_queue, valid_tries
 from fdn.coordination.lease import Lease, LeaseState
 from fdn.durations import TTL_S_MAX, to_seconds
@@ -17,7 +17,6 @@ __all__ = ("ClaimSteps",)
 
 _RENEWALS: Final = 3  # within a session's time
 _LOOK_S: Final = 5.0  # of one question that waits; then it is asked again
-_NODE_SHARE: Final = 0.9  # of a timeout, so that the node's error arrives before the client gives up
 _PAUSE_S: Final = 0.1  # after an error that may pass
 
 
@@ -228,7 +227,7 @@ class ClaimSteps:
         return (
             yield from self._verbs.call(
                 request,
-                {**payload, "timeout_s": _NODE_SHARE * limit},
+                {**payload, "timeout_s": node_timeout_s(limit)},
                 timeout=limit,
                 headers=None,
                 retry=None,

@@ -7,7 +7,7 @@ carried out once.
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import Any, Final
 
-from fdn.client.verbs import Steps, Verbs, resolved
+from fdn.client.verbs import Steps, Verbs, node_timeout_s, resolved
 from fdn.coordination.paging import Pager, is_oversized
 from fdn.coordination.session import SessionRequests
 from fdn.durations import Duration, to_seconds
@@ -124,7 +124,8 @@ class ClientKv:
 
     async def _watch(self, key: str, prefix: bool, since: int) -> AsyncIterator[AttributeDict]:
         if not since:  # a request that is repeated after a reconnect must start at the same revision
-            since = (await resolved(self._do(self._ask("fdn.kv.get", {"key": key}, None))))["revision"] + 1
+            first = {"key": key, "prefix": prefix, "limit": 1}
+            since = (await resolved(self._do(self._ask("fdn.kv.get", first, None))))["revision"] + 1
         while True:
             found = await resolved(self._do(self._changes(key, prefix, since, _WAIT_S)))
             if found["compacted"]:
@@ -238,8 +239,9 @@ class ClientKv:
             session.end(sequence)
 
     def _ask(self, request: str, payload: dict[str, Any], timeout: Duration | None, retry: int = _TRIES) -> Steps[Any]:
-        # The node gives up a moment earlier: its error says who is missing.
-        payload["timeout_s"] = 0.9 * (self._verbs.timeout_s if timeout is None else to_seconds("timeout", timeout))
+        payload["timeout_s"] = node_timeout_s(
+            self._verbs.timeout_s if timeout is None else to_seconds("timeout", timeout)
+        )
         return (
             yield from self._verbs.call(
                 request, payload, timeout=timeout, headers=None, retry=retry, channel="coordination"

@@ -20,7 +20,7 @@ from fdn.durations import NO_LIMIT_S, Duration, to_seconds
 from fdn.errors import BadRequest, DeadlineExceeded, Error, Unreachable, VersionMismatch, may_have_run
 from fdn.messages.subjects import valid_pattern, valid_queue, valid_subject
 
-__all__ = ("END", "FOREVER", "Steps", "Verbs", "resolved")
+__all__ = ("END", "FOREVER", "Steps", "Verbs", "node_timeout_s", "resolved")
 
 T = TypeVar("T")
 Steps: TypeAlias = Generator[Wait, None, T]
@@ -32,6 +32,8 @@ _PING: Final = "fdn.node.ping"
 _RETRY_PAUSE_S: Final = 0.02  # before the second further try, as in `fdn.Retry`; the first goes out at once
 _RETRY_PAUSE_S_MAX: Final = 1.0
 _DELIVERIES: Final = ("at_most_once", "at_least_once", "effectively_once")
+_NODE_SHARE: Final = 0.9  # of a timeout, so that the node's error arrives before the client gives up
+_NODE_TIMEOUT_S_MAX: Final = 3600.0  # older nodes refuse more
 _SEQUENCE_MASK: Final = 2**63 - 1
 
 
@@ -445,6 +447,11 @@ class Verbs:
         if seconds <= 0:
             raise BadRequest(f"timeout={seconds:g}", hint="expected seconds above 0; math.inf sets no limit")
         return self._clock() + seconds
+
+
+def node_timeout_s(timeout_s: float) -> float:
+    """Return the `timeout_s` field of a system request for which the client waits `timeout_s`."""
+    return min(_NODE_SHARE * timeout_s, _NODE_TIMEOUT_S_MAX)
 
 
 async def resolved(result: Any) -> Any:

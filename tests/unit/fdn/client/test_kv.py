@@ -97,3 +97,7 @@ def test_a_session_that_the_cluster_does_not_know_any_more_is_used_no_more(store
     with pytest.raises(Conflict, match="has ended"):
         putting.value()
     store.answer(store.kv.put("k", "v"), "fdn.session.open", 8)
+
+
+def test_an_unlimited_timeout_is_sent_as_the_most_that_older_nodes_accept(store: Store):
+    assert store.answer(store.kv.get("k", timeout=float("inf")), "fdn.kv.get", {"rows": []})["timeout_s"] == 3600
