@@ -85,14 +85,7 @@ class AskAll:
     ) -> None:
         self._timeout_s = settings.timeout_s if timeout_s is None else timeout_s
         self._bytes_left = settings.ask_all_bytes_max if bytes_max is None else bytes_max
-        if not isinstance(request, str) or not request.startswith("fdn."):
-            raise BadRequest(f"request={request!r} is not a system request", hint="pass a name such as fdn.node.info")
-        if not self._timeout_s > 0:
-            raise BadRequest(f"timeout={timeout_s!r}", hint="pass a duration above 0")
-        if not isinstance(self._bytes_left, int) or self._bytes_left < 1:
-            raise BadRequest(f"bytes_max={bytes_max!r}", hint="pass a whole number of bytes above 0")
-        if merge is not None and (not callable(merge) or inspect.iscoroutinefunction(merge)):
-            raise BadRequest(f"merge={merge!r}", hint="pass a plain function of (merged, member, answer)")
+        _check_arguments(request, self._timeout_s, self._bytes_left, merge)
         try:
             self._payload = msgspec.Raw(msgspec.msgpack.encode(payload))
         except (TypeError, ValueError, OverflowError, RecursionError) as error:
@@ -193,7 +186,18 @@ class AskAll:
         return why
 
 
-def _select(view: View, members: MemberSelection) -> Mapping[str, Member | None]:
+def _check_arguments(request: object, timeout_s: float, bytes_max: object, merge: object) -> None:
+    if not isinstance(request, str) or not request.startswith("fdn."):
+        raise BadRequest(f"request={request!r} is not a system request", hint="pass a name such as fdn.node.info")
+    if not timeout_s > 0:
+        raise BadRequest(f"timeout={timeout_s!r}", hint="pass a duration above 0")
+    if not isinstance(bytes_max, int) or bytes_max < 1:
+        raise BadRequest(f"bytes_max={bytes_max!r}", hint="pass a whole number of bytes above 0")
+    if merge is not None and (not callable(merge) or inspect.iscoroutinefunction(merge)):
+        raise BadRequest(f"merge={merge!r}", hint="pass a plain function of (merged, member, answer)")
+
+
+def _select(view: View, members: object) -> Mapping[str, Member | None]:
     """Return the selected members by name. A name that no member has maps to None."""
     unknown: dict[str, Member | None] = {}
     if members is None or callable(members):

@@ -203,6 +203,7 @@ class PartHost:
             # A thread imports, so that heartbeats go on. Two threads at once could get half-initialised modules.
             async with self._importing:
                 kind = await offload(resolve, declared.module)
+            assert kind is not None
         part = self._to_close[name] = kind(kernel, declared)
         if kind.start is not Part.start:  # otherwise a request need not wait for the user's loop
             await self._run(declared.plane, part.start())

@@ -102,3 +102,18 @@ async def test_members_are_selected_and_arguments_are_checked():
         for name, value in bad.items():
             with pytest.raises(fdn.BadRequest, match=name):
                 await node.ask_all(**{"request": "fdn.node.ping", name: value})
+
+
+@pytest.mark.parametrize("topology", ["hyparview", "client-server"])
+@virtual
+async def test_members_without_a_link_to_the_asking_node_answer(topology):
+    async with Cluster(topology=topology) as cluster:
+        for number in range(1, 13):
+            await cluster.start(f"n{number}", tags={"role": "server" if number < 3 else "client"})
+        await cluster.settle()
+        node = cluster["n12"]
+        distant = [member.name for member in node.members() if not member.neighbour and not member.me]
+        assert len(distant) >= 3
+        cluster.kill(distant[-1])
+        result = await node.ask_all("fdn.node.ping", timeout=10)
+        assert (len(result.answered), reasons(result)) == (11, {distant[-1]: "dead"})
