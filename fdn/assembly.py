@@ -7,7 +7,6 @@ import asyncio
 import dataclasses
 import functools
 import logging
-import math
 import random
 import sys
 import time
@@ -24,6 +23,7 @@ from fdn.call_site import call_site
 from fdn.calls.caller import Caller
 from fdn.calls.client_probe import ClientProbe
 from fdn.calls.client_services import ClientServices
+from fdn.calls.frame_router import FrameRouter, by_channel
 from fdn.calls.gateway import Gateway
 from fdn.calls.retry import Retry
 from fdn.calls.stream_calls import StreamCaller
@@ -34,7 +34,6 @@ from fdn.events.delivery.frames import HANDLED
 from fdn.events.gateway import EventGateway
 from fdn.events.service import Events
 from fdn.handlers.dispatch import Dispatcher
-from fdn.handlers.stream_flow import REQUEST_STREAM
 from fdn.kernel import Kernel
 from fdn.log_ring import LOG_RING
 from fdn.messages.interceptors import Interceptor
@@ -47,13 +46,14 @@ from fdn.messages.spans import SpanRing
 from fdn.metrics.interpreter import GC
 from fdn.parts import PARTS
 from fdn.runtime.control_plane import ControlPlane, features
-from fdn.runtime.data_plane import DATA_FEATURES, DataPlane, Handler, Origin, Ticket
+from fdn.runtime.data_plane import DATA_FEATURES, DataPlane
 from fdn.runtime.data_side import LoopSide
 from fdn.runtime.facts import FactStream
 from fdn.runtime.fork import ForkGuard
 from fdn.runtime.greeting import Greeter, fingerprint
 from fdn.runtime.identity import NodeIdentity
 from fdn.runtime.part_host import PartHost
+from fdn.runtime.plane_limits import control_limits, data_limits
 from fdn.runtime.plane_thread import InlinePlane, PlaneHost, PlaneThread
 from fdn.runtime.send_options import MATCH, NO_OPTIONS
 from fdn.runtime.sessions import Session
@@ -72,9 +72,9 @@ from fdn.services.system.topology import topology_answers
 from fdn.settings import Settings
 from fdn.transports.channel import Channel
 from fdn.transports.keys import Keys
-from fdn.transports.limits import FRAME_SLACK_BYTES, Limits
+from fdn.transports.limits import Limits
 from fdn.transports.transport import Transport
-from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.envelope import Kind
 from fdn.transports.wire.handshake import Identity
 
 if TYPE_CHECKING:
@@ -170,7 +170,7 @@ class Assembly:
         agreed = fingerprint(
             {"cluster": settings.cluster, "pace": settings.pace, "body_bytes_max": settings.data.body_bytes_max}
         )
-        limits = _limits(settings)
+        limits = data_limits(settings)
         self._host: PlaneHost = InlinePlane(self._loop) if self._inline else PlaneThread(f"fdn-control-{kept.name}")
         self._closers.append(self._close_host)
         data_side = LoopSide(
@@ -191,7 +191,7 @@ class Assembly:
 
         def make_control() -> ControlPlane:
             control = ControlPlane(
-                transport=self._make_transport(self._host.loop, _for_control(limits), keys),
+                transport=self._make_transport(self._host.loop, control_limits(limits), keys),
                 settings=settings,
                 identity=identity,
                 greeter=Greeter(
@@ -249,8 +249,10 @@ class Assembly:
             limits=limits,
         )
         links = self._data.links
-        links.on_reached = lambda node, relays: self._host.post(self._control.on_reached, node, relays)
-        links.on_undeliverable = lambda node, relays: self._host.post(self._control.on_undeliverable, node, relays)
+        links.on_reached = lambda node, relays: self._host.post(self._control.routes.on_reached, node, relays)
+        links.on_undeliverable = lambda node, relays: self._host.post(
+            self._control.routes.on_undeliverable, node, relays
+        )
         self._closers.append(self._data.close)
         self._data.map_shared = self._sharing.map_shared
         links.lender = self._sharing.lender
@@ -294,7 +296,7 @@ class Assembly:
         guard, handlers = access.guard(kept.node), self._data.handlers
         for kind, act in ((Kind.CALL, "call"), (Kind.CAST, "call"), (Kind.RUN, "call"), (Kind.EVENT, "publish")):
             handlers[kind] = guard.before(act, handlers[kind])
-        handlers[Kind.SUBSCRIBE] = self._by_channel(
+        handlers[Kind.SUBSCRIBE] = by_channel(
             guard.before("serve", self._client_services.on_subscribe),
             guard.before("subscribe", self._event_gateway.on_subscribe),
         )
@@ -353,19 +355,7 @@ class Assembly:
             self._dispatcher, self._streams, probe, kept.node, settings, self._loop, self._announce, self._data.give_up
         )
         self._closers.append(self._client_services.close)
-        self._data.handlers[Kind.CALL] = self._dispatcher.on_call
-        self._data.handlers[Kind.CAST] = self._dispatcher.on_cast
-        self._data.handlers[Kind.RUN] = self._dispatcher.on_run
-        self._data.handlers[Kind.CANCEL] = self._dispatcher.on_cancel
-        self._data.handlers[Kind.REPLY] = self._caller.on_reply
-        self._data.handlers[Kind.ERROR] = self._caller.on_error
-        self._data.handlers[Kind.ITEM] = self._on_item
-        self._data.handlers[Kind.END] = self._on_item
-        self._data.on_stream_credit = self._on_stream_credit
-        self._data.links.on_peer_lost = self._on_peer_lost
-        self._data.links.on_rerouted = self._caller.attempts.on_rerouted
-        self._data.on_caller_gone = self._dispatcher.on_caller_gone
-        self._data.links.on_refused = self._caller.on_refused
+        FrameRouter(self._caller, self._streams, self._dispatcher).attach(self._data)
 
     def _put_blobs_on_top(self, kept: NodeIdentity) -> None:
         caller, once = self._caller, Retry(0)
@@ -422,10 +412,10 @@ class Assembly:
         self._events.for_clients = self._event_gateway
         self._data.handlers[Kind.HANDLED] = self._event_gateway.on_handled
         self._data.handlers[Kind.EVENT] = self._events.on_event
-        self._data.handlers[Kind.SUBSCRIBE] = self._by_channel(
+        self._data.handlers[Kind.SUBSCRIBE] = by_channel(
             self._client_services.on_subscribe, self._event_gateway.on_subscribe
         )
-        self._data.handlers[Kind.UNSUBSCRIBE] = self._by_channel(
+        self._data.handlers[Kind.UNSUBSCRIBE] = by_channel(
             self._client_services.on_unsubscribe, self._event_gateway.on_unsubscribe
         )
         self._data.on_client_session_closed = self._on_client_session_closed
@@ -502,32 +492,6 @@ class Assembly:
 
     # -- what comes in for more than one component
 
-    def _on_item(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        if envelope.to == REQUEST_STREAM:
-            self._dispatcher.on_item(origin, envelope, ticket)
-        elif envelope.kind == Kind.ITEM:
-            self._streams.on_item(origin, envelope, ticket)
-        else:
-            self._streams.on_end(origin, envelope, ticket)
-
-    def _on_stream_credit(self, origin: Origin, envelope: Envelope) -> None:
-        if envelope.to == REQUEST_STREAM:
-            self._streams.on_credit(origin, envelope)
-        else:
-            self._dispatcher.on_credit(origin, envelope)
-
-    def _on_peer_lost(self, node: str, reason: str) -> None:
-        self._caller.fail_peer(node, reason)
-        self._dispatcher.fail_streams(node, reason)
-
-    @staticmethod
-    def _by_channel(on_data: Handler, on_events: Handler) -> Handler:
-        def handle(origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-            on_data_channel = isinstance(origin, Session) and origin.channel is Channel.DATA
-            (on_data if on_data_channel else on_events)(origin, envelope, ticket)
-
-        return handle
-
     def _on_client_session_closed(self, session: Session) -> None:
         self._gateway.session_closed(session)
         self._event_gateway.session_closed(session)
@@ -563,7 +527,7 @@ class Assembly:
         self._loop.call_soon_threadsafe(self._host.post, tell)
         await caught_up
 
-    # -- the control plane tells, by way of `_DataSide`
+    # -- the control plane tells, by way of `LoopSide`
 
     def _on_view(self, view: View) -> None:
         if self._state == "stopped":
@@ -583,7 +547,7 @@ class Assembly:
         self._host.post(self._control.on_beat)
         in_use = self._data.links.in_use()
         if in_use is not None:
-            self._host.post(self._control.on_in_use, in_use)
+            self._host.post(self._control.routes.on_in_use, in_use)
 
     async def _work_stats(self) -> dict[str, Any]:
         """Return the counters of everything above the planes, for `node.stats()` and `fdn.node.work`."""
@@ -624,29 +588,6 @@ class Assembly:
             f"node {self.name} lives on the event loop of another thread",
             hint="use `fdn.sync.Node` from threads, or `asyncio.run_coroutine_threadsafe(..., loop)` with its loop",
         )
-
-
-def _limits(settings: Settings) -> Limits:
-    data, links = settings.data, settings.links
-    # However small the bodies: the cores' own messages go up to 64 KiB.
-    in_one_frame = max(min(data.body_bytes_max, data.frame_bytes_max), FRAME_SLACK_BYTES)
-    return Limits(
-        frame_bytes_max=in_one_frame + FRAME_SLACK_BYTES,
-        chunk_bytes=min(data.chunk_bytes, in_one_frame),
-        transfer_bytes_max=data.body_bytes_max,
-        bulk_window_bytes=data.bulk_window_bytes,
-        assembly_bytes_max=data.assembly_bytes_max,
-        bulk_bytes_per_s=data.bulk_bytes_per_s or math.inf,
-        introduction_s=links.introduction_timeout_s,
-        strangers_max=links.strangers_max,
-        flood_per_s=links.flood_per_s,
-        unread_bytes_max=links.unread_bytes_max,
-    )
-
-
-def _for_control(limits: Limits) -> Limits:
-    """There is no credit there, and never much under way."""
-    return dataclasses.replace(limits, unread_bytes_max=limits.unread_bytes_max // 4)
 
 
 def _boottime() -> float:

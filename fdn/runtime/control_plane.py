@@ -8,7 +8,7 @@ import asyncio
 import functools
 import logging
 import random
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection
 from typing import Any, assert_never
 
 import msgspec
@@ -23,48 +23,46 @@ from fdn.runtime.control_links import ControlLinks
 from fdn.runtime.control_requests import ControlRequests
 from fdn.runtime.duplicates import DuplicateWatch, lives_elsewhere
 from fdn.runtime.greeting import Greeter
-from fdn.runtime.joining import Joining, coordination_endpoint
+from fdn.runtime.joiner import Joiner
 from fdn.runtime.link import Link
+from fdn.runtime.member_claims import claim_of, is_live, is_ours_to_tell, is_restarted, log_refutation, name_objection
 from fdn.runtime.member_facts import clashes, fact_of
+from fdn.runtime.member_sender import MemberSender
 from fdn.runtime.overlays import OVERLAY, OVERLAY_FEATURE, Overlays
 from fdn.runtime.own_record import OwnRecord
 from fdn.runtime.pump import CorePump, Driven
+from fdn.runtime.route_driver import RELAY, RELAY_FEATURE, RouteDriver
 from fdn.runtime.sessions import Session
 from fdn.runtime.view import EMPTY_VIEW, NodeRecord, Standing, View
-from fdn.settings import RelaySettings, Settings
+from fdn.runtime.view_pacer import ViewPacer
+from fdn.settings import Settings
 from fdn.topologies import records, relay, swim, switching
 from fdn.topologies.errors import RemoteProtocolError
-from fdn.topologies.healer import Healer, HealerSettings, SeedAnswered, SeedsAdded, SeedsFound
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.messages import Gossip, PushPull
 from fdn.transports.channel import Channel
 from fdn.transports.transport import ConnectionEvent, EventKind, Transport
 from fdn.transports.wire.envelope import Envelope, Kind
-from fdn.transports.wire.handshake import Hello, Identity, Refused, RefusedCode, Role
+from fdn.transports.wire.handshake import Hello, Identity, Refused, RefusedCode
 
 __all__ = ("ControlPlane", "features")
 
 _log = logging.getLogger(__name__)
-_SWIM, _RECORDS, _RELAY, _HEALER = "fdn.swim", "fdn.records", "fdn.relay", "healer"
+_SWIM, _RECORDS = "fdn.swim", "fdn.records"
 _EVIDENCE = {
     EventKind.CLOSED: swim.EvidenceKind.CLOSED,
     EventKind.REFUSED: swim.EvidenceKind.REFUSED,
     EventKind.UNREACHABLE: swim.EvidenceKind.UNREACHABLE,
     EventKind.FAILED: swim.EvidenceKind.UNREACHABLE,
 }
-_MANY = 16  # members, from which on not each change is worth a view of its own
-_VIEW_PAUSE_S = 0.0001  # for each member: a view costs about a tenth of that
-_VIEW_LAG_FACTOR = 3.0  # by how much longer than the loop is late
-_VIEW_LAG_S_MAX = 0.5
 _READ_S_MAX = 0.1  # for what has come while this loop stood still, before anybody is accused
-_RELAY_FEATURE = "relay"  # in HELLO and WELCOME: messages may go over it, and to it over others
 _encode = msgspec.msgpack.Encoder().encode
 
 
 def features(settings: Settings) -> tuple[str, ...]:
     """What HELLO and WELCOME of this plane say that we speak."""
     always = (BULK_FEATURE, OVERLAY_FEATURE)
-    return (*always, _RELAY_FEATURE) if settings.relay.enabled else always
+    return (*always, RELAY_FEATURE) if settings.relay.enabled else always
 
 
 class ControlPlane:
@@ -97,6 +95,7 @@ class ControlPlane:
         self._loop = loop
         self._rng = rng
         self._data_side = data_side
+        self.fact = self.tell = data_side.fact  # publishes a fact on the user's loop
         self.links = ControlLinks(
             transport=transport,
             greeter=greeter,
@@ -118,19 +117,18 @@ class ControlPlane:
         self._swim: swim.Swim | None = None
         self._claims: dict[NodeId, swim.MemberClaim] = {}  # what we believe of the others
         self._records: records.Records | None = None
-        self._relay: relay.RelayRoutes | None = None
         self._driven: dict[str, Driven[Any]] = {}
         self._own = OwnRecord(settings.data, loop, data_side, self._publish_record)
         self.guests: list[ControlLayer] = []
         self.decider: Decider = lambda key, value, timeout_s, done: done(0, "")
+        sender = MemberSender(self._claims, self.links, self.bulk)
+        self.send, self.send_core = sender.send, sender.send_core
+        self._joiner = Joiner(identity.node, settings, self._claims, self._pump, self.links.dial, self.record_version)
+        self.routes = RouteDriver(self._claims, self._pump, self.send_core, self._on_route_changed)
+        self._views = ViewPacer(self._pump, self._publish_view)
+        self.join, self.found, self.wait_settled = self._joiner.join, self._joiner.found, self._joiner.wait_settled
+        self.next_view = self._views.next_view
         self._view = EMPTY_VIEW
-        self._view_stale = False
-        self._view_is_of_now = False  # made in this pass of the loop
-        self._view_lag_s = 0.0  # a loop that is late makes fewer: it has more urgent things to do
-        self._joinings: list[Joining] = []
-        self._told: set[NodeId] = set()  # the living that have told us who is in the cluster
-        self._settled: asyncio.Future[None] | None = None
-        self._view_waiters: set[asyncio.Future[None]] = set()
         self._malformed = self._unknown_kinds = 0
         self._closed = False
 
@@ -147,82 +145,24 @@ class ControlPlane:
         self._greeter.now_known_as(identity)
         pace = {"local": swim.SwimSettings.local, "lan": swim.SwimSettings.lan, "wan": swim.SwimSettings.wan}
         swim_settings = pace[self._settings.pace]()
-        me = _claim_of(identity)
+        me = claim_of(identity)
         node, pump = NodeId(identity.node), self._pump
         pump.drive(self._own.watch, self._own.carry_out)
         self._swim = swim.Swim(me, swim_settings, self._rng)
         sync = records.RecordsSettings.local() if self._settings.pace == "local" else records.RecordsSettings()
         self._records = records.Records(node, identity.incarnation[0], sync, self._rng)
-        healer = Healer(node, (), Channel.COORDINATION.value, HealerSettings(), self._rng)
         self._driven = {
             _SWIM: pump.drive(self._swim, self._on_swim, on_late=self._on_late),
             _RECORDS: pump.drive(self._records, self._on_records),
-            _HEALER: pump.drive(healer, lambda dial: self.links.dial(dial.endpoint)),
         }
-        if self._settings.relay.enabled:
-            self._relay = relay.RelayRoutes(node, _relay_settings(self._settings.relay), self._rng)
-            self._driven[_RELAY] = pump.drive(self._relay, self._on_relay)
+        self._joiner.start(self._rng)
+        self.routes.start(node, self._settings.relay, self._rng)
         self._broadcasting = Broadcasting(
             node, identity.incarnation[0], pump, self.send_core, self._on_broadcast, self._repair
         )
         self.overlays = Overlays(me=me, settings=self._settings, links=self.links, pump=pump, rng=self._rng, owner=self)
         self.advising = Advising(self.overlays, pump, self._settings.overlay, self._swim.rtt_s, self.fact)
         self._own.offer(offers, draining=False)
-
-    async def join(self, seeds: Sequence[str], *, found: bool = False) -> None:
-        """Find the cluster through any of `seeds`, and learn who is in it.
-
-        A list that names somebody whom we know already is fulfilled at once. So is one that names ourselves, when
-        nobody listens at the others: it is everybody's list, and somebody has to be the first. The others are dialled
-        on all the same.
-
-        Args:
-            seeds: Base addresses.
-            found: They are to be dialled only until `found` names others.
-
-        Raises:
-            Unreachable: None answered within `join_timeout_s`; says of each why.
-            ConfigError: A seed belongs to another cluster.
-            VersionMismatch: A seed speaks no common version.
-            Conflict: Our name is taken.
-        """
-        seeds = tuple(coordination_endpoint(seed) for seed in seeds)
-        known = {
-            endpoint for claim in self._claims.values() if self._knows(claim) for endpoint in claim.endpoints.values()
-        }
-        if known.intersection(seeds):
-            return
-        joining = Joining(seeds, self._loop.create_future(), self._loop.time(), has_key=bool(self._settings.key_file))
-        self._joinings.append(joining)
-        self._feed(_HEALER, SeedsFound(seeds) if found else SeedsAdded(seeds))
-        try:
-            async with asyncio.timeout(self._settings.join_timeout_s):
-                await joining.done
-        except TimeoutError:
-            if not joining.names_us or joining.is_duplicate:
-                raise joining.failure(self._settings.join_timeout_s) from None
-            _log.warning("alone for now: %s", joining.heard_so_far)
-        finally:
-            self._joinings.remove(joining)
-
-    def found(self, seeds: Sequence[str]) -> None:
-        """These nodes should be in the cluster, by their base addresses, and no others that were found before.
-
-        Each is dialled until a living member is known there.
-        """
-        self._feed(_HEALER, SeedsFound(tuple(coordination_endpoint(seed) for seed in seeds)))
-
-    async def wait_settled(self, timeout_s: float) -> None:
-        """Return when every living member's record is here, or the time is up."""
-        self._settled = self._loop.create_future()
-        self._check_settled()
-        try:
-            async with asyncio.timeout(timeout_s):
-                await self._settled
-        except TimeoutError:
-            pass  # a member that is slow to tell what it serves is no reason not to start
-        finally:
-            self._settled = None
 
     def offer(self, offers: bytes, draining: bool) -> None:
         """Tell the cluster what this node serves from now on."""
@@ -237,16 +177,6 @@ class ControlPlane:
         """Gossip a part's bytes in this node's record."""
         self._own.set_part(name, data)
 
-    def send(self, node: str, protocol: str, body: bytes) -> bool:
-        """Send a guest's message to a member on `coordination`, if there is a way to it. Never waits."""
-        claim = self._claims.get(NodeId(node))
-        if claim is None or not _is_live(claim):
-            return False
-        envelope = Envelope(Kind.CORE, protocol, body=msgspec.Raw(body))
-        return self.links.send(
-            node, Channel.COORDINATION, envelope, claim.endpoints.get(Channel.COORDINATION.value, "")
-        )
-
     def broadcast(self, protocol: str, body: bytes, wanted_by: Collection[str] | None = None) -> None:
         """Send a guest's message to these members at least, or to all; where links are few, along a tree. Some may miss
         it.
@@ -256,10 +186,6 @@ class ControlPlane:
             return
         for node in self._claims if wanted_by is None else wanted_by:
             self.send_core(NodeId(node), protocol, body)
-
-    def tell(self, fact: facts.Fact) -> None:
-        """Tell the user's loop of something that a guest has found."""
-        self._data_side.fact(fact)
 
     def is_well(self) -> bool:
         """Whether the user's loop turns, or has not stood for long."""
@@ -281,8 +207,7 @@ class ControlPlane:
         """Stop everything and release the sockets. Idempotent."""
         self._closed = True
         self._pump.close()
-        for joining in self._joinings:
-            joining.give_up()
+        self._joiner.close()
         await self.requests.close()
         self.bulk.close()
         self.duplicates.close()
@@ -304,13 +229,6 @@ class ControlPlane:
     def node(self) -> str:
         """Our node id."""
         return self._identity.node
-
-    def next_view(self) -> asyncio.Future[None]:
-        """Done when the data plane has been handed the next view."""
-        waiter = self._loop.create_future()
-        self._view_waiters.add(waiter)
-        waiter.add_done_callback(self._view_waiters.discard)
-        return waiter
 
     def record_version(self, node: str) -> tuple[int, int] | None:
         """The version of a node's record that we hold; None if we hold none."""
@@ -344,7 +262,7 @@ class ControlPlane:
         """Seconds since each remembered member died or left, by node id."""
         assert self._swim is not None
         claims = self._swim.members(self._loop.time())
-        return {node: claim.age_s for node, claim in claims.items() if not _is_live(claim)}
+        return {node: claim.age_s for node, claim in claims.items() if not is_live(claim)}
 
     def why(self, node: str) -> list[tuple[float, swim.Statement]]:
         """What led to what we believe of another member, oldest first, each with its age in seconds."""
@@ -361,7 +279,7 @@ class ControlPlane:
             swim=self._swim.stats(),
             records=self._records.stats(),
             bulk=self.bulk.stats(),
-            relay=None if self._relay is None else self._relay.stats(),
+            relay=None if self.routes.core is None else self.routes.core.stats(),
             topology=self.overlays.stats(),
             broadcasts=self._broadcasting.stats(),
             sessions=self.links.session_stats(),
@@ -374,20 +292,6 @@ class ControlPlane:
             data_lag_worst_s=self._own.watch.worst_lag_s,
         )
 
-    def explain_ways(self) -> list[dict[str, Any]]:
-        """For each living member which way messages to it take, and why: maps of `node`, `name`, `via`, `why`."""
-        core, names = self._relay, self._names()
-        return [
-            {
-                "node": node,
-                "name": claim.name,
-                "via": [] if core is None else [names(via) for via in core.routes().get(node, ())],
-                "why": "direct: relaying is off" if core is None else core.explain(node),
-            }
-            for node, claim in self._claims.items()
-            if _is_live(claim)
-        ]
-
     def object_to(self, hello: Hello) -> Refused | None:
         """Why a HELLO that is otherwise good is not welcome: our goodbye, or a name that somebody living has."""
         if self._swim is None or self._closed:
@@ -399,17 +303,7 @@ class ControlPlane:
             # The member may have moved: a probe of its former address settles that soon.
             self._feed(_SWIM, swim.Evidence(NodeId(them.node), swim.EvidenceKind.CLOSED, "its id dials from elsewhere"))
             return refused
-        if hello.role is not Role.NODE or hello.channel != Channel.COORDINATION.value:
-            return None
-        for claim in (self._swim.me, *self._claims.values()):
-            if claim.name == them.name and claim.subject != them.node and claim.status is swim.Status.ALIVE:
-                where = claim.endpoints.get(Channel.COORDINATION.value, "?")
-                return Refused(
-                    RefusedCode.NAME_TAKEN,
-                    f"the name {them.name!r} belongs to a living node at {where} (id {claim.subject})",
-                    retry=True,
-                )
-        return None
+        return name_objection(hello, (self._swim.me, *self._claims.values()))
 
     def on_beat(self) -> None:
         """The user's loop has answered."""
@@ -425,29 +319,15 @@ class ControlPlane:
         assert self.overlays is not None
         self.overlays.pin(nodes)
 
-    # -- the data plane tells
-
-    def on_in_use(self, targets: Mapping[str, bool]) -> None:
-        """To whom messages are sent, and whether a direct connection for them can be had."""
-        self._feed(_RELAY, relay.InUse({NodeId(node): connects for node, connects in targets.items()}))
-
-    def on_reached(self, node: str, relays: Sequence[str]) -> None:
-        """A member has reached us over relays."""
-        self._feed(_RELAY, relay.Adopt(NodeId(node), tuple(map(NodeId, relays))))
-
-    def on_undeliverable(self, node: str, relays: Sequence[str]) -> None:
-        """These relays do not pass on to a member."""
-        self._feed(_RELAY, relay.Undeliverable(NodeId(node), tuple(map(NodeId, relays))))
-
     # -- the links tell
 
     def on_met(self, identity: Identity, inbound: bool) -> None:
         if identity.endpoints and not lives_elsewhere(identity, self._claims.get(NodeId(identity.node))):
-            self._feed(_SWIM, swim.Met(_claim_of(identity)))
+            self._feed(_SWIM, swim.Met(claim_of(identity)))
 
     def on_id_taken(self, refused: Refused) -> None:
         # Without `retry` the refusal is the duplicate's own, and an established member does not give way to it.
-        if refused.retry or (self._joinings and not self._told):
+        if refused.retry or self._joiner.is_newcomer:
             self.duplicates.check(refused.endpoint)
 
     def on_evidence(self, node: str, event: ConnectionEvent) -> None:
@@ -461,17 +341,12 @@ class ControlPlane:
             guest.on_lost(node, why)
 
     def on_seed(self, endpoint: str, outcome: Identity | Refused | ConnectionEvent) -> None:
-        if isinstance(outcome, Identity):
-            self._feed(_HEALER, SeedAnswered(endpoint, NodeId(outcome.node)))
-        for joining in self._joinings:
-            joining.heard(endpoint, outcome, self._identity.node, self._loop.time())
-            if isinstance(outcome, Identity) and self._knows(self._claims.get(NodeId(outcome.node))):
-                joining.learned(outcome.node)
+        self._joiner.on_seed(endpoint, outcome)
 
     def on_link_up(self, node: str, channel: Channel) -> None:
         if self.overlays is not None and self.links.is_wanted(node) and self.links.are_open(node):
             self.overlays.on_link(node, is_up=True)
-        if channel is Channel.GOSSIP and _is_live(self._claims.get(NodeId(node))):
+        if channel is Channel.GOSSIP and is_live(self._claims.get(NodeId(node))):
             self._on_within_earshot(NodeId(node))
 
     def _on_within_earshot(self, peer: NodeId) -> None:
@@ -483,7 +358,7 @@ class ControlPlane:
     def on_link_down(self, node: str, channel: Channel, why: str) -> None:
         if self.overlays is not None:
             self.overlays.on_link(node, is_up=False, why=f"{channel}: {why}")
-        self._tell_relay()
+        self.routes.on_links(self.links)
 
     def on_envelope(self, session: Session, envelope: Envelope) -> None:
         if envelope.kind == Kind.CORE and not session.is_client:
@@ -492,16 +367,8 @@ class ControlPlane:
             self._unknown_kinds += 1
 
     def on_links_changed(self) -> None:
-        self._publish_view()
-        self._tell_relay()
-
-    def _tell_relay(self) -> None:
-        if self._relay is not None:
-            # By the links, which are few, not by the members: this is done with each link that comes or goes.
-            up, down = (
-                self._claims.keys() & nodes for nodes in (self.links.open_to(_RELAY_FEATURE), self.links.down())
-            )
-            self._feed(_RELAY, relay.LinksUp(frozenset(up), frozenset(down)))
+        self._views.request()
+        self.routes.on_links(self.links)
 
     # -- the driver
 
@@ -524,7 +391,7 @@ class ControlPlane:
             _log.warning("message from %s dropped: %s", peer, error, extra={"peer": peer})
 
     def _on_piece(self, sender: NodeId, body: msgspec.Raw) -> None:
-        if not _is_live(self._claims.get(sender)):  # nobody would ever tell us to forget what it sends
+        if not is_live(self._claims.get(sender)):  # nobody would ever tell us to forget what it sends
             raise RemoteProtocolError(f"bulk from {sender}, which is no living member")
         self.bulk.on_message(sender, body)
 
@@ -537,11 +404,11 @@ class ControlPlane:
             message = swim.decode(body)
             self._feed(_SWIM, swim.Received(sender, message))
             if isinstance(message, PushPull):
-                self._on_told(sender)
+                self._joiner.on_member_list(sender)
         elif protocol == _RECORDS:
             self._feed(_RECORDS, records.RecordReceived(sender, records.decode(body)))
-        elif protocol == _RELAY and self._relay is not None and _is_live(self._claims.get(sender)):
-            self._feed(_RELAY, relay.Received(sender, relay.decode(body)))
+        elif protocol == RELAY and self.routes.core is not None and is_live(self._claims.get(sender)):
+            self.routes.feed(relay.Received(sender, relay.decode(body)))
         elif protocol == OVERLAY and self.overlays is not None:
             self.overlays.on_message(sender, switching.decode(body))
         elif protocol == BROADCAST and self._broadcasting is not None:
@@ -555,54 +422,22 @@ class ControlPlane:
                 return True
         return False
 
-    def _on_told(self, by: NodeId) -> None:
-        claim = self._claims.get(by)
-        if claim is not None and _is_live(claim):
-            self._told.add(by)
-            for joining in self._joinings:
-                joining.learned(by, claim.endpoints.values())
-
-    def _knows(self, claim: swim.MemberClaim | None) -> bool:
-        """Whether this member and we are in one cluster; one that has only shaken hands may know more than we do."""
-        return _is_live(claim) and bool(self._told)
-
     def _feed(self, core: str, message: Any) -> None:
         """Hand an input to one of the cores, if we run it."""
         driven = self._driven.get(core)
         if driven is not None:
             driven.feed(message)
 
-    def _publish_view(self) -> None:
-        self._view_stale = True
-        self._pump.run(lambda: None)
-
     def _settle(self) -> None:
         """All cores have done what followed from an input."""
-        if self._view_stale and not self._view_is_of_now:
-            self._view_stale = False
-            self._view_is_of_now = True  # what else changes in this pass is in one view, after it
-            if len(self._claims) < _MANY:
-                self._loop.call_soon(self._on_next_pass)
-            else:
-                pause_s = _VIEW_PAUSE_S * len(self._claims) + self._view_lag_s
-                self._loop.call_later(pause_s, self._on_view_pause, self._loop.time() + pause_s)
-            view = self._make_view()
-            self._data_side.view_changed(view)
-            for guest in self.guests:
-                guest.on_view(view)
-            for waiter in list(self._view_waiters):
-                if not waiter.done():
-                    waiter.set_result(None)
-        self._check_settled()
+        self._views.publish_if_due(len(self._claims))
+        self._joiner.check_settled()
 
-    def _on_view_pause(self, due: float) -> None:
-        self._view_lag_s = min(_VIEW_LAG_S_MAX, _VIEW_LAG_FACTOR * (self._loop.time() - due))
-        self._on_next_pass()
-
-    def _on_next_pass(self) -> None:
-        self._view_is_of_now = False
-        if self._view_stale and not self._closed:
-            self._pump.run(lambda: None)
+    def _publish_view(self) -> None:
+        view = self._make_view()
+        self._data_side.view_changed(view)
+        for guest in self.guests:
+            guest.on_view(view)
 
     def _on_late(self, lag_s: float) -> float:
         self._driven[_SWIM].feed_now(swim.Late(lag_s))  # before what has come: it begins its probes again with that
@@ -617,17 +452,8 @@ class ControlPlane:
             case swim.Refuted(me, heard, sender):
                 self._identity = msgspec.structs.replace(self._identity, incarnation=me.incarnation)
                 self._greeter.now_known_as(self._identity)
-                self._view_stale = True
-                names = self._names()
-                _log.warning(
-                    "refuted: %s told us that we are %s in life %s; by the word of %s: %s",
-                    "our own clock" if sender == me.subject else names(sender) or "a broadcast",
-                    heard.status,
-                    heard.incarnation,
-                    self.name_of(heard.by),
-                    heard.reason,
-                    extra={"peer": sender},
-                )
+                self._views.is_stale = True
+                log_refutation(heard, sender, me.subject, self.name_of)
                 self._broadcast_claim(me)
             case _:
                 assert_never(effect)
@@ -640,22 +466,13 @@ class ControlPlane:
                 assert self._broadcasting is not None
                 self._broadcasting.broadcast(_RECORDS, records.encode(message))
             case records.RecordChanged():
-                self._view_stale = True
+                self._views.is_stale = True
                 self._on_news()
             case _:
                 assert_never(effect)
 
-    def _on_relay(self, effect: relay.RelayEffect) -> None:
-        match effect:
-            case relay.RelaySend(peer, message):
-                self.send_core(peer, _RELAY, relay.encode(message))
-            case relay.RouteChanged():
-                self._on_route_changed(effect)
-            case _:
-                assert_never(effect)
-
     def _on_member_changed(self, change: swim.MemberChanged) -> None:
-        self._view_stale = True
+        self._views.is_stale = True
         if change.after is None:
             self._claims.pop(change.subject, None)
         else:
@@ -663,42 +480,21 @@ class ControlPlane:
         assert self.overlays is not None
         self.overlays.on_member_changed(change)
         self._on_news()
-        self._feed(_HEALER, change)
+        self._joiner.on_member_changed(change)
         self._publish_change(change)
-        if _is_live(change.after) and not _is_live(change.before):
-            self._feed(_RECORDS, records.PeerAlive(change.subject, _is_restarted(change)))
+        if is_live(change.after) and not is_live(change.before):
+            self._feed(_RECORDS, records.PeerAlive(change.subject, is_restarted(change)))
             if self.links.is_open(change.subject, Channel.GOSSIP):
                 self._on_within_earshot(change.subject)
-        if _is_ours_to_tell(change, NodeId(self._identity.node)):
+        if is_ours_to_tell(change, NodeId(self._identity.node)):
             self._broadcast_claim(change.after)
-        if not _is_live(change.after):
+        if not is_live(change.after):
             for guest in self.guests:
                 guest.on_lost(change.subject, "membership has given it up")
-            self._told.discard(change.subject)
             self.bulk.on_gone(change.subject)
             self.requests.on_gone(change.subject)
             self._feed(_RECORDS, records.PeerGone(change.subject))
-            self._feed(_RELAY, relay.PeerGone(change.subject))
-
-    def send_core(self, peer: NodeId, protocol: str, body: bytes, endpoints: Mapping[str, str] | None = None) -> None:
-        """Send a message of a core: at once, or in pieces when it is so long that it would hold up others.
-
-        Args:
-            endpoints: Of one that membership does not know.
-        """
-        if len(body) > self.bulk.settings.whole_bytes_max and self.links.speaks(peer, BULK_FEATURE):
-            self.bulk.send(peer, protocol, body)
-            return
-        claim = self._claims.get(peer)
-        known = endpoints or {} if claim is None else claim.endpoints
-        endpoint = known.get(Channel.GOSSIP.value, "")
-        envelope = Envelope(Kind.CORE, protocol, body=msgspec.Raw(body))
-        if claim is not None and not self.links.is_open(peer, Channel.GOSSIP):
-            said = self.links.said_endpoint(peer, Channel.GOSSIP)
-            if said and said != endpoint:
-                self.links.send_aside(peer, Channel.GOSSIP, envelope, said)
-                return
-        self.links.send(peer, Channel.GOSSIP, envelope, endpoint)
+            self.routes.feed(relay.PeerGone(change.subject))
 
     def _send_request(self, node: str, envelope: Envelope, channel: Channel) -> bool:
         claim = self._claims.get(NodeId(node))
@@ -720,10 +516,10 @@ class ControlPlane:
                 was, is_one = (peers is None or node in peers for peers in (former, self._neighbours))
                 if was and not is_one:
                     self._feed(_RECORDS, records.PeerDown(node))
-                elif is_one and not was and self.links.is_open(node, Channel.GOSSIP) and _is_live(self._claims[node]):
+                elif is_one and not was and self.links.is_open(node, Channel.GOSSIP) and is_live(self._claims[node]):
                     self._feed(_RECORDS, records.PeerUp(node))
             self.on_links_changed()
-        self._view_stale = True
+        self._views.is_stale = True
         if self._broadcasting.neighbours(self.overlays.broadcast_peers):
             self._introduce_us()
 
@@ -763,35 +559,20 @@ class ControlPlane:
 
     def name_of(self, node: str) -> str:
         """A member's name; the id of one that is none."""
-        return self._identity.name if node == self._identity.node else self._names()(node)
-
-    def fact(self, fact: facts.Fact) -> None:
-        """Tell of what has happened."""
-        self._data_side.fact(fact)
+        if node == self._identity.node:
+            return self._identity.name
+        return self._claims[NodeId(node)].name if node in self._claims else node
 
     # -- records, views and facts
 
-    def _names(self) -> Callable[[str], str]:
-        claims = self._claims
-        return lambda node: claims[NodeId(node)].name if node in claims else node
-
-    def _on_route_changed(self, change: relay.RouteChanged) -> None:
-        self._view_stale = True
-        names = self._names()
-        name, via = names(change.target), tuple(map(names, change.after))
-        _log.info(
-            "messages to %s go %s: %s",
-            name,
-            f"over {', '.join(via)}" if via else "directly",
-            change.why,
-            extra={"member": change.target, "via": via},
-        )
-        self._data_side.fact(facts.RouteChanged(self._loop.time(), change.target, name, via, change.why))
+    def _on_route_changed(self, fact: facts.RouteChanged) -> None:
+        self._views.is_stale = True
+        self.fact(fact)
 
     def _publish_record(self, record: NodeRecord) -> None:
         if self._records is not None:
             self._feed(_RECORDS, records.Publish(_encode(record)))
-            self._publish_view()
+            self._views.request()
 
     def _make_view(self) -> View:
         assert self._swim is not None
@@ -804,17 +585,10 @@ class ControlPlane:
             is_linked=self.links.is_open,
             neighbours=self._neighbours,
             broadcast_peers=frozenset() if self.overlays is None else self.overlays.broadcast_peers,
-            routes={} if self._relay is None else self._relay.routes(),
+            routes={} if self.routes.core is None else self.routes.core.routes(),
             former=self._view,
         )
         return self._view
-
-    def _check_settled(self) -> None:
-        if self._settled is None or self._settled.done():
-            return
-        assert self._records is not None
-        if all(self._records.get(node) is not None for node, claim in self._claims.items() if _is_live(claim)):
-            self._settled.set_result(None)
 
     def _publish_change(self, change: swim.MemberChanged) -> None:
         assert self._swim is not None
@@ -824,45 +598,3 @@ class ControlPlane:
                 for clash in clashes(change.after, (self._swim.me, *self._claims.values()), change.at):
                     self.fact(clash)
             self.fact(fact)
-
-
-def _claim_of(identity: Identity) -> swim.MemberClaim:
-    return swim.MemberClaim(
-        subject=NodeId(identity.node),
-        incarnation=identity.incarnation,
-        status=swim.Status.ALIVE,
-        name=identity.name,
-        endpoints=identity.endpoints,
-        by=NodeId(identity.node),
-        tags=identity.tags,
-    )
-
-
-def _is_ours_to_tell(change: swim.MemberChanged, me: NodeId) -> bool:
-    """Whether we are the first to say this of a member: then it is for us to broadcast it."""
-    before, after = change.before, change.after
-    if after is None or after.by != me:
-        return False
-    # All who hold it suspect declare it dead at about the same time; one of them is enough.
-    return after.status is swim.Status.SUSPECT or (before is not None and before.by == me)
-
-
-def _is_restarted(change: swim.MemberChanged) -> bool:
-    """Whether the member is another process than before."""
-    before, after = change.before, change.after
-    return before is not None and after is not None and before.incarnation[0] != after.incarnation[0]
-
-
-def _relay_settings(settings: RelaySettings) -> relay.RouteSettings:
-    return relay.RouteSettings(
-        candidates=settings.candidates,
-        ttl=settings.ttl,
-        interval_s=settings.interval_s,
-        factor=settings.factor,
-        gain_s=settings.gain_s,
-        hold_s=settings.hold_s,
-    )
-
-
-def _is_live(claim: swim.MemberClaim | None) -> bool:
-    return claim is not None and claim.status in (swim.Status.ALIVE, swim.Status.SUSPECT)

@@ -60,7 +60,7 @@ def answers(
         "fdn.node.ping": lambda payload: None,
         "fdn.node.info": info,
         "fdn.node.members": lambda payload: _members(control),
-        "fdn.node.ways": lambda payload: control.explain_ways(),
+        "fdn.node.ways": lambda payload: control.routes.explain(),
         "fdn.node.stats": lambda payload: dataclasses.asdict(control.stats()),
         "fdn.node.why": why,
         "fdn.node.join": join,

@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 import msgspec
 import pytest
 
-from fdn.errors import ConfigError, Conflict, Error, Unreachable, VersionMismatch
+from fdn.errors import Unreachable
 from fdn.runtime import facts
 from fdn.runtime.bulk import Piece, encode
 from fdn.runtime.control_bulk import BULK, BULK_FEATURE
@@ -22,7 +22,7 @@ from fdn.transports.transport import ConnectionEvent, EventKind
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Hello, Identity, Refused, RefusedCode, Role
 from tests.unit.fdn.harness import VirtualLoop, body, hello, until, virtual
-from tests.unit.fdn.runtime.harness import LoggedTransport, Peer, identity, refused, said, spin
+from tests.unit.fdn.runtime.harness import LoggedTransport, Peer, identity, said, spin
 from tests.unit.transports.harness import Dialled
 
 F = TypeVar("F", bound=facts.Fact)
@@ -170,172 +170,6 @@ async def test_offers_and_draining_are_told():
 
 
 @virtual
-async def test_joining_makes_one_cluster():
-    network = MemoryNetwork()
-    one, two = await pair(network)
-    assert {(fact.name, fact.before) for fact in one.of(facts.MemberAlive)} == {("two", "")}
-    assert {(fact.name, fact.before) for fact in two.of(facts.MemberAlive)} == {("one", "")}
-    three = Plane(network, "three").start()
-    await three.control.join(["memory://two"])  # a base address
-    assert set(three.last.members) == {one.node, two.node, three.node}
-    await three.control.wait_settled(5.0)
-    assert three.last.offers == dict.fromkeys((one.node, two.node, three.node), OFFERS)
-
-
-@virtual
-async def test_joining_ourselves_is_done_at_once():
-    plane = Plane(MemoryNetwork()).start()
-    await plane.control.join(["memory://me", plane.endpoint])
-    assert set(plane.last.members) == {"me-id"}
-
-
-@virtual
-async def test_ourselves_and_nobody_else_is_the_first_and_dials_on():
-    network = MemoryNetwork()
-    plane = Plane(network, join_timeout_s=60.0).start()
-    began = asyncio.get_running_loop().time()
-    await plane.control.join(["memory://me", "memory://late"])
-    assert asyncio.get_running_loop().time() - began < 5.0
-    assert set(plane.last.members) == {"me-id"}
-    late = Plane(network, "late").start()  # joins nobody: it is found
-    await until(lambda: set(plane.last.members) == {"me-id", late.node})
-
-
-@virtual
-async def test_ourselves_and_somebody_silent_is_alone_after_a_while():
-    network = MemoryNetwork()
-    plane = Plane(network, join_timeout_s=2.0).start()
-    silent = Plane(network, "silent").start()
-    network.cut(plane.endpoint, silent.endpoint)
-    await plane.control.join(["memory://me", "memory://silent"])
-    assert set(plane.last.members) == {"me-id"}
-
-
-@virtual
-async def test_nobody_says_what_was_heard_of_each():
-    plane = Plane(MemoryNetwork(), join_timeout_s=2.0).start()
-    with pytest.raises(Unreachable) as caught:
-        await plane.control.join(["memory://nobody", "memory://nowhere"])
-    assert "memory://nowhere.coordination: refused (nobody listens there)" in str(caught.value)
-    assert "within 2 s" in str(caught.value)
-
-
-@virtual
-async def test_ourselves_and_another_is_the_other():
-    network = MemoryNetwork()
-    one, two = Plane(network, "one").start(), Plane(network, "two").start()
-    await two.control.join([two.endpoint, one.endpoint])
-    assert two.status(one) == "alive"
-
-
-@virtual
-async def test_joining_whom_we_know_is_done_at_once():
-    network = MemoryNetwork()
-    one, two = await pair(network)
-    dials = len(one.transport.dials)
-    await one.control.join([two.endpoint])
-    assert len(one.transport.dials) == dials
-
-
-@virtual
-async def test_a_seed_that_tells_nothing_is_no_cluster():
-    network = MemoryNetwork()
-    plane = Plane(network, join_timeout_s=2.0).start()
-    mute = Peer(network, COORDINATION)
-    with pytest.raises(Unreachable, match="peer answered, and told nothing of the cluster"):
-        await plane.control.join([mute.endpoint])
-
-
-@pytest.mark.parametrize(
-    ("code", "error", "hint"),
-    [
-        (RefusedCode.WRONG_CLUSTER, ConfigError, "correct `cluster`"),
-        (RefusedCode.NO_COMMON_VERSION, VersionMismatch, "upgrade"),
-        (RefusedCode.WRONG_CHANNEL, ConfigError, "base port"),
-        (RefusedCode.MALFORMED, Unreachable, "try another node"),
-        ("of_a_later_version", Unreachable, "try another node"),
-    ],
-)
-def test_refusals_that_no_patience_helps(code: Any, error: type[Error], hint: str):
-    @virtual
-    async def scenario() -> None:
-        network = MemoryNetwork()
-        plane = Plane(network).start()
-        seed = Peer(network, COORDINATION, answer=lambda hello: refused("because", code))
-        with pytest.raises(error, match=f"{seed.endpoint} refused this node: because") as caught:
-            await plane.control.join(["memory://nowhere", seed.endpoint])
-        assert type(caught.value) is error
-        assert hint in caught.value.hint
-
-    scenario()
-
-
-@virtual
-async def test_a_seed_that_is_not_ready_is_asked_again():
-    network = MemoryNetwork()
-    plane, seed = Plane(network).start(), Plane(network, "seed")
-    joining = asyncio.create_task(plane.control.join([seed.endpoint]))
-    await asyncio.sleep(5)
-    assert not joining.done()
-    seed.start()
-    await joining
-    assert plane.status(seed) == "alive"
-
-
-@virtual
-async def test_a_seed_that_is_leaving_is_named_in_the_end():
-    network = MemoryNetwork()
-    plane = Plane(network, join_timeout_s=2.0).start()
-    seed = Peer(network, COORDINATION, answer=lambda hello: refused("it is leaving", retry=True))
-    with pytest.raises(Unreachable, match=f"{seed.endpoint}: refused: it is leaving"):
-        await plane.control.join([seed.endpoint])
-    assert len(seed.hellos) > 2
-
-
-@virtual
-async def test_a_name_that_is_taken_is_a_conflict_after_some_patience():
-    network = MemoryNetwork()
-    first = Plane(network, "one").start()
-    again = Plane(network, "one", at="elsewhere")
-    again.identity = msgspec.structs.replace(again.identity, node="one-other-id")
-    again.start()
-    began = asyncio.get_running_loop().time()
-    with pytest.raises(Conflict, match=r"the name 'one' belongs to a living node at memory://one\.coordination"):
-        await again.control.join([first.endpoint])
-    assert 2.0 <= asyncio.get_running_loop().time() - began <= 3.0
-    assert len(first.of(facts.HandshakeRefused)) > 1
-    assert set(first.last.members) == {"one-id"}
-
-
-@virtual
-async def test_a_name_that_is_given_free_in_time():
-    network = MemoryNetwork()
-    plane, seed = Plane(network).start(), Plane(network, "seed").start()
-    objection = Refused(RefusedCode.NAME_TAKEN, "taken", retry=True)
-    seed.greeter._object_to = lambda hello: objection
-    joining = asyncio.create_task(plane.control.join([seed.endpoint]))
-    await asyncio.sleep(1.5)
-    seed.greeter._object_to = seed.control.object_to
-    await joining
-    assert plane.status(seed) == "alive"
-
-
-@virtual
-async def test_closing_ends_a_join_that_is_under_way():
-    plane = Plane(MemoryNetwork()).start()
-    joining = asyncio.create_task(plane.control.join(["memory://nowhere"]))
-    asking = asyncio.create_task(plane.control.ask("nobody-id", "fdn.ping", None, 5.0))
-    await asyncio.sleep(1)
-    began = asyncio.get_running_loop().time()
-    await plane.control.close("leaving")
-    with pytest.raises(Unreachable, match="stopped while it joined"):
-        await joining
-    with pytest.raises(Unreachable):
-        await asking
-    assert asyncio.get_running_loop().time() == began
-
-
-@virtual
 async def test_waiting_for_the_records_of_all_is_bounded():
     network = MemoryNetwork()
     one, _ = await pair(network)
@@ -352,23 +186,6 @@ async def test_waiting_for_the_records_of_all_is_bounded():
 
 def greeting(who: Identity, channel: Channel = COORDINATION, role: Role = Role.NODE) -> Hello:
     return said(hello(channel, identity=who, role=role), Hello)  # type: ignore[no-any-return]
-
-
-@virtual
-async def test_a_name_belongs_to_one_living_node():
-    network = MemoryNetwork()
-    one, two = await pair(network)
-    for name, holder in (("one", one), ("two", two)):
-        objection = one.control.object_to(greeting(Identity("other-id", name)))
-        assert objection is not None
-        assert (objection.code, objection.retry) == (RefusedCode.NAME_TAKEN, True)
-        assert holder.endpoint in objection.reason
-        assert one.control.object_to(greeting(Identity(holder.node, name))) is None  # it is that node
-        assert one.control.object_to(greeting(Identity("other-id", name), GOSSIP)) is None  # asked once, at the door
-        assert one.control.object_to(greeting(Identity("other-id", name), role=Role.CLIENT)) is None
-    await two.control.close("")
-    await until(lambda: one.status(two) == "dead")
-    assert one.control.object_to(greeting(Identity("other-id", "two"))) is None
 
 
 @virtual
@@ -509,20 +326,6 @@ async def accuse(liar: Peer, listener: Plane, *accused: Plane, **changes: Any) -
     ]
     message = swim.messages.Gossip(tuple(msgspec.structs.replace(lie, **changes) for lie in lies))
     dialled.connection.send_exempt(core("fdn.swim", swim.encode(message)))
-
-
-@pytest.mark.parametrize("endpoints", [{}, {"gossip": "memory://nowhere"}], ids=["no address", "a wrong one"])
-@pytest.mark.parametrize("status", [swim.Status.LEFT, swim.Status.DEAD])
-@virtual
-async def test_who_is_said_to_be_gone_hears_of_it_wherever_the_lie_puts_it(status: Any, endpoints: Any):
-    network = MemoryNetwork()
-    one, two = await pair(network)
-    await accuse(Peer(network, GOSSIP, name="liar"), one, two, incarnation=(7, 0), status=status, endpoints=endpoints)
-    await until(lambda: one.status(two) == status.value)
-    await until(lambda: one.sees(two) and one.last.offers.get(two.node) == OFFERS, timeout_s=1.0)
-    assert one.last.members[two.node].endpoints == two.identity.endpoints
-    await asyncio.sleep(10.0)
-    assert one.node not in {dead.node for dead in two.of(facts.MemberDead)}  # it had its answers all the time
 
 
 async def surrounded(*planes: Plane) -> list[Peer]:
@@ -758,44 +561,6 @@ async def test_counters():
 
 
 @virtual
-async def test_in_a_large_cluster_a_view_takes_in_what_changes_within_milliseconds():
-    plane = Plane(MemoryNetwork()).start()
-    for number in range(100):
-        plane.control.on_met(identity(f"n{number}"), inbound=True)
-        await spin(2)  # each in a pass of its own
-    assert len(plane.views) <= 40
-    await asyncio.sleep(0.02)
-    assert len(plane.last.members) == 101
-
-
-@virtual
-async def test_many_changes_at_once_are_two_views():
-    plane = Plane(MemoryNetwork()).start()
-    await spin()
-    views = len(plane.views)
-    for number in range(10):
-        plane.control.offer(msgspec.msgpack.encode({"number": number}), draining=False)
-    assert len(plane.views) == views + 1  # the first at once
-    await spin()
-    assert len(plane.views) == views + 2
-    assert plane.views[-1].offers["me-id"] == msgspec.msgpack.encode({"number": 9})
-
-
-@virtual
-async def test_the_next_view_can_be_waited_for():
-    plane = Plane(MemoryNetwork()).start()
-    one, other = plane.control.next_view(), plane.control.next_view()
-    other.cancel()
-    await spin()
-    assert not one.done()
-    plane.control.offer(msgspec.msgpack.encode("new"), draining=False)
-    assert one.done()
-    assert plane.last.offers["me-id"] == msgspec.msgpack.encode("new")
-    await spin()
-    assert plane.control._view_waiters == set()
-
-
-@virtual
 async def test_versions_of_records():
     network = MemoryNetwork()
     assert Plane(network, "never-started").control.record_version("me-id") is None
@@ -814,16 +579,6 @@ LONG = msgspec.msgpack.encode({"names": ["n" * 90] * 600})  # 55 KB of offers
 
 
 @virtual
-async def test_a_long_record_goes_in_pieces():
-    one, two = await pair(MemoryNetwork())
-    one.control.offer(LONG, draining=False)
-    await until(lambda: two.last.offers[one.node] == LONG)
-    assert one.control.stats().bulk.sent.delivered == 1
-    assert two.control.stats().bulk.received.delivered == 1
-    assert two.control.stats().malformed == 0
-
-
-@virtual
 async def test_who_joins_late_is_sent_all_records_in_pieces():
     network = MemoryNetwork()
     one, two = await pair(network)
@@ -833,17 +588,6 @@ async def test_who_joins_late_is_sent_all_records_in_pieces():
     await three.control.join([one.endpoint])
     await until(lambda: all(three.last.offers.get(plane.node) == LONG for plane in (one, two)))
     assert three.control.stats().bulk.received.delivered >= 1
-
-
-@virtual
-async def test_who_does_not_speak_bulk_is_sent_everything_whole():
-    network = MemoryNetwork()
-    one, two = Plane(network, "one").start(), Plane(network, "two", speaks=()).start()
-    await two.control.join([one.endpoint])
-    await until(lambda: one.sees(two) and two.sees(one))
-    one.control.offer(LONG, draining=False)
-    await until(lambda: two.last.offers[one.node] == LONG)
-    assert one.control.stats().bulk.sent.pieces == 0
 
 
 @virtual

@@ -1,0 +1,65 @@
+"""Passes each incoming frame of a call to the side that it concerns: this node's caller or its dispatcher."""
+
+from fdn.calls.caller import Caller
+from fdn.calls.stream_calls import StreamCaller
+from fdn.handlers.dispatch import Dispatcher
+from fdn.handlers.stream_flow import REQUEST_STREAM
+from fdn.runtime.data_plane import DataPlane, Handler, Origin, Ticket
+from fdn.runtime.sessions import Session
+from fdn.transports.channel import Channel
+from fdn.transports.wire.envelope import Envelope, Kind
+
+__all__ = ("FrameRouter", "by_channel")
+
+
+class FrameRouter:
+    """Items of a request stream go to the dispatcher, and items of a reply to the caller. Credit goes the other way."""
+
+    def __init__(self, caller: Caller, streams: StreamCaller, dispatcher: Dispatcher) -> None:
+        self._caller = caller
+        self._streams = streams
+        self._dispatcher = dispatcher
+
+    def attach(self, data: DataPlane) -> None:
+        """Register the handlers of all frames of calls and casts."""
+        data.handlers[Kind.CALL] = self._dispatcher.on_call
+        data.handlers[Kind.CAST] = self._dispatcher.on_cast
+        data.handlers[Kind.RUN] = self._dispatcher.on_run
+        data.handlers[Kind.CANCEL] = self._dispatcher.on_cancel
+        data.handlers[Kind.REPLY] = self._caller.on_reply
+        data.handlers[Kind.ERROR] = self._caller.on_error
+        data.handlers[Kind.ITEM] = self._on_item
+        data.handlers[Kind.END] = self._on_item
+        data.on_stream_credit = self._on_stream_credit
+        data.links.on_peer_lost = self._on_peer_lost
+        data.links.on_rerouted = self._caller.attempts.on_rerouted
+        data.on_caller_gone = self._dispatcher.on_caller_gone
+        data.links.on_refused = self._caller.on_refused
+
+    def _on_item(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        if envelope.to == REQUEST_STREAM:
+            self._dispatcher.on_item(origin, envelope, ticket)
+        elif envelope.kind == Kind.ITEM:
+            self._streams.on_item(origin, envelope, ticket)
+        else:
+            self._streams.on_end(origin, envelope, ticket)
+
+    def _on_stream_credit(self, origin: Origin, envelope: Envelope) -> None:
+        if envelope.to == REQUEST_STREAM:
+            self._streams.on_credit(origin, envelope)
+        else:
+            self._dispatcher.on_credit(origin, envelope)
+
+    def _on_peer_lost(self, node: str, reason: str) -> None:
+        self._caller.fail_peer(node, reason)
+        self._dispatcher.fail_streams(node, reason)
+
+
+def by_channel(on_data: Handler, on_events: Handler) -> Handler:
+    """Join two handlers of one kind of frame: a client's SUBSCRIBE offers a service on the data channel."""
+
+    def handle(origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        on_data_channel = isinstance(origin, Session) and origin.channel is Channel.DATA
+        (on_data if on_data_channel else on_events)(origin, envelope, ticket)
+
+    return handle

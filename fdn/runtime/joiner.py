@@ -1,0 +1,156 @@
+"""Dials seeds and lost members, and tracks the attempts to join a cluster that are under way."""
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from fdn.runtime.joining import Joining, coordination_endpoint
+from fdn.runtime.member_claims import is_live
+from fdn.runtime.pump import CorePump
+from fdn.settings import Settings
+from fdn.topologies import swim
+from fdn.topologies.healer import Healer, HealerSettings, SeedAnswered, SeedsAdded, SeedsFound
+from fdn.topologies.identity import NodeId
+from fdn.transports.channel import Channel
+from fdn.transports.transport import ConnectionEvent
+from fdn.transports.wire.handshake import Identity, Refused
+
+__all__ = ("Joiner",)
+
+_log = logging.getLogger("fdn.runtime.control_plane")
+
+
+class Joiner:
+    """Drives the healer of one control plane, on that plane's loop.
+
+    Args:
+        claims: The control plane's live table of the other members.
+        dial: Dials an endpoint once.
+        record_version: Returns None for a member whose record has not arrived.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        settings: Settings,
+        claims: Mapping[NodeId, swim.MemberClaim],
+        pump: CorePump,
+        dial: Callable[[str], None],
+        record_version: Callable[[str], object],
+    ) -> None:
+        self._node = NodeId(node)
+        self._settings = settings
+        self._claims = claims
+        self._pump = pump
+        self._loop = pump.loop
+        self._dial = dial
+        self._record_version = record_version
+        self._settled: asyncio.Future[None] | None = None
+        self._feed: Callable[[Any], None] = lambda message: None
+        self._joinings: list[Joining] = []
+        self._told: set[NodeId] = set()  # the living that have told us who is in the cluster
+
+    def start(self, rng: random.Random) -> None:
+        """Start the healer."""
+        healer = Healer(self._node, (), Channel.COORDINATION.value, HealerSettings(), rng)
+        self._feed = self._pump.drive(healer, lambda dial: self._dial(dial.endpoint)).feed
+
+    def close(self) -> None:
+        """Fail the attempts that are under way."""
+        for joining in self._joinings:
+            joining.give_up()
+
+    @property
+    def is_newcomer(self) -> bool:
+        """Whether this node is joining, and no living member has sent its member list yet."""
+        return bool(self._joinings) and not self._told
+
+    async def join(self, seeds: Sequence[str], *, found: bool = False) -> None:
+        """Find the cluster through any of `seeds`, and learn who is in it.
+
+        A list that names somebody whom we know already is fulfilled at once. So is one that names ourselves, when
+        nobody listens at the others: it is everybody's list, and somebody has to be the first. The others are dialled
+        on all the same.
+
+        Args:
+            seeds: Base addresses.
+            found: They are to be dialled only until `found` names others.
+
+        Raises:
+            Unreachable: None answered within `join_timeout_s`; says of each why.
+            ConfigError: A seed belongs to another cluster.
+            VersionMismatch: A seed speaks no common version.
+            Conflict: Our name is taken.
+        """
+        seeds = tuple(coordination_endpoint(seed) for seed in seeds)
+        known = {
+            endpoint for claim in self._claims.values() if self._knows(claim) for endpoint in claim.endpoints.values()
+        }
+        if known.intersection(seeds):
+            return
+        joining = Joining(seeds, self._loop.create_future(), self._loop.time(), has_key=bool(self._settings.key_file))
+        self._joinings.append(joining)
+        self._feed(SeedsFound(seeds) if found else SeedsAdded(seeds))
+        try:
+            async with asyncio.timeout(self._settings.join_timeout_s):
+                await joining.done
+        except TimeoutError:
+            if not joining.names_us or joining.is_duplicate:
+                raise joining.failure(self._settings.join_timeout_s) from None
+            _log.warning("alone for now: %s", joining.heard_so_far)
+        finally:
+            self._joinings.remove(joining)
+
+    def found(self, seeds: Sequence[str]) -> None:
+        """These nodes should be in the cluster, by their base addresses, and no others that were found before.
+
+        Each is dialled until a living member is known there.
+        """
+        self._feed(SeedsFound(tuple(coordination_endpoint(seed) for seed in seeds)))
+
+    def on_seed(self, endpoint: str, outcome: Identity | Refused | ConnectionEvent) -> None:
+        if isinstance(outcome, Identity):
+            self._feed(SeedAnswered(endpoint, NodeId(outcome.node)))
+        for joining in self._joinings:
+            joining.heard(endpoint, outcome, self._node, self._loop.time())
+            if isinstance(outcome, Identity) and self._knows(self._claims.get(NodeId(outcome.node))):
+                joining.learned(outcome.node)
+
+    def on_member_changed(self, change: swim.MemberChanged) -> None:
+        """Keep dialling a member that died."""
+        self._feed(change)
+        if not is_live(change.after):
+            self._told.discard(change.subject)
+
+    def on_member_list(self, by: NodeId) -> None:
+        """A member has sent its member list."""
+        claim = self._claims.get(by)
+        if claim is not None and is_live(claim):
+            self._told.add(by)
+            for joining in self._joinings:
+                joining.learned(by, claim.endpoints.values())
+
+    def _knows(self, claim: swim.MemberClaim | None) -> bool:
+        """Whether this member and we are in one cluster; one that has only shaken hands may know more than we do."""
+        return is_live(claim) and bool(self._told)
+
+    async def wait_settled(self, timeout_s: float) -> None:
+        """Return when every living member's record is here, or the time is up."""
+        self._settled = self._loop.create_future()
+        self.check_settled()
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._settled
+        except TimeoutError:
+            pass  # a member that is slow to tell what it serves is no reason not to start
+        finally:
+            self._settled = None
+
+    def check_settled(self) -> None:
+        """End `wait_settled` if all records have arrived."""
+        if self._settled is None or self._settled.done():
+            return
+        if all(self._record_version(node) is not None for node, claim in self._claims.items() if is_live(claim)):
+            self._settled.set_result(None)

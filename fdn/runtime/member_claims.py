@@ -1,0 +1,75 @@
+"""What the control plane concludes from the membership claims of SWIM."""
+
+import logging
+from collections.abc import Callable, Iterable
+
+from fdn.topologies import swim
+from fdn.topologies.identity import NodeId
+from fdn.transports.channel import Channel
+from fdn.transports.wire.handshake import Hello, Identity, Refused, RefusedCode, Role
+
+__all__ = ("claim_of", "is_live", "is_ours_to_tell", "is_restarted", "log_refutation", "name_objection")
+
+_log = logging.getLogger("fdn.runtime.control_plane")
+
+
+def claim_of(identity: Identity) -> swim.MemberClaim:
+    """Return a node's own claim that it is alive."""
+    return swim.MemberClaim(
+        subject=NodeId(identity.node),
+        incarnation=identity.incarnation,
+        status=swim.Status.ALIVE,
+        name=identity.name,
+        endpoints=identity.endpoints,
+        by=NodeId(identity.node),
+        tags=identity.tags,
+    )
+
+
+def is_live(claim: swim.MemberClaim | None) -> bool:
+    """Whether the member is alive or suspect."""
+    return claim is not None and claim.status in (swim.Status.ALIVE, swim.Status.SUSPECT)
+
+
+def is_ours_to_tell(change: swim.MemberChanged, me: NodeId) -> bool:
+    """Whether we are the first to say this of a member: then it is for us to broadcast it."""
+    before, after = change.before, change.after
+    if after is None or after.by != me:
+        return False
+    # All who hold it suspect declare it dead at about the same time; one of them is enough.
+    return after.status is swim.Status.SUSPECT or (before is not None and before.by == me)
+
+
+def is_restarted(change: swim.MemberChanged) -> bool:
+    """Whether the member is another process than before."""
+    before, after = change.before, change.after
+    return before is not None and after is not None and before.incarnation[0] != after.incarnation[0]
+
+
+def name_objection(hello: Hello, claims: Iterable[swim.MemberClaim]) -> Refused | None:
+    """Return the refusal for a node that dials under the name of another living member."""
+    them = hello.identity
+    if hello.role is not Role.NODE or hello.channel != Channel.COORDINATION.value:
+        return None
+    for claim in claims:
+        if claim.name == them.name and claim.subject != them.node and claim.status is swim.Status.ALIVE:
+            where = claim.endpoints.get(Channel.COORDINATION.value, "?")
+            return Refused(
+                RefusedCode.NAME_TAKEN,
+                f"the name {them.name!r} belongs to a living node at {where} (id {claim.subject})",
+                retry=True,
+            )
+    return None
+
+
+def log_refutation(heard: swim.MemberClaim, sender: str, me: str, name_of: Callable[[str], str]) -> None:
+    """Log that this node has refuted a claim about itself."""
+    _log.warning(
+        "refuted: %s told us that we are %s in life %s; by the word of %s: %s",
+        "our own clock" if sender == me else name_of(sender) or "a broadcast",
+        heard.status,
+        heard.incarnation,
+        name_of(heard.by),
+        heard.reason,
+        extra={"peer": sender},
+    )

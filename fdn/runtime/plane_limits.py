@@ -1,0 +1,33 @@
+"""Translates a node's settings into the transport limits of its two planes."""
+
+import dataclasses
+import math
+
+from fdn.settings import Settings
+from fdn.transports.limits import FRAME_SLACK_BYTES, Limits
+
+__all__ = ("control_limits", "data_limits")
+
+
+def data_limits(settings: Settings) -> Limits:
+    """Return the limits of the data plane's transport."""
+    data, links = settings.data, settings.links
+    # However small the bodies: the cores' own messages go up to 64 KiB.
+    in_one_frame = max(min(data.body_bytes_max, data.frame_bytes_max), FRAME_SLACK_BYTES)
+    return Limits(
+        frame_bytes_max=in_one_frame + FRAME_SLACK_BYTES,
+        chunk_bytes=min(data.chunk_bytes, in_one_frame),
+        transfer_bytes_max=data.body_bytes_max,
+        bulk_window_bytes=data.bulk_window_bytes,
+        assembly_bytes_max=data.assembly_bytes_max,
+        bulk_bytes_per_s=data.bulk_bytes_per_s or math.inf,
+        introduction_s=links.introduction_timeout_s,
+        strangers_max=links.strangers_max,
+        flood_per_s=links.flood_per_s,
+        unread_bytes_max=links.unread_bytes_max,
+    )
+
+
+def control_limits(limits: Limits) -> Limits:
+    """Derive the limits of the control plane, which has no credit and little traffic."""
+    return dataclasses.replace(limits, unread_bytes_max=limits.unread_bytes_max // 4)

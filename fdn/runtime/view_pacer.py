@@ -1,0 +1,66 @@
+"""Limits how often the control plane publishes a view: once a loop pass, and less often in a large cluster."""
+
+import asyncio
+from collections.abc import Callable
+
+from fdn.runtime.pump import CorePump
+
+__all__ = ("ViewPacer",)
+
+_MANY = 16  # members, from which on not each change is worth a view of its own
+_VIEW_PAUSE_S = 0.0001  # for each member: a view costs about a tenth of that
+_VIEW_LAG_FACTOR = 3.0  # by how much longer than the loop is late
+_VIEW_LAG_S_MAX = 0.5
+
+
+class ViewPacer:
+    """Decides when `publish` is called.
+
+    Attributes:
+        is_stale: Set it inside a step of the pump to request a view. Call `request` elsewhere.
+    """
+
+    def __init__(self, pump: CorePump, publish: Callable[[], None]) -> None:
+        self._pump = pump
+        self._loop = pump.loop
+        self._publish = publish
+        self.is_stale = False
+        self._is_pausing = False  # made in this pass of the loop
+        self._lag_s = 0.0  # a loop that is late makes fewer: it has more urgent things to do
+        self._waiters: set[asyncio.Future[None]] = set()
+
+    def next_view(self) -> asyncio.Future[None]:
+        """Done when the data plane has been handed the next view."""
+        waiter = self._loop.create_future()
+        self._waiters.add(waiter)
+        waiter.add_done_callback(self._waiters.discard)
+        return waiter
+
+    def request(self) -> None:
+        """Request a view from outside the pump."""
+        self.is_stale = True
+        self._pump.run(lambda: None)
+
+    def publish_if_due(self, members: int) -> None:
+        """Publish a requested view, unless the pause after the previous one still lasts."""
+        if self.is_stale and not self._is_pausing:
+            self.is_stale = False
+            self._is_pausing = True  # what else changes in this pass is in one view, after it
+            if members < _MANY:
+                self._loop.call_soon(self._on_next_pass)
+            else:
+                pause_s = _VIEW_PAUSE_S * members + self._lag_s
+                self._loop.call_later(pause_s, self._on_view_pause, self._loop.time() + pause_s)
+            self._publish()
+            for waiter in list(self._waiters):
+                if not waiter.done():
+                    waiter.set_result(None)
+
+    def _on_view_pause(self, due: float) -> None:
+        self._lag_s = min(_VIEW_LAG_S_MAX, _VIEW_LAG_FACTOR * (self._loop.time() - due))
+        self._on_next_pass()
+
+    def _on_next_pass(self) -> None:
+        self._is_pausing = False
+        if self.is_stale:
+            self._pump.run(lambda: None)
