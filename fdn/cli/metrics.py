@@ -144,7 +144,7 @@ def emit_merged(
     """Print rows with the nodes that they cover, and return the exit status."""
     if invocation.is_json:
         invocation.emit({"series": rows, "answered": result.answered, "missing": result.missing})
-    else:
+    elif rows:
         invocation.emit(rows, *columns)
     covered_s = max((time.time() - each.at for each in result.series if each.kind != "gauge"), default=0)
     if last and covered_s > 1.1 * last + _PERIOD_SLACK_S:

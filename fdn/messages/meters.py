@@ -29,8 +29,8 @@ _P99_SAMPLES_MIN: Final = 1000
 _ERROR_KINDS_MAX: Final = 16
 _TARGET_CHARACTERS_MAX: Final = 255
 _DEADLINE_SLACK_S: Final = 0.01  # a caller's CANCEL can arrive just before the receiver's copy of the deadline
-_FLOOD_GAP_S: Final = 20e-6
-_FLOOD_MESSAGES: Final = 256
+_FLOOD_WINDOW_S: Final = 0.05
+_FLOOD_MESSAGES: Final = 1000  # within one window
 _FLOOD_UNTIMED: Final = 63  # messages between two timed ones
 
 
@@ -45,13 +45,14 @@ class Meter(HistogramMetric):
 
     __slots__ = (
         "_booked",
+        "_is_flood",
         "_now",
         "_ring",
         "_sample_s",
-        "_sampled_at",
         "_slow_s",
         "_spans",
         "_streak",
+        "_streak_at",
         "_was_slow",
         "activity",
         "errors",
@@ -64,12 +65,12 @@ class Meter(HistogramMetric):
         super().__init__(target)
         self._spans, self._ring = spans, spans.entries
         self._slow_s = spans.slow_min_s if activity in _MAY_BE_SLOW else float("inf")
-        self._was_slow = False
+        self._was_slow = self._is_flood = False
         self.activity = activity
         self.target = target
         self.errors: dict[str, int] = {}
         self.untimed = self.untimed_max = self._booked = self._streak = 0
-        self._sample_s = self._sampled_at = 0.0
+        self._sample_s = self._streak_at = 0.0
         self._now = now
 
     def done(self, began: float, scope: Scope | None, peer: str, call_id: int = 0) -> None:
@@ -105,11 +106,11 @@ class Meter(HistogramMetric):
         """Record a plain handler's run outside any trace. In a flood, let the next messages go untimed."""
         now = self._now()
         self.observe(now - began)
-        messages = 1 if self._streak < _FLOOD_MESSAGES else 1 + _FLOOD_UNTIMED
-        is_flood = now - self._sampled_at < messages * _FLOOD_GAP_S and now - began < _FLOOD_GAP_S
-        self._streak = self._streak + 1 if is_flood else 0
-        self._sampled_at = now
-        if self._streak >= _FLOOD_MESSAGES:
+        self._streak += 1 + self._is_flood * _FLOOD_UNTIMED
+        is_calm = now - self._streak_at > _FLOOD_WINDOW_S or now - began > _FLOOD_WINDOW_S / _FLOOD_MESSAGES
+        if is_calm or self._streak >= _FLOOD_MESSAGES:
+            self._is_flood, self._streak, self._streak_at = not is_calm, 0, now
+        if self._is_flood:
             self._sample_s, self.untimed_max = now - began, self.untimed + _FLOOD_UNTIMED
 
     def ran(self, seconds: float, messages: int) -> None:

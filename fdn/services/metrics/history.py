@@ -51,6 +51,7 @@ class MetricsHistory:
         self._tiers: dict[str, list[_Entry]] = {tier: [] for tier in _KEPT}
         self._in_memory: dict[_Entry, bytes] = {}
         self._warned: set[str] = set()
+        self._width = 1
         self._writing = threading.Lock()
         with contextlib.suppress(OSError):  # the first write reports it
             found = filter(None, (_FILE.fullmatch(path.name) for path in (folder.iterdir() if folder else ())))
@@ -121,7 +122,8 @@ class MetricsHistory:
 
     def _fit(self, readings: Readings) -> bytes:
         """Encode an interval within its share: first with wider buckets, then without its largest metrics."""
-        for width in _WIDTHS:
+        for width in [each for each in _WIDTHS if 4 * each >= self._width]:  # at most one step finer than the last time
+            self._width = width
             encoded = {name: _encode(metric, width) for name, metric in readings.items()}
             if len(data := zlib.compress(msgspec.msgpack.encode(encoded))) <= self._interval_bytes_max:
                 return data

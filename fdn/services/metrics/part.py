@@ -55,6 +55,8 @@ class MetricsPart(Part):
         self._history: MetricsHistory | None = None
         self._stored: Readings = {}  # the totals at the end of the history's last interval
         self._stored_at = kernel.started_at
+        self._stored_number = 0
+        self._storing = asyncio.Lock()
         self._born = kernel.wall() - (kernel.loop.time() - kernel.started_at)
         self._collecting = asyncio.Lock()
         self._selecting = asyncio.Semaphore(2)
@@ -66,8 +68,7 @@ class MetricsPart(Part):
             data_dir = self.kernel.settings.data_dir
             folder = Path(data_dir, "metrics") if data_dir else None
             self._history = await self._compute(lambda: MetricsHistory(folder, self._settings.history_bytes_max))
-            if self.kernel.loop.time() - self._stored_at > DETAIL_S:
-                await self._store()
+            self._stored_number = self._history.newest
             self._ticks = asyncio.create_task(self._keep_history(), name="fdn-metrics-history")
 
     async def leave(self) -> None:
@@ -141,7 +142,7 @@ class MetricsPart(Part):
         history = self._history
         async with self._collecting:
             totals = await self._collect(query)
-            end, stored, newest = self.kernel.wall(), self._stored, history.newest if history else 0
+            end, stored, newest = self.kernel.wall(), self._stored, self._stored_number
             now = self.kernel.loop.time()
             start = end - (now - self._stored_at)
 
@@ -188,8 +189,11 @@ class MetricsPart(Part):
         return await self._compute(rest)
 
     async def _keep_history(self) -> None:
+        is_overdue = self.kernel.loop.time() - self._stored_at > DETAIL_S  # the part has started at a query
         while True:
-            await pause(self.kernel.host.loop, DETAIL_S + 1 - (self.kernel.wall() + 1) % DETAIL_S)
+            if not is_overdue:
+                await pause(self.kernel.host.loop, DETAIL_S + 1 - (self.kernel.wall() + 1) % DETAIL_S)
+            is_overdue = False
             try:
                 await self._store()
             except Exception:
@@ -199,14 +203,15 @@ class MetricsPart(Part):
         history = self._history
         assert history is not None
         await self._ask_data_plane()
-        async with self._collecting:
-            totals = await self._collect(MetricsQuery())
+        async with self._storing:  # queries do not wait for the disk
+            async with self._collecting:
+                totals = await self._collect(MetricsQuery())
             end, now = self.kernel.wall(), self.kernel.loop.time()
             start, stored = end - (now - self._stored_at), self._stored
             await self._compute(
                 lambda: history.append(MetricsInterval(start, end, change(totals, stored, keep_idle=False)))
             )
-            self._stored, self._stored_at = stored | totals, now
+            self._stored, self._stored_at, self._stored_number = stored | totals, now, history.newest
 
     async def _compute(self, work: Callable[[], _T]) -> _T:
         """Run `work` on a thread, unless both planes share one loop, as in virtual time."""

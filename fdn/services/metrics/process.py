@@ -33,6 +33,22 @@ PROCESS_METRICS: Final = {
 _UNLIMITED: Final = 2**62
 
 
+class _Pss:
+    """The kernel walks every page to compute PSS, so a large process reuses a reading for 1,000 times its cost."""
+
+    _bytes, _expires_at = 0, 0.0
+
+    def read(self, process: psutil.Process) -> int:
+        if time.monotonic() >= self._expires_at:
+            began = time.thread_time()
+            self._bytes = process.memory_full_info().pss
+            self._expires_at = time.monotonic() + 1000 * (time.thread_time() - began)
+        return self._bytes
+
+
+_PSS: Final = _Pss()
+
+
 def process_readings(data_dir: str) -> Readings:
     """Read what this platform offers. A value that cannot be read is left out."""
     values = {"process_cpu_seconds_total": time.process_time(), **container_values(Path("/"))}
@@ -45,7 +61,7 @@ def process_readings(data_dir: str) -> Readings:
         values["process_rss_bytes"] = process.memory_info().rss
         values["host_memory_available_bytes"] = psutil.virtual_memory().available
         if psutil.LINUX:
-            values["process_pss_bytes"] = process.memory_full_info().pss
+            values["process_pss_bytes"] = _PSS.read(process)
     with contextlib.suppress(OSError):
         values["disk_size_bytes"], _, values["disk_free_bytes"] = shutil.disk_usage(data_dir)
     return {

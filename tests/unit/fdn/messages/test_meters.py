@@ -102,6 +102,17 @@ async def test_recording_can_be_turned_off():
         assert await values(cluster[0], "fdn_message*") == {}
 
 
+@virtual
+async def test_a_flood_is_counted_exactly():
+    async with Cluster(1) as cluster:
+        cluster[0].serve("work", plain)
+        await cluster[0].subscribe("work", plain)
+        for number in range(1500):
+            await cluster[0].cast("work", number)
+            await cluster[0].publish("work", number)
+        assert await values(cluster[0], "fdn_messages", "kind", direction="in") == {"cast": 1500, "event": 1500}
+
+
 def test_targets_past_the_limit_share_one_meter():
     table = MeterTable("event.out", 2, float, SpanRing())
     for subject in ("\udc80", *map(str, range(500))):
@@ -113,7 +124,7 @@ def test_targets_past_the_limit_share_one_meter():
 @pytest.mark.parametrize(("gap_s", "skips"), [(1e-6, True), (1e-4, False)])
 def test_only_a_flood_goes_untimed(gap_s, skips):
     meter = Meter("event.in", "a", lambda: now, SpanRing())
-    for number in range(300):
+    for number in range(1100):
         now = number * gap_s
         meter.sample(now - 1e-7)
     assert (meter.untimed < meter.untimed_max) is skips
