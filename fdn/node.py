@@ -81,6 +81,9 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         wall: The clock of cron timers, in seconds since 1970. All other timing uses the loop's clock.
         **overrides: Individual settings, which override `settings`.
 
+    Attributes:
+        settings: The settings in force.
+
     Raises:
         ConfigError: A setting or a service is invalid.
     """

@@ -56,6 +56,7 @@ class ClaimSteps:
         self._ttl_s = ttl_s
         self.kind, self.name = kind, name
         self.in_use = False  # from `open` to `leave`
+        self.ends_with_client = False  # else a renewal reopens a closed client
         self._given = fields
         self._fields = dict(fields)
         self._delay_s = to_seconds("delay", self._fields.pop("delay", 0.0), longest=TTL_S_MAX, required=True)
@@ -134,7 +135,7 @@ class ClaimSteps:
     def keep(self) -> Steps[None]:
         """Renew the session, and return when it is lost, was taken away, or was closed."""
         pause_s = self._ttl_s / _RENEWALS
-        while self.state is not LeaseState.EXPIRED:
+        while self.state is not LeaseState.EXPIRED and not (self.ends_with_client and self._verbs.closed):
             sent_at = self._clock()
             try:
                 if not (yield from self._ask("fdn.session.renew", pause_s, session=self._session)):

@@ -41,6 +41,7 @@ class ClientClaimService:
         if wanted.kind is Kind.QUEUE:
             fields["tries"] = 0  # `Queue` counts them
         steps = self._client._claim_steps(wanted.kind.value, wanted.name, ttl, fields)
+        steps.ends_with_client = True
         return ClientHold(self._client, steps) if await self._client._acquire(steps, timeout) else None
 
     async def do(self, operation: LineOperation, timeout: float | None = None) -> Any:

@@ -31,6 +31,9 @@ class CounterMetric:
         self._name = name
         self._value = 0.0
 
+    def __repr__(self) -> str:
+        return f"<counter {self._name!r} {self.read()}>"
+
     def inc(self, amount: float | None = None) -> None:
         """Add `amount`, or 1.
 
@@ -59,6 +62,9 @@ class GaugeMetric:
 
     def __init__(self, name: str) -> None:
         self._value = 0.0
+
+    def __repr__(self) -> str:
+        return f"<gauge {self.read()}>"
 
     def set(self, value: float) -> None:
         """Replace the value."""

@@ -39,6 +39,9 @@ class HistogramMetric:
         self._invalid = 0
         self._lock = threading.Lock()
 
+    def __repr__(self) -> str:
+        return f"<histogram count={self.read().count}>"
+
     def observe(self, sample: float) -> None:
         """Record one sample. NaN and infinities are dropped with a warning in the log."""
         pending = self._pending

@@ -464,7 +464,7 @@ class Node(BlockingAgreement):
 
     @property
     def metrics(self) -> Any:
-        """As `fdn.Node.metrics`, except that `query` blocks."""
+        """The node's metrics, with a blocking `query`. See `fdn.Node.metrics`."""
         own = self._node.metrics
         query = Blocking(self, own).query
         return types.SimpleNamespace(counter=own.counter, gauge=own.gauge, histogram=own.histogram, query=query)

@@ -30,6 +30,7 @@ BY_NAME = {
     "fdn/discovery/strategies.py": "a kind of source that we know, from the settings",
     "fdn/loading.py": "the user's, on the command line",
     "fdn/processes/leash.py": "the one that we were started with",
+    "fdn/sync/__init__.py": "a name of ours",
     "fdn/testing/__init__.py": "a name of ours",
 }
 SOURCES = [path for room in ROOMS for path in sorted((ROOT / room).rglob("*.py"))]

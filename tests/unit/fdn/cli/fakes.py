@@ -108,6 +108,9 @@ class FakeClient:
         items: Iterable[Any] | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float | None = None,
+        key: str | None = None,
+        priority: int = 0,
+        match: str | None = None,
     ) -> Iterator[Iterator[Any]]:
         """What a node answers is one item; what is an iterator here is a streamed reply."""
         self._world.headers.append(headers)

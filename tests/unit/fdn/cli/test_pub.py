@@ -25,6 +25,8 @@ def _events(world: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
         *,
         headers: Mapping[str, str] | None = None,
         delivery: str | None = None,
+        key: str | None = None,
+        priority: int = 0,
     ) -> None:
         published.append((subject if delivery is None else f"{subject} {delivery}", payload, headers))
 

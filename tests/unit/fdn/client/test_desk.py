@@ -42,3 +42,13 @@ def test_a_wait_sees_a_later_write_and_a_watch_ends_with_its_client(agreeing):
     for watch in watches:
         with pytest.raises(fdn.Error, match="closed"):
             next(watch)
+
+
+def test_a_closed_client_stops_renewing_its_leadership(agreeing):
+    async def main():
+        async with fdn.Client(agreeing.endpoint) as client:
+            leadership = await client.election("closed").acquire()
+            await client.ping("coordination")
+        await asyncio.wait_for(leadership.wait_lost(), 30)
+
+    asyncio.run(main())
