@@ -9,7 +9,7 @@ import logging
 import math
 import random
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -27,22 +27,18 @@ from fdn.consensus.machine import (
     MachineState,
     Result,
     encode_command,
-    read_state,
 )
 from fdn.consensus.raft import (
     Apply,
     Changed,
     ChangeMembers,
-    ChunkRead,
     ClockJumped,
-    Compact,
     Configuration,
     ConnectionLost,
     Effect,
     EntryKind,
     Input,
     Persist,
-    Persisted,
     PersistFailed,
     Proposal,
     Propose,
@@ -51,53 +47,34 @@ from fdn.consensus.raft import (
     RaftSettings,
     RaftStatus,
     Read,
-    ReadChunk,
     Received,
     RequestOutcome,
     RequestResult,
-    Restore,
-    Restored,
     Send,
-    Snapshot,
-    SnapshotFailed,
-    SnapshotTaken,
     SnapshotWanted,
-    StoreChunk,
-    TakeSnapshot,
     Tick,
     TransferLeadership,
     decode,
-    encode,
 )
 from fdn.consensus.raft.messages import (
-    AppendEntries,
     Heartbeat,
-    Message,
     PreVote,
     PreVoteReply,
     RequestVote,
     TimeoutNow,
 )
-from fdn.consensus.storage import LogCorrupted, Opened, Storage, StorageError, Write
+from fdn.consensus.storage import Opened, StorageError
 from fdn.coordination.errors import ended, error_of, unknown
+from fdn.coordination.raft_outbox import RaftOutbox
+from fdn.coordination.storage_driver import GroupStorage, StorageDriver, state_of
 from fdn.errors import DeadlineExceeded, Error, NoQuorum, NotLeader
 
 __all__ = ("Group", "GroupStorage", "state_of")
 
 _log = logging.getLogger(__name__)
-_T = TypeVar("_T")
-_NOTICE_S: Final = 0.01
 _LATE_S: Final = 0.02  # a loop that is turned later than this was held up
 _JUMP_S: Final = 0.005  # of a machine that slept, or was paused with its clock; less than a lease allows for drift
 _LOOKS_AT_CLOCKS: Final = 3  # this thread may have been stopped between the one and the other
-
-
-class GroupStorage(Protocol):
-    """What a group needs of `fdn.runtime.storage_thread.StorageThread`."""
-
-    def write(self, write: Write, done: Callable[[], None] = lambda: None) -> None: ...
-
-    def on_files(self, job: Callable[[Storage], _T], done: Callable[[_T | StorageError], None]) -> None: ...
 
 
 class Group:
@@ -138,8 +115,6 @@ class Group:
         on_applied: Callable[[], None] = lambda: None,
         on_members: Callable[[], None] = lambda: None,
     ) -> None:
-        self._storage = storage
-        self._send = send
         self._loop = loop
         self._on_changed = on_changed
         self._on_applied = on_applied
@@ -149,12 +124,14 @@ class Group:
         self._settings = settings or RaftSettings()
         self._raft = Raft(me, opened.durable, self._settings, rng, loop.time())
         self.on_line: OnLine = lambda line, settled: None
-        self._limits = limits or MachineLimits()
+        limits = limits or MachineLimits()
         self._machine = Machine(
-            self._limits,
+            limits,
             on_session=self._on_session,
             on_line=lambda line, settled: self.on_line(line, settled),
         )
+        self._disk = StorageDriver(storage, self._machine, limits, self._give)
+        self._outbox = RaftOutbox(send, loop, lambda: None if self._closed else self._raft.status().term)
         self._leases = Leases()
         self._leads = False
         self._requests = 0
@@ -163,11 +140,7 @@ class Group:
         self._elections: set[asyncio.Future[NodeId]] = set()  # who waits for one
         self._expiring: dict[int, tuple[LogIndex, ...]] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._notices: dict[NodeId, AppendEntries] = {}
-        self._notices_due_at = 0.0
-        self._notices_timer: asyncio.TimerHandle | None = None
         self._is_late = False
-        self._restoring: Snapshot | None = None  # the newest that was to be loaded
         self._closed = False
         self._confirmed_at = -math.inf
         self._me = me
@@ -498,84 +471,17 @@ class Group:
             self._carry_out(effect)
 
     def _carry_out(self, effect: Effect) -> None:
-        storage = self._storage
         match effect:
             case Send(peer=peer, message=message):
-                self._post(peer, message)
-            case Persist(token=token) | StoreChunk(token=token):
-                storage.write(effect, lambda: self._give(Persisted(token)))
+                self._outbox.post(peer, message)
             case Apply():
                 self._apply(effect)
             case RequestResult():
                 self._answer(effect)
             case Changed():
                 self._on_role(effect)
-            case Compact():
-                storage.write(effect)
-            case TakeSnapshot(index=index, term=term, configuration=configuration):
-                pieces = self._machine.dump()
-                storage.on_files(
-                    lambda files: files.save_snapshot(index, term, configuration, pieces),
-                    lambda saved: self._on_saved(index, saved),
-                )
-            case ReadChunk(peer=peer, snapshot=snapshot, offset=offset, length=length):
-                storage.on_files(
-                    lambda files: files.read_chunk(snapshot, offset, length),
-                    lambda data: self._give(ChunkRead(peer, snapshot.index, offset, _bytes_of(data))),
-                )
-            case Restore(token=token, snapshot=snapshot):
-                self._restoring = snapshot
-                storage.write(effect, lambda: self._load(snapshot, token))
-
-    def _post(self, peer: NodeId, message: Message) -> None:
-        """Send it; what only tells how far is committed waits a moment for an append that tells it, too.
-
-        Each message wakes threads here and over there, just when a write is about to be answered. One that is dropped
-        is made up for by the next heartbeat.
-        """
-        if isinstance(message, AppendEntries):
-            if not message.entries:
-                self._notices[peer] = message
-                self._notices_due_at = self._loop.time() + _NOTICE_S
-                if self._notices_timer is None:
-                    self._notices_timer = self._loop.call_at(self._notices_due_at, self._send_notices)
-                return
-            self._notices.pop(peer, None)
-        self._send(peer, encode(message))
-
-    def _send_notices(self) -> None:
-        self._notices_timer = None
-        if self._notices and self._loop.time() < self._notices_due_at:  # others took the place of those it was set for
-            self._notices_timer = self._loop.call_at(self._notices_due_at, self._send_notices)
-            return
-        notices, self._notices = self._notices, {}
-        for peer, message in notices.items():
-            if not self._closed and message.term == self._raft.status().term:
-                self._send(peer, encode(message))
-
-    def _load(self, snapshot: Snapshot, token: int) -> None:
-        self._give(Persisted(token))
-        if not snapshot.size:  # a witness's
-            self._give(Restored(snapshot.index))
-            return
-
-        def loaded(state: MachineState | StorageError) -> None:
-            if snapshot is not self._restoring:
-                return  # a newer one has come meanwhile, and may have taken this one's file away
-            if isinstance(state, StorageError):
-                self.storage_failed(state)
-                return
-            self._machine.take(state)
-            self._give(Restored(snapshot.index))
-
-        self._storage.on_files(lambda files: state_of(files, snapshot, self._limits), loaded)
-
-    def _on_saved(self, index: LogIndex, saved: Snapshot | StorageError) -> None:
-        if isinstance(saved, StorageError):
-            _log.warning("no snapshot could be taken, the log grows on: %s", saved)
-            self._give(SnapshotFailed(index))
-        else:
-            self._give(SnapshotTaken(index, saved.size, saved.digest))
+            case _:
+                self._disk.carry_out(effect)
 
     def _apply(self, effect: Apply) -> None:
         for entry in effect.entries:
@@ -656,18 +562,6 @@ class Group:
         self._rearm()
 
 
-def state_of(files: Storage, snapshot: Snapshot, limits: MachineLimits) -> MachineState:
-    """What a snapshot holds. It takes long if there is much, and so is not for the loop.
-
-    Raises:
-        LogCorrupted: It is not there, or cannot be read.
-    """
-    try:
-        return read_state(files.read_snapshot(snapshot), limits)
-    except RemoteProtocolError as error:
-        raise LogCorrupted(f"the snapshot of {snapshot.index} is of no use: {error}") from error
-
-
 def _first_to_the_network(effects: list[Effect]) -> list[Effect]:
     """The same, but messages that follow a write leave before it: their receivers' disks are the longer way.
 
@@ -686,7 +580,3 @@ def _settle(answer: "asyncio.Future[Any]", outcome: Any) -> None:
         answer.set_exception(outcome)
     else:
         answer.set_result(outcome)
-
-
-def _bytes_of(data: bytes | StorageError | None) -> bytes | None:
-    return None if isinstance(data, StorageError) else data
