@@ -98,6 +98,7 @@ MODULES: Final = {
     "fdn.services.outside": "fdn.services.http_dns",
     "fdn.services.registry.upkeep": "fdn.services.registry.own_services",
     "topologies": "fdn.topologies",
+    "topologies.client_server.guests": "fdn.topologies.client_server.attached",
     "transports": "fdn.transports",
 }
 

@@ -87,7 +87,7 @@ class Access:
     def follow(
         self,
         control: ControlPlane,
-        place: LazyConsensus,
+        consensus: LazyConsensus,
         loop: asyncio.AbstractEventLoop,
         on_changed: Callable[[], None],
     ) -> Callable[[], None]:
@@ -95,7 +95,7 @@ class Access:
 
         Args:
             control: Its requests.
-            place: The way to consensus.
+            consensus: The way to consensus.
             loop: The control plane's.
             on_changed: Called on the user's loop when another set is in force.
 
@@ -104,7 +104,7 @@ class Access:
         """
 
         async def ask(request: str, payload: Mapping[str, Any]) -> Any:
-            return await (await place.seat()).answer(request, payload)
+            return await (await consensus.member()).answer(request, payload)
 
         def judge() -> None:
             control.links.judge_keys()
@@ -115,16 +115,16 @@ class Access:
         spreading = Spreading(
             self.keyring,
             ask,
-            # The identity may know of a cluster before this node is in its place there.
-            lambda: place in control.guests and bool(place.identity.cluster_id),
-            lambda: [member.name for member in place.members.values() if member.status == "alive"],
+            # The identity may know of a cluster before `LazyConsensus` has started.
+            lambda: consensus in control.layers and bool(consensus.identity.cluster_id),
+            lambda: [member.name for member in consensus.members.values() if member.status == "alive"],
             loop,
             judge,
         )
         control.requests.answers |= {"fdn.keys.get": spreading.get, "fdn.keys.put": spreading.put}
         control.requests.object_to = self._object_to
         control.requests.object_to_answer = self._object_to_answer
-        place.restrict = self.permissions.of_member
+        consensus.restrict = self.permissions.of_member
 
         def end() -> None:
             watch.close()

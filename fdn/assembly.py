@@ -264,7 +264,7 @@ class Assembly:
         self._host_parts(kept)
         if self._access is not None:
             changed = self._put_access_before(self._access, kept)
-            follow = functools.partial(self._access.follow, self._control, self._place, self._host.loop, changed)
+            follow = functools.partial(self._access.follow, self._control, self._consensus, self._host.loop, changed)
             end = await self._host.call(follow)
             self._closers.append(lambda: self._host.call(end))
 
@@ -438,7 +438,7 @@ class Assembly:
 
     def _host_parts(self, kept: NodeIdentity) -> None:
         parts = self._parts
-        self._place = LazyConsensus(self._control, self.settings, kept, self._host.loop, parts.load)
+        self._consensus = LazyConsensus(self._control, self.settings, kept, self._host.loop, parts.load)
         parts.attach(
             Kernel(
                 settings=self.settings,
@@ -453,7 +453,7 @@ class Assembly:
                 loop_lag=self._loop_lag,
                 load=parts.load,
                 control=self._control,
-                consensus=self._place,
+                consensus=self._consensus,
                 node=self,
                 injected=self._injected,
                 caller=self._caller,
@@ -468,14 +468,14 @@ class Assembly:
                 offer_bytes_left=self._announcer.bytes_left,
             )
         )
-        self._control.requests.answers |= self._place.answers() | parts.answers()
-        self._closers += [*parts.closers(), lambda: self._host.call(self._place.close)]
+        self._control.requests.answers |= self._consensus.answers() | parts.answers()
+        self._closers += [*parts.closers(), lambda: self._host.call(self._consensus.close)]
 
     def _start_control(self, identity: Identity, offers: bytes) -> None:
         """Start the control plane, on its loop. The first HELLO already carries the cluster id."""
         self._control.start(identity, offers)
-        self._place.start()
-        self._control.guests.append(self._parts)
+        self._consensus.start()
+        self._control.layers.append(self._parts)
 
     def _is_ready(self) -> bool:
         return self._state == "running" and not self._draining
@@ -574,9 +574,9 @@ class Assembly:
     def _check_running(self) -> None:
         self._guard.check()
         if self._state != "running" or get_ident() != self._thread:
-            raise self._out_of_place()
+            raise self._misuse_error()
 
-    def _out_of_place(self) -> Error:
+    def _misuse_error(self) -> Error:
         """What to raise in another thread than that of our loop: sockets must not be touched from two."""
         self._guard.check()
         if self._state != "running":

@@ -22,7 +22,7 @@ __all__ = ("Mutant", "hunt", "patched", "play_patched", "read")
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 MUTANTS: Final = ROOT / "tests" / "mutants"
-_ROOMS: Final = ("fdn", "transports", "topologies", "consensus", "tools")
+_PACKAGES: Final = ("fdn", "transports", "topologies", "consensus", "tools")
 _SCENARIO: Final = "scenario: "
 _SEEDS: Final = 100  # to see one that a run in ten shows is as good as certain then
 _PLAY: Final = "import sys; from tools.sim.command import play; sys.exit(play(sys.argv[1:]))"
@@ -72,8 +72,8 @@ def patched(patch: Path) -> Iterator[Path]:
     """
     with tempfile.TemporaryDirectory(prefix="fdn-mutant-") as folder:
         copy = Path(folder)
-        for room in _ROOMS:
-            shutil.copytree(ROOT / room, copy / room, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
+        for package in _PACKAGES:
+            shutil.copytree(ROOT / package, copy / package, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
         done = subprocess.run(
             ["git", "apply", "--verbose", str(patch.resolve())],
             cwd=copy,

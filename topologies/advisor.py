@@ -108,8 +108,8 @@ def costs(seen: Seen, settings: AdvisorSettings) -> list[Cost]:
         _cost(Shape.HYPARVIEW, views, views, _hops(seen.members, settings.active_max), seen, settings),
     ]
     if seen.servers:
-        guests = (seen.members - seen.servers) * min(settings.homes, seen.servers) / seen.servers
-        busiest = seen.servers - 1 + guests
+        attached = (seen.members - seen.servers) * min(settings.homes, seen.servers) / seen.servers
+        busiest = seen.servers - 1 + attached
         found.append(_cost(Shape.CLIENT_SERVER, busiest, busiest, min(3, others), seen, settings))
     return sorted(found, key=lambda cost: cost.total_us)
 

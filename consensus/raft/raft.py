@@ -403,10 +403,10 @@ class Raft:
 
     # -- elections
 
-    def _is_loyal(self, asker: NodeId) -> bool:
+    def _is_loyal(self, requester: NodeId) -> bool:
         """Whether we refuse to elect another, because we lead, or hear who does, or promised to."""
         state = self._state
-        if asker == state.leader:
+        if requester == state.leader:
             return False  # it started anew
         if state.role is RaftRole.LEADER or state.now < self._promised_until:
             return True

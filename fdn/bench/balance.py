@@ -95,8 +95,8 @@ def measure_balance(plan: BalancePlan) -> dict[str, Any]:
 def pick(balance: str, picks: int, instances: int) -> dict[str, Any]:
     """Picks among equal instances, alone in this process: the largest share beside the mean, and what one costs."""
     pool = Pool(Policy(), 0.0)
-    seats = [pool.seat(f"instance-{number}", Traits(), 0.0) for number in range(instances)]
-    choice = Choice(pool, seats, Policy(balance=balance), {}, time.monotonic, random.Random(1))
+    backends = [pool.backend(f"instance-{number}", Traits(), 0.0) for number in range(instances)]
+    choice = Choice(pool, backends, Policy(balance=balance), {}, time.monotonic, random.Random(1))
     counts: collections.Counter[str] = collections.Counter()
     spent_s = -time.perf_counter()
     for _ in range(picks):

@@ -137,8 +137,8 @@ class Caller:
         self._pending: dict[int, _Pending] = {}
         self._deadlines: Deadlines[int] = Deadlines(self._on_deadline, loop)
         self._next_id = rng.getrandbits(64)
-        self._ways = Connector(node, links, loop, refuses=settings.data.when_full == "refuse")
-        self._links = self._ways.links  # the hot path looks here first
+        self._connector = Connector(node, links, loop, refuses=settings.data.when_full == "refuse")
+        self._links = self._connector.links  # the hot path looks here first
         self._run = CLOSED_RUN  # which the last casts have joined
         self._run_route: Route | None = None  # of those that may join it, too
         self._run_counted = 0  # those in it that `_n_casts` knows of
@@ -226,11 +226,11 @@ class Caller:
         self._n_casts += 1
         ends_at = deadline_at or self._loop.time() + self._timeout_s
         first = route.next() if options.key is None else node_of_key(options.key, route.nodes)  # which keeps the order
-        node, connection = await self._ways.reach(route, first, (), ends_at)
+        node, connection = await self._connector.reach(route, first, (), ends_at)
         if connection is None:
             self.here.send(envelope, deadline_at)
         else:
-            _, sender = await self._ways.lane(node, options, body, ends_at)
+            _, sender = await self._connector.lane(node, options, body, ends_at)
             sender.send(envelope, deadline_at)
         if self._n_casts >= self._turn_at:
             await self._give_turn()
@@ -291,16 +291,16 @@ class Caller:
                     link = self._links.get(node)
                     connection = None if link is None else link.connection
                     if connection is None or options is not None:
-                        node, connection = await self._ways.reach(route, node, tried, deadline_at)
+                        node, connection = await self._connector.reach(route, node, tried, deadline_at)
                         if attempt is not None:
                             attempt.node = node
                     elif connection.full or connection.bulk_full:
-                        await self._ways.wait_room(connection, node, deadline_at, body)
+                        await self._connector.wait_room(connection, node, deadline_at, body)
                     sender: Connection | LaneSender | None = connection
                     if options is not None:
                         meta = options.add_to(meta)
                         if connection is not None:
-                            _, sender = await self._ways.lane(node, options, body, deadline_at)
+                            _, sender = await self._connector.lane(node, options, body, deadline_at)
                     # Here and not in a method of its own: one coroutine less for each call.
                     call_id, future = self._ask(route.to, node, sender, meta, body, deadline_at)
                     if route.watch is not None:
@@ -383,14 +383,14 @@ class Caller:
         route = self.route(target, options)
         key = None if options is None or tried else options.key
         first = route.next_but(tried) if key is None else route.of_key(key)
-        node, connection = await self._ways.reach(route, first, tried, deadline_at)
+        node, connection = await self._connector.reach(route, first, tried, deadline_at)
         if connection is None:
             return Way(route, node, None, self.here.send, lambda: DirectOutlet(self.here.send))
         if options is not None:
-            lane, sender = await self._ways.lane(node, options, None, deadline_at)
+            lane, sender = await self._connector.lane(node, options, None, deadline_at)
             return Way(route, node, lane, sender.send, lambda: LinkOutlet(lane))
         if connection.full:
-            await self._ways.wait_room(connection, node, deadline_at)
+            await self._connector.wait_room(connection, node, deadline_at)
         link = self._links[node]
         return Way(route, node, link, connection.send, lambda: LinkOutlet(link))
 
@@ -636,12 +636,12 @@ class Caller:
         self._n_casts += 1
         try:
             if connection is None:
-                node, connection = await self._ways.reach(route, node, (), wait_until)
+                node, connection = await self._connector.reach(route, node, (), wait_until)
             if connection is None:
                 self.here.send(envelope, deadline_at)
             else:
                 if connection.full or connection.bulk_full:
-                    await self._ways.wait_room(connection, node, wait_until, body)
+                    await self._connector.wait_room(connection, node, wait_until, body)
                 try:
                     connection.send(envelope, deadline_at)
                 except OversizedEnvelope as error:

@@ -5,8 +5,7 @@ The driver's duties, in this order, whenever something happened:
 1. Hand in what has happened: `on_frame`, and what a socket tells (`connection.on_lost`, `.on_undialled`).
 2. Call `tick`.
 3. Carry out `take_effects()`, until there are none: `OpenSocket`, `Hang` and `Sweep` sockets, `LogNotice` the log,
-   `StartJob` a
-   handler, `Stop` one.
+   `StartJob` a handler, `Stop` one.
 4. For each open socket, send `link.next_frame(now)` until there is none; what it does not take, `link.hold`.
 5. Be back at `next_deadline()`, or when a socket has something.
 

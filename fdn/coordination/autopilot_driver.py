@@ -29,7 +29,7 @@ class AutopilotDriver:
     """See the module. It belongs to the control plane's loop.
 
     Args:
-        place: Knows the cluster.
+        consensus: Knows the cluster.
         group: Whose members are steered.
         may_decide: Asked before each decision.
         on_changed: Called when a change has ended, well or not.
@@ -37,18 +37,18 @@ class AutopilotDriver:
 
     def __init__(
         self,
-        place: LazyConsensus,
+        consensus: LazyConsensus,
         group: Group,
         loop: asyncio.AbstractEventLoop,
         may_decide: Callable[[], bool],
         on_changed: Callable[[], None],
     ) -> None:
-        self._place = place
+        self._consensus = consensus
         self._group = group
         self._loop = loop
         self._may_decide = may_decide
         self._on_changed = on_changed
-        self._autopilot = Autopilot(_settings_of(place.settings.consensus))
+        self._autopilot = Autopilot(_settings_of(consensus.settings.consensus))
         self._changes: set[asyncio.Task[None]] = set()
         self._timer = loop.call_later(_LOOK_S, self._look)
 
@@ -64,8 +64,8 @@ class AutopilotDriver:
         if not self._may_decide():
             return
         status = self._group.status()
-        known = candidates(self._place.members, self._place.foreign, status.configuration.members)
-        for node, member in self._place.members.items():
+        known = candidates(self._consensus.members, self._consensus.foreign, status.configuration.members)
+        for node, member in self._consensus.members.items():
             if member.state is NodeState.DRAINING and node not in status.configuration.voters:
                 known.pop(NodeId(node), None)  # a stopping node must not gain a vote
         plan = self._autopilot.decide(status, known, self._loop.time())

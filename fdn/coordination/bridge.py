@@ -24,13 +24,13 @@ class Bridge:
 
     Args:
         host: Where the control plane runs.
-        place: There.
+        consensus: Lives on the control plane's loop.
         loop: The user's.
     """
 
-    def __init__(self, host: PlaneHost, place: "LazyConsensus", loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, host: PlaneHost, consensus: "LazyConsensus", loop: asyncio.AbstractEventLoop) -> None:
         self._host = host
-        self._place = place
+        self._consensus = consensus
         self._loop = loop
         self._asked: list[tuple[asyncio.Future[Answer], QuestionKind | None, Any, float, float]] = []
         self._answered: list[tuple[asyncio.Future[Answer], Answer | Error]] = []
@@ -47,13 +47,13 @@ class Bridge:
 
     async def take_lease(self, ttl_s: float, delay_s: float, timeout_s: float) -> "HeldLease":
         """See `LeaseKeeper.take`."""
-        seat = await self._host.run(self._place.seat())
-        return await self._host.run(seat.leases.take(ttl_s, delay_s, timeout_s))
+        member = await self._host.run(self._consensus.member())
+        return await self._host.run(member.leases.take(ttl_s, delay_s, timeout_s))
 
     async def why_late(self, maybe: bool = True) -> Error:
         """The error for an unanswered request; `maybe` says that it may yet be carried out."""
-        seat = await self._host.run(self._place.seat())
-        return await self._host.call(lambda: seat.asker.late(maybe))
+        member = await self._host.run(self._consensus.member())
+        return await self._host.call(lambda: member.requester.late(maybe))
 
     def _put(
         self, item: tuple["asyncio.Future[Answer]", QuestionKind | None, Any, float, float]
@@ -70,25 +70,25 @@ class Bridge:
     # -- on the control plane's loop
 
     def _take(self, asked: Sequence[tuple["asyncio.Future[Answer]", QuestionKind | None, Any, float, float]]) -> None:
-        seat = self._place.awake
-        if seat is None:
+        member = self._consensus.awake
+        if member is None:
             waking = self._host.loop.create_task(self._wake_for(asked))
-            self._place.keep(waking)
+            self._consensus.keep(waking)
             return
         for future, about, what, timeout_s, max_age_s in asked:
             done = functools.partial(self._done, future)
             if about is None:
-                seat.asker.do(what, timeout_s, done)
+                member.requester.do(what, timeout_s, done)
             else:
-                seat.asker.ask(about, what, timeout_s, done, max_age_s)
-        seat.asker.on_told = self._hand_back
-        seat.asker.flush()
+                member.requester.ask(about, what, timeout_s, done, max_age_s)
+        member.requester.on_told = self._hand_back
+        member.requester.flush()
 
     async def _wake_for(
         self, asked: Sequence[tuple["asyncio.Future[Answer]", QuestionKind | None, Any, float, float]]
     ) -> None:
         try:
-            await self._place.seat()
+            await self._consensus.member()
         except Error as error:
             for future, *_ in asked:
                 self._done(future, error)

@@ -71,8 +71,8 @@ class _Resize(_Asked, forbid_unknown_fields=True, kw_only=True):
 class ClaimRequests:
     """See the module. It belongs to the control plane's loop."""
 
-    def __init__(self, asker: Requester, loop: asyncio.AbstractEventLoop) -> None:
-        self._asker = asker
+    def __init__(self, requester: Requester, loop: asyncio.AbstractEventLoop) -> None:
+        self._requester = requester
         self._loop = loop
 
     async def answer(self, name: str, payload: Any) -> Any:
@@ -134,11 +134,11 @@ class ClaimRequests:
         answered: asyncio.Future[Answer] = self._loop.create_future()
         if asked.sequence:
             command = encode_command(Do(asked.session, asked.sequence, asked.acknowledged, operation))
-            self._asker.ask(
+            self._requester.ask(
                 QuestionKind.COMMAND, command, bounded(asked.timeout_s), lambda answer: settle(answered, answer)
             )
         else:
-            self._asker.do(operation, bounded(asked.timeout_s), lambda answer: settle(answered, answer))
+            self._requester.do(operation, bounded(asked.timeout_s), lambda answer: settle(answered, answer))
         result = (await answered).result
         if isinstance(result, Failure):
             raise error_of(result)
@@ -146,7 +146,7 @@ class ClaimRequests:
 
     async def _ask(self, question: LineFor, timeout_s: float) -> LineIs:
         answered: asyncio.Future[Answer] = self._loop.create_future()
-        self._asker.ask(
+        self._requester.ask(
             QuestionKind.LINE,
             _encode(question),
             bounded(timeout_s) + question.wait_s,

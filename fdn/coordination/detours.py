@@ -53,23 +53,23 @@ class Detours:
     """Sends one member's consensus messages, directly or over a relay. It belongs to the control plane's loop.
 
     Args:
-        place: Knows the members and the links to them.
+        consensus: Knows the members and the links to them.
         deliver: Takes the origin, protocol and body of a message that came over a relay.
         on_rerouted: Called with a peer that has a new relay; messages on the former route may be lost.
     """
 
     def __init__(
         self,
-        place: LazyConsensus,
+        consensus: LazyConsensus,
         loop: asyncio.AbstractEventLoop,
         rng: random.Random,
         deliver: Callable[[str, str, msgspec.Raw], None],
         on_rerouted: Callable[[str], None],
     ) -> None:
-        self._place = place
-        self._control = place.control
-        self._me = place.identity.node
-        self._is_enabled = place.settings.relay.enabled
+        self._consensus = consensus
+        self._control = consensus.control
+        self._me = consensus.identity.node
+        self._is_enabled = consensus.settings.relay.enabled
         self._loop = loop
         self._rng = rng
         self._deliver = deliver
@@ -149,7 +149,7 @@ class Detours:
             _log.info("consensus messages to %s go directly", self._control.name_of(peer))
 
     def _tick_later(self) -> None:
-        self._timer = self._loop.call_later(self._place.settings.consensus.election_timeout_s, self._tick)
+        self._timer = self._loop.call_later(self._consensus.settings.consensus.election_timeout_s, self._tick)
 
     def _tick(self) -> None:
         self._timer = None
@@ -171,19 +171,19 @@ class Detours:
         """The relay in use alone at first, so that a peer with nothing to say keeps its route; then random members."""
         if peer in self._relays and self._silent_ticks[peer] == _PROBE_RELAYS:
             return [self._relays[peer]]
-        members = self._place.members.values()
+        members = self._consensus.members.values()
         able = [it.node for it in members if it.neighbour and it.node != peer and self._may_relay(it.node)]
-        return self._rng.sample(able, min(len(able), self._place.settings.relay.candidates))
+        return self._rng.sample(able, min(len(able), self._consensus.settings.relay.candidates))
 
     def _may_relay(self, node: str) -> bool:
         """A relay could read and forge what it carries, so a member that a rule restricts is never one."""
-        restrict = self._place.restrict
+        restrict = self._consensus.restrict
         return self._is_peer(node) and (restrict is None or restrict(node) is None)
 
     def _is_peer(self, node: str) -> bool:
-        member = self._place.members.get(node)
+        member = self._consensus.members.get(node)
         is_live = member is not None and member.status in ("alive", "suspect")
-        return is_live and node != self._me and node not in self._place.foreign
+        return is_live and node != self._me and node not in self._consensus.foreign
 
     def _post(self, hop: str, step: _Step, target: str, protocol: str = "", body: bytes = b"") -> bool:
         return self._control.send(hop, DETOUR, _encode(_Detoured(step, self._me, target, protocol, body)))

@@ -123,8 +123,8 @@ class KvRequests:
         sessions_max: That clients may have opened here; one of them half as many.
     """
 
-    def __init__(self, asker: Requester, loop: asyncio.AbstractEventLoop, sessions_max: int) -> None:
-        self._asker = asker
+    def __init__(self, requester: Requester, loop: asyncio.AbstractEventLoop, sessions_max: int) -> None:
+        self._requester = requester
         self._loop = loop
         self._sessions_max = sessions_max
         self._opened: dict[int, _Opened] = {}  # by handle
@@ -167,7 +167,7 @@ class KvRequests:
             answer = await self._ask(QuestionKind.COMMAND, encode_command(command), wanted.timeout_s)
         else:
             answered = self._loop.create_future()
-            self._asker.do(operation, bounded(wanted.timeout_s), lambda answer: settle(answered, answer))
+            self._requester.do(operation, bounded(wanted.timeout_s), lambda answer: settle(answered, answer))
             answer = await answered
         result = answer.result
         if isinstance(result, Failure):
@@ -230,7 +230,7 @@ class KvRequests:
 
     async def _ask(self, about: QuestionKind, body: bytes, timeout_s: float, max_age_s: float = 0.0) -> Answer:
         answered: asyncio.Future[Answer] = self._loop.create_future()
-        self._asker.ask(about, body, bounded(timeout_s), lambda answer: settle(answered, answer), max_age_s)
+        self._requester.ask(about, body, bounded(timeout_s), lambda answer: settle(answered, answer), max_age_s)
         return await answered
 
 

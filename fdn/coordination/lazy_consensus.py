@@ -29,7 +29,7 @@ RAFT: Final = "fdn.raft"
 
 
 class LazyConsensus:
-    """This node's standing in consensus, and its way to the consensus part. It is a guest of the control plane.
+    """This node's standing in consensus, and its way to the consensus part. It is a layer of the control plane.
 
     Args:
         load: Loads a part by name.
@@ -71,11 +71,11 @@ class LazyConsensus:
         self.control.links.watch_rivals(self.founding.on_rival)
         self.founding.start(self.control.view().members)
         self.stand()
-        self.control.guests.append(self)
+        self.control.layers.append(self)
         self.control.decider = self.decide
         self.on_view(self.control.view())
 
-    async def seat(self) -> "ConsensusMember":
+    async def member(self) -> "ConsensusMember":
         """Return this node's consensus member. The first call loads the part.
 
         Raises:
@@ -167,7 +167,7 @@ class LazyConsensus:
     async def _decide(self, key: str, value: str, timeout_s: float, done: Callable[[int, str], None]) -> None:
         put = {"op": "put", "key": key, "value": value}
         try:
-            decided = await (await self.seat()).answer("fdn.kv.txn", {"then": [put], "timeout_s": timeout_s})
+            decided = await (await self.member()).answer("fdn.kv.txn", {"then": [put], "timeout_s": timeout_s})
         except Error as error:
             done(0, str(error))
         else:

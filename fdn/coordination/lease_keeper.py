@@ -66,13 +66,13 @@ class LeaseKeeper:
     def __init__(
         self,
         name: str,
-        asker: Requester,
+        requester: Requester,
         loop: asyncio.AbstractEventLoop,
         clock: Callable[[], float],
         is_well: Callable[[], bool],
     ) -> None:
         self._name = name
-        self._asker = asker
+        self._requester = requester
         self._loop = loop
         self._clock = clock
         self._is_well = is_well
@@ -99,7 +99,7 @@ class LeaseKeeper:
                 known = self._kept[key] = self._open(ttl_s, delay_s)
             await asyncio.wait([known], timeout=max(0.0, ends_at - self._loop.time()))
             if not known.done():
-                raise self._asker.late(False)
+                raise self._requester.late(False)
             if isinstance(known.exception(), NoQuorum | DeadlineExceeded):
                 continue  # it had less time than this one has
             if known.result().state is not LeaseState.EXPIRED:
@@ -138,7 +138,7 @@ class LeaseKeeper:
 
         opening = OpenSession(self._name, ttl_s, delay_s, new_handle())
         # Others wait for it too, each for as long as he likes; and after its own time it is worth nothing.
-        self._asker.ask(QuestionKind.COMMAND, encode_command(opening), max(_OPEN_S, ttl_s), answered)
+        self._requester.ask(QuestionKind.COMMAND, encode_command(opening), max(_OPEN_S, ttl_s), answered)
         return opened
 
     def _renew(self, held: HeldLease, used_at: float) -> None:
@@ -164,7 +164,7 @@ class LeaseKeeper:
                 lease = held.lease
                 held.lease = lease.renewed(now, self._clock()) if answer.result else lease.ended()
 
-        self._asker.ask(QuestionKind.RENEW, _encode(held.session), ttl_s / _RENEWALS, renewed)
+        self._requester.ask(QuestionKind.RENEW, _encode(held.session), ttl_s / _RENEWALS, renewed)
 
     def _end(self, session: int, done: Callable[[Answer | Error], None]) -> None:
-        self._asker.ask(QuestionKind.COMMAND, encode_command(CloseSession(session)), _GOODBYE_S, done)
+        self._requester.ask(QuestionKind.COMMAND, encode_command(CloseSession(session)), _GOODBYE_S, done)

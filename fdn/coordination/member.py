@@ -1,4 +1,4 @@
-"""This node's seat in consensus: when it begins, who holds the log, who leads, and the way there.
+"""This node's membership in consensus: when it begins, who holds the log, who leads, and the way there.
 
 `fdn.coordination.founding.rule` decides which node founds the group; a node that holds a log continues with it. The
 leader's autopilot chooses the other holders. A member opens its log when the leader first writes to it.
@@ -69,27 +69,31 @@ class ConsensusMember:
     """See the module. It belongs to the control plane's loop.
 
     Args:
-        place: Whose seat it is.
+        consensus: Knows the members, the settings and the data directory.
         boottime: See `Group`.
 
     Attributes:
-        asker: For what this node itself asks.
+        requester: For what this node itself asks.
         leases: On which its locks stand.
         group: This node's copy of the log, if it holds one.
     """
 
     def __init__(
-        self, place: LazyConsensus, loop: asyncio.AbstractEventLoop, rng: random.Random, boottime: Callable[[], float]
+        self,
+        consensus: LazyConsensus,
+        loop: asyncio.AbstractEventLoop,
+        rng: random.Random,
+        boottime: Callable[[], float],
     ) -> None:
-        self._place = place
-        self._control = place.control
-        self._settings = settings = place.settings
-        self._identity = place.identity
+        self._consensus = consensus
+        self._control = consensus.control
+        self._settings = settings = consensus.settings
+        self._identity = consensus.identity
         self._loop = loop
         self._unreadable = FailureLog(loop, "%d message(s) of members are no consensus, the last of %s: %s")
         self._rng = rng
         self._boottime = boottime
-        self._me = NodeId(place.identity.node)
+        self._me = NodeId(consensus.identity.node)
         self._leader = ""  # as others say
         self._term = 0
         self._voters: tuple[str, ...] = ()  # as the leader said last
@@ -100,34 +104,34 @@ class ConsensusMember:
         self._pinned: frozenset[NodeId] = frozenset()
         self._opening: asyncio.Task[None] | None = None
         self._thread: StorageThread[Write, Opened] | None = None
-        self._answerer: Responder | None = None
-        self._steering: AutopilotDriver | None = None
+        self._responder: Responder | None = None
+        self._autopilot: AutopilotDriver | None = None
         self._rollback: RollbackGuard | None = None
         self._loss = ""  # what the storage found missing when it opened the log
         self._closed = False
         self.group: Group | None = None
         own = settings.consensus
-        self.asker = Requester(
-            place.identity.name,
+        self.requester = Requester(
+            consensus.identity.name,
             self,
             loop,
             session_ttl_s=own.session_ttl_s,
             unanswered_max=own.requests_max,
             is_well=self._control.is_well,
         )
-        self._detours = Detours(place, loop, rng, self.on_message, self.asker.on_lost)
+        self._detours = Detours(consensus, loop, rng, self.on_message, self.requester.on_lost)
         self._probes = VoterProbes(
             lambda node, timeout_s: self._control.ping(node, Channel.COORDINATION, timeout_s),
             loop,
             2 * own.election_timeout_s,
         )
-        self.asker.on_overdue = lambda: self._probes.probe(self._known_voters())
-        self._copy = KeysCopy(self.asker.ask, loop, rng, own.copy_bytes_max, self._stand_soon)
+        self.requester.on_overdue = lambda: self._probes.probe(self._known_voters())
+        self._copy = KeysCopy(self.requester.ask, loop, rng, own.copy_bytes_max, self._stand_soon)
         self._copiers: tuple[str, ...] = ()  # who wants to hear what is committed
         self._teller: NewsTeller | None = None
-        self.leases = LeaseKeeper(place.identity.name, self.asker, loop, boottime, self._control.is_well)
-        self._kv_requests = KvRequests(self.asker, loop, own.client_sessions_max)
-        self._line_requests = ClaimRequests(self.asker, loop)
+        self.leases = LeaseKeeper(consensus.identity.name, self.requester, loop, boottime, self._control.is_well)
+        self._kv_requests = KvRequests(self.requester, loop, own.client_sessions_max)
+        self._line_requests = ClaimRequests(self.requester, loop)
         self._raft_requests = RaftRequests(self, loop)
 
     # -- life
@@ -144,7 +148,7 @@ class ConsensusMember:
     async def leave(self) -> None:
         """End the sessions, then give up vote and leadership, while the other members can still be reached."""
         await self.leases.close()
-        await self.asker.close()
+        await self.requester.close()
         timeout_s = self._settings.stop_timeout_s / 2
         await give_up_vote(self._me, self._change_before_stop, lambda it: self.answer("fdn.raft.change", it), timeout_s)
         group = self.group
@@ -160,24 +164,24 @@ class ConsensusMember:
         if self.group is None:
             return {}
         known = Configuration(tuple(map(NodeId, self._voters))) if self._is_witness() else self.group.configuration
-        return change_before_stop(self._me, known, self._place.members)
+        return change_before_stop(self._me, known, self._consensus.members)
 
     async def close(self) -> None:
         """Let go of everything. Idempotent."""
         self._closed = True
         await self._copy.close()
-        await self.asker.close()
+        await self.requester.close()
         await self._probes.close()
         self._detours.close()
         if self._teller is not None:
             self._teller.close()
-        if self._steering is not None:
-            await self._steering.close()
+        if self._autopilot is not None:
+            await self._autopilot.close()
         if self._opening is not None:
             self._opening.cancel()
             await asyncio.gather(self._opening, return_exceptions=True)
-        if self._answerer is not None:
-            await self._answerer.close()
+        if self._responder is not None:
+            await self._responder.close()
         if self.group is not None:
             self.group.close()
         if self._rollback is not None:
@@ -214,18 +218,18 @@ class ConsensusMember:
 
     def name_of(self, node: str) -> str:
         """A node's name for people, or its id if it is not known."""
-        member = self._place.members.get(node)
+        member = self._consensus.members.get(node)
         return node if member is None else member.name
 
     def is_to_witness(self, node: str) -> bool:
         """Whether a member says that it would hold no data."""
-        member = self._place.members.get(node)
+        member = self._consensus.members.get(node)
         return member is not None and member.standing is not None and member.standing.witness
 
-    # -- the place tells
+    # -- called by LazyConsensus
 
     def on_message(self, sender: str, protocol: str, body: msgspec.Raw | bytearray) -> None:
-        """A member has sent something for this seat."""
+        """A member has sent something for this member."""
         if protocol == RAFT:
             self._detours.heard(sender)
             if self.group is not None and self._rollback is not None:
@@ -252,7 +256,7 @@ class ConsensusMember:
             return
         self._detours.heard(sender)
         if isinstance(message, Answers):
-            self.asker.on_answers(message.answers)
+            self.requester.on_answers(message.answers)
         else:
             self._on_questions(sender, message.questions)
 
@@ -262,24 +266,24 @@ class ConsensusMember:
             if node in self.group.configuration.members:
                 self._rollback.share()
             self.group.lost(NodeId(node), detail)
-        self.asker.on_lost(node)
+        self.requester.on_lost(node)
 
     def on_view(self) -> None:
         """The cluster looks different."""
         leader, term = "", self._term
         copiers = []
-        for member in self._place.members.values():
+        for member in self._consensus.members.values():
             standing = member.standing
             if standing is None or member.me or member.status not in ("alive", "suspect"):
                 continue
             if standing.copies:
                 copiers.append(member.node)
-            if standing.role == "leader" and standing.term >= term and member.node not in self._place.foreign:
+            if standing.role == "leader" and standing.term >= term and member.node not in self._consensus.foreign:
                 leader, term, self._voters = member.node, standing.term, standing.voters
         self._copiers = tuple(copiers)
         if (leader, term) != (self._leader, self._term):
             self._leader, self._term = leader, term
-            self.asker.on_leader()
+            self.requester.on_leader()
         if self._rollback is not None:
             self._rollback.ask()
         if self.group is None and (self._is_wanted or self._settings.expect):
@@ -287,7 +291,7 @@ class ConsensusMember:
         elif self._is_witness():
             self._stand_soon()  # its log does not tell who votes: the leader does
 
-    # -- ways, for the asker
+    # -- routes, for the requester
 
     def leader(self) -> str:
         """See `fdn.coordination.requester.LeaderRoutes`."""
@@ -330,7 +334,7 @@ class ConsensusMember:
         if voters:
             missing = [self.name_of(node) for node in voters if not self._is_up(node) or self._probes.is_silent(node)]
             everybody = ", ".join(map(self.name_of, voters))
-            problems = {it: problem_of(self._place.members.get(it), STORAGE, OLD_LOG) for it in voters}
+            problems = {it: problem_of(self._consensus.members.get(it), STORAGE, OLD_LOG) for it in voters}
             causes = [f"{self.name_of(node)}: {problem}" for node, problem in problems.items() if problem]
             if missing:
                 advice = _VOLATILE if self._identity.folder is None and 2 * len(missing) >= len(voters) else ""
@@ -338,7 +342,7 @@ class ConsensusMember:
             elif not self.leader():
                 causes.insert(0, f"none of the voters {everybody} leads")
             return "; ".join(causes)
-        return problem_of(self._place.members.get(self._me), STORAGE) or self._place.founding.decide().reason
+        return problem_of(self._consensus.members.get(self._me), STORAGE) or self._consensus.founding.decide().reason
 
     def _known_voters(self) -> Sequence[str]:
         if self._is_stopped() and self._voters:
@@ -358,7 +362,7 @@ class ConsensusMember:
     def _found_if_due(self) -> None:
         if self._opening is not None or self._identity.cluster_id or self._closed:
             return
-        decision = self._place.founding.decide()
+        decision = self._consensus.founding.decide()
         if decision.voters:
             self._opening = self._loop.create_task(self._found(decision.voters))
             self._opening.add_done_callback(self._on_opened)
@@ -379,7 +383,7 @@ class ConsensusMember:
                 _log.warning("not all of %s vote yet: %s", ", ".join(map(self.name_of, voters)), error)
             self._is_announced = True
             self._stand()
-            self.asker.on_leader()
+            self.requester.on_leader()
 
     # -- the log
 
@@ -390,9 +394,9 @@ class ConsensusMember:
 
     def _on_opened(self, opening: "asyncio.Task[None]") -> None:
         self._opening = None
-        self.asker.on_leader()
+        self.requester.on_leader()
         if not opening.cancelled() and (error := opening.exception()) is not None:
-            self._place.report(STORAGE, storage_failed(error.__cause__ or error))
+            self._consensus.report(STORAGE, storage_failed(error.__cause__ or error))
 
     async def _open(self, founding: Configuration) -> None:
         cluster_id = new_cluster_id(time.time()) if founding.voters else ""
@@ -415,11 +419,11 @@ class ConsensusMember:
             on_applied=self._on_applied,
             on_members=self._stand_soon,
         )
-        self._answerer = Responder(self._me, group, self._loop, self._send_answers)
+        self._responder = Responder(self._me, group, self._loop, self._send_answers)
         self._teller = NewsTeller(group.machine, self._loop, self._tell_news)
-        self._steering = AutopilotDriver(self._place, group, self._loop, self._may_steer, self._stand)
+        self._autopilot = AutopilotDriver(self._consensus, group, self._loop, self._may_steer, self._stand)
         self._rollback = RollbackGuard(
-            self._place, group, self._loop, self._detours.send, self._is_witness, self._stand_soon
+            self._consensus, group, self._loop, self._detours.send, self._is_witness, self._stand_soon
         )
         self._rollback.start(is_new=opened.is_new)
         group.start(state)
@@ -430,13 +434,13 @@ class ConsensusMember:
             self.group.storage_failed(error)
 
     def _on_applied(self) -> None:
-        if self._answerer is not None:
-            self._answerer.on_applied()
+        if self._responder is not None:
+            self._responder.on_applied()
         if self._teller is not None and self.group is not None:
             self._teller.on_applied(bool(self._copiers) and self.group.known_leader == self._me)
 
     def _tell_news(self, news: News) -> None:
-        restrict, body = self._place.restrict, encode(news)
+        restrict, body = self._consensus.restrict, encode(news)
         if restrict is None:
             self._control.broadcast(PROTOCOL, body, self._copiers)
             return
@@ -467,9 +471,9 @@ class ConsensusMember:
         if self._closed or self.group is None:
             return
         if self.group.is_stopped:
-            self.asker.on_lost(self._me)  # watches that wait here move to another holder
+            self.requester.on_lost(self._me)  # watches that wait here move to another holder
         self._stand()
-        self.asker.on_leader()
+        self.requester.on_leader()
 
     def _stand_soon(self) -> None:
         if not self._closed:
@@ -498,15 +502,15 @@ class ConsensusMember:
         said = (self._identity.cluster_id, role, term, voters, self._copy.is_kept)
         if said != self._said:
             self._said = said
-            self._place.stand(role, term, voters, self._copy.is_kept)
+            self._consensus.stand(role, term, voters, self._copy.is_kept)
 
     def _report_problems(self) -> None:
         if self.group is None or self._rollback is None:
             return
-        self._place.report(STORAGE, storage_problem(self.group))
+        self._consensus.report(STORAGE, storage_problem(self.group))
         evidence = (self._loss or "its end is missing") if self.group.is_impaired else self._rollback.evidence
         is_replaced = self._leader and self.group.known_leader is None and self._me not in self._voters
-        self._place.report(OLD_LOG, old_log(evidence) if evidence and not is_replaced else "")
+        self._consensus.report(OLD_LOG, old_log(evidence) if evidence and not is_replaced else "")
 
     def _is_stopped(self) -> bool:
         return self.group is not None and self.group.is_stopped
@@ -537,13 +541,13 @@ class ConsensusMember:
         if not questions:
             self.begin()
             return
-        member = self._place.members.get(sender)
+        member = self._consensus.members.get(sender)
         if member is not None and member.status == "dead":
             return  # no answer would reach it, so it must not keep its sessions and locks alive
-        if self._place.restrict is not None:
-            questions = self._allowed(sender, questions, self._place.restrict(sender))
-        if self._answerer is not None and self._holds_data():
-            self._answerer.answer(sender, questions)
+        if self._consensus.restrict is not None:
+            questions = self._allowed(sender, questions, self._consensus.restrict(sender))
+        if self._responder is not None and self._holds_data():
+            self._responder.answer(sender, questions)
         elif sender == self._me and all(it.about is QuestionKind.LOCAL_READ for it in questions):
             self._loop.call_soon(self._send_answers, sender, list(map(self._copy.answer, questions)))
         else:
@@ -569,28 +573,30 @@ class ConsensusMember:
         error = to_wire(why, node=self._me)
         self._loop.call_soon(self._send_answers, sender, [Answer(question.id, error=error) for question in questions])
 
-    def _send_answers(self, asker: str, answers: list[Answer]) -> None:
-        if asker == self._me:
-            self.asker.on_answers(answers)
+    def _send_answers(self, requester: str, answers: list[Answer]) -> None:
+        if requester == self._me:
+            self.requester.on_answers(answers)
         else:
             send_fitting(
                 answers,
-                lambda some: self._detours.send(asker, PROTOCOL, encode(Answers(tuple(some)))),
-                lambda answer, misfit: self._refuse_answer(asker, answer, misfit),
+                lambda some: self._detours.send(requester, PROTOCOL, encode(Answers(tuple(some)))),
+                lambda answer, misfit: self._refuse_answer(requester, answer, misfit),
             )
 
-    def _refuse_answer(self, asker: str, answer: Answer, misfit: OversizedEnvelope) -> None:
+    def _refuse_answer(self, requester: str, answer: Answer, misfit: OversizedEnvelope) -> None:
         error = BadRequest(
             f"too much for one answer: {misfit.size} bytes of {misfit.limit}",
             hint="read less at once, as with `limit`; what was to be changed is changed",
         )
         if isinstance(answer.result, TxnResult):
             error.facts = {"revision": answer.result.revision, "count": sum(answer.result.totals)}
-        self._send_answers(asker, [Answer(answer.id, error=to_wire(error, node=self._me))])
+        self._send_answers(requester, [Answer(answer.id, error=to_wire(error, node=self._me))])
 
     def _has_data(self, node: str) -> bool:
-        return self._is_up(node) and not (self.is_to_witness(node) or problem_of(self._place.members[node], STORAGE))
+        return self._is_up(node) and not (
+            self.is_to_witness(node) or problem_of(self._consensus.members[node], STORAGE)
+        )
 
     def _is_up(self, node: str) -> bool:
-        member = self._place.members.get(node)
+        member = self._consensus.members.get(node)
         return member is not None and member.status in ("alive", "suspect")

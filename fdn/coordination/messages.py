@@ -126,7 +126,7 @@ class LineFor(msgspec.Struct, frozen=True, array_like=True):
         name: Empty for all of this kind, as they are now.
         until: See there.
         number: Of the claim, the token, or the change.
-        wait_s: How long to wait at most; the asker asks again.
+        wait_s: How long to wait at most; the requester asks again.
     """
 
     kind: Kind
@@ -179,7 +179,7 @@ class LineIs(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Question(msgspec.Struct, frozen=True, array_like=True):
-    """One question; its number is the asker's."""
+    """One question; its number is the requester's."""
 
     id: int
     about: QuestionKind

@@ -27,8 +27,8 @@ _OF_THE_LEADER: Final = frozenset({"fdn.raft.peers", "fdn.raft.transfer", "fdn.r
 class RaftRequests:
     """See the module. It belongs to the control plane's loop."""
 
-    def __init__(self, seat: "ConsensusMember", loop: asyncio.AbstractEventLoop) -> None:
-        self._seat = seat
+    def __init__(self, member: "ConsensusMember", loop: asyncio.AbstractEventLoop) -> None:
+        self._member = member
         self._loop = loop
 
     async def answer(self, name: str, payload: Any) -> Any:
@@ -38,17 +38,17 @@ class RaftRequests:
             BadRequest: The payload is not what it takes.
             Error: It cannot be done; says why.
         """
-        seat, given = self._seat, payload or {}
+        member, given = self._member, payload or {}
         if not isinstance(given, dict):
             raise BadRequest(f"{name} takes a map", hint="such as {}")
         if name == "fdn.raft.status":
             return self._status()
-        leader = seat.leader()
-        if name in _OF_THE_LEADER and leader != seat.me:
+        leader = member.leader()
+        if name in _OF_THE_LEADER and leader != member.me:
             if not leader:
-                raise NoQuorum(f"nobody leads: {seat.why_not() or 'an election is under way'}")
-            return await seat.ask_member(leader, name, payload, _TIMEOUT_S)
-        group = seat.group
+                raise NoQuorum(f"nobody leads: {member.why_not() or 'an election is under way'}")
+            return await member.ask_member(leader, name, payload, _TIMEOUT_S)
+        group = member.group
         if group is None:
             raise NotFound("this node holds no log", hint="`fdn raft peers` lists those that do")
         match name:
@@ -56,7 +56,7 @@ class RaftRequests:
                 return self._peers(group.status())
             case "fdn.raft.transfer":
                 target = given.get("target")
-                if target != seat.me:  # else it is done
+                if target != member.me:  # else it is done
                     await group.transfer(None if target is None else NodeId(str(target)), _TIMEOUT_S)
                 return {"leader": await group.leader(_TIMEOUT_S)}
             case "fdn.raft.change":
@@ -67,14 +67,14 @@ class RaftRequests:
         return await self._digest(group)  # fdn.raft.digest
 
     def _status(self) -> dict[str, Any]:
-        seat = self._seat
-        told = {"node": seat.me, "name": seat.name_of(seat.me), "cluster_id": seat.cluster_id, "role": "none"}
-        if seat.group is None:
-            return told | {"leader": seat.leader() or None, "missing": seat.why_not()}
-        status = seat.group.status()
+        member = self._member
+        told = {"node": member.me, "name": member.name_of(member.me), "cluster_id": member.cluster_id, "role": "none"}
+        if member.group is None:
+            return told | {"leader": member.leader() or None, "missing": member.why_not()}
+        status = member.group.status()
         now = self._loop.time()
-        role = "learner" if seat.me in status.configuration.learners else status.role.value
-        role = "witness" if seat.me in status.configuration.witnesses else role
+        role = "learner" if member.me in status.configuration.learners else status.role.value
+        role = "witness" if member.me in status.configuration.witnesses else role
         return told | {
             "role": role,
             "term": status.term,
@@ -86,8 +86,8 @@ class RaftRequests:
             "last_index": status.last_index,
             "snapshot_index": status.snapshot_index,
             "elections": status.elections,
-            "keys_bytes": seat.group.machine.size,
-            "missing": seat.why_not(),
+            "keys_bytes": member.group.machine.size,
+            "missing": member.why_not(),
             "history": [self._told(changed, now) for changed in status.history],
         }
 
@@ -96,22 +96,22 @@ class RaftRequests:
             "age_ms": round((now - changed.at) * 1000),
             "role": changed.role.value,
             "term": changed.term,
-            "leader": None if changed.leader is None else self._seat.name_of(changed.leader),
+            "leader": None if changed.leader is None else self._member.name_of(changed.leader),
             "cause": changed.cause.value,
-            "by": None if changed.by is None else self._seat.name_of(changed.by),
+            "by": None if changed.by is None else self._member.name_of(changed.by),
             "detail": changed.detail,
         }
 
     def _peers(self, status: RaftStatus) -> list[dict[str, Any]]:
-        seat, configuration = self._seat, status.configuration
+        member, configuration = self._member, status.configuration
         rows = []
         for node in sorted(configuration.members):
             peer = status.peers.get(node)
-            me = node == seat.me
+            me = node == member.me
             rows.append(
                 {
                     "node": node,
-                    "name": seat.name_of(node),
+                    "name": member.name_of(node),
                     "role": "leader" if me else _role(configuration, node),
                     "match_index": status.stable_index if peer is None else peer.match_index,
                     "behind": 0 if peer is None else status.last_index - peer.match_index,
@@ -131,7 +131,7 @@ class RaftRequests:
         else:
             raise NotFound(f"node {remove!r} does not hold the log", hint="`fdn raft peers` lists those that do")
         learners -= {NodeId(add), NodeId(remove)}
-        witnesses = {NodeId(add)} - configuration.members if add and self._seat.is_to_witness(add) else ()
+        witnesses = {NodeId(add)} - configuration.members if add and self._member.is_to_witness(add) else ()
         await group.change_members(voters, learners, _TIMEOUT_S, witnesses)
         after = group.status().configuration
         return {"voters": after.voters, "learners": after.learners}

@@ -47,7 +47,7 @@ Done = Callable[[Answer | Error], None]
 
 
 class LeaderRoutes(Protocol):
-    """What an asker needs to know of the cluster, and how it reaches others."""
+    """What a requester needs to know of the cluster, and how it reaches others."""
 
     def leader(self) -> str:
         """Who leads, as far as this node knows; empty if nobody does."""
@@ -101,7 +101,7 @@ class Requester:
     def __init__(
         self,
         name: str,
-        ways: LeaderRoutes,
+        routes: LeaderRoutes,
         loop: asyncio.AbstractEventLoop,
         *,
         session_ttl_s: float,
@@ -109,7 +109,7 @@ class Requester:
         is_well: Callable[[], bool],
     ) -> None:
         self._name = name
-        self._ways = ways
+        self._routes = routes
         self._loop = loop
         self._ttl_s = session_ttl_s
         self._max = unanswered_max
@@ -221,7 +221,7 @@ class Requester:
 
     def on_leader(self) -> None:
         """Another node leads, or the way to it has changed."""
-        leader = self._ways.leader()
+        leader = self._routes.leader()
         self._hint = ""
         if leader:
             self._logged = ""
@@ -239,7 +239,7 @@ class Requester:
         if self._closed:
             return
         session, self._session = self._session, None
-        if session is not None and self._ways.leader():
+        if session is not None and self._routes.leader():
             ended = asyncio.Event()
             body = encode_command(CloseSession(session.handle))
             self.ask(QuestionKind.COMMAND, body, _GOODBYE_S, lambda answer: ended.set())
@@ -264,22 +264,22 @@ class Requester:
         if anybody:
             by_holder: dict[str, list[_Asked]] = {}
             for one in anybody:
-                by_holder.setdefault(self._ways.holder(one.question), []).append(one)
+                by_holder.setdefault(self._routes.holder(one.question), []).append(one)
             for holder, its in by_holder.items():
                 self._send_to(holder, its)
             asked = [one for one in asked if one.question.about not in _ASKED_ANYBODY]
         if asked:
-            self._send_to(self._hint or self._ways.leader(), asked)
+            self._send_to(self._hint or self._routes.leader(), asked)
 
     def _send_to(self, node: str, asked: Sequence[_Asked]) -> None:
         if not node:
-            self._ways.begin()
+            self._routes.begin()
             return
         now = self._loop.time()
         for one in asked:  # before: a question to this node may be answered at once
             one.sent_to, one.sent_at = node, now
             one.times += 1
-        if not self._ways.ask(node, [one.question for one in asked]):
+        if not self._routes.ask(node, [one.question for one in asked]):
             for one in asked:
                 one.sent_to = ""
                 one.times -= 1
@@ -310,7 +310,7 @@ class Requester:
         Args:
             maybe: What was asked may yet be carried out.
         """
-        why_not = self._ways.why_not()
+        why_not = self._routes.why_not()
         hint = "it may yet be carried out" if maybe else "nothing was done"
         if why_not:
             if why_not != self._logged:

@@ -72,15 +72,15 @@ class Responder:
         self._line_waits = ClaimWaits(group.machine, loop)
         group.on_line = self._line_waits.on_line
 
-    def answer(self, asker: str, questions: Iterable[Question]) -> None:
+    def answer(self, requester: str, questions: Iterable[Question]) -> None:
         """Answer them, each when it can be."""
         for question in questions:
             if question.about is QuestionKind.COMMAND:
-                self._propose(asker, question)
+                self._propose(requester, question)
             elif len(self._tasks) >= _WAITING_MAX:
-                self._tell(asker, question, Overloaded(f"{_WAITING_MAX} reads and watches wait here"))
+                self._tell(requester, question, Overloaded(f"{_WAITING_MAX} reads and watches wait here"))
             else:
-                task = self._loop.create_task(self._answer_later(asker, question))
+                task = self._loop.create_task(self._answer_later(requester, question))
                 self._tasks.add(task)
                 task.add_done_callback(self._tasks.discard)
         self._group.flush()
@@ -97,16 +97,16 @@ class Responder:
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self._flush()
 
-    def _propose(self, asker: str, question: Question) -> None:
+    def _propose(self, requester: str, question: Question) -> None:
         if _EXPIRES in question.body[:_HEAD_BYTES] and _expires_sessions(question.body):
-            self._tell(asker, question, BadRequest("only the leader says whose session has ended"))
+            self._tell(requester, question, BadRequest("only the leader says whose session has ended"))
             return
         try:
-            self._group.submit(question.body, lambda outcome: self._tell(asker, question, outcome))
+            self._group.submit(question.body, lambda outcome: self._tell(requester, question, outcome))
         except Error as error:
-            self._tell(asker, question, error)
+            self._tell(requester, question, error)
 
-    async def _answer_later(self, asker: str, question: Question) -> None:
+    async def _answer_later(self, requester: str, question: Question) -> None:
         outcome: Any
         age_s = 0.0
         try:
@@ -141,7 +141,7 @@ class Responder:
             outcome = BadRequest(f"the question cannot be read: {error}")
         except Error as error:
             outcome = error
-        self._tell(asker, question, outcome, age_s)
+        self._tell(requester, question, outcome, age_s)
 
     async def _renew(self, handle: int) -> LogIndex:
         # One that was replaced without knowing must not promise what its successor does not know of.
@@ -169,7 +169,11 @@ class Responder:
             since = max(since, await self._watchers.wait(wanted.key, not wanted.prefix, left))
 
     def _tell(
-        self, asker: str, question: Question, outcome: Result | Changes | Copied | LineIs | Error, age_s: float = 0.0
+        self,
+        requester: str,
+        question: Question,
+        outcome: Result | Changes | Copied | LineIs | Error,
+        age_s: float = 0.0,
     ) -> None:
         if isinstance(outcome, Error):
             answer = Answer(question.id, error=to_wire(outcome, node=self._node))
@@ -179,12 +183,12 @@ class Responder:
             answer = Answer(question.id, outcome, age_s=age_s)  # type: ignore[arg-type]
         if not self._out:
             self._loop.call_soon(self._flush)
-        self._out[asker].append(answer)
+        self._out[requester].append(answer)
 
     def _flush(self) -> None:
         out, self._out = self._out, collections.defaultdict(list)
-        for asker, answers in out.items():
-            self._send(asker, answers)
+        for requester, answers in out.items():
+            self._send(requester, answers)
 
 
 def _expires_sessions(command: bytes) -> bool:

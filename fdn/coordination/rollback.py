@@ -59,7 +59,7 @@ class RollbackGuard:
     """Sets `Group.electable` for one holder of the log. It belongs to the control plane's loop.
 
     Args:
-        place: Knows the members and the data directory.
+        consensus: Knows the members and the data directory.
         group: This member's log.
         send: Sends a peer, protocol and body; returns whether a link took the message.
         is_witness: Whether this member holds no data. A witness cannot catch up, so it is not judged.
@@ -71,21 +71,21 @@ class RollbackGuard:
 
     def __init__(
         self,
-        place: LazyConsensus,
+        consensus: LazyConsensus,
         group: Group,
         loop: asyncio.AbstractEventLoop,
         send: Callable[[str, str, bytes], bool],
         is_witness: Callable[[], bool],
         on_changed: Callable[[], None],
     ) -> None:
-        self._place = place
+        self._consensus = consensus
         self._group = group
         self._loop = loop
         self._send = send
         self._is_witness = is_witness
         self._on_changed = on_changed
-        self._me = place.identity.node
-        self._file = None if place.identity.folder is None else place.identity.folder / ACKNOWLEDGED_FILE
+        self._me = consensus.identity.node
+        self._file = None if consensus.identity.folder is None else consensus.identity.folder / ACKNOWLEDGED_FILE
         self._starts: int | None = None
         self._reached: dict[str, _Reached] = {}
         self._shared: dict[str, _Reached] = {}
@@ -151,7 +151,7 @@ class RollbackGuard:
         if self.evidence:
             self._group.electable = self._last_resort()
             return
-        now, settings = self._loop.time(), self._place.settings.consensus
+        now, settings = self._loop.time(), self._consensus.settings.consensus
         if contact:
             self._waits_until = min(self._waits_until, now + _PATIENCE_ELECTIONS * settings.election_timeout_s)
         silent = [node for node in self._holders(contact) if node not in self._answers]
@@ -198,7 +198,7 @@ class RollbackGuard:
                 await self._group.confirm(_CONFIRM_S)
                 break
             except Error:
-                await asyncio.sleep(self._place.settings.consensus.election_timeout_s)
+                await asyncio.sleep(self._consensus.settings.consensus.election_timeout_s)
         if not self._group.holds(*entry):
             self._lost_entry = entry
             _log.error("acknowledged writes are lost: the leader's log lacks entry %d of term %d", entry[1], entry[0])
@@ -232,11 +232,11 @@ class RollbackGuard:
 
     def _holders(self, contact: str = "") -> list[str]:
         """The other holders that may be running. An old log may not name them all, so their records count too."""
-        members = self._place.members.values()
+        members = self._consensus.members.values()
         holders = {it.node for it in members if it.standing is not None and it.standing.role}
         gone = {it.node for it in members if it.status in ("dead", "left")}
         return sorted(
-            {*holders, *self._group.configuration.members, contact} - {*gone, *self._place.foreign, self._me, ""}
+            {*holders, *self._group.configuration.members, contact} - {*gone, *self._consensus.foreign, self._me, ""}
         )
 
     def _sample(self) -> None:
@@ -272,9 +272,9 @@ class RollbackGuard:
                 await offload(replace_file, self._file, msgspec.json.encode(saved))
             except OSError as error:  # the next tick tries again
                 why = f"{self._file} cannot be written: {error.strerror}; check that data_dir exists and has room"
-                self._place.report("acknowledged", why)
+                self._consensus.report("acknowledged", why)
                 return
-            self._place.report("acknowledged", "")
+            self._consensus.report("acknowledged", "")
             self._saved = saved
             # Only a stored count is announced: otherwise a crash would look like a rollback.
             if saved.starts is not None and saved.starts > self._reached[self._me].starts:

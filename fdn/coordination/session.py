@@ -40,5 +40,5 @@ class SessionRequests:
         return sequence
 
     def end(self, sequence: int) -> None:
-        """A request has its answer, or its asker has given up."""
+        """A request has its answer, or its requester has given up."""
         self._open.pop(sequence, None)

@@ -38,7 +38,7 @@ class SingletonTimer:
 
     def begin(self) -> None:
         """Stand for election from now on."""
-        self._campaign = asyncio.create_task(self._lead(), name=f"fdn-duty-{self._name}")
+        self._campaign = asyncio.create_task(self._lead(), name=f"fdn-singleton-timer-{self._name}")
 
     async def close(self) -> None:
         """Lead no more. Idempotent."""

@@ -25,7 +25,7 @@ KNOWS: Final = "fdn.node.knows"
 _PARTS_BYTES_MAX: Final = sum(each.record_bytes_max + len(each.name) + 16 for each in PARTS if each.record_bytes_max)
 OFFERS_BYTES_MAX: Final = RecordsSettings().record_bytes_max - 256 - _PARTS_BYTES_MAX
 _PATIENCE_S: Final = 0.5  # for one question
-_WAITING_MAX: Final = 128  # askers that wait here at once
+_WAITING_MAX: Final = 128  # requesters that wait here at once
 _PATIENCE_MS_MAX: Final = 10_000
 
 

@@ -28,7 +28,7 @@ class Answering:
         close: Ends the session of a client that is gone.
 
     Attributes:
-        unanswerable: Answers dropped because the asker cannot be reached.
+        unanswerable: Answers dropped because the requester cannot be reached.
     """
 
     def __init__(

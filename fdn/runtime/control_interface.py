@@ -1,4 +1,4 @@
-"""What the control plane expects of those around it: the data plane, and guests as consensus; and what it counts."""
+"""What the control plane expects of those around it: the data plane, and layers like consensus; and what it counts."""
 
 import dataclasses
 from collections.abc import Callable, Mapping
@@ -54,7 +54,7 @@ class ControlLayer(Protocol):
     """A layer above the control plane, such as the host of the parts. It is called on that plane's loop."""
 
     def on_message(self, sender: str, protocol: str, body: msgspec.Raw | bytearray) -> bool:
-        """A member has sent a core message that this plane does not know. False: nor does the guest."""
+        """A member has sent a core message that this plane does not know. False: nor does the layer."""
 
     def on_lost(self, node: str, detail: str) -> None:
         """An open connection to a member ended, or the member is held dead."""

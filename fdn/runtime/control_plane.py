@@ -73,7 +73,7 @@ class ControlPlane:
         greeter: Its objection to a HELLO is replaced with ours.
 
     Attributes:
-        guests: The layers above this plane, in the order in which they get views and messages.
+        layers: The layers above this plane, in the order in which they get views and messages.
         decider: Has a majority agree on a value; the default reports that the cluster has no consensus.
     """
 
@@ -119,7 +119,7 @@ class ControlPlane:
         self._records: records.Records | None = None
         self._driven: dict[str, Driven[Any]] = {}
         self._own = OwnRecord(settings.data, loop, data_side, self._publish_record)
-        self.guests: list[ControlLayer] = []
+        self.layers: list[ControlLayer] = []
         self.decider: Decider = lambda key, value, timeout_s, done: done(0, "")
         sender = MemberSender(self._claims, self.links, self.bulk)
         self.send, self.send_core = sender.send, sender.send_core
@@ -178,7 +178,7 @@ class ControlPlane:
         self._own.set_part(name, data)
 
     def broadcast(self, protocol: str, body: bytes, wanted_by: Collection[str] | None = None) -> None:
-        """Send a guest's message to these members at least, or to all; where links are few, along a tree. Some may miss
+        """Send a layer's message to these members at least, or to all; where links are few, along a tree. Some may miss
         it.
         """
         if self._neighbours is not None and self._broadcasting is not None:
@@ -337,8 +337,8 @@ class ControlPlane:
         self._feed(_SWIM, swim.Evidence(NodeId(node), _EVIDENCE[event.kind], event.detail))
 
     def on_link_lost(self, node: str, why: str) -> None:
-        for guest in self.guests:
-            guest.on_lost(node, why)
+        for layer in self.layers:
+            layer.on_lost(node, why)
 
     def on_seed(self, endpoint: str, outcome: Identity | Refused | ConnectionEvent) -> None:
         self._joiner.on_seed(endpoint, outcome)
@@ -413,12 +413,12 @@ class ControlPlane:
             self.overlays.on_message(sender, switching.decode(body))
         elif protocol == BROADCAST and self._broadcasting is not None:
             self._broadcasting.on_message(sender, body)
-        elif not self._pass_to_guests(sender, protocol, body):
+        elif not self._pass_to_layers(sender, protocol, body):
             self._unknown_kinds += 1
 
-    def _pass_to_guests(self, sender: NodeId, protocol: str, body: msgspec.Raw | bytearray) -> bool:
-        for guest in self.guests:  # noqa: SIM110  # a generator would cost every Raft message more
-            if guest.on_message(sender, protocol, body):
+    def _pass_to_layers(self, sender: NodeId, protocol: str, body: msgspec.Raw | bytearray) -> bool:
+        for layer in self.layers:  # noqa: SIM110  # a generator would cost every Raft message more
+            if layer.on_message(sender, protocol, body):
                 return True
         return False
 
@@ -436,8 +436,8 @@ class ControlPlane:
     def _publish_view(self) -> None:
         view = self._make_view()
         self._data_side.view_changed(view)
-        for guest in self.guests:
-            guest.on_view(view)
+        for layer in self.layers:
+            layer.on_view(view)
 
     def _on_late(self, lag_s: float) -> float:
         self._driven[_SWIM].feed_now(swim.Late(lag_s))  # before what has come: it begins its probes again with that
@@ -489,8 +489,8 @@ class ControlPlane:
         if is_ours_to_tell(change, NodeId(self._identity.node)):
             self._broadcast_claim(change.after)
         if not is_live(change.after):
-            for guest in self.guests:
-                guest.on_lost(change.subject, "membership has given it up")
+            for layer in self.layers:
+                layer.on_lost(change.subject, "membership has given it up")
             self.bulk.on_gone(change.subject)
             self.requests.on_gone(change.subject)
             self._feed(_RECORDS, records.PeerGone(change.subject))
@@ -547,7 +547,7 @@ class ControlPlane:
                 self._feed(_SWIM, swim.Told(swim.decode(body).claims))
             elif protocol == _RECORDS:
                 self._feed(_RECORDS, records.RecordReceived(root, records.decode(body)))
-            elif not self._pass_to_guests(root, protocol, body):
+            elif not self._pass_to_layers(root, protocol, body):
                 self._unknown_kinds += 1
         except RemoteProtocolError as error:
             self._on_malformed(root, error)

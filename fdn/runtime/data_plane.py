@@ -147,7 +147,7 @@ class DataPlaneStats:
     unknown_kinds: int  # envelopes of kinds that nobody registered for
     expired: int  # messages dropped because they were so long on their way that an answer would have come too late
     malformed: int  # CREDITs that could not be read
-    unanswerable: int  # answers dropped because the asker cannot be reached
+    unanswerable: int  # answers dropped because the requester cannot be reached
     bulk: AssemblyStats  # large messages, as they come in
     handler_faults: int  # our own handlers that raised: bugs
     flows: Mapping[str, FlowStats]  # by the keys of `links`: what is made of each

@@ -24,7 +24,7 @@ class MemberSender:
         self._bulk = bulk
 
     def send(self, node: str, protocol: str, body: bytes) -> bool:
-        """Send a guest's message to a member on `coordination`, if there is a way to it. Never waits."""
+        """Send a layer's message to a member on `coordination`, if there is a way to it. Never waits."""
         claim = self._claims.get(NodeId(node))
         if claim is None or not is_live(claim):
             return False

@@ -31,7 +31,7 @@ _T = TypeVar("_T")
 
 
 class PartHost:
-    """The parts of one node, and their `Guest` on the control plane.
+    """The parts of one node, and their `ControlLayer` on the control plane.
 
     Attributes:
         declared: Every declaration by name, in the order of the list.

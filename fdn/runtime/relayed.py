@@ -102,7 +102,7 @@ class RelayConnection(Outbox):
 
     def __init__(
         self,
-        ways: RelayCarrier,
+        carrier: RelayCarrier,
         channel: Channel,
         endpoint: str,
         target: str,
@@ -110,19 +110,19 @@ class RelayConnection(Outbox):
         receive: Receive,
         on_event: OnEvent,
     ) -> None:
-        super().__init__(ways.loop, ways.limits)
+        super().__init__(carrier.loop, carrier.limits)
         self.target = target
         self.relays = relays
         self.channel = channel
-        self._ways = ways
+        self._carrier = carrier
         self._endpoint = endpoint
         self._on_event = on_event
-        self._intake = Intake(endpoint, receive, ways.limits)
-        self._hop = ways.hop(relays[0], channel)
-        self._number = ways.opened(self)
+        self._intake = Intake(endpoint, receive, carrier.limits)
+        self._hop = carrier.hop(relays[0], channel)
+        self._number = carrier.opened(self)
         self._sequence = 0
         self._heard = 0
-        self._opening = ways.loop.create_task(self._connect())
+        self._opening = carrier.loop.create_task(self._connect())
 
     @property
     def endpoint(self) -> str:
@@ -158,7 +158,7 @@ class RelayConnection(Outbox):
 
     async def _connect(self) -> None:
         try:
-            await self._ways.wait_open(self.relays[0], self.channel)
+            await self._carrier.wait_open(self.relays[0], self.channel)
         except Unreachable as error:
             self._finish(EventKind.UNREACHABLE, error.message)
             return
@@ -168,7 +168,7 @@ class RelayConnection(Outbox):
     def _write(self, frame: bytes, attachments: Sequence[Buffer] = ()) -> bool:
         assert not attachments, "the peer was not told of attachments"
         self._sequence += 1
-        node = self._ways.node
+        node = self._carrier.node
         envelope = relay_envelope(DIAL, self._number, node, self.target, self.relays, self._sequence, frame)
         self._hop.send(envelope, node, self.lost)
         if self._hop.has_room or self._ended:
@@ -201,14 +201,14 @@ class RelayConnection(Outbox):
         self._end()
         if self._opening is not asyncio.current_task():
             self._opening.cancel()
-        self._ways.over(self)
+        self._carrier.over(self)
 
 
 class RelayTransport:
     """Dials one member over fixed relays; see `fdn.transports.transport.Transport`. It does not listen."""
 
-    def __init__(self, ways: RelayCarrier, target: str, relays: Relays) -> None:
-        self._ways = ways
+    def __init__(self, carrier: RelayCarrier, target: str, relays: Relays) -> None:
+        self._carrier = carrier
         self._target = target
         self._relays = relays
 
@@ -224,7 +224,7 @@ class RelayTransport:
         self, channel: Channel, endpoint: str, receive: Receive, on_event: OnEvent, peer: str = ""
     ) -> RelayConnection:
         """See `Transport.dial`."""
-        return RelayConnection(self._ways, channel, endpoint, self._target, self._relays, receive, on_event)
+        return RelayConnection(self._carrier, channel, endpoint, self._target, self._relays, receive, on_event)
 
     async def close(self) -> None:
         """Nothing is open but connections, and these have owners."""

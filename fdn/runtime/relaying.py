@@ -177,7 +177,7 @@ class Relaying:
     # -- for our own connections
 
     def hop(self, node: str, channel: Channel) -> Hop:
-        """See `Ways.hop`."""
+        """See `RelayCarrier.hop`."""
         hop = self._hops.get((node, channel))
         if hop is None:
             settings = self._settings
@@ -190,17 +190,17 @@ class Relaying:
         return hop
 
     def opened(self, connection: RelayConnection) -> int:
-        """See `Ways.opened`."""
+        """See `RelayCarrier.opened`."""
         self._next_number = number = (self._next_number + 1) & _ID_MASK
         self._connections[number] = connection
         return number
 
     def over(self, connection: RelayConnection) -> None:
-        """See `Ways.over`."""
+        """See `RelayCarrier.over`."""
         self._connections.pop(connection.number, None)
 
     async def wait_open(self, node: str, channel: Channel) -> None:
-        """See `Ways.wait_open`."""
+        """See `RelayCarrier.wait_open`."""
         await self._plane.direct_link(node, channel).wait_open()
 
     # -- what comes in

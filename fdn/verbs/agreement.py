@@ -232,7 +232,7 @@ class AgreementVerbs(Assembly):
 
         if self._state != "starting":  # a service's `__init__` may make locks and counters; each use checks again
             self._check_running()
-        return Bridge(self._host, self._place, self._loop)
+        return Bridge(self._host, self._consensus, self._loop)
 
     @functools.cached_property
     def _desk(self) -> "MemberClaimService":

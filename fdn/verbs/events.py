@@ -84,7 +84,7 @@ class EventVerbs(Assembly):
             Unreachable: With `confirm`, receivers were lost before they accepted the event. The error names them.
         """
         if get_ident() != self._thread:
-            raise self._out_of_place()
+            raise self._misuse_error()
         if options:  # not parameters of their own, whose defaults would cost every message as much as its envelope
             if headers := options.pop("headers", None):
                 return with_headers(headers, self._publish_as, subject, payload, **options)

@@ -118,7 +118,7 @@ class MemberVerbs(Assembly):
     def registry(self) -> Registry:
         """The local copy of the cluster's service registry."""
         if self._registry is None:
-            raise self._out_of_place()
+            raise self._misuse_error()
         return self._registry
 
     @property

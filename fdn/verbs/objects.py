@@ -57,7 +57,7 @@ class ObjectVerbs(Assembly):
         """
         self._guard.check()
         if self._state != "running":
-            raise self._out_of_place()
+            raise self._misuse_error()
         if size < 0:
             raise BadRequest(f"shared_buffer({size})", hint="expected a number of bytes")
         return self._sharing.allocate(size)

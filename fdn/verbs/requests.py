@@ -90,7 +90,7 @@ class RequestVerbs(Assembly):
             Overloaded: The send queue is full, and `when_full` is `refuse`.
         """
         if get_ident() != self._thread:
-            raise self._out_of_place()
+            raise self._misuse_error()
         if options:  # not parameters of their own, whose defaults would cost every message as much as its envelope
             if headers := options.pop("headers", None):
                 return with_headers(headers, self._cast_as, target, payload, **options)
@@ -143,7 +143,7 @@ class RequestVerbs(Assembly):
             BadRequest: An argument, the payload or the result is invalid.
         """
         if get_ident() != self._thread:
-            raise self._out_of_place()
+            raise self._misuse_error()
         if timeout is not None:
             timeout = check_timeout(timeout)
         decoder = PLAIN if returns is None else decoder_for(returns)  # type: ignore[arg-type]

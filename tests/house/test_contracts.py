@@ -11,10 +11,10 @@ import pytest
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
-ROOMS = ("fdn", "transports", "topologies", "consensus")
+PACKAGES = ("fdn", "transports", "topologies", "consensus")
 
 POINT_DOWN = "Imports point down"
-LOWER_ROOMS = "The lower rooms do not know fdn"
+LOWER_PACKAGES = "The lower packages do not know fdn"
 PURE = "The cores are pure"
 ZEROMQ = "Only fdn.transports.zmq talks ZeroMQ"
 CLIENT = "The client's core is pure and light"
@@ -27,9 +27,9 @@ PLANTS = [
     ("fdn.topologies", "asyncio", {PURE}),
     ("fdn.consensus", "socket", {PURE}),
     ("fdn.consensus", "threading", {PURE}),
-    ("fdn.transports", "fdn.errors", {LOWER_ROOMS, POINT_DOWN}),
-    ("fdn.topologies", "fdn.transports", {POINT_DOWN, LOWER_ROOMS}),
-    ("fdn.transports", "fdn.consensus", {POINT_DOWN, LOWER_ROOMS}),
+    ("fdn.transports", "fdn.errors", {LOWER_PACKAGES, POINT_DOWN}),
+    ("fdn.topologies", "fdn.transports", {POINT_DOWN, LOWER_PACKAGES}),
+    ("fdn.transports", "fdn.consensus", {POINT_DOWN, LOWER_PACKAGES}),
     ("fdn.runtime", "fdn.calls", {POINT_DOWN}),
     ("fdn.calls", "zmq", {ZEROMQ}),
     ("fdn.client", "asyncio", {CLIENT}),
@@ -40,9 +40,9 @@ PLANTS = [
 ]
 
 
-def copy_rooms(into: Path) -> None:
-    for room in ROOMS:
-        shutil.copytree(ROOT / room, into / room, ignore=shutil.ignore_patterns("__pycache__"))
+def copy_packages(into: Path) -> None:
+    for package in PACKAGES:
+        shutil.copytree(ROOT / package, into / package, ignore=shutil.ignore_patterns("__pycache__"))
     shutil.copy2(ROOT / "setup.cfg", into)
 
 
@@ -68,7 +68,7 @@ def plant_name(imported: str) -> str:
 def findings(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     """What is said of a copy that holds all the plants: the section of each broken contract, by name."""
     root = tmp_path_factory.mktemp("planted")
-    copy_rooms(root)
+    copy_packages(root)
     for package, imported, _ in PLANTS:
         file = root.joinpath(*package.split("."), f"{plant_name(imported)}.py")
         # Inside a function: an import that runs late is an import all the same.
@@ -76,7 +76,7 @@ def findings(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     status, output = lint_imports(root)
     assert status == 1, output
     sections: dict[str, str] = {}
-    names = {POINT_DOWN, LOWER_ROOMS, PURE, ZEROMQ, CLIENT, TERMINAL}
+    names = {POINT_DOWN, LOWER_PACKAGES, PURE, ZEROMQ, CLIENT, TERMINAL}
     current = ""
     for line in output.partition("Broken contracts")[2].splitlines():
         current = line if line in names else current
@@ -85,7 +85,7 @@ def findings(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
 
 
 def test_contracts_hold(tmp_path: Path):
-    copy_rooms(tmp_path)
+    copy_packages(tmp_path)
     status, output = lint_imports(tmp_path)
     assert status == 0, output
 

@@ -1,4 +1,4 @@
-"""The rooms are kept: every module says what it is, what it offers, and where it is tested."""
+"""Every module says what it is, what it offers, and where it is tested."""
 
 import ast
 import graphlib
@@ -10,8 +10,8 @@ import grimp
 import pytest
 
 ROOT = Path(__file__).parents[2]
-ROOMS = ("fdn", "transports", "topologies", "consensus")
-FILES = sorted(path.relative_to(ROOT) for room in ROOMS for path in (ROOT / room).rglob("*.py"))
+PACKAGES = ("fdn", "transports", "topologies", "consensus")
+FILES = sorted(path.relative_to(ROOT) for package in PACKAGES for path in (ROOT / package).rglob("*.py"))
 PUBLIC = [path for path in FILES if path.name == "__init__.py" or not path.name.startswith("_")]
 
 
@@ -82,9 +82,9 @@ def test_folder_is_a_package(folder: Path):
     assert (ROOT / folder / "__init__.py").is_file()
 
 
-@pytest.mark.parametrize("room", ROOMS)
-def test_room_is_typed(room: str):
-    assert (ROOT / room / "py.typed").is_file()
+@pytest.mark.parametrize("package", PACKAGES)
+def test_package_is_typed(package: str):
+    assert (ROOT / package / "py.typed").is_file()
 
 
 def test_no_import_circle():

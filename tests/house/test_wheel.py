@@ -19,7 +19,7 @@ from tools.progress import StepFailedError
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
 ROOT = Path(__file__).parents[2]
-ROOMS = ("fdn", "transports", "topologies", "consensus")
+PACKAGES = ("fdn", "transports", "topologies", "consensus")
 
 # What pip says when no package index answers, as against when one answers that our metadata is wrong.
 _NO_INDEX = re.compile(
@@ -94,7 +94,7 @@ def installed(bare: tuple[Environment, set[str], set[str]], wheel: Path) -> Envi
 def test_wheel_adds_one_package_three_aliases_and_one_command(bare: tuple[Environment, set[str], set[str]]):
     _, scripts, packages = bare
     assert scripts == {"fdn"}
-    assert {name for name in packages if not name.endswith(".dist-info")} == set(ROOMS)
+    assert {name for name in packages if not name.endswith(".dist-info")} == set(PACKAGES)
 
 
 PROGRAMS = {"fdn/bench/erlang_peer.escript"}  # in other languages, to be measured beside
@@ -103,11 +103,11 @@ PROGRAMS = {"fdn/bench/erlang_peer.escript"}  # in other languages, to be measur
 def test_wheel_holds_every_module_and_nothing_else(wheel: Path):
     with zipfile.ZipFile(wheel) as archive:
         held = {name for name in archive.namelist() if ".dist-info/" not in name}
-    packages = [ROOT / "fdn", *(ROOT / "fdn" / room for room in ROOMS[1:])]
+    packages = [ROOT / "fdn", *(ROOT / "fdn" / package for package in PACKAGES[1:])]
     files = {
         str(path.relative_to(ROOT)) for package in packages for path in (*package.rglob("*.py"), package / "py.typed")
     }
-    assert held == files | {f"{alias}/__init__.py" for alias in ROOMS[1:]} | PROGRAMS
+    assert held == files | {f"{alias}/__init__.py" for alias in PACKAGES[1:]} | PROGRAMS
 
 
 def test_wheel_carries_its_licence(wheel: Path):

@@ -21,7 +21,7 @@ import random
 from collections.abc import Mapping
 from typing import assert_never
 
-from fdn.topologies.client_server.guests import AttachedClients
+from fdn.topologies.client_server.attached import AttachedClients
 from fdn.topologies.client_server.homes import Homes
 from fdn.topologies.client_server.messages import Attach, Attached, Detach, Detached, Refused, is_sane
 from fdn.topologies.client_server.settings import ClientServerSettings
@@ -86,7 +86,7 @@ class ClientServer:
         self._members: dict[NodeId, MemberClaim] = {}  # those that live
         self._servers: dict[NodeId, None] = {}  # those of them that are servers
         self._homes = Homes(me, settings, rng)
-        self._guests = AttachedClients(settings)
+        self._attached = AttachedClients(settings)
         self._pinned: dict[NodeId, Mapping[str, str] | None] = {}  # None while it is dead
         self._draining: dict[NodeId, tuple[int, float]] = {}  # the place that was given up, and when its link closes
         self._links = HeldLinks()
@@ -120,21 +120,21 @@ class ClientServer:
 
     def next_deadline(self) -> float | None:
         due = min((at for _, at in self._draining.values()), default=math.inf)
-        due = min(due, self._guests.next_deadline() if self._is_server else self._homes.next_deadline(self._now))
+        due = min(due, self._attached.next_deadline() if self._is_server else self._homes.next_deadline(self._now))
         return None if due == math.inf else due
 
     def neighbours(self) -> frozenset[NodeId]:
         """The other servers and our clients, or our homes; and the pinned peers that live."""
         pinned = (peer for peer, endpoints in self._pinned.items() if endpoints is not None)
         if self._is_server:
-            return frozenset((*self._servers, *self._guests, *pinned))
+            return frozenset((*self._servers, *self._attached, *pinned))
         return frozenset((*self._homes.current, *pinned))
 
     def stats(self) -> ClientServerStats:
         return ClientServerStats(
             servers=len(self._servers),
             homes=len(self._homes.current),
-            clients=len(self._guests),
+            clients=len(self._attached),
             links=len(self._links),
             moves=self._move_count,
             failed=self._failed_count,
@@ -172,7 +172,7 @@ class ClientServer:
         if self._pinned.get(peer) is not None:
             self._pinned[peer] = None
         self._homes.remove(peer)
-        self._guests.remove(peer)
+        self._attached.remove(peer)
         self._draining.pop(peer, None)
         self._follow(peer, why)
 
@@ -180,7 +180,7 @@ class ClientServer:
         if peer not in self._links:
             return
         if self._is_server:
-            place = self._guests.remove(peer)
+            place = self._attached.remove(peer)
             if place is not None:
                 self._send(peer, Detached(place))  # only our way there may be broken
         elif self._homes.failed(peer, self._now):
@@ -199,8 +199,8 @@ class ClientServer:
             del self._draining[peer]
             self._follow(peer, "drained for long enough")
         if self._is_server:
-            for client in self._guests.silent(now):
-                self._guests.remove(client)
+            for client in self._attached.silent(now):
+                self._attached.remove(client)
                 self._follow(client, "not heard of for too long")
             return
         for server in self._homes.late(now):
@@ -222,7 +222,7 @@ class ClientServer:
                 del self._draining[sender]
                 self._follow(sender, "drained")
             case Detach(place):
-                if self._guests.left(sender, place):
+                if self._attached.left(sender, place):
                     self._send(sender, Detached(place))
                     self._drain(sender, place)  # until that has gone out
                 else:
@@ -236,7 +236,7 @@ class ClientServer:
         if client == self._me or not is_sane(endpoints):
             self._ignored_count += 1
             return
-        if not self._is_server or client in self._servers or not self._guests.let_in(client, place, self._now):
+        if not self._is_server or client in self._servers or not self._attached.let_in(client, place, self._now):
             self._refused_count += 1
             self._out.append(OverlaySend(client, Refused(place), endpoints))
             return
@@ -279,7 +279,7 @@ class ClientServer:
         member = self._members.get(peer)
         wanted = (
             (self._is_server and peer in self._servers)
-            or peer in self._guests
+            or peer in self._attached
             or peer in self._draining
             or self._homes.place(peer) is not None
         )

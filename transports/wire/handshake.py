@@ -113,12 +113,12 @@ class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
         epoch: The dialler's link epoch, echoed.
         credit: (messages, bytes) that may be sent on this link epoch before the first CREDIT; (0, 0) is no limit.
         cluster_id: As in `Hello`.
-        features: What the answerer speaks.
+        features: What the responder speaks.
         fingerprint: As in `Hello`.
         offers: As in `Hello`.
         bulk: Bytes of large messages that may be begun on this link epoch before the first CREDIT for them; 0 is no
             limit.
-        lanes: How many connections the answerer admits side by side on this channel, from one dialler.
+        lanes: How many connections the responder admits side by side on this channel, from one dialler.
     """
 
     version: int

@@ -46,10 +46,10 @@ class ZapHandler:
             frames = self._socket.recv_multipart(zmq.NOBLOCK)
         except zmq.Again:
             return
-        asker, _, version, request, domain, address, _, mechanism, *credentials = frames
+        requester, _, version, request, domain, address, _, mechanism, *credentials = frames
         key = credentials[0] if mechanism == b"CURVE" and domain == _DOMAIN and credentials else b""
         reason = self._keys.refusal(key) if key else "it has no key"
         answer = (b"400", b"", b"") if reason else (b"200", b"", key.hex().encode())
-        self._socket.send_multipart([asker, b"", version, request, *answer, b""], zmq.NOBLOCK)
+        self._socket.send_multipart([requester, b"", version, request, *answer, b""], zmq.NOBLOCK)
         if reason:
             self._keys.on_refused("", address.decode("ascii", "replace"), reason)

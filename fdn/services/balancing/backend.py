@@ -80,7 +80,9 @@ class Backends(list[Backend]):
 
     __slots__ = ("even", "turn")
 
-    def __init__(self, seats: Iterable[Backend], now: float, turn: int = 0) -> None:
-        super().__init__(seats)
-        self.even = len({seat.weight(now) for seat in self}) == 1 and not any(seat.slow_start_s for seat in self)
+    def __init__(self, backends: Iterable[Backend], now: float, turn: int = 0) -> None:
+        super().__init__(backends)
+        self.even = len({backend.weight(now) for backend in self}) == 1 and not any(
+            backend.slow_start_s for backend in self
+        )
         self.turn = turn

@@ -12,19 +12,19 @@ from typing import Final
 from fdn.runtime.send_options import Key, rank_by
 from fdn.services.balancing.backend import Backend, Backends
 
-__all__ = ("LOAD_MAX", "seat_of_key")
+__all__ = ("LOAD_MAX", "backend_of_key")
 
 LOAD_MAX: Final = 1.25  # c: times its share
 
 
-def seat_of_key(key: Key, seats: Backends, now: float) -> Backend:
+def backend_of_key(key: Key, backends: Backends, now: float) -> Backend:
     """The instance for a call of this key."""
     rank = rank_by(key)
-    first = max(seats, key=lambda seat: rank(seat.node))
-    calls = sum(seat.calls for seat in seats) + 1
-    each = LOAD_MAX * calls / sum(seat.weight(now) for seat in seats)
+    first = max(backends, key=lambda backend: rank(backend.node))
+    calls = sum(backend.calls for backend in backends) + 1
+    each = LOAD_MAX * calls / sum(backend.weight(now) for backend in backends)
     if first.calls < math.ceil(each * first.weight(now)):
         return first
-    order = sorted(seats, key=lambda seat: rank(seat.node), reverse=True)
+    order = sorted(backends, key=lambda backend: rank(backend.node), reverse=True)
     # There is always one: were all at their bound, they would have more calls than there are.
-    return next((seat for seat in order if seat.calls < math.ceil(each * seat.weight(now))), first)
+    return next((backend for backend in order if backend.calls < math.ceil(each * backend.weight(now))), first)

@@ -18,21 +18,21 @@ __all__ = ("ejected_s",)
 _TIMES_MAX: Final = 10  # so many times `eject_s`, for one that fails again and again
 
 
-def ejected_s(seat: Backend, seats: Collection[Backend], policy: Policy) -> float:
+def ejected_s(backend: Backend, backends: Collection[Backend], policy: Policy) -> float:
     """For how many seconds an instance that has just failed is left out; 0 if it stays.
 
     Args:
-        seat: It, with this failure counted.
-        seats: All instances of the service, it included.
+        backend: It, with this failure counted.
+        backends: All instances of the service, it included.
         policy: What holds for the service.
     """
-    if seat.back_at or not policy.eject_after:
+    if backend.back_at or not policy.eject_after:
         return 0.0
-    if seat.failures < (1 if seat.ejections else policy.eject_after):  # on trial, one is enough
+    if backend.failures < (1 if backend.ejections else policy.eject_after):  # on trial, one is enough
         return 0.0
-    out = sum(1 for one in seats if one.back_at)
-    if out + 1 > policy.eject_share_max * len(seats):
+    out = sum(1 for one in backends if one.back_at)
+    if out + 1 > policy.eject_share_max * len(backends):
         return 0.0
-    if not any(one.failures == 0 for one in seats if not one.back_at):
+    if not any(one.failures == 0 for one in backends if not one.back_at):
         return 0.0
-    return policy.eject_s * min(seat.ejections + 1, _TIMES_MAX)
+    return policy.eject_s * min(backend.ejections + 1, _TIMES_MAX)

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from fdn.runtime.send_options import Key
 from fdn.services.balancing.backend import Backend, Backends
-from fdn.services.balancing.keys import seat_of_key
+from fdn.services.balancing.keys import backend_of_key
 from fdn.services.balancing.outliers import ejected_s
 from fdn.services.balancing.strategies import STRATEGIES
 from fdn.settings.policy import Policy
@@ -49,108 +49,110 @@ class Pool:
         on_ejected: Told of each instance that is left out, and for how many seconds; 0 says that it is back.
 
     Attributes:
-        seats: By node id.
+        backends: By node id.
         changes: Grows with each change of who may be asked.
         next_change_at: When the next of them is on trial, or no newcomer any more.
         trials: Those whose time is over, and who have not answered since.
     """
 
     def __init__(
-        self, policy: Policy, now: float, on_ejected: Callable[[Backend, float], None] = lambda seat, seconds: None
+        self, policy: Policy, now: float, on_ejected: Callable[[Backend, float], None] = lambda backend, seconds: None
     ) -> None:
         self.policy = policy
-        self.seats: dict[str, Backend] = {}
+        self.backends: dict[str, Backend] = {}
         self.changes = 0
         self.next_change_at = math.inf
         self.trials: tuple[Backend, ...] = ()
         self._began_at = now
         self._on_ejected = on_ejected
 
-    def seat(self, node: str, traits: Traits, now: float) -> Backend:
+    def backend(self, node: str, traits: Traits, now: float) -> Backend:
         """The instance on a node, which may be a new one."""
-        seat = self.seats.get(node)
-        if seat is None:
+        backend = self.backends.get(node)
+        if backend is None:
             newcomer = now > self._began_at
-            seat = Backend(node, traits.weight, now, self.policy.slow_start_s if newcomer else 0.0)
-            self.seats[node] = seat
+            backend = Backend(node, traits.weight, now, self.policy.slow_start_s if newcomer else 0.0)
+            self.backends[node] = backend
             self._changed()
-        seat.weigh(traits.weight)
-        seat.tags = traits.tags
-        return seat
+        backend.weigh(traits.weight)
+        backend.tags = traits.tags
+        return backend
 
     def keep(self, nodes: Collection[str]) -> None:
         """Forget those that are not on these nodes."""
-        gone = self.seats.keys() - nodes
+        gone = self.backends.keys() - nodes
         for node in gone:
-            del self.seats[node]
+            del self.backends[node]
         if gone:
             self._changed()
 
     def begin(self, node: str) -> Backend | None:
         """A call to an instance is under way; None if it is none of ours."""
-        seat = self.seats.get(node)
-        if seat is not None:
-            seat.calls += 1
-        return seat
+        backend = self.backends.get(node)
+        if backend is not None:
+            backend.calls += 1
+        return backend
 
-    def end(self, seat: Backend, took_s: float, now: float, failed: bool | None) -> None:
+    def end(self, backend: Backend, took_s: float, now: float, failed: bool | None) -> None:
         """A call has ended.
 
         Args:
             failed: Whether that speaks against the instance; None if its caller gave up, which says nothing but that it
                 has taken so long.
         """
-        seat.calls -= 1
-        if self.seats.get(seat.node) is not seat:
+        backend.calls -= 1
+        if self.backends.get(backend.node) is not backend:
             return  # it is gone, and all that was under way there has failed
         if failed is None:
-            if took_s > seat.latency.at(now):
-                seat.latency.hear(took_s, now)
+            if took_s > backend.latency.at(now):
+                backend.latency.hear(took_s, now)
         elif failed:
             # What fails fast must not look fast, or it would draw all calls: it counts as slower than before.
-            seat.latency.hear(max(took_s, 2.0 * seat.latency.at(now)), now)
-            seat.failures += 1
-            seconds = ejected_s(seat, self.seats.values(), self.policy)
+            backend.latency.hear(max(took_s, 2.0 * backend.latency.at(now)), now)
+            backend.failures += 1
+            seconds = ejected_s(backend, self.backends.values(), self.policy)
             if seconds:
-                seat.ejections += 1
-                seat.back_at = now + seconds
+                backend.ejections += 1
+                backend.back_at = now + seconds
                 self._changed()
-                self._on_ejected(seat, seconds)
+                self._on_ejected(backend, seconds)
         else:
-            seat.latency.hear(took_s, now)
-            seat.failures = 0
-            if seat.ejections and not seat.back_at:
-                seat.ejections = 0
+            backend.latency.hear(took_s, now)
+            backend.failures = 0
+            if backend.ejections and not backend.back_at:
+                backend.ejections = 0
                 self._changed()
-                self._on_ejected(seat, 0.0)
+                self._on_ejected(backend, 0.0)
 
     def look(self, now: float) -> None:
         """Put those on trial that have been left out for long enough; newcomers may have become like the others."""
-        for seat in self.seats.values():
-            if seat.back_at and seat.back_at <= now:
-                seat.back_at = 0.0
-            seat.weight(now)
+        for backend in self.backends.values():
+            if backend.back_at and backend.back_at <= now:
+                backend.back_at = 0.0
+            backend.weight(now)
         self._changed()
 
     def stats(self, now: float) -> tuple[InstanceStats, ...]:
         """How they do: those with troubles first, then the busiest; at most `SHOWN_MAX`."""
-        first = sorted(self.seats.values(), key=lambda seat: (-seat.ejections, -seat.failures, -seat.calls))
+        first = sorted(
+            self.backends.values(), key=lambda backend: (-backend.ejections, -backend.failures, -backend.calls)
+        )
         return tuple(
             InstanceStats(
-                seat.node,
-                "out" if seat.back_at else "trial" if seat.ejections else "in",
-                seat.calls,
-                round(seat.latency.at(now) * 1000, 3),
-                seat.failures,
+                backend.node,
+                "out" if backend.back_at else "trial" if backend.ejections else "in",
+                backend.calls,
+                round(backend.latency.at(now) * 1000, 3),
+                backend.failures,
             )
-            for seat in first[:SHOWN_MAX]
+            for backend in first[:SHOWN_MAX]
         )
 
     def _changed(self) -> None:
         self.changes += 1
-        self.trials = tuple(seat for seat in self.seats.values() if seat.ejections and not seat.back_at)
-        changes = [seat.back_at for seat in self.seats.values() if seat.back_at]
-        changes += [seat.since + seat.slow_start_s for seat in self.seats.values() if seat.slow_start_s]
+        self.trials = tuple(backend for backend in self.backends.values() if backend.ejections and not backend.back_at)
+        changes = [backend.back_at for backend in self.backends.values() if backend.back_at]
+        changes += [backend.since + backend.slow_start_s for backend in self.backends.values() if backend.slow_start_s]
         self.next_change_at = min(changes, default=math.inf)
 
 
@@ -159,7 +161,7 @@ class Choice:
 
     Args:
         pool: Of its service.
-        seats: Of those that serve it; at least one.
+        backends: Of those that serve it; at least one.
         policy: Whose `balance` and `prefer` count.
         home: The tags of our own node.
         clock: Tells the time that the pool goes by.
@@ -169,14 +171,14 @@ class Choice:
     def __init__(
         self,
         pool: Pool,
-        seats: Sequence[Backend],
+        backends: Sequence[Backend],
         policy: Policy,
         home: Mapping[str, str],
         clock: Callable[[], float],
         rng: random.Random,
     ) -> None:
         self._pool = pool
-        self._seats = seats
+        self._backends = backends
         self._choose = STRATEGIES[policy.balance]
         self._by_key = policy.balance == "hash"
         self._prefer = policy.prefer
@@ -185,7 +187,7 @@ class Choice:
         self._rng = rng
         self._seen = -1  # the pool's changes
         # Turns begin elsewhere with each change of the cluster, so that the first in order is not favoured.
-        self._usable = Backends(seats, clock(), int(rng.random() * len(seats)))
+        self._usable = Backends(backends, clock(), int(rng.random() * len(backends)))
 
     @property
     def watch(self) -> Callable[[str, Any], None] | None:
@@ -195,22 +197,22 @@ class Choice:
     def next(self) -> str:
         """The node that is asked next."""
         now = self._look()
-        for seat in self._pool.trials:
-            if not seat.calls and seat in self._seats:
-                return seat.node
+        for backend in self._pool.trials:
+            if not backend.calls and backend in self._backends:
+                return backend.node
         return self._choose(self._usable, now, self._rng).node
 
     def next_but(self, avoid: Collection[str]) -> str:
         """The same, but one that is not in `avoid`, if there is any."""
         now = self._look()
-        others = [seat for seat in self._usable if seat.node not in avoid]
+        others = [backend for backend in self._usable if backend.node not in avoid]
         # Rather one that was left out, or is far away, than one that has just failed.
-        others = others or [seat for seat in self._seats if seat.node not in avoid] or self._usable
+        others = others or [backend for backend in self._backends if backend.node not in avoid] or self._usable
         return self._choose(Backends(others, now, int(self._rng.random() * len(others))), now, self._rng).node
 
     def of_key(self, key: Key) -> str | None:
         """The node for a call with this key; None leaves it to what holds for every key."""
-        return seat_of_key(key, self._usable, self._look()).node if self._by_key else None
+        return backend_of_key(key, self._usable, self._look()).node if self._by_key else None
 
     def _look(self) -> float:
         now = self._clock()
@@ -223,8 +225,8 @@ class Choice:
         return now
 
     def _those_that_are_well(self) -> Sequence[Backend]:
-        well = [seat for seat in self._seats if not seat.ejections] or self._seats
+        well = [backend for backend in self._backends if not backend.ejections] or self._backends
         value = self._home.get(self._prefer)
         if value is None:
             return well
-        return [seat for seat in well if seat.tags.get(self._prefer) == value] or well
+        return [backend for backend in well if backend.tags.get(self._prefer) == value] or well

@@ -73,7 +73,7 @@ class Balancing:
         for service in {change.instance.service for change in changes if change.after is None} & self.pools.keys():
             pool = self.pools[service]
             pool.keep({instance.node for instance in self._directory.index.instances(service)})
-            if not pool.seats:
+            if not pool.backends:
                 del self.pools[service]
                 self._watched.discard(service)
 
@@ -110,8 +110,10 @@ class Balancing:
         now = self._now()
         pool = self._groups.setdefault(group, Pool(policy, now))
         members = self._view.members
-        seats = [pool.seat(node, Traits(1.0, members[node].tags if node in members else {}), now) for node in nodes]
-        return Choice(pool, seats, policy, self._home, self._now, self._rng)
+        backends = [
+            pool.backend(node, Traits(1.0, members[node].tags if node in members else {}), now) for node in nodes
+        ]
+        return Choice(pool, backends, policy, self._home, self._now, self._rng)
 
     def chosen_by(self, target: str, nodes: Sequence[str], policy: Policy) -> Choice:
         """Who of these is next, by a policy that holds for single calls.
@@ -136,20 +138,20 @@ class Balancing:
             held = self._policies.get(service) or self._policies.get("*") or _NO_POLICY
             pool = self.pools[service] = Pool(held, now, functools.partial(self._on_ejected, service))
         asked = set(nodes)
-        seats = [pool.seat(one.node, self._traits(one), now) for one in offered if one.node in asked]
-        return kind(pool, seats, policy, self._home, self._now, self._rng)
+        backends = [pool.backend(one.node, self._traits(one), now) for one in offered if one.node in asked]
+        return kind(pool, backends, policy, self._home, self._now, self._rng)
 
     def _traits(self, instance: Instance) -> Traits:
         member = self._view.members.get(instance.node)
         return Traits(instance.weight, {**({} if member is None else member.tags), **instance.labels})
 
-    def _on_ejected(self, service: str, seat: Backend, seconds: float) -> None:
-        member = self._view.members.get(seat.node)
-        name = seat.node if member is None else member.name
+    def _on_ejected(self, service: str, backend: Backend, seconds: float) -> None:
+        member = self._view.members.get(backend.node)
+        name = backend.node if member is None else member.name
         if seconds:
-            self._publish(InstanceEjected(self._now(), service, seat.node, name, seat.failures, seconds))
+            self._publish(InstanceEjected(self._now(), service, backend.node, name, backend.failures, seconds))
         else:
-            self._publish(InstanceReturned(self._now(), service, seat.node, name))
+            self._publish(InstanceReturned(self._now(), service, backend.node, name))
 
 
 class _Watched(Choice):
@@ -161,11 +163,11 @@ class _Watched(Choice):
         return self._on_call
 
     def _on_call(self, node: str, answer: "asyncio.Future[Any]") -> None:
-        seat = self._pool.begin(node)
-        if seat is not None:
-            answer.add_done_callback(functools.partial(self._on_answer, seat, self._clock()))
+        backend = self._pool.begin(node)
+        if backend is not None:
+            answer.add_done_callback(functools.partial(self._on_answer, backend, self._clock()))
 
-    def _on_answer(self, seat: Backend, began_at: float, answer: "asyncio.Future[Any]") -> None:
+    def _on_answer(self, backend: Backend, began_at: float, answer: "asyncio.Future[Any]") -> None:
         now = self._clock()
         failed = None if answer.cancelled() else isinstance(answer.exception(), _FAILURES)
-        self._pool.end(seat, now - began_at, now, failed)
+        self._pool.end(backend, now - began_at, now, failed)

@@ -75,9 +75,9 @@ class Summary(msgspec.Struct, frozen=True):
 
     Attributes:
         digest: Of `services`.
-        services: Sorted by name; None if they are what the asker has.
+        services: Sorted by name; None if they are what the requester has.
         left_off: How many were too many.
-        takes: Whether whoever answers wants to use the asker's services, and has no way to dial him.
+        takes: Whether whoever answers wants to use the requester's services, and has no way to dial him.
     """
 
     digest: str
@@ -109,17 +109,17 @@ class Filter:
         return self.methods(target, ()) is not None or self.methods(service, (method,)) is not None
 
 
-def exported(offers: Iterable[Offer], link: FederationSettings, asker: str) -> list[Exported]:
+def exported(offers: Iterable[Offer], link: FederationSettings, requester: str) -> list[Exported]:
     """What a link lets the other cluster know of.
 
     Args:
         offers: Of all members that take work.
-        asker: The other cluster's name.
+        requester: The other cluster's name.
     """
     allowed = Filter(link.exports)
     found: dict[str, Exported] = {}
     for offer in offers:
-        clusters = _on_offer(offer.beyond, asker)
+        clusters = _on_offer(offer.beyond, requester)
         methods = None if clusters is None else allowed.methods(offer.name, offer.methods)
         if clusters is None or methods is None or offer.name.startswith(GATES):
             continue
@@ -140,11 +140,11 @@ def exported(offers: Iterable[Offer], link: FederationSettings, asker: str) -> l
     return [found[name] for name in sorted(found)]
 
 
-def _on_offer(beyond: Beyond | None, asker: str) -> tuple[str, ...] | None:
-    """The clusters behind ours; None if the asker is not to be told."""
+def _on_offer(beyond: Beyond | None, requester: str) -> tuple[str, ...] | None:
+    """The clusters behind ours; None if the requester is not to be told."""
     if beyond is None:
         return ()
-    if not beyond.transit or beyond.cut or asker in beyond.clusters or len(beyond.clusters) + 2 > CLUSTERS_MAX:
+    if not beyond.transit or beyond.cut or requester in beyond.clusters or len(beyond.clusters) + 2 > CLUSTERS_MAX:
         return None
     return beyond.clusters
 

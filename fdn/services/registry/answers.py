@@ -51,14 +51,14 @@ class _Registration(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def registry_answers(
-    control: ControlPlane, registry: Registry, upkeep: OwnServices, loop: asyncio.AbstractEventLoop
+    control: ControlPlane, registry: Registry, own_services: OwnServices, loop: asyncio.AbstractEventLoop
 ) -> dict[str, Answer]:
     """The system requests of the registry, by name.
 
     Args:
         control: Whose loop they run on.
         registry: This node's.
-        upkeep: What stands behind it.
+        own_services: What stands behind it.
         loop: The user's, which both belong to.
     """
 
@@ -98,7 +98,7 @@ def registry_answers(
 
     return {
         "fdn.node.services": services,
-        "fdn.node.checks": lambda payload: there(upkeep.checking.describe),
+        "fdn.node.checks": lambda payload: there(own_services.checking.describe),
         "fdn.node.register": register,
         "fdn.node.deregister": by_name(registry.deregister),
         "fdn.node.hold": by_name(registry.hold),

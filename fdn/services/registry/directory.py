@@ -59,11 +59,11 @@ class RegistryDirectory:
                 continue  # nearly all of them, each time
             stands_the_same = before is not None and _standing(before) == _standing(member)
             if not stands_the_same or (encoded and sections(encoded)[0]) != (told and sections(told)[0]):
-                self._forget_ways_to(member)
+                self._forget_routes_to(member)
                 changes += self.index.put(node, self._instances(member, encoded, stands_the_same))
         for node in former.members.keys() - view.members.keys():
             self._known.pop(node, None)
-            self._forget_ways_to(former.members[node])
+            self._forget_routes_to(former.members[node])
             changes += self.index.put(node, ())
         return self._spread(changes)
 
@@ -71,7 +71,7 @@ class RegistryDirectory:
         """Apply a change of this node's own that its record does not have yet. None removes the service."""
         member = self._view.members[node]
         self._unpublished.setdefault(node, {})[service] = offer
-        self._forget_ways_to(member)
+        self._forget_routes_to(member)
         return self._spread(self.index.put_one(node, service, instance_of(member, offer) if offer else None))
 
     def forget_unpublished(self, node: str) -> None:
@@ -176,7 +176,7 @@ class RegistryDirectory:
         # Turns begin elsewhere with each change, so that the first in order is not favoured.
         return Route(target, nodes, self._changes % len(nodes), self.balance(target, nodes))
 
-    def _forget_ways_to(self, member: Member) -> None:
+    def _forget_routes_to(self, member: Member) -> None:
         for known_as in (member.node, member.name):
             for target in self._to_one.pop(known_as, ()):
                 self.routes.pop(target, None)

@@ -18,10 +18,12 @@ __all__ = ("Registry",)
 class Registry:
     """The service registry: `node.registry`. Reads use a local, eventually consistent copy."""
 
-    def __init__(self, directory: RegistryDirectory, upkeep: OwnServices, check_running: Callable[[], None]) -> None:
+    def __init__(
+        self, directory: RegistryDirectory, own_services: OwnServices, check_running: Callable[[], None]
+    ) -> None:
         self._directory = directory
         self._index = directory.index
-        self._own_services = upkeep
+        self._own_services = own_services
         self._check_running = check_running
 
     def __repr__(self) -> str:

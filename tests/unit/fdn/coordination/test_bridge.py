@@ -30,7 +30,7 @@ async def test_everybody_is_told_when_consensus_cannot_begin(monkeypatch: pytest
         async def fail() -> None:
             raise ConfigError("no disk")
 
-        monkeypatch.setattr(cluster[0]._place, "seat", fail)
+        monkeypatch.setattr(cluster[0]._consensus, "member", fail)
         asked = [cluster[0]._bridge.do(a_write(number), 5.0) for number in range(2)]
         for each in asked:
             with pytest.raises(ConfigError, match="no disk"):

@@ -11,7 +11,7 @@ THREE_VOTE = ConsensusSettings(voters_target=3, learners_target=0, stable_s=0.1,
 
 
 def next_hop(node, peer):
-    return node._place.awake._detours.next_hop(peer.id)
+    return node._consensus.awake._detours.next_hop(peer.id)
 
 
 @pytest.mark.parametrize("role", ["voter", ""])
@@ -53,7 +53,7 @@ async def test_no_detour_is_taken_if(why):
     async with Cluster(3, consensus=THREE_VOTE, relay=RelaySettings(enabled=why != "relaying is off")) as cluster:
         leader, node = await leader_and(cluster, "voter")
         if why != "relaying is off":
-            leader._place.restrict = lambda peer: None if peer in (leader.id, node.id) else lambda act, what: None
+            leader._consensus.restrict = lambda peer: None if peer in (leader.id, node.id) else lambda act, what: None
         cluster.cut(leader, node)
         with pytest.raises((DeadlineExceeded, NoQuorum)):
             await node.kv.put("k", "after")

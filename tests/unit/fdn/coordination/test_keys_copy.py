@@ -106,7 +106,7 @@ async def test_who_may_not_read_everything_gets_no_copy() -> None:
             return (lambda act, what: Denied("secrets") if what == ">" else None) if sender == node.id else None
 
         for each in cluster.nodes:
-            each._place.restrict = restrict
+            each._consensus.restrict = restrict
         assert await value(node, "k") == b"1"
         await cluster.advance(2.0)
         cluster.partition([node])

@@ -17,7 +17,7 @@ from fdn.testing import Cluster, virtual
 async def test_nothing_begins_before_somebody_wants_it() -> None:
     async with Cluster(2) as cluster:
         await cluster.advance(5)
-        assert all(node._place.awake is None for node in cluster.nodes)
+        assert all(node._consensus.awake is None for node in cluster.nodes)
         standings = {member.name: member.standing for member in cluster[0].members()}
         assert standings["n1"] is not None
         assert standings["n2"] is not None
@@ -50,9 +50,9 @@ async def test_imports_one_thing_at_a_time(monkeypatch: pytest.MonkeyPatch) -> N
         return sys.modules.get(name) or importlib.import_module(name)
 
     async with Cluster(1) as cluster:
-        place = cluster[0]._place
+        place = cluster[0]._consensus
         monkeypatch.setattr("fdn.parts.importlib", types.SimpleNamespace(import_module=import_slowly))
-        await asyncio.gather(place.seat(), cluster[0]._parts.load("leaderless"))
+        await asyncio.gather(place.member(), cluster[0]._parts.load("leaderless"))
     assert most == 1
 
 

@@ -30,7 +30,7 @@ async def test_stored_files_are_private_whatever_the_umask_and_their_former_mode
     async with Cluster(1, data_dir=str(tmp_path / "data")) as cluster:
         await cluster[0].kv.put("k", "v")
         await cluster[0].eventual.counter("c").add(1)
-        cluster[0]._place.awake.group.take_snapshot()
+        cluster[0]._consensus.awake.group.take_snapshot()
         await cluster.advance(1.5)
         assert list(tmp_path.rglob("snapshot-*"))
         assert exposed() == []

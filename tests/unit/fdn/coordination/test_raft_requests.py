@@ -39,7 +39,7 @@ async def test_a_group_is_looked_after() -> None:
         digests = [await ask(node, "digest") for node in cluster.nodes]
         assert digests == [digests[0]] * 3
         taken = await ask(two, "snapshot")
-        await until(lambda: two._place.awake.group.status().snapshot_index == taken["index"], "a snapshot")  # type: ignore[union-attr]
+        await until(lambda: two._consensus.awake.group.status().snapshot_index == taken["index"], "a snapshot")  # type: ignore[union-attr]
 
 
 @virtual

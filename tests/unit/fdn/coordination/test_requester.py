@@ -1,4 +1,4 @@
-"""The asker alone, against a cluster that a test plays."""
+"""The requester alone, against a cluster that a test plays."""
 
 import asyncio
 from collections.abc import Sequence
@@ -32,7 +32,7 @@ class Played:
         self.asked: list[tuple[str, Question]] = []
         self.begun = 0
         self.outcomes: list[Answer | Error] = []
-        self.asker = Requester(
+        self.requester = Requester(
             "me",
             self,
             asyncio.get_running_loop(),
@@ -63,9 +63,9 @@ class Played:
 
     def answer(self, question: Question, result: object) -> None:
         if isinstance(result, Error):
-            self.asker.on_answers([Answer(question.id, error=to_wire(result))])
+            self.requester.on_answers([Answer(question.id, error=to_wire(result))])
         else:
-            self.asker.on_answers([Answer(question.id, result)])  # type: ignore[arg-type]
+            self.requester.on_answers([Answer(question.id, result)])  # type: ignore[arg-type]
 
     async def open(self, number: int = 3) -> None:
         _, question = await self.next()
@@ -82,25 +82,25 @@ def do_of(question: Question) -> Do:
 @virtual
 async def test_what_changes_state_is_asked_again_with_the_same_number() -> None:
     played = Played()
-    played.asker.do(SET, 5.0, played.outcomes.append)
+    played.requester.do(SET, 5.0, played.outcomes.append)
     await played.open()
     node, first = await played.next()
     assert (node, do_of(first).sequence) == ("a", 1)
     played.leads = "b"
-    played.asker.on_leader()
+    played.requester.on_leader()
     node, second = await played.next()
     assert (node, second) == ("b", first)
     played.answer(second, DONE)
     played.answer(first, DONE)  # too late
     assert [outcome.result for outcome in played.outcomes if isinstance(outcome, Answer)] == [DONE]
     played.leads = ""
-    await played.asker.close()
+    await played.requester.close()
 
 
 @virtual
 async def test_one_that_does_not_lead_names_the_one_that_does() -> None:
     played = Played()
-    played.asker.ask(QuestionKind.READ, b"", 5.0, played.outcomes.append)
+    played.requester.ask(QuestionKind.READ, b"", 5.0, played.outcomes.append)
     _, question = await played.next()
     played.answer(question, NotLeader("no", leader="c"))
     node, again = await played.next()
@@ -113,7 +113,7 @@ async def test_one_that_does_not_lead_names_the_one_that_does() -> None:
 async def test_without_a_leader_it_says_who_is_missing() -> None:
     played = Played()
     played.leads = ""
-    played.asker.ask(QuestionKind.READ, b"", 2.0, played.outcomes.append)
+    played.requester.ask(QuestionKind.READ, b"", 2.0, played.outcomes.append)
     await until(lambda: played.outcomes, "the end")
     assert played.begun
     assert not played.asked
@@ -126,7 +126,7 @@ async def test_without_a_leader_it_says_who_is_missing() -> None:
 @virtual
 async def test_a_session_that_ended_is_replaced_for_what_it_never_did() -> None:
     played = Played()
-    played.asker.do(SET, 5.0, played.outcomes.append)
+    played.requester.do(SET, 5.0, played.outcomes.append)
     await played.open(3)
     _, question = await played.next()
     played.answer(question, Failure(FailureCode.NO_SESSION, "ended"))
@@ -134,7 +134,7 @@ async def test_a_session_that_ended_is_replaced_for_what_it_never_did() -> None:
     _, question = await played.next()
     assert do_of(question).session == 4
     # Sent twice, it may have been done in the session's time.
-    played.asker.on_lost("a")
+    played.requester.on_lost("a")
     _, question = await played.next()
     played.answer(question, Failure(FailureCode.NO_SESSION, "ended"))
     (error,) = played.outcomes
@@ -146,17 +146,17 @@ async def test_a_session_that_ended_is_replaced_for_what_it_never_did() -> None:
 async def test_more_than_it_may_hold_is_refused() -> None:
     played = Played()
     for _ in range(5):
-        played.asker.ask(QuestionKind.READ, b"", 5.0, played.outcomes.append)
+        played.requester.ask(QuestionKind.READ, b"", 5.0, played.outcomes.append)
     await until(lambda: played.outcomes, "a refusal")
     assert isinstance(played.outcomes[0], Overloaded)
-    await played.asker.close()
+    await played.requester.close()
     assert len(played.outcomes) == 5
 
 
 @virtual
 async def test_anybody_who_holds_the_log_is_asked_for_what_he_holds() -> None:
     played = Played()
-    played.asker.ask(QuestionKind.LOCAL_READ, b"", 5.0, played.outcomes.append)
+    played.requester.ask(QuestionKind.LOCAL_READ, b"", 5.0, played.outcomes.append)
     assert (await played.next())[0] == "spare"
 
 
@@ -173,7 +173,7 @@ async def test_who_refuses_is_asked_again_after_a_pause() -> None:
     async def refuse(errors: dict[str, Error]) -> int:
         """How often a question is asked within a second; each who is asked answers after a moment."""
         asked, ends_at = 0, asyncio.get_running_loop().time() + 1.0
-        played.asker.ask(QuestionKind.READ, b"", 1.0, played.outcomes.append)
+        played.requester.ask(QuestionKind.READ, b"", 1.0, played.outcomes.append)
         while asyncio.get_running_loop().time() < ends_at:
             await asyncio.sleep(0.0001)
             while played.asked and asked < 1000:

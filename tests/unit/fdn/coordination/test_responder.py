@@ -26,19 +26,19 @@ def test_a_long_answer_ends_between_two_revisions():
 @virtual
 async def test_no_member_says_whose_session_has_ended():
     async with Cluster(1) as cluster:
-        seat = await cluster[0]._place.seat()
+        seat = await cluster[0]._consensus.member()
         for body in (encode_command(ExpireSessions((LogIndex(1),))), b"\xdc\x00\x02\xd9\x10ExpireSessions/1\x91\x01"):
             answered = asyncio.get_running_loop().create_future()
-            seat.asker.ask(QuestionKind.COMMAND, body, 5.0, answered.set_result)
+            seat.requester.ask(QuestionKind.COMMAND, body, 5.0, answered.set_result)
             assert isinstance(await answered, BadRequest)
 
 
 @virtual
 async def test_a_watch_for_a_time_that_is_no_number_ends_as_the_longest_does():
     async with Cluster(1) as cluster:
-        seat = await cluster[0]._place.seat()
+        seat = await cluster[0]._consensus.member()
         loop = asyncio.get_running_loop()
         answered, began_at = loop.create_future(), loop.time()
-        seat.asker.ask(QuestionKind.WATCH, encode(WatchFor("a", True, 0, math.nan)), 100.0, answered.set_result)
+        seat.requester.ask(QuestionKind.WATCH, encode(WatchFor("a", True, 0, math.nan)), 100.0, answered.set_result)
         assert isinstance(await answered, Answer)
         assert 59.0 < loop.time() - began_at < 62.0

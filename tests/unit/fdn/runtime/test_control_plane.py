@@ -632,7 +632,7 @@ async def test_nobody_else_speaks_for_this_node_to_itself():
             pass
 
     plane = Plane(MemoryNetwork()).start()
-    plane.control.guests.append(Guest())
+    plane.control.layers.append(Guest())
     for name in ("me", "other"):
         dialled = await plane.heard_from(identity(name), channel=COORDINATION)
         dialled.connection.send_exempt(core("fdn.consensus", b"\xc0"))

@@ -13,7 +13,7 @@ class Cluster:
     def __init__(self, policy: Policy, *nodes: str, home: str = "") -> None:
         self.now = 100.0
         self.told: list[tuple[str, float]] = []
-        self.pool = Pool(policy, self.now, lambda seat, seconds: self.told.append((seat.node, seconds)))
+        self.pool = Pool(policy, self.now, lambda backend, seconds: self.told.append((backend.node, seconds)))
         self.policy = policy
         self.home = {"zone": home} if home else {}
         self.rng = random.Random(7)
@@ -21,21 +21,21 @@ class Cluster:
 
     def of(self, *nodes: str, weight: float = 1.0) -> Choice:
         """Nodes may be written with their zone, as n1/eu."""
-        seats = []
+        backends = []
         for node in nodes:
             name, _, zone = node.partition("/")
-            seats.append(self.pool.seat(name, Traits(weight, {"zone": zone} if zone else {}), self.now))
-        self.choice = Choice(self.pool, seats, self.policy, self.home, lambda: self.now, self.rng)
+            backends.append(self.pool.backend(name, Traits(weight, {"zone": zone} if zone else {}), self.now))
+        self.choice = Choice(self.pool, backends, self.policy, self.home, lambda: self.now, self.rng)
         return self.choice
 
     def picked(self, count: int) -> collections.Counter[str]:
         return collections.Counter(self.choice.next() for _ in range(count))
 
     def call(self, node: str, *, failed: bool | None = False, took_s: float = 0.01) -> None:
-        seat = self.pool.begin(node)
-        assert seat is not None
+        backend = self.pool.begin(node)
+        assert backend is not None
         self.now += took_s
-        self.pool.end(seat, took_s, self.now, failed)
+        self.pool.end(backend, took_s, self.now, failed)
 
 
 @pytest.mark.parametrize("balance", BALANCES)
@@ -67,10 +67,10 @@ def test_one_that_fails_is_out_then_on_trial_then_back() -> None:
 
     cluster.now += 5.0
     assert cluster.choice.next() == "a"
-    seat = cluster.pool.begin("a")
-    assert seat is not None
+    backend = cluster.pool.begin("a")
+    assert backend is not None
     assert set(cluster.picked(9)) == {"b", "c"}, "one call at a time"
-    cluster.pool.end(seat, 0.01, cluster.now, False)
+    cluster.pool.end(backend, 0.01, cluster.now, False)
     assert cluster.told[1:] == [("a", 0.0)]
     assert cluster.picked(9) == {"a": 3, "b": 3, "c": 3}
 

@@ -13,9 +13,9 @@ from fdn.settings.policy import BALANCES
 PICKS = 100_000
 
 
-def picked(balance: str, seats: Backends, picks: int = PICKS, seed: int = 1) -> collections.Counter[str]:
+def picked(balance: str, backends: Backends, picks: int = PICKS, seed: int = 1) -> collections.Counter[str]:
     strategy, rng = STRATEGIES[balance], random.Random(seed)
-    return collections.Counter(strategy(seats, 0.0, rng).node for _ in range(picks))
+    return collections.Counter(strategy(backends, 0.0, rng).node for _ in range(picks))
 
 
 def test_there_is_one_for_each_name() -> None:
@@ -38,9 +38,9 @@ def test_weights_are_kept_within_two_percent(balance: str) -> None:
 
 def test_turns_by_weight_are_spread() -> None:
     """The example of nginx."""
-    seats = Backends([Backend("a", 5.0), Backend("b", 1.0), Backend("c", 1.0)], 0.0)
+    backends = Backends([Backend("a", 5.0), Backend("b", 1.0), Backend("c", 1.0)], 0.0)
     rng = random.Random(1)
-    assert "".join(STRATEGIES["round-robin"](seats, 0.0, rng).node for _ in range(7)) == "aabacaa"
+    assert "".join(STRATEGIES["round-robin"](backends, 0.0, rng).node for _ in range(7)) == "aabacaa"
 
 
 def test_the_least_loaded_is_the_one_with_the_fewest_calls_for_its_weight() -> None:
@@ -51,19 +51,19 @@ def test_the_least_loaded_is_the_one_with_the_fewest_calls_for_its_weight() -> N
 
 def busy(balance: str, slow: int) -> Iterator[str]:
     """Picks while each answer takes ten times as long at one of ten instances."""
-    seats = Backends([Backend(f"n{n}") for n in range(10)], 0.0)
+    backends = Backends([Backend(f"n{n}") for n in range(10)], 0.0)
     strategy, rng = STRATEGIES[balance], random.Random(3)
     under_way: list[tuple[float, Backend, float]] = []
     for step in range(20_000):
         now = step * 0.001
-        for ends_at, seat, began_at in [one for one in under_way if one[0] <= now]:
-            seat.calls -= 1
-            seat.latency.hear(ends_at - began_at, now)
-            under_way.remove((ends_at, seat, began_at))
-        seat = strategy(seats, now, rng)
-        seat.calls += 1
-        under_way.append((now + (0.050 if seat.node == f"n{slow}" else 0.005), seat, now))
-        yield seat.node
+        for ends_at, backend, began_at in [one for one in under_way if one[0] <= now]:
+            backend.calls -= 1
+            backend.latency.hear(ends_at - began_at, now)
+            under_way.remove((ends_at, backend, began_at))
+        backend = strategy(backends, now, rng)
+        backend.calls += 1
+        under_way.append((now + (0.050 if backend.node == f"n{slow}" else 0.005), backend, now))
+        yield backend.node
 
 
 @pytest.mark.parametrize(("balance", "share"), [("least-loaded", 0.05), ("p2c", 0.06), ("peak-ewma", 0.02)])

@@ -49,13 +49,13 @@ def test_what_is_behind_us_is_told_only_where_it_may_be_and_leads_nobody_back():
     through = Offer("c.math", beyond=Beyond(("c", "d"), transit=True))
     every = link(exports=[">"])
     assert [each.clusters for each in exported([through], every, "a")] == [("c", "d")]
-    for asker, beyond in [
+    for requester, beyond in [
         ("d", Beyond(("c", "d"), transit=True)),
         ("a", Beyond(("c", "d"))),
         ("a", Beyond(("c", "d"), transit=True, cut=True)),
         ("a", Beyond(tuple("c" * CLUSTERS_MAX), transit=True)),
     ]:
-        assert exported([Offer("c.math", beyond=beyond)], every, asker) == []
+        assert exported([Offer("c.math", beyond=beyond)], every, requester) == []
     nearer = Offer("c.math", ("x",))
     assert [each.clusters for each in exported([through, nearer], every, "a")] == [()]
 

@@ -13,7 +13,7 @@ _SILENCES_MAX = 3  # in refresh intervals
 
 
 @dataclasses.dataclass(slots=True)
-class _Guest:
+class _Attachment:
     place: int
     until: float
 
@@ -27,40 +27,40 @@ class AttachedClients:
 
     def __init__(self, settings: ClientServerSettings) -> None:
         self._settings = settings
-        self._guests: dict[NodeId, _Guest] = {}
+        self._attached: dict[NodeId, _Attachment] = {}
 
     def __len__(self) -> int:
-        return len(self._guests)
+        return len(self._attached)
 
     def __iter__(self) -> Iterator[NodeId]:
-        return iter(self._guests)
+        return iter(self._attached)
 
     def __contains__(self, client: NodeId) -> bool:
-        return client in self._guests
+        return client in self._attached
 
     def let_in(self, client: NodeId, place: int, now: float) -> bool:
         """A client comes, or says that it is still here. False if there is no room."""
-        if client not in self._guests and len(self._guests) >= self._settings.clients_max:
+        if client not in self._attached and len(self._attached) >= self._settings.clients_max:
             return False
-        self._guests[client] = _Guest(place, now + _SILENCES_MAX * self._settings.refresh_s)
+        self._attached[client] = _Attachment(place, now + _SILENCES_MAX * self._settings.refresh_s)
         return True
 
     def left(self, client: NodeId, place: int) -> bool:
         """It says goodbye. False if that is about no stay of its."""
-        guest = self._guests.get(client)
-        if guest is None or guest.place != place:
+        attachment = self._attached.get(client)
+        if attachment is None or attachment.place != place:
             return False
-        del self._guests[client]
+        del self._attached[client]
         return True
 
     def remove(self, client: NodeId) -> int | None:
         """It is gone; returns its place if it had one."""
-        guest = self._guests.pop(client, None)
-        return None if guest is None else guest.place
+        attachment = self._attached.pop(client, None)
+        return None if attachment is None else attachment.place
 
     def silent(self, now: float) -> list[NodeId]:
         """Who has not been heard of for too long."""
-        return [client for client, guest in self._guests.items() if guest.until <= now]
+        return [client for client, attachment in self._attached.items() if attachment.until <= now]
 
     def next_deadline(self) -> float:
-        return min((guest.until for guest in self._guests.values()), default=math.inf)
+        return min((attachment.until for attachment in self._attached.values()), default=math.inf)
