@@ -86,7 +86,8 @@ async def _added_ns() -> dict[str, float]:
         for name, handler in (("def", _echo), ("async", _echo_async)):
             for node in (off, on):
                 node.serve(name, handler)
-                await _call_ns(node, name, 2 * _TURNS * _CALLS)  # until the batches have their full size
+            for _ in range((5 if handler is _echo else 2) * _TURNS):  # fills the ring, and grows the batches
+                await _call_ns(on, name, _CALLS)
             turns = [[await _call_ns(node, name, _CALLS) for node in (off, on, on, off)] for _ in range(_TURNS)]
             added[name] = statistics.median((b + c - a - d) / 4 for a, b, c, d in turns)  # two blocks, two sides
     return added

@@ -101,6 +101,7 @@ class MetricsHistory:
             for old in on_disk:
                 (self._folder / old.file).unlink(missing_ok=True)
             self._folder.mkdir(mode=0o700, exist_ok=True)
+            (self._folder / "next").touch(0o600)
             (self._folder / "next").write_bytes(data)
             (self._folder / "next").replace(self._folder / entry.file)
         except OSError as error:
