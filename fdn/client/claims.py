@@ -135,7 +135,7 @@ class ClaimSteps:
     def keep(self) -> Steps[None]:
         """Renew the session, and return when it is lost, was taken away, or was closed."""
         pause_s = self._ttl_s / _RENEWALS
-        while self.state is not LeaseState.EXPIRED and not (self.ends_with_client and self._verbs.closed):
+        while self.state is not LeaseState.EXPIRED and not self._is_abandoned():
             sent_at = self._clock()
             try:
                 if not (yield from self._ask("fdn.session.renew", pause_s, session=self._session)):
@@ -143,7 +143,7 @@ class ClaimSteps:
                 self._lease = self._lease.renewed(sent_at, self._clock())
                 if not self.token:
                     yield from self._verbs.sleep(pause_s, self._got)
-                elif (yield from self._wait("gone", pause_s)) is None:
+                elif self._is_abandoned() or (yield from self._wait("gone", pause_s)) is None:
                     break
             except Error:
                 yield from self._verbs.sleep(_PAUSE_S)
@@ -186,6 +186,9 @@ class ClaimSteps:
         if error is None:
             raise problem
         error.add_note(str(problem))
+
+    def _is_abandoned(self) -> bool:
+        return self.ends_with_client and self._verbs.closed
 
     def _wait_turn(self, timeout: float | None, gives_up_at: float) -> Steps[Any]:
         found = yield from self._ask("fdn.line.enter", timeout, **self._line, **self._fields, session=self._session)

@@ -99,6 +99,9 @@ class MetricFamily(Generic[M]):
         self._series_max = series_max
         self._series: dict[tuple[str, ...], M] = {}
 
+    def __repr__(self) -> str:
+        return f"<{self._kind} family {self._name!r} labels={self._labels}>"
+
     def labels(self, /, *values: object, **named: object) -> M:
         """Return the handle for these label values, given in order or by name. Keep it to save the look-up.
 
@@ -142,6 +145,9 @@ class Metrics:
         self._families: dict[str, MetricFamily[Any]] = {}
         self._exported: set[str] = set()
         self._lock = threading.RLock()
+
+    def __repr__(self) -> str:
+        return f"<metrics {sorted(self._families)}>"
 
     @overload
     def counter(self, name: str, help: str = "") -> CounterMetric: ...
