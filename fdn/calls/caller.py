@@ -1,14 +1,11 @@
 """Calls and casts: from `await node.call(...)` to the wire, and the answers back.
 
-Each call has an id that begins at random at every start, so that a late reply never meets a new future; a reply is
-believed only from the node that was asked. The deadline travels as the milliseconds that are left. Leaving the `await`
-sends CANCEL. A node that could not even be dialled was surely not asked, so the next one is tried at once; a call that
-may have run is made again only if its caller gave a `Retry`.
+A node that could not even be dialled was surely not asked, so the next one is tried at once.
+A call that may have run is made again only if its caller gave a `Retry`.
 """
 
 import asyncio
 import dataclasses
-import logging
 import random
 from collections.abc import Awaitable, Sequence
 from typing import Any, Final
@@ -17,21 +14,19 @@ import msgspec
 
 from fdn.calls.attempts import OpenAttempts
 from fdn.calls.connector import Connector, LaneSender, Way
-from fdn.calls.loopback import DirectOutlet, Loopback
-from fdn.calls.open_calls import OpenCalls
+from fdn.calls.loopback import DirectOutlet
+from fdn.calls.pending_calls import PendingCalls
 from fdn.calls.retry import Retries, Retry
 from fdn.context import Scope, callees_var, inherited_meta, scope_var
-from fdn.errors import BadRequest, DeadlineExceeded, Error, Overloaded, Unreachable, from_wire, may_have_run
+from fdn.errors import BadRequest, DeadlineExceeded, Error, may_have_run
 from fdn.handlers.callees import note_callee
 from fdn.handlers.dispatch import PING, Dispatcher
 from fdn.handlers.workers import loop_pass
-from fdn.messages.deadlines import Deadlines
 from fdn.messages.directory import Directory, Route
 from fdn.messages.observers import begin, end, report_fault
-from fdn.messages.payloads import MISFITS, decode, does_not_fit, encode, open_parcel
+from fdn.messages.payloads import MISFITS, does_not_fit, encode, open_parcel
 from fdn.messages.settled import settled
 from fdn.runtime.data_links import DataLinks
-from fdn.runtime.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.outlets import LinkOutlet, does_not_fit_frame
 from fdn.runtime.pausing import pause
 from fdn.runtime.send_options import SendOptions, node_of_key
@@ -39,18 +34,13 @@ from fdn.settings import Settings
 from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.open_run import CLOSED_RUN
-from fdn.transports.parcel import Body, Parcel
+from fdn.transports.parcel import Parcel
 from fdn.transports.transport import Connection
 from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("Caller", "CallerStats")
 
-_log = logging.getLogger("fdn.messaging.calls")
-_ID_MASK = 0xFFFF_FFFF_FFFF_FFFF
-_NO_TICKET = NoTicket()
-_EPSILON_MS = 1  # a deadline written as 0 would mean "the receiver's default"
 # As plain numbers: to look up a member of an enum costs as much as to make an envelope.
-_CALL: Final = int(Kind.CALL)
 _CAST: Final = int(Kind.CAST)
 
 
@@ -69,11 +59,7 @@ class CallerStats:
     overruns: int  # items of streamed replies past what was granted
 
 
-# What a call waits for: the node that was asked, the future of the answer, the target, and where its deadline is held.
-_Pending = tuple[str, "asyncio.Future[Body]", str, set[int]]
-
-
-class Caller:
+class Caller(PendingCalls):
     """The sending side of messaging. All methods belong to the data plane's loop.
 
     Args:
@@ -86,22 +72,7 @@ class Caller:
         streams: The calls with streams; set before anything comes in.
     """
 
-    # The hot attributes: CPython reaches all attributes more slowly once an instance's dict has 30.
-    __slots__ = (
-        "__dict__",
-        "_call_meters",
-        "_deadlines",
-        "_links",
-        "_n_calls",
-        "_next_id",
-        "_now",
-        "_pending",
-        "_routes",
-        "_run",
-        "_run_route",
-        "_sent",
-        "observer",
-    )
+    __slots__ = ("_call_meters", "_n_calls", "_now", "_routes", "_run", "_run_route", "_sent", "observer")
 
     def __init__(
         self,
@@ -113,13 +84,12 @@ class Caller:
         loop: asyncio.AbstractEventLoop,
         rng: random.Random,
     ) -> None:
-        self._node = node
+        self._connector = Connector(node, links, loop, refuses=settings.data.when_full == "refuse")
+        super().__init__(node, self._connector, dispatcher, settings, loop, rng)
         self._data_links = links
         self._directory = directory
         self._routes = directory.routes
-        self._dispatcher = dispatcher
         self.observer = dispatcher.observer
-        self._loop = loop
         self.recorder = recorder = dispatcher.recorder
         self._call_meters = recorder.tables["call.out"] if recorder.is_on else None
         self._cast_meters = recorder.tables["cast.out"]
@@ -128,24 +98,16 @@ class Caller:
         self.rng = rng
         self._timeout_s = settings.calls.timeout_s
         self._retries = Retries(Retry(settings.calls.retries), loop.time())
-        self._in_flight_max = settings.calls.in_flight_max
         self._body_bytes_max = settings.data.body_bytes_max
         self._large_bytes = min(settings.data.chunk_bytes, self._body_bytes_max)
         self._sends_per_pass_max = settings.data.sends_per_pass_max
         self._turn_at = self._sends_per_pass_max  # the number of casts at which the loop has its turn
         self._sent = settled(None, loop)
-        self._pending: dict[int, _Pending] = {}
-        self._deadlines: Deadlines[int] = Deadlines(self._on_deadline, loop)
-        self._next_id = rng.getrandbits(64)
-        self._connector = Connector(node, links, loop, refuses=settings.data.when_full == "refuse")
-        self._links = self._connector.links  # the hot path looks here first
         self._run = CLOSED_RUN  # which the last casts have joined
         self._run_route: Route | None = None  # of those that may join it, too
         self._run_counted = 0  # those in it that `_n_casts` knows of
-        self.here = Loopback(node, dispatcher, self, loop)
         self.attempts = OpenAttempts(self.route)
-        self.streams: OpenCalls
-        self._n_calls = self._n_casts = self._n_late = self._n_cancelled = self._n_retried = self._n_stray = 0
+        self._n_calls = self._n_casts = self._n_retried = 0
 
     def cast(self, target: str, payload: Any = None) -> Awaitable[None]:
         """Send without waiting for an answer. At most once; casts from one task to one node arrive in order.
@@ -404,12 +366,6 @@ class Caller:
             return self._directory.route(target)
         return self._directory.route_matching(target, options.match)
 
-    def next_id(self) -> int:
-        """An id that no open call has."""
-        call_id = self._next_id or 1
-        self._next_id = (call_id + 1) & _ID_MASK
-        return call_id
-
     def checked_body(self, target: str, payload: Any) -> Any:
         """The encoded payload.
 
@@ -443,26 +399,6 @@ class Caller:
             self._on_left(call_id)
             raise
 
-    def fail_peer(self, node: str, reason: str) -> None:
-        """Calls in flight to `node` cannot be answered any more."""
-        for call_id, (asked, future, _, bucket) in list(self._pending.items()):
-            if asked != node:
-                continue
-            del self._pending[call_id]
-            bucket.discard(call_id)
-            if not future.done():
-                future.set_exception(
-                    Unreachable(
-                        f"node {node} was lost while a call to it was under way: {reason}",
-                        hint="the call may have been carried out; give a Retry where that does no harm",
-                        maybe_carried_out=True,
-                    )
-                )
-        self._links.pop(node, None)
-        self.streams.fail_peer(
-            node, Unreachable(f"node {node} was lost in the middle of a stream: {reason}", hint="begin it again")
-        )
-
     def stats(self) -> CallerStats:
         self._count_run()
         return CallerStats(
@@ -476,141 +412,6 @@ class Caller:
             streams=self.streams.count,
             overruns=self.streams.overruns,
         )
-
-    # -- the data plane calls these
-
-    def on_reply(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """A REPLY came in."""
-        call_id = envelope.id
-        pending = self._pending.get(call_id)
-        if pending is None or pending[0] != origin.peer or origin.is_client:
-            if not self.streams.on_reply(origin, envelope):
-                self._n_stray += 1
-            return
-        del self._pending[call_id]
-        pending[3].discard(call_id)
-        future = pending[1]
-        if not future.done():
-            future.set_result(envelope.body)
-
-    def on_error(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """An ERROR came in."""
-        if not envelope.id and not origin.is_client:  # about a cast or an event of ours, for which nobody waits
-            self._dispatcher.results.report_failed_cast(f"node {origin.peer}", _error_in(envelope))
-            return
-        pending = self._answered(origin, envelope)
-        if pending is None:
-            if not self.streams.on_error(origin, envelope):
-                self._n_stray += 1
-        elif not pending[1].done():
-            pending[1].set_exception(_error_in(envelope))
-
-    def on_refused(self, node: str, message: Envelope, error: Error) -> None:
-        """A node has not taken a large message of ours."""
-        pending = self._pending.get(message.id) if message.kind == Kind.CALL else None
-        if pending is not None:
-            self._forget(message.id)
-            if not pending[1].done():
-                pending[1].set_exception(error)
-        elif message.kind in (Kind.CALL, Kind.ITEM):
-            self.streams.on_refused(node, message.id, error)
-        else:  # at most once, so nobody waits to hear of it
-            _log.warning("a large message to %s is lost: %s", message.to, error, extra={"peer": node})
-
-    def count_stray(self, origin: Origin, envelope: Envelope) -> None:
-        """An ITEM or END came in that belongs to no open stream: a plain call's, perhaps, which expected neither."""
-        pending = self._answered(origin, envelope)
-        if pending is None:
-            self._n_stray += 1
-            return
-        self._send_cancel(envelope.id, pending[0])
-        if not pending[1].done():
-            pending[1].set_exception(
-                BadRequest("the handler answers with a stream", hint="use `node.stream(...)` and iterate over it")
-            )
-
-    # -- one try
-
-    def _ask(
-        self,
-        to: str,
-        node: str,
-        connection: Connection | LaneSender | None,
-        meta: dict[int, Any] | None,
-        body: Any,
-        deadline_at: float,
-    ) -> "tuple[int, asyncio.Future[Body]]":
-        """Send a CALL: its id, and the future of its answer."""
-        if len(self._pending) >= self._in_flight_max:
-            raise Overloaded(
-                f"{len(self._pending)} calls of this node await an answer (calls.in_flight_max)",
-                hint="make fewer at once, or raise calls.in_flight_max",
-            )
-        call_id = self._next_id or 1
-        self._next_id = (call_id + 1) & _ID_MASK
-        future: asyncio.Future[Body] = asyncio.Future(loop=self._loop)
-        self._pending[call_id] = node, future, to, self._deadlines.add(call_id, deadline_at)
-        envelope = Envelope(_CALL, to, call_id, 0, meta, body)
-        try:
-            if connection is None:
-                self.here.send(envelope, deadline_at)
-            else:
-                connection.send(envelope, deadline_at)
-        except OversizedEnvelope as error:
-            self._forget(call_id)
-            raise does_not_fit_frame(error, node) from error
-        except BaseException:
-            self._forget(call_id)
-            raise
-        return call_id, future
-
-    def _answered(self, origin: Origin, envelope: Envelope) -> _Pending | None:
-        """The call that is answered now, and waits no more; None if it is none of this origin's."""
-        pending = self._pending.get(envelope.id)
-        if pending is None or pending[0] != origin.peer or origin.is_client:
-            return None
-        return self._forget(envelope.id)
-
-    def _forget(self, call_id: int) -> _Pending | None:
-        pending = self._pending.pop(call_id, None)
-        if pending is not None:
-            pending[3].discard(call_id)
-        return pending
-
-    def _on_left(self, call_id: int) -> None:
-        """Nobody awaits this call any more."""
-        self._n_cancelled += 1
-        pending = self._forget(call_id)
-        if pending is not None:
-            pending[1].cancel()  # for whoever watches; it is not yet where the coroutine was closed, not cancelled
-            self._send_cancel(call_id, pending[0])
-
-    def _on_deadline(self, call_id: int) -> None:
-        pending = self._forget(call_id)
-        if pending is None or pending[1].done():
-            return
-        node, future, to, _ = pending
-        self._n_late += 1
-        self._send_cancel(call_id, node)
-        future.set_exception(
-            DeadlineExceeded(
-                f"no answer to {to} from node {node} before the deadline",
-                hint="it may have been carried out; allow more time, or see `fdn members` for a stalled node",
-                node=node,
-            )
-        )
-
-    def _send_cancel(self, call_id: int, node: str) -> None:
-        cancel = Envelope(Kind.CANCEL, "", call_id)
-        if node == self._node:
-            self.here.send(cancel)
-            return
-        link = self._links.get(node)
-        if link is not None:
-            link.send_exempt(cancel)  # it may have been closed as idle while the call ran
-            for lane in link.siblings:  # the CALL may have gone there, and only there nothing overtakes it
-                if lane.connection is not None:
-                    lane.connection.send_exempt(cancel)
 
     # -- casts that have to wait
 
@@ -666,10 +467,3 @@ class Caller:
             f"body of {size} bytes for {target!r} exceeds data.body_bytes_max={self._body_bytes_max}",
             hint="send less at once, or raise data.body_bytes_max on every node",
         )
-
-
-def _error_in(envelope: Envelope) -> Error:
-    try:
-        return from_wire(decode(envelope.body))
-    except BadRequest as unreadable:
-        return unreadable

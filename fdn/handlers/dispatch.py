@@ -1,62 +1,49 @@
 """Dispatch: from an incoming CALL or CAST to the handler, and its answer back.
 
-A plain `def` runs inline. Everything else goes through its service's bounded mailbox to the workers. Work whose
-deadline has passed, or that was cancelled while it waited, is dropped before it is dispatched, and counted.
+A plain `def` runs inline. Everything else goes through its service's bounded mailbox to the workers.
 """
 
 import asyncio
 import collections
 import dataclasses
-import logging
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Protocol
 
-from fdn.context import scope_var
 from fdn.errors import (
     BadRequest,
-    Cancelled,
     ConfigError,
-    DeadlineExceeded,
     Error,
     NotFound,
-    Overloaded,
     Unreachable,
-    may_have_run,
 )
 from fdn.exits import from_signal
 from fdn.handlers.inline_runs import run_inline, run_observed
-from fdn.handlers.jobs import STREAMED, CallJob, Job, scope_of
-from fdn.handlers.request_items import announces_items, receive_items, take_item
+from fdn.handlers.jobs import Job, scope_of
+from fdn.handlers.queued_jobs import QueuedJobs
+from fdn.handlers.request_items import announces_items, take_item
 from fdn.handlers.results import Results
 from fdn.handlers.runner import Runner
 from fdn.handlers.services import Method, Service
 from fdn.handlers.stats import DispatchStats
-from fdn.handlers.stream_flow import REPLY_STREAM, StreamSender, Window, read_window
+from fdn.handlers.stream_flow import Window, read_window
 from fdn.handlers.workers import Run, Workers
 from fdn.messages.interceptors import Interceptor
 from fdn.messages.meters import Recorder, RunTimer
 from fdn.messages.name_hints import NameHints
-from fdn.messages.observers import Observer, instant, observed_handler, observed_items
+from fdn.messages.observers import Observer, instant
 from fdn.messages.offers import Offers
 from fdn.messages.outcome import Outcome
 from fdn.messages.payloads import MISFITS, does_not_fit
 from fdn.messages.receipt import Receipt
 from fdn.runtime.data_plane import Handler, NoTicket, Origin, Ticket
-from fdn.runtime.send_options import reply_ms_of
-from fdn.transports.parcel import Parcel
-from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.runs import split_run
 
 __all__ = ("PING", "ClientForwarder", "DispatchStats", "Dispatcher")
 
-_log = logging.getLogger("fdn.messaging.dispatch")
 # As plain numbers: to look up a member of an enum costs as much as to make an envelope.
-_CALL = int(Kind.CALL)
 _CAST = int(Kind.CAST)
 _REPLY = int(Kind.REPLY)
-_OPEN_ENDED_MS = 86_400_000  # a longer deadline marks the call of a stream
-_LONG = 32  # jobs that wait, past which one with less left than _BEGIN_S is not begun
-_BEGIN_S = 0.02
 _NO_TICKET = NoTicket()
 PING = "fdn.node.ping"  # answered by the plane itself, on every channel
 
@@ -73,7 +60,7 @@ class ClientForwarder(Protocol):
     def on_credit(self, origin: Origin, envelope: Envelope) -> None: ...
 
 
-class Dispatcher:
+class Dispatcher(QueuedJobs):
     """All services of one node.
 
     Args:
@@ -89,8 +76,7 @@ class Dispatcher:
         results: What becomes of what handlers return or raise.
     """
 
-    # The hot attributes: CPython reaches all attributes more slowly once an instance's dict has 30.
-    __slots__ = ("__dict__", "_accepting", "_call_meters", "_cast_meters", "_methods", "_now", "_runner", "observer")
+    __slots__ = ("_accepting", "_methods")
 
     def __init__(
         self,
@@ -104,34 +90,21 @@ class Dispatcher:
         interceptors: Sequence[Interceptor] = (),
         observer: Observer | None = None,
     ) -> None:
-        self._node_name = node_name
-        self._default_timeout_s = default_timeout_s
-        self._stream_window = stream_window
-        self._loop = loop
-        self._now = recorder.now
-        self.recorder = recorder
-        self._call_meters = recorder.tables["call.in"] if recorder.is_on else None
-        self._cast_meters = recorder.tables["cast.in"]
-        self._all_observers = recorder.beside(observer)
         self._services: dict[str, Service] = {}
         self._methods: dict[str, Method] = {}
         self._hints = NameHints()
         self._workers: dict[str, Workers] = {}
         self._yielding: set[asyncio.Task[None]] = set()  # services that end in favour of another
-        self._calls: dict[tuple[str, int], CallJob] = {}  # (caller, id) of calls that are queued or running
-        self.results = Results(node, body_bytes_max, loop, self._methods)
-        self._runner = Runner(node_name, self.results, interceptors, loop, observer, node_id=node)
-        self.observer = observer
+        results = Results(node, body_bytes_max, loop, self._methods)
+        runner = Runner(node_name, results, interceptors, loop, observer, node_id=node)
+        super().__init__(node_name, default_timeout_s, stream_window, loop, recorder, results, runner, observer)
         self._intercepts = bool(interceptors)
         self._accepting = True
         self.object_to: Callable[[str], Error | None] | None = None  # why this node may not serve a name
         self.for_clients: ClientForwarder | None = None
         self.on_numbered: Handler | None = None  # takes CASTs that want an ACK
-        self._unfinished = 0  # jobs queued or running, and runs that have not been taken up
-        self._quiet_waiters: list[asyncio.Future[None]] = []
         self._n_calls = self._n_casts = 0  # beside those that the present services count
-        self._n_expired = 0
-        self._n_cancelled = self._n_overloaded = self._n_not_found = self._n_overruns = 0
+        self._n_not_found = self._n_overruns = 0
 
     # -- services
 
@@ -338,10 +311,10 @@ class Dispatcher:
 
         messages, function = iter(arguments), method.function
         timer = RunTimer(meter, messages, self._now)
-        if self.observer is not None:
-            function = observed_handler(self.observer, method.target, origin.peer, function)
         assert method.workers is not None
-        if not method.workers.put_run(Run(messages, map(function, messages), job, spent, timer)):
+        if not method.workers.put_run(
+            Run(messages, map(function, messages), job, spent, timer, method.target, origin.peer)
+        ):
             return False
         method.counts.casts += len(arguments)
         ticket.held += 1
@@ -405,27 +378,7 @@ class Dispatcher:
         if job is not None and job.sender is not None and window is not None:
             job.sender.grant(window)
 
-    def on_caller_gone(self, caller: str) -> None:
-        """A caller's node is dead or has left: nobody waits for its answers."""
-        for job in self._calls_of(caller):
-            self._cancel(job)
-
-    def fail_streams(self, caller: str, reason: str) -> None:
-        """What was on its way to a caller's node may be lost: its streams cannot go on."""
-        for job in self._calls_of(caller):
-            if not job.cancelled and (job.sender is not None or job.incoming is not None):
-                lost = Unreachable(f"the way back to node {caller} was lost: {reason}", hint="begin the stream again")
-                self._answer_error(job.origin, job.envelope.id, may_have_run(lost))
-                self._cancel(job)
-
     # -- the end
-
-    async def drain(self) -> None:
-        """Return when nothing is queued or running. New work is still taken; bound it with a timeout."""
-        while self._unfinished:
-            quiet = self._loop.create_future()
-            self._quiet_waiters.append(quiet)
-            await quiet
 
     async def close(self) -> None:
         """Refuse new work and cancel what runs."""
@@ -433,11 +386,6 @@ class Dispatcher:
         await asyncio.gather(*(self._close_workers(workers, "is stopping") for workers in self._workers.values()))
         for service in self._services.values():
             service.close()
-
-    @property
-    def unfinished(self) -> int:
-        """Calls and casts queued or running; those that wait as a run count as one."""
-        return self._unfinished
 
     def stats(self) -> DispatchStats:
         running = collections.Counter(job.method.service for job in self._calls.values())
@@ -460,23 +408,9 @@ class Dispatcher:
             overruns=self._n_overruns,
         )
 
-    def _calls_of(self, caller: str) -> list[CallJob]:
-        return [job for (peer, _), job in self._calls.items() if peer == caller]
-
     async def _close_service(self, service: Service, workers: Workers) -> None:
         await self._close_workers(workers, f"does not serve {service.name!r} any more")
         service.close()
-
-    async def _close_workers(self, workers: Workers, why: str) -> None:
-        for job in workers.refuse():
-            if job.receipt is not None:
-                job.receipt.give_back()
-            job.ticket.release()
-            self._finish(job)
-            if job.is_call and not job.cancelled:
-                unbegun = Unreachable(f"node {self._node_name!r} {why}", hint="call another node", not_begun=True)
-                self._answer_error(job.origin, job.envelope.id, unbegun)
-        await workers.close()
 
     # -- running
 
@@ -508,188 +442,7 @@ class Dispatcher:
             if from_signal(error):
                 raise
 
-    def _enqueue(
-        self, method: Method, origin: Origin, envelope: Envelope, ticket: Ticket, receipt: Receipt | None = None
-    ) -> None:
-        assert method.workers is not None
-        job: Job
-        if envelope.kind == _CALL:
-            deadline_at = self._now() + (envelope.deadline_ms / 1000 or self._default_timeout_s)
-            job = CallJob(method, origin, envelope, ticket, deadline_at)
-            if method.has_streams or method.relay is not None or announces_items(envelope):
-                misuse = self._give_streams(job)
-                if misuse is not None:
-                    self._answer_error(origin, envelope.id, misuse)
-                    return
-            elif envelope.deadline_ms > _OPEN_ENDED_MS and (reply_ms := reply_ms_of(envelope.meta)):
-                job.deadline_at = min(deadline_at, self._now() + reply_ms / 1000)
-            if self._calls.setdefault((origin.peer, envelope.id), job) is not job:
-                under_way = BadRequest(f"call {envelope.id} is under way", hint="give each call an id of its own")
-                self._answer_error(origin, envelope.id, under_way)
-                return
-        else:
-            # A cast without a deadline may take its time: nobody waits for it.
-            deadline_at = self._now() + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0
-            job = Job(method, origin, envelope, ticket, deadline_at, receipt=receipt)
-        if method.workers.put(job):
-            ticket.held += 1
-            self._unfinished += 1
-        else:
-            self._refuse(job)
-
-    def _refuse(self, job: Job) -> None:
-        """The mailbox is full."""
-        if self._all_observers is not None:
-            job.report_unbegun(self._all_observers, self._overloaded(job.method))
-        self._n_overloaded += 1
-        job.method.counts.overloaded += 1
-        if job.is_call:
-            del self._calls[job.origin.peer, job.envelope.id]
-            self._answer_error(job.origin, job.envelope.id, self._overloaded(job.method))
-        else:
-            self.results.report_failed_cast(job.envelope.to, self._overloaded(job.method))
-
-    def _give_streams(self, job: CallJob) -> Error | None:
-        """What a call with streams needs beside its job; an error if caller and handler do not agree on them."""
-        method, origin, envelope = job.method, job.origin, job.envelope
-        sends, takes = announces_items(envelope), method.signature.stream_name is not None
-        if sends != takes and method.relay is None:
-            return BadRequest(
-                f"{method.target} {'takes a' if takes else 'takes no'} request stream",
-                hint="give it one: call(..., items=...)" if takes else "call it without items",
-            )
-        try:
-            if method.is_stream or method.relay is not None:
-                window = read_window((envelope.meta or {}).get(MetaKey.WINDOW))
-                outlet = observed_items(self._all_observers, origin.outlet(), envelope.to, origin.peer)
-                job.sender = StreamSender(REPLY_STREAM, envelope.id, outlet, window, self._loop)
-        except Unreachable as gone:
-            return gone
-        if sends:
-            job.incoming = receive_items(origin, envelope.id, self._stream_window, self._loop)
-        return None
-
-    def _begin(self, job: Job) -> Coroutine[Any, Any, Any] | None:
-        """The coroutine that does the job, to be run in the context that this is called in; None if the job is void."""
-        job.ticket.release()
-        method, envelope = job.method, job.envelope
-        fast_decode = method.fast_decode
-        job.began = self._now()
-        if self.observer is not None:
-            job.peer = job.origin.peer
-        if fast_decode is not None and not job.deadline_at and envelope.meta is None:
-            try:
-                cast: Coroutine[Any, Any, Any] = method.function(fast_decode(envelope.body))
-                return cast
-            except BaseException as error:
-                return _raise(does_not_fit(error) if isinstance(error, MISFITS) else error)
-        if job.cancelled or (job.receipt is not None and not job.receipt.begin()):
-            self._finish(job)
-            return None
-        if job.deadline_at:
-            left_s = job.deadline_at - job.began
-            # Of those that wait in a long queue the first is always nearly too late: what is begun must come in time.
-            if left_s <= 0 or (left_s < _BEGIN_S and method.workers is not None and method.workers.queued > _LONG):
-                self._n_expired += 1
-                job.method.counts.expired += 1
-                if job.receipt is not None:
-                    job.receipt.handled()
-                if self._all_observers is not None:
-                    job.report_unbegun(self._all_observers, DeadlineExceeded(f"{envelope.to} expired in the mailbox"))
-                self._finish(job)  # the caller's own timer has told it already, or will
-                return None
-        scope = job.scope = scope_of(envelope, job.deadline_at)
-        scope_var.set(scope)
-        # What takes streams or a relay has no fast decoder.
-        if fast_decode is not None and type(envelope.body) is not Parcel:
-            try:
-                call: Coroutine[Any, Any, Any] = method.function(fast_decode(envelope.body))
-                return call
-            except BaseException as error:
-                return _raise(does_not_fit(error) if isinstance(error, MISFITS) else error)
-        try:
-            return self._runner.run(job, scope)
-        except BaseException as error:
-            return _raise(error)
-
-    def _end(self, job: Job, result: Any, error: BaseException | None, expired: bool) -> None:
-        if job.receipt is not None:
-            job.receipt.end(error)
-        is_call = job.is_call
-        meters = self._call_meters if is_call else self._cast_meters
-        if meters is not None:
-            meter = meters.known.get(job.method.target) or meters[job.method.target]
-            if error is None:
-                meter.done(job.began, job.scope, job.origin.peer)
-            else:
-                meter.failed(job.began, job.scope, job.origin.peer, error)
-        if error is None and not is_call and self._unfinished > 1:  # the most frequent end
-            self._unfinished -= 1
-            return
-        self._finish(job)
-        if job.cancelled:
-            pass  # nobody waits for an answer
-        elif error is None:
-            if is_call and result is not STREAMED:
-                try:
-                    body = self.results.body_of(result)
-                except Exception as unsendable:
-                    self.recorder.tables["call.in"][job.method.target].count_error(type(unsendable).__name__)
-                    self._answer_error(job.origin, job.envelope.id, unsendable)
-                else:
-                    job.origin.answer(Envelope(_REPLY, "", job.envelope.id, 0, None, body))
-        elif expired:
-            self._n_expired += 1
-            job.method.counts.expired += 1
-            late = DeadlineExceeded(
-                f"{job.envelope.to} did not end before the caller's deadline", hint="give it more time"
-            )
-            if is_call:
-                self._answer_error(job.origin, job.envelope.id, late)
-        elif isinstance(error, asyncio.CancelledError):
-            self._n_cancelled += 1
-            job.method.counts.cancelled += 1
-            if is_call:
-                self._answer_error(
-                    job.origin, job.envelope.id, Cancelled(f"{job.envelope.to} was cancelled on {self._node_name}")
-                )
-        elif is_call:
-            self._answer_error(job.origin, job.envelope.id, job.method.failure(error), job.envelope.to)
-        else:
-            self.results.report_failed_cast(job.envelope.to, error)
-
-    def _finish(self, job: Job) -> None:
-        if type(job) is CallJob:
-            self._calls.pop((job.origin.peer, job.envelope.id), None)
-            if job.incoming is not None:  # a task that the handler has left behind must not wait for ever
-                job.incoming.end(Cancelled(f"{job.envelope.to} has been answered"), at_once=True)
-        self._finish_one()
-
-    def _finish_one(self) -> None:
-        self._unfinished -= 1
-        if not self._unfinished and self._quiet_waiters:
-            waiters, self._quiet_waiters = self._quiet_waiters, []
-            for waiter in waiters:
-                if not waiter.done():
-                    waiter.set_result(None)
-
-    def _cancel(self, job: CallJob) -> None:
-        if job.cancelled:
-            return  # once is enough: a second time would hit the handler in its cleanup
-        job.cancelled = True
-        self._n_cancelled += 1
-        job.method.counts.cancelled += 1
-        if job.sender is not None:  # which finds a generator that does not wait, too
-            job.sender.fail(Cancelled(f"{job.envelope.to} was given up by its caller"))
-        if job.incoming is not None:
-            job.incoming.end(Cancelled(f"{job.envelope.to} was given up by its caller"), at_once=True)
-        if job.method.workers is not None:
-            job.method.workers.cancel(job)  # where it waits; in the mailbox it will be dropped
-
     # -- answers
-
-    def _answer_error(self, origin: Origin, call_id: int, error: BaseException, target: str = "") -> None:
-        origin.answer(Envelope(Kind.ERROR, "", call_id, 0, None, self.results.error_body(error, target)))
 
     def _no_method(self, target: str) -> Error:
         self._n_not_found += 1
@@ -700,16 +453,3 @@ class Dispatcher:
             f"node {self._node_name!r} does not serve {target[:200]!r}",
             hint=f"did you mean {close!r}?" if close else "`fdn service ls` shows what is offered",
         )
-
-    def _overloaded(self, method: Method) -> Overloaded:
-        service = method.service
-        return Overloaded(
-            f"service {service.name!r} on node {self._node_name!r} has {service.mailbox_max} calls waiting",
-            hint="slow down, add nodes that serve it, or raise its concurrency or calls.mailbox_max",
-            mailbox_max=service.mailbox_max,
-        )
-
-
-async def _raise(error: BaseException) -> None:
-    """Stand in for a handler whose arguments could not be decoded."""
-    raise error

@@ -52,12 +52,14 @@ class Run:
         job: Makes a job for `end`. Both are called for each message that waits or fails, and for no other.
         spent: Called when all have been taken, or nobody will any more.
         timer: Times the messages that neither wait nor fail. `job` must stop it.
+        target: The method, for the observer.
+        peer: The sender, for the observer.
 
     Attributes:
         size: How many there were.
     """
 
-    __slots__ = ("_messages", "coroutines", "job", "size", "spent", "timer")
+    __slots__ = ("_messages", "coroutines", "job", "peer", "size", "spent", "target", "timer")
 
     def __init__(
         self,
@@ -66,7 +68,11 @@ class Run:
         job: Callable[[], WorkItem],
         spent: Callable[[], None],
         timer: RunTimer | None = None,
+        target: str = "",
+        peer: str = "",
     ) -> None:
+        self.target = target
+        self.peer = peer
         self.timer = timer
         self._messages = messages
         self.coroutines = coroutines
@@ -111,7 +117,7 @@ class Workers:
         loop: Where they run.
         name: For the tasks' names.
         callees: Where is noted what the jobs call; None for nowhere.
-        observer: Sees each job outside a run. After `begin`, a job must then have `activity`, `envelope` and `peer`.
+        observer: Sees each message. After `begin`, a job must then have `activity`, `envelope` and `peer`.
     """
 
     def __init__(
@@ -342,7 +348,7 @@ class Workers:
     async def _take_from(self, run: Run, series: "_Series") -> bool:
         """The same for messages of a run. Returns whether the series may go on with what is behind it."""
         context, coroutines, left = series.context, run.coroutines, series.left
-        before = context.copy()
+        before, observer = context.copy(), self._observer
         while left:
             left -= 1
             coroutine = next(coroutines, None)
@@ -350,8 +356,22 @@ class Workers:
                 self._drop(run)
                 break
             try:
-                await coroutine
+                if observer is None:
+                    await coroutine
+                else:
+                    token = None
+                    try:
+                        token = observer.begin("cast.in", run.target, None)
+                    except Exception:
+                        report_fault(observer)
+                    await coroutine
+                    try:
+                        observer.end(token, run.peer, None)
+                    except Exception:
+                        report_fault(observer)
             except BaseException as error:
+                if observer is not None:
+                    observers.end(observer, token, run.peer, error)
                 if series.waited:
                     raise
                 self._end(run.job(), None, error, False)

@@ -6,7 +6,7 @@ double its cost: the busiest paths therefore call `begin` and `end` directly, an
 
 import inspect
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, Literal, TypeVar
 
 from fdn.errors import ConfigError
@@ -23,7 +23,6 @@ __all__ = (
     "instant",
     "observed",
     "observed_eagerly",
-    "observed_handler",
     "observed_items",
     "report_fault",
 )
@@ -185,29 +184,6 @@ async def _ending(observer: Observer, token: Any, peer: str, work: Awaitable[T])
         raise
     end(observer, token, peer, None)
     return result
-
-
-def observed_handler(
-    observer: Observer, target: str, peer: str, function: Callable[[Any], Awaitable[Any]]
-) -> Callable[[Any], Coroutine[Any, Any, None]]:
-    """Wrap an `async def` handler for a batch of casts from `peer`."""
-
-    async def handle(argument: Any) -> None:
-        try:
-            token = observer.begin("cast.in", target, None)
-        except Exception:
-            token = report_fault(observer)
-        try:
-            await function(argument)
-        except BaseException as error:
-            end(observer, token, peer, error)
-            raise
-        try:
-            observer.end(token, peer, None)
-        except Exception:
-            report_fault(observer)
-
-    return handle
 
 
 def observed_items(observer: Observer | None, outlet: Outlet, target: str, peer: str) -> Outlet:

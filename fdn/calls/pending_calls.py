@@ -1,0 +1,226 @@
+"""The calls that await an answer: their ids, deadlines and cancellation, and the answers that end them.
+
+Each call has an id that begins at random at every start, so that a late reply never meets a new future; a reply is
+believed only from the node that was asked. The deadline travels as the milliseconds that are left. Leaving the `await`
+sends CANCEL.
+"""
+
+import asyncio
+import logging
+import random
+from typing import Any, Final
+
+from fdn.calls.connector import Connector, LaneSender
+from fdn.calls.loopback import Loopback
+from fdn.calls.open_calls import OpenCalls
+from fdn.errors import BadRequest, DeadlineExceeded, Error, Overloaded, Unreachable, from_wire
+from fdn.handlers.dispatch import Dispatcher
+from fdn.messages.deadlines import Deadlines
+from fdn.messages.payloads import decode
+from fdn.runtime.data_plane import Origin, Ticket
+from fdn.runtime.outlets import does_not_fit_frame
+from fdn.settings import Settings
+from fdn.transports.errors import OversizedEnvelope
+from fdn.transports.parcel import Body
+from fdn.transports.transport import Connection
+from fdn.transports.wire.envelope import Envelope, Kind
+
+__all__ = ("PendingCalls",)
+
+_log = logging.getLogger("fdn.messaging.calls")
+_ID_MASK = 0xFFFF_FFFF_FFFF_FFFF
+_CALL: Final = int(Kind.CALL)
+# What a call waits for: the node that was asked, the future of the answer, the target, and where its deadline is held.
+_Pending = tuple[str, "asyncio.Future[Body]", str, set[int]]
+
+
+class PendingCalls:
+    """The base of `Caller`, which documents the attributes. A base class adds no look-up to the hot path."""
+
+    # The hot attributes: CPython reaches all attributes more slowly once an instance's dict has 30.
+    __slots__ = ("__dict__", "_deadlines", "_links", "_next_id", "_pending")
+
+    def __init__(
+        self,
+        node: str,
+        connector: Connector,
+        dispatcher: Dispatcher,
+        settings: Settings,
+        loop: asyncio.AbstractEventLoop,
+        rng: random.Random,
+    ) -> None:
+        self._node = node
+        self._dispatcher = dispatcher
+        self._loop = loop
+        self._in_flight_max = settings.calls.in_flight_max
+        self._pending: dict[int, _Pending] = {}
+        self._deadlines: Deadlines[int] = Deadlines(self._on_deadline, loop)
+        self._next_id = rng.getrandbits(64)
+        self._links = connector.links  # the hot path looks here first
+        self.here = Loopback(node, dispatcher, self, loop)
+        self.streams: OpenCalls
+        self._n_late = self._n_cancelled = self._n_stray = 0
+
+    def next_id(self) -> int:
+        """An id that no open call has."""
+        call_id = self._next_id or 1
+        self._next_id = (call_id + 1) & _ID_MASK
+        return call_id
+
+    def fail_peer(self, node: str, reason: str) -> None:
+        """Calls in flight to `node` cannot be answered any more."""
+        for call_id, (asked, future, _, bucket) in list(self._pending.items()):
+            if asked != node:
+                continue
+            del self._pending[call_id]
+            bucket.discard(call_id)
+            if not future.done():
+                future.set_exception(
+                    Unreachable(
+                        f"node {node} was lost while a call to it was under way: {reason}",
+                        hint="the call may have been carried out; give a Retry where that does no harm",
+                        maybe_carried_out=True,
+                    )
+                )
+        self._links.pop(node, None)
+        self.streams.fail_peer(
+            node, Unreachable(f"node {node} was lost in the middle of a stream: {reason}", hint="begin it again")
+        )
+
+    def on_reply(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        """A REPLY came in."""
+        call_id = envelope.id
+        pending = self._pending.get(call_id)
+        if pending is None or pending[0] != origin.peer or origin.is_client:
+            if not self.streams.on_reply(origin, envelope):
+                self._n_stray += 1
+            return
+        del self._pending[call_id]
+        pending[3].discard(call_id)
+        future = pending[1]
+        if not future.done():
+            future.set_result(envelope.body)
+
+    def on_error(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        """An ERROR came in."""
+        if not envelope.id and not origin.is_client:  # about a cast or an event of ours, for which nobody waits
+            self._dispatcher.results.report_failed_cast(f"node {origin.peer}", _error_in(envelope))
+            return
+        pending = self._answered(origin, envelope)
+        if pending is None:
+            if not self.streams.on_error(origin, envelope):
+                self._n_stray += 1
+        elif not pending[1].done():
+            pending[1].set_exception(_error_in(envelope))
+
+    def on_refused(self, node: str, message: Envelope, error: Error) -> None:
+        """A node has not taken a large message of ours."""
+        pending = self._pending.get(message.id) if message.kind == Kind.CALL else None
+        if pending is not None:
+            self._forget(message.id)
+            if not pending[1].done():
+                pending[1].set_exception(error)
+        elif message.kind in (Kind.CALL, Kind.ITEM):
+            self.streams.on_refused(node, message.id, error)
+        else:  # at most once, so nobody waits to hear of it
+            _log.warning("a large message to %s is lost: %s", message.to, error, extra={"peer": node})
+
+    def count_stray(self, origin: Origin, envelope: Envelope) -> None:
+        """An ITEM or END came in that belongs to no open stream: a plain call's, perhaps, which expected neither."""
+        pending = self._answered(origin, envelope)
+        if pending is None:
+            self._n_stray += 1
+            return
+        self._send_cancel(envelope.id, pending[0])
+        if not pending[1].done():
+            pending[1].set_exception(
+                BadRequest("the handler answers with a stream", hint="use `node.stream(...)` and iterate over it")
+            )
+
+    def _ask(
+        self,
+        to: str,
+        node: str,
+        connection: Connection | LaneSender | None,
+        meta: dict[int, Any] | None,
+        body: Any,
+        deadline_at: float,
+    ) -> "tuple[int, asyncio.Future[Body]]":
+        """Send a CALL: its id, and the future of its answer."""
+        if len(self._pending) >= self._in_flight_max:
+            raise Overloaded(
+                f"{len(self._pending)} calls of this node await an answer (calls.in_flight_max)",
+                hint="make fewer at once, or raise calls.in_flight_max",
+            )
+        call_id = self._next_id or 1
+        self._next_id = (call_id + 1) & _ID_MASK
+        future: asyncio.Future[Body] = asyncio.Future(loop=self._loop)
+        self._pending[call_id] = node, future, to, self._deadlines.add(call_id, deadline_at)
+        envelope = Envelope(_CALL, to, call_id, 0, meta, body)
+        try:
+            if connection is None:
+                self.here.send(envelope, deadline_at)
+            else:
+                connection.send(envelope, deadline_at)
+        except OversizedEnvelope as error:
+            self._forget(call_id)
+            raise does_not_fit_frame(error, node) from error
+        except BaseException:
+            self._forget(call_id)
+            raise
+        return call_id, future
+
+    def _answered(self, origin: Origin, envelope: Envelope) -> _Pending | None:
+        """The call that is answered now, and waits no more; None if it is none of this origin's."""
+        pending = self._pending.get(envelope.id)
+        if pending is None or pending[0] != origin.peer or origin.is_client:
+            return None
+        return self._forget(envelope.id)
+
+    def _forget(self, call_id: int) -> _Pending | None:
+        pending = self._pending.pop(call_id, None)
+        if pending is not None:
+            pending[3].discard(call_id)
+        return pending
+
+    def _on_left(self, call_id: int) -> None:
+        """Nobody awaits this call any more."""
+        self._n_cancelled += 1
+        pending = self._forget(call_id)
+        if pending is not None:
+            pending[1].cancel()  # for whoever watches; it is not yet where the coroutine was closed, not cancelled
+            self._send_cancel(call_id, pending[0])
+
+    def _on_deadline(self, call_id: int) -> None:
+        pending = self._forget(call_id)
+        if pending is None or pending[1].done():
+            return
+        node, future, to, _ = pending
+        self._n_late += 1
+        self._send_cancel(call_id, node)
+        future.set_exception(
+            DeadlineExceeded(
+                f"no answer to {to} from node {node} before the deadline",
+                hint="it may have been carried out; allow more time, or see `fdn members` for a stalled node",
+                node=node,
+            )
+        )
+
+    def _send_cancel(self, call_id: int, node: str) -> None:
+        cancel = Envelope(Kind.CANCEL, "", call_id)
+        if node == self._node:
+            self.here.send(cancel)
+            return
+        link = self._links.get(node)
+        if link is not None:
+            link.send_exempt(cancel)  # it may have been closed as idle while the call ran
+            for lane in link.siblings:  # the CALL may have gone there, and only there nothing overtakes it
+                if lane.connection is not None:
+                    lane.connection.send_exempt(cancel)
+
+
+def _error_in(envelope: Envelope) -> Error:
+    try:
+        return from_wire(decode(envelope.body))
+    except BadRequest as unreadable:
+        return unreadable
