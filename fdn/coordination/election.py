@@ -37,7 +37,7 @@ class Election(Claimable):
     """A leader election in which the leader publishes a value.
 
     ```python
-    async with node.election("scheduler", value="tcp://10.0.0.7:8000") as leadership:
+    async with node.election("scheduler", value="tcp://127.0.0.1:8000") as leadership:
         async for state in leadership.states():  # safe, jeopardy, expired: then somebody else may lead
             ...
     async for leader in node.election("scheduler").observe():

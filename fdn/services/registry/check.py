@@ -28,7 +28,7 @@ class Check:
     - `call:METHOD` calls the service's method without arguments, through its normal queue. `call:` calls a function
       service.
     - `tcp:HOST:PORT` opens a connection. `tcp:` uses the service's `endpoint`.
-    - `http://HOST:PORT/PATH` or `https://...` passes on 2xx, warns on 429, and is critical otherwise. `http:/PATH` uses
+    - `http://HOST:PORT/PATH` (or https) passes on 2xx, warns on 429, and is critical otherwise. `http:/PATH` uses
       the service's `endpoint`.
     - `script:COMMAND` runs a program without a shell. Exit status 0 passes, 1 warns, and any other status is critical.
     - `heartbeat` expects regular calls of `node.registry.beat(SERVICE)`.
