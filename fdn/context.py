@@ -33,6 +33,7 @@ __all__ = (
     "current_meta",
     "current_scope",
     "deadline",
+    "end_deadline",
     "forwarded_scope",
     "headers",
     "inherited_meta",
@@ -51,6 +52,7 @@ _TRACE_BYTES, _SPAN_BYTES = 16, 8  # W3C Trace Context, section 3.2
 _TRACE, _TRACESTATE, _HEADERS = int(MetaKey.TRACE), int(MetaKey.TRACESTATE), int(MetaKey.HEADERS)
 HEADERS_BYTES_MAX: Final = 8192  # of names and values together, as UTF-8: they travel with every message
 _NONE: Final[Mapping[str, str]] = {}
+_force_setattr = msgspec.structs.force_setattr
 _ids = random.Random(random.SystemRandom().getrandbits(128))  # ids need to be unique, not secret
 _IDS_PER_BLOCK: Final = 32
 
@@ -101,6 +103,12 @@ def loop_time() -> float:
 def current_scope() -> Scope | None:
     """The scope of the running code, or None outside of any."""
     return scope_var.get()
+
+
+def end_deadline(scope: Scope | None) -> None:
+    """Lift the deadline of a call that has its reply, for the tasks and threads that its handler leaves running."""
+    if scope is not None:
+        _force_setattr(scope, "deadline_at", 0.0)
 
 
 class Context(msgspec.Struct, frozen=True):

@@ -53,6 +53,7 @@ __all__ = (
     "from_wire",
     "may_have_run",
     "raised_by_handler",
+    "retry_needs_s",
     "to_wire",
 )
 
@@ -282,6 +283,14 @@ def raised_by_handler(error: E) -> E:
         return may_have_run(error)
     error.retryable = bool(error.facts.get("not_begun")) or not isinstance(error, Unreachable | NoQuorum | NotLeader)
     return error
+
+
+def retry_needs_s(error: Error) -> float:
+    """Return the seconds that must be left before the deadline for another try after `error`.
+
+    A handler reports `NoQuorum` up to 0.5 s before the deadline. Another try would replace it with a bare timeout.
+    """
+    return 0.6 if isinstance(error, NoQuorum) else 0.0
 
 
 def to_wire(error: BaseException, *, node: str = "") -> dict[str, Any]:

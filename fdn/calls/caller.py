@@ -18,7 +18,7 @@ from fdn.calls.loopback import DirectOutlet
 from fdn.calls.pending_calls import PendingCalls
 from fdn.calls.retry import Retries, Retry
 from fdn.context import Scope, callees_var, inherited_meta, scope_var
-from fdn.errors import BadRequest, DeadlineExceeded, Error, may_have_run
+from fdn.errors import BadRequest, DeadlineExceeded, Error, may_have_run, retry_needs_s
 from fdn.handlers.callees import note_callee
 from fdn.handlers.dispatch import PING, Dispatcher
 from fdn.handlers.workers import loop_pass
@@ -327,7 +327,7 @@ class Caller(PendingCalls):
             return 0.0  # that node is stopping, and has not run the call
         now = self._now()
         pause = self._retries.pause_before(tried, error, retry, self._n_calls, now, self.rng)
-        return None if pause is None or now + pause >= deadline_at else pause
+        return None if pause is None or now + pause + retry_needs_s(error) >= deadline_at else pause
 
     async def way(
         self, target: str, deadline_at: float, tried: Sequence[str] = (), options: SendOptions | None = None

@@ -17,7 +17,7 @@ from fdn.client.core import StartJob, Stop
 from fdn.client.driver import converter
 from fdn.client.inbox import ClientEvent
 from fdn.client.pending import Pending
-from fdn.client.scopes import handling, meta_of, remaining_s, within_deadline
+from fdn.client.scopes import handling, meta_of, remaining_s, replied, within_deadline
 from fdn.client.serving import ClientJob
 from fdn.client.signals import Wait
 from fdn.client.streams import ClientService, ClientStream, ClientSubscription, end_task
@@ -507,6 +507,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         try:
             with handling(job.meta, job.deadline_at):
                 answer = handler.call(job, None)
+                replied()
         except BaseException as error:
             self._core.fail(job, self._failure(error), time.monotonic())
         else:
@@ -530,6 +531,7 @@ class Client(AgreeingDriver["ClientClaim"]):
                 self._now(self._core.end_reply, job, time.monotonic())
             else:
                 self._now(self._core.reply, job, await answer, time.monotonic())
+                replied()
         except BaseException as error:
             self._now(self._core.fail, job, self._failure(error), time.monotonic())
 

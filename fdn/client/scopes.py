@@ -15,7 +15,7 @@ from fdn.errors import DeadlineExceeded
 if TYPE_CHECKING:
     from fdn.context import Scope
 
-__all__ = ("handling", "meta_of", "remaining_s", "within_deadline")
+__all__ = ("handling", "meta_of", "remaining_s", "replied", "within_deadline")
 
 _UNSCOPED = contextlib.nullcontext()
 
@@ -65,6 +65,14 @@ def within_deadline(target: str, timeout: Duration | None, default_s: float) -> 
 def handling(meta: Mapping[int, Any], deadline_at: float = 0.0) -> contextlib.AbstractContextManager[None]:
     """Run a handler in the trace and under the deadline of its message."""
     return _entered(meta, deadline_at) if deadline_at or Meta.TRACE in meta or _scope() else _UNSCOPED
+
+
+def replied() -> None:
+    """End the deadline of the running handler, which has sent its reply."""
+    if (scope := _scope()) is not None:
+        from fdn.context import end_deadline
+
+        end_deadline(scope)
 
 
 @contextlib.contextmanager

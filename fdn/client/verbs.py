@@ -17,7 +17,7 @@ from fdn.client.pending import Pending, ReplyStream
 from fdn.client.serving import ClientJob, ServedName
 from fdn.client.signals import Signal, Wait
 from fdn.durations import NO_LIMIT_S, Duration, to_seconds
-from fdn.errors import BadRequest, DeadlineExceeded, Error, Unreachable, VersionMismatch, may_have_run
+from fdn.errors import BadRequest, DeadlineExceeded, Error, Unreachable, VersionMismatch, may_have_run, retry_needs_s
 from fdn.messages.subjects import valid_pattern, valid_queue, valid_subject
 
 __all__ = ("END", "FOREVER", "Steps", "Verbs", "node_timeout_s", "resolved")
@@ -90,7 +90,7 @@ class Verbs:
                     return (yield from self.answer(pending))
             except Error as error:
                 pause_s = tries.pause_after(error)
-                if pause_s is None or self._clock() + pause_s >= deadline_at:
+                if pause_s is None or self._clock() + pause_s + retry_needs_s(error) >= deadline_at:
                     raise
                 yield from self.sleep(pause_s)
 

@@ -441,7 +441,7 @@ class MemberClaimService:
             try:
                 return await self._ask(question, self._now() + question.wait_s)
             except Error as error:
-                if not error.retryable and not isinstance(error, TimeoutError):
+                if not error.transient and not isinstance(error, TimeoutError):
                     raise
                 await asyncio.sleep(_AGAIN_S)
 

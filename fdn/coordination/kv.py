@@ -264,7 +264,7 @@ class Kv:
             try:
                 answer = await self._bridge.ask(QuestionKind.WATCH, body, 2 * _WAIT_S)
             except Error as error:
-                if not error.retryable and not isinstance(error, TimeoutError):
+                if not error.transient and not isinstance(error, TimeoutError):
                     raise
                 await asyncio.sleep(_AGAIN_S)
                 continue  # there may be a majority again, some day

@@ -9,6 +9,7 @@ import dataclasses
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Protocol
 
+from fdn.context import end_deadline
 from fdn.errors import (
     BadRequest,
     ConfigError,
@@ -429,6 +430,7 @@ class Dispatcher(QueuedJobs):
         if meters is not None:
             (meters.known.get(method.target) or meters[method.target]).done(began, scope, peer)
         origin.answer(Envelope(_REPLY, "", envelope.id, 0, None, body))
+        end_deadline(scope)
 
     def _cast_inline(self, method: Method, origin: Origin, envelope: Envelope) -> None:
         meter, began = self._cast_meters.known.get(method.target) or self._cast_meters[method.target], self._now()

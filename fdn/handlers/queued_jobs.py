@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
-from fdn.context import scope_var
+from fdn.context import end_deadline, scope_var
 from fdn.errors import (
     BadRequest,
     Cancelled,
@@ -246,6 +246,7 @@ class QueuedJobs:
                     self._answer_error(job.origin, job.envelope.id, unsendable)
                 else:
                     job.origin.answer(Envelope(_REPLY, "", job.envelope.id, 0, None, body))
+                    end_deadline(job.scope)
         elif expired:
             self._n_expired += 1
             job.method.counts.expired += 1

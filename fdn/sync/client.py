@@ -18,7 +18,7 @@ from fdn.client.core import StartJob, Stop
 from fdn.client.driver import converter
 from fdn.client.inbox import ClientEvent
 from fdn.client.pending import Pending, ReplyStream
-from fdn.client.scopes import handling, meta_of, remaining_s, within_deadline
+from fdn.client.scopes import handling, meta_of, remaining_s, replied, within_deadline
 from fdn.client.serving import ClientJob
 from fdn.client.signals import Wait
 from fdn.client.verbs import END, FOREVER, Steps
@@ -516,6 +516,7 @@ class Client(AgreeingDriver["ClientClaim"]):
                 self._now(self._core.end_reply, job, time.monotonic())
             else:
                 self._now(self._core.reply, job, answer, time.monotonic())
+                replied()
         except BaseException as error:  # SystemExit, too: it would end this thread, and be no answer
             self._now(self._core.fail, job, raised_by_handler(error), time.monotonic())
 

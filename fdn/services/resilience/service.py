@@ -16,7 +16,7 @@ import msgspec
 from fdn.calls.caller import Caller
 from fdn.calls.retry import Retry, was_not_begun
 from fdn.context import scope_var
-from fdn.errors import DeadlineExceeded, Error, may_have_run
+from fdn.errors import DeadlineExceeded, Error, may_have_run, retry_needs_s
 from fdn.messages.directory import Route
 from fdn.messages.observers import instant
 from fdn.runtime.facts import BreakerChanged, Fact
@@ -238,7 +238,7 @@ class Resilience:
                 if made > tries.attempts or not may_repeat(error, call.asked[-1] if call.asked else "", may_run_twice):
                     raise
                 pause = tries.pause(made, self._caller.rng)
-                if now + pause >= call.deadline_at:
+                if now + pause + retry_needs_s(error) >= call.deadline_at:
                     raise
                 if not (error.facts.get("abandoned") and not error.node) and not safeguard.may_try_again(now):
                     raise

@@ -47,6 +47,9 @@ async def test_the_caller_hears_of_missing_voters_before_its_deadline():
             for what in ("lock", "counter", "sequence", "gate", "read", "queue"):
                 with pytest.raises(fdn.NoQuorum, match="n2, n3 of the voters"):
                     await cluster[0].call("shop.use@n1", what, timeout=timeout)
+        for timeout in (1, 2, 5, 30):
+            with pytest.raises(fdn.NoQuorum, match="n2, n3 of the voters"):
+                await cluster[0].call("shop.use@n1", "read", timeout=timeout, retry=9)
 
 
 @virtual
@@ -68,3 +71,27 @@ async def test_a_task_that_outlives_its_deadline_still_writes():
         with fdn.deadline(1):
             await cluster.advance(2)
             await other.kv.put("k", "v")
+
+
+@pytest.mark.parametrize("form", ["plain", "coroutine", "late"])
+@virtual
+async def test_background_work_loses_the_deadline_with_the_reply(form):
+    async def background():
+        await asyncio.sleep(2)
+        async with node.lock("l"):
+            return await node.call("echo")
+
+    def plain() -> None:
+        tasks.append(asyncio.create_task(background()))
+
+    async def coroutine() -> None:
+        plain()
+        await asyncio.sleep(9 if form == "late" else 0.1)
+
+    async with Cluster(1) as cluster:
+        node, tasks = cluster[0], []
+        node.serve("echo", lambda: "done")
+        node.serve("start", plain if form == "plain" else coroutine)
+        await asyncio.gather(node.call("start", timeout=1), return_exceptions=True)
+        [result] = await asyncio.gather(*tasks, return_exceptions=True)
+        assert isinstance(result, fdn.Error) if form == "late" else result == "done"

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import copy
 import logging
 import math
 from typing import Any
@@ -101,7 +102,7 @@ async def test_a_scope_does_not_leak_between_messages():
     scopes: list[Any] = []
 
     async def look(wait: bool) -> None:
-        scopes.append(scope_var.get())
+        scopes.append(copy.copy(scope_var.get()))
         if wait:
             await asyncio.sleep(0.01)
 
