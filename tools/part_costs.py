@@ -1,26 +1,30 @@
 """`bench parts`: the cost of an observer, of an interceptor, and of parts that nobody uses, beside a released commit.
 
-Each figure comes from a child process that runs this file against one source tree, through the public API only.
+Each figure comes from a child process that runs this file against one source tree.
+Two identical nodes differ by more than an observer costs, so one pair of nodes runs with and without the observer.
 """
 
 import argparse
 import asyncio
+import contextlib
+import gc
 import json
 import os
+import random
 import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 __all__ = ("run",)
 
 _RELEASED: Final = "30fc6cd"
-_MESSAGES: Final = 50  # in one timed block: short enough that most blocks are not interrupted
-_TURNS: Final = 25
-_SETS: Final = 5
+_MESSAGES: Final = 20  # in one timed block: short enough that most blocks are not interrupted
+_TURNS: Final = 600
+_INTERCEPTOR_TURNS: Final = 20
 _PATHS: Final = tuple((verb, kind) for verb in ("call", "cast", "publish") for kind in ("def", "async"))
 _IDLE: Final = """
 import time
@@ -79,21 +83,73 @@ def _child(tree: Path, *arguments: str) -> dict[str, float]:
 
 
 async def _hook_costs() -> dict[str, float]:
-    """Medians over several sets of fresh nodes, because each node's memory layout shifts its speed."""
+    """Nanoseconds per message and side, by hook and path."""
     import fdn
 
-    hooks: dict[str, dict[str, Any]] = {"interceptor": {"interceptors": [fdn.Interceptor()]}}
-    if hasattr(fdn, "Observer"):  # both of its empty methods are really called; `noise` has no hook at all
-        hooks = {"observer": {"observers": [fdn.Observer()]}, "noise": {}, **hooks}
     figures: dict[str, float] = {}
-    for hook, options in hooks.items():
-        sets = [await _added_ns(options) for _ in range(1 if hook == "interceptor" else _SETS)]
-        figures |= {f"{hook}_{path}_ns": statistics.median(each[path] for each in sets) for path in sets[0]}
-    return {f"{hook}_ns": figures[f"{hook}_call_def_ns"] for hook in hooks} | figures
+    if hasattr(fdn, "Observer"):
+
+        class Empty(fdn.Observer):
+            def begin(self, activity: str, target: str, envelope: object) -> None: ...
+
+            def end(self, token: object, peer: str, error: object) -> None: ...
+
+        figures = await _observer_costs(Empty()) | {"two_empty_calls_ns": _two_empty_calls_ns(Empty())}
+    async with _pair() as (_, bare), _pair(interceptors=[fdn.Interceptor()]) as (_, hooked):
+        for verb, kind in _PATHS:
+            added = [await hooked(verb, kind) - await bare(verb, kind) for _ in range(_INTERCEPTOR_TURNS)]
+            figures[f"interceptor_{verb}_{kind}_ns"] = statistics.median(added)
+    return {name.replace("_call_def", ""): ns for name, ns in figures.items() if "_call_def" in name} | figures
 
 
-async def _added_ns(options: dict[str, Any]) -> dict[str, float]:
-    """What `options` add per message and side, by path.
+async def _observer_costs(observer: object) -> dict[str, float]:
+    """Time blocks with and without `observer`. `noise` compares two blocks without it."""
+    figures, rng = {}, random.Random()
+    async with _pair(observers=[observer]) as (nodes, block_ns):
+        # Reading `__dict__` would slow an object down, so the holders are found by attribute name.
+        holders = [
+            (each, name)
+            for each in gc.get_objects()
+            if str(type(each).__module__).startswith("fdn.")
+            for name in ("observer", "_observer")
+            if getattr(each, name, None) is observer
+        ]
+        for verb, kind in _PATHS:
+            turns = []
+            for _ in range(_TURNS):
+                turn = {}
+                for variant in rng.sample(("observer", "noise", "bare"), 3):  # a fixed order would meet periodic work
+                    for holder, name in holders:
+                        setattr(holder, name, observer if variant == "observer" else None)
+                    for node in nodes:
+                        node._open_requests()
+                        node._open_events()
+                    await block_ns(verb, kind)  # warms the caches and the interpreter's call sites
+                    turn[variant] = await block_ns(verb, kind)
+                turns.append(turn)
+            for variant in ("observer", "noise"):
+                figures[f"{variant}_{verb}_{kind}_ns"] = statistics.median(it[variant] - it["bare"] for it in turns)
+    return figures
+
+
+def _two_empty_calls_ns(observer: Any) -> float:
+    """What the interpreter takes for `begin` and `end` in a tight loop: no observer in Python costs less."""
+
+    def turn() -> float:
+        began = time.thread_time_ns()
+        for _ in range(1000):
+            pass
+        between = time.thread_time_ns()
+        for _ in range(1000):
+            observer.end(observer.begin("call.in", "", None), "", None)
+        return (time.thread_time_ns() - between - (between - began)) / 1000
+
+    return statistics.median(turn() for _ in range(_TURNS))
+
+
+@contextlib.asynccontextmanager
+async def _pair(**options: Any) -> AsyncIterator[tuple[Sequence[Any], Callable[[str, str], Awaitable[float]]]]:
+    """Yield two nodes, and a function that times one block in nanoseconds of thread CPU time per message and side.
 
     Casts and events cross the in-memory transport. Calls go to the own node: a round trip's noise would hide the cost.
     """
@@ -108,31 +164,25 @@ async def _added_ns(options: dict[str, Any]) -> dict[str, float]:
     async def coroutine(number: int) -> None:
         handled.append(number)
 
-    async def block_ns(cluster: Cluster, verb: str, target: str) -> float:
-        send = getattr(cluster[0 if verb == "call" else 1], verb)
+    async def block_ns(verb: str, target: str) -> float:
+        send = getattr(nodes[0 if verb == "call" else 1], verb)
         handled.clear()
+        await asyncio.sleep(0)  # calls to the own node never yield to its heartbeats
         began = time.thread_time_ns()
         for number in range(_MESSAGES):
             await send(target, number)
         while len(handled) < _MESSAGES:  # noqa: ASYNC110 - an event would add work to the timed handlers
             await asyncio.sleep(0)
-        return (time.thread_time_ns() - began) / _MESSAGES
+        return (time.thread_time_ns() - began) / _MESSAGES / 2
 
     app = fdn.App()
     for kind, handler in (("def", plain), ("async", coroutine)):
         app.service(kind)(handler)
         app.subscribe(kind)(handler)
-    added = {}
-    async with Cluster() as bare, Cluster() as hooked:
-        for cluster, given in ((bare, {}), (hooked, options)):
-            await cluster.start("n1", app, **given)
-            await cluster.start("n2", **given)
-            await cluster.settle()
-        for verb, kind in _PATHS:
-            order = (bare, hooked, hooked, bare)
-            turns = [[await block_ns(cluster, verb, kind) for cluster in order] for _ in range(_TURNS)]
-            added[f"{verb}_{kind}"] = statistics.median((b + c - a - d) / 4 for a, b, c, d in turns)
-    return added
+    async with Cluster() as cluster:
+        nodes = [await cluster.start("n1", app, **options), await cluster.start("n2", **options)]
+        await cluster.settle()
+        yield nodes, block_ns
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@ import fdn
 from tools import part_costs
 
 
-def test_the_observer_under_measurement_sees_both_sides_of_every_message(monkeypatch):
+def test_the_observer_under_measurement_sees_both_sides_of_its_blocks_only(monkeypatch):
     seen = collections.Counter()
 
     class Counts(fdn.Observer):
@@ -13,5 +13,5 @@ def test_the_observer_under_measurement_sees_both_sides_of_every_message(monkeyp
             seen[activity, target] += 1
 
     monkeypatch.setattr(part_costs, "_TURNS", 1)
-    added = asyncio.run(asyncio.wait_for(part_costs._added_ns({"observers": [Counts()]}), 60))
-    assert list(seen.values()) == [2 * part_costs._MESSAGES] * 2 * len(added)
+    asyncio.run(asyncio.wait_for(part_costs._observer_costs(Counts()), 60))
+    assert list(seen.values()) == [2 * part_costs._MESSAGES] * 2 * len(part_costs._PATHS)
