@@ -82,12 +82,12 @@ PARTS: Final = [
         settings=("expect", "consensus"),
         commands={
             "kv": ("fdn.cli.kv", "Read and write the cluster's key-value store."),
-            "raft": ("fdn.cli.raft", "Look after the cluster's consensus: who votes, who leads, and why."),
-            "lock": ("fdn.cli.lock", "Run commands under a lock of the whole cluster."),
-            "semaphore": ("fdn.cli.semaphore", "Run so many commands at a time in the whole cluster."),
-            "election": ("fdn.cli.election", "Run a command on the machine that leads, and see which one that is."),
-            "barrier": ("fdn.cli.barrier", "Have scripts on several machines wait for each other."),
-            "queue": ("fdn.cli.queue", "Put jobs into queues, and run a command for each."),
+            "raft": ("fdn.cli.raft", "Inspect and manage consensus: leader, voters and learners."),
+            "lock": ("fdn.cli.lock", "Run commands under a distributed lock."),
+            "semaphore": ("fdn.cli.semaphore", "Limit concurrent commands with a distributed semaphore."),
+            "election": ("fdn.cli.election", "Run a command under leader election, and show the leader."),
+            "barrier": ("fdn.cli.barrier", "Synchronise scripts on several machines with a barrier."),
+            "queue": ("fdn.cli.queue", "Add items to job queues, and run a command for each."),
         },
         requests={
             "fdn.kv.get": Permission("read", "<key>"),
@@ -120,7 +120,7 @@ PARTS: Final = [
         needed=lambda kernel: kernel.settings.federation,
         settings=("federation",),
         commands={
-            "federation": ("fdn.cli.federation", "Link this cluster to others, and show how the links are."),
+            "federation": ("fdn.cli.federation", "Link this cluster to other clusters, and show the links' state."),
         },
         requests={"fdn.federation.exports": FREE, **_each("fdn.federation", "ls set unlink", ADMIN)},
     ),

@@ -219,8 +219,8 @@ class RecordsStats:
     records: int
     total_bytes: int
     pushed: int
-    compared: int  # replicas, begun by us
-    ignored: int  # too long, absurd, from or about somebody who is gone, or the table was full
+    compared: int  # replica comparisons that this node started
+    ignored: int  # records that were too long, invalid, from or about a departed member, or over the limit
 
 
 class Records:

@@ -44,11 +44,11 @@ class AssemblyStats:
     """Counters since the start."""
 
     open: int  # transfers under way now
-    held_bytes: int  # announced by those, or whole and not taken up
+    held_bytes: int  # bytes announced by open transfers, or complete and unhandled
     whole: int  # messages that came in pieces
     refused: int  # transfers past a bound
-    given_up: int  # by their sender
-    lost: int  # with their connection
+    given_up: int  # transfers that the sender abandoned
+    lost: int  # transfers lost with their connection
     malformed: int  # pieces that the specification does not allow, or of no transfer
 
 

@@ -120,13 +120,13 @@ class ConnectionStats:
     batches_received: int = 0
     malformed: int = 0
     transfers: int = 0  # large messages that go in pieces, waiting or under way
-    transfers_bytes: int = 0  # what of them has not left
-    transfers_refused: int = 0  # by the peer
-    credit_messages: int = -1  # that may be sent before a further CREDIT; -1 is no limit
-    packed_bytes_in: int = 0  # of frames that were compressed, before
-    packed_bytes_out: int = 0  # and after; `bytes_sent` counts them as they were before, as credit does
+    transfers_bytes: int = 0  # unsent bytes of large messages
+    transfers_refused: int = 0  # large messages that the peer refused
+    credit_messages: int = -1  # messages that may be sent before the next CREDIT; -1 means no limit
+    packed_bytes_in: int = 0  # bytes of compressed frames before compression
+    packed_bytes_out: int = 0  # bytes after compression; `bytes_sent` and credit count uncompressed bytes
     shed: int = 0  # queued messages of a priority below 0 that were dropped for more urgent ones
-    superseded: int = 0  # queued messages whose place a newer one of their name took
+    superseded: int = 0  # queued messages replaced by a newer message of the same name
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -136,8 +136,8 @@ class ListenerStats:
     batches_received: int = 0
     messages_received: int = 0
     bytes_received: int = 0
-    malformed: int = 0  # frames or envelopes that were not what the specification says
-    oversized: int = 0  # frames above `frame_bytes_max` that reached us
+    malformed: int = 0  # frames or envelopes that violate the wire specification
+    oversized: int = 0  # received frames above `frame_bytes_max`
     refused_sends: int = 0  # sends to a peer that was gone, or whose queue was full
     turned_away: int = 0  # connections closed because they had not introduced themselves in time, or were too many
 

@@ -39,7 +39,7 @@ _LONE = (str, os.PathLike)
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class BlobsStats:
-    """Counters since the start, and what is held now."""
+    """Blob counters since the start, and current sizes."""
 
     holdings: HoldingStats
     fetched: FetchStats

@@ -43,10 +43,10 @@ _LOOK_S_MAX: Final = 2.0  # for their answers
 class FetchStats:
     """Counters since the start."""
 
-    pieces: int  # that came and were good
+    pieces: int  # valid pieces received
     bytes: int
-    retried: int  # requests made again, there or elsewhere
-    corrupt: int  # answers that did not match
+    retried: int  # requests retried, at any holder
+    corrupt: int  # answers that failed verification
 
 
 class Fetcher:

@@ -58,11 +58,11 @@ class BlobRead(msgspec.Struct, frozen=True):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HoldingStats:
-    """Counters since the start, and what is held now."""
+    """Counters and current sizes of the blobs that this node holds."""
 
-    held: int  # blobs
-    held_bytes: int  # of all of them, wherever they lie
-    memory_bytes: int  # of those that lie in memory
+    held: int  # blobs held
+    held_bytes: int  # bytes of all held blobs
+    memory_bytes: int  # bytes of the blobs held in memory
     reads: int
     bytes_read: int
 

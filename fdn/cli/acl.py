@@ -24,11 +24,11 @@ _acts = click.Choice([*ACTS, EVERYTHING])
 @examples("fdn acl set allow shop call 'billing.>'", "fdn acl check shop call billing.charge", "fdn keys push")
 @click.group("acl")
 def command() -> None:
-    """Say who may do what in a cluster that has keys.
+    """Manage the permissions of a cluster that has keys.
 
-    A deny beats every allow. What no rule speaks of nodes may do, and clients may not. The rules stand in the file
-    `authorized` beside the keys, and take effect as these do: at once where the file lies, everywhere with
-    `fdn keys push`.
+    A deny rule overrides every allow rule. If no rule matches, nodes are allowed and clients are denied. The rules are
+    in the file `authorized` beside the keys. Nodes that read this file apply changes immediately; `fdn keys push`
+    updates the whole cluster.
     """
 
 
@@ -67,7 +67,7 @@ def ls(invocation: Invocation, /, name: str | None, folder: Path | None) -> None
 @click.argument("what")
 @click.pass_obj
 def set_(invocation: Invocation, /, effect: str, who: str, act: str, what: str, folder: Path | None) -> None:
-    """Allow or deny WHO to do ACT to WHAT; `default` takes a rule about it away.
+    """Allow or deny WHO to do ACT to WHAT; `default` removes the rule.
 
     WHO is a name, or @client or @node. WHAT is a pattern: `*` is one part, `>` at the end the rest. Its parts are
     joined by dots (call, serve, publish, subscribe, admin) or slashes (read, write, and hold, as in lock/nightly).
@@ -94,7 +94,7 @@ def set_(invocation: Invocation, /, effect: str, who: str, act: str, what: str, 
 @click.argument("act_and_what", metavar="[ACT] WHAT", nargs=-1, required=True)
 @click.pass_obj
 def check(invocation: Invocation, /, who: str, act_and_what: tuple[str, ...], folder: Path | None) -> int:
-    """Tell what WHO may do to WHAT, or whether it may do ACT, and by which rule. Exit status 7 if it may not.
+    """Show the permissions of WHO on WHAT, or check one ACT, with the deciding rule. Exit status 7 if denied.
 
     ACT is one of call, serve, publish, subscribe, read, write, hold and admin.
     """

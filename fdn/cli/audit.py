@@ -22,7 +22,7 @@ _file = click.argument("file", required=False, type=UserPath(path_type=Path, dir
 @examples("fdn audit tail", "fdn audit verify /var/lib/fdn/audit.log")
 @click.group("audit")
 def command() -> None:
-    """Read a node's audit log: who was refused, and who changed who is authorised.
+    """Read a node's audit log of refusals and authorisation changes.
 
     A node writes one if its setting `audit_file` names a file.
     """
@@ -31,7 +31,9 @@ def command() -> None:
 @examples("fdn audit tail", "fdn audit tail audit.log -n 100 --json")
 @command.command("tail")
 @output_options
-@click.option("-n", "--count", type=click.IntRange(1, 100_000), default=20, show_default=True, help="How many.")
+@click.option(
+    "-n", "--count", type=click.IntRange(1, 100_000), default=20, show_default=True, help="Number of entries."
+)
 @_file
 @click.pass_obj
 def tail(invocation: Invocation, /, file: Path | None, count: int) -> None:
@@ -49,7 +51,7 @@ def tail(invocation: Invocation, /, file: Path | None, count: int) -> None:
 def verify(invocation: Invocation, /, file: Path | None) -> int:
     """Check that no entry of FILE was changed, removed or inserted since it was written.
 
-    What is missing at the end does not show: compare `newest` with one that you have kept elsewhere.
+    This check cannot detect a truncated end. Compare `newest` with a value that you stored elsewhere.
     """
     from fdn.keys.audit import check
 

@@ -13,7 +13,7 @@ __all__ = ("command",)
 @examples("fdn barrier wait deployed -n 3", "fdn barrier ls")
 @click.group("barrier")
 def command() -> None:
-    """Have scripts on several machines wait for each other."""
+    """Synchronise scripts on several machines with a barrier."""
 
 
 @examples("fdn barrier wait deployed -n 3", "fdn barrier wait deployed -n 3 --party $(hostname) --wait 10m")
@@ -21,12 +21,12 @@ def command() -> None:
 @output_options
 @target_options
 @claim_options
-@click.option("-n", "--parties", type=int, required=True, help="How many meet; the same for all.")
-@click.option("--party", default="", help="Who comes: under one name somebody is counted once, also after a crash.")
+@click.option("-n", "--parties", type=int, required=True, help="Number of participants; all must pass the same number.")
+@click.option("--party", default="", help="Participant name. Each name counts once, even after a crash.")
 @click.argument("name")
 @click.pass_obj
 def wait_(invocation: Invocation, /, name: str, parties: int, party: str, ttl: float, wait: float) -> None:
-    """Return when so many have come to barrier NAME, and print the number of the meeting."""
+    """Block until all participants have reached barrier NAME, then print the number of the round."""
     with connected(invocation, reconnect=True) as client:
         claim = client.claim("barrier", name, ttl=ttl, size=parties, party=party)
         claim.acquire(wait)
@@ -34,4 +34,4 @@ def wait_(invocation: Invocation, /, name: str, parties: int, party: str, ttl: f
     invocation.emit({"name": name, "meeting": claim.token})
 
 
-add_ls(command, "barrier", "deployed", "List who waits at barriers, and who is inside.")
+add_ls(command, "barrier", "deployed", "List the participants that wait at barriers or are inside.")

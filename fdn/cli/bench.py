@@ -57,7 +57,7 @@ def _options(command: _Command) -> _Command:
             "--count", type=click.IntRange(1), help="Messages for each figure, over all rounds, in place of a duration."
         ),
         click.option(
-            "--duration", type=duration, default="3s", show_default=True, help="For each figure, over all rounds."
+            "--duration", type=duration, default="3s", show_default=True, help="Duration per figure, over all rounds."
         ),
         target_options,
         output_options,
@@ -73,7 +73,7 @@ _handler_option = click.option("--handler", type=click.Choice(list(_HANDLERS)), 
 @examples("fdn bench cast", "fdn bench call --json")
 @click.group("bench")
 def command() -> None:
-    """Measure casts and calls beside bare pyzmq, events, streams, and what load of one kind does to the others."""
+    """Run benchmarks of casts, calls, events, streams and mixed load."""
 
 
 for _command in (
@@ -114,7 +114,7 @@ def cast(invocation: Invocation, /, **options: Any) -> int:
 @command.command("call")
 @_options
 @_handler_option
-@click.option("--size", type=size, default="64", show_default=True, help="Bytes of data, there and back.")
+@click.option("--size", type=size, default="64", show_default=True, help="Payload bytes of each request and reply.")
 @click.option("--in-flight", type=click.IntRange(1, 65536), default=256, show_default=True, help="Calls at once.")
 @_keys_option
 @click.pass_obj
@@ -135,21 +135,26 @@ def call(invocation: Invocation, /, **options: Any) -> int:
 @command.command("events")
 @_options
 @click.option(
-    "--subscribers", type=_numbers, default="1,5,50", show_default=True, metavar="N,N", help="Subscriptions, in turn."
+    "--subscribers",
+    type=_numbers,
+    default="1,5,50",
+    show_default=True,
+    metavar="N,N",
+    help="Numbers of subscriptions to measure.",
 )
 @click.option(
     "--form",
     type=click.Choice(["iterator", "callback", "function", "all"]),
     default="all",
     show_default=True,
-    help="How they read: async for, an async def handler, a plain def.",
+    help="Subscriber form: async for, an async def handler, a plain def.",
 )
 @click.option(
     "--processes",
     type=click.IntRange(1, 64),
     default=2,
     show_default=True,
-    help="Over how many processes, a node each, the subscriptions are spread.",
+    help="Number of subscriber processes, one node each.",
 )
 @click.option("--size", type=size, default="100", show_default=True, help="Bytes of data in each event.")
 @click.pass_obj
@@ -185,8 +190,8 @@ def events(invocation: Invocation, /, form: str, **options: Any) -> int:
 def stream(invocation: Invocation, /, **options: Any) -> int:
     """Read a streamed reply by `async for` and in two forms of a callback, and send a request stream.
 
-    The callbacks are there to compare with: an async function that is awaited for each item, and a plain one that is
-    run where it arrives. All take turns in fifteen rounds, and medians are reported.
+    The callbacks are baselines: an async function awaited for each item, and a plain function run on arrival. Results
+    are medians of 15 interleaved rounds.
     """
     from fdn.bench.stream import measure_stream
 
@@ -211,11 +216,11 @@ def stream(invocation: Invocation, /, **options: Any) -> int:
 @output_options
 @target_options
 @click.option(
-    "--scenario", "names", multiple=True, metavar="NAME", help="Only this one; may be repeated. By default all of them."
+    "--scenario", "names", multiple=True, metavar="NAME", help="Run only this scenario; may be repeated (default: all)."
 )
 @click.pass_obj
 def stall(invocation: Invocation, /, names: tuple[str, ...]) -> None:
-    """Make a node's code hold its loop, or the GIL, and see what the others notice.
+    """Block a node's event loop or the GIL, and measure the effect on other members.
 
     Scenarios: idle (nothing, to compare with), sleep and python_loop (5 s each), c_sort (C code that keeps the GIL),
     gc_collect (the garbage collector over millions of objects). Two processes and this one form a cluster of their own.

@@ -21,22 +21,26 @@ _FAULTS = ("sigkill", "sigstop", "drop")
 @save_option
 @target_options
 @output_options
-@click.option("--voters", type=click.IntRange(1, 9), default=3, show_default=True, help="How many, a process each.")
+@click.option(
+    "--voters", type=click.IntRange(1, 9), default=3, show_default=True, help="Number of nodes, one process each."
+)
 @click.option("--size", type=size, default="100", show_default=True, help="Bytes of a value.")
 @click.option("--in-flight", type=click.IntRange(1, 4096), default=256, show_default=True, help="Writes at once.")
-@click.option("--duration", type=duration, default="5s", show_default=True, help="For each figure, over all rounds.")
+@click.option(
+    "--duration", type=duration, default="5s", show_default=True, help="Duration per figure, over all rounds."
+)
 @click.option(
     "--folder",
     type=UserPath(path_type=Path, exists=True, file_okay=False),
-    help="Where the data lies meanwhile, and so which disk is measured.",
+    help="Directory for temporary data; it selects the disk to measure.",
 )
 @click.pass_obj
 def _kv(invocation: Invocation, /, save: Path | None, duration: float, **load: Any) -> int:
     """Write to the key-value store: one at a time for the latency, many at once for the rate.
 
-    Every write is on the disks of a majority before it is answered. Where etcd is installed, as many members of it take
-    turns with ours, on the same disk. In the end one at a time once more, while the voters call each other so much that
-    half of the processor time is in use.
+    A write is acknowledged once a majority has it on disk. If etcd is installed, an etcd cluster of equal size is
+    measured on the same disk. The last run repeats the sequential writes while calls between the voters use 50% of the
+    CPU.
     """
     from fdn.bench.kv import KvPlan, measure_kv
 
@@ -60,24 +64,33 @@ def _kv(invocation: Invocation, /, save: Path | None, duration: float, **load: A
 @save_option
 @target_options
 @output_options
-@click.option("--trials", type=click.IntRange(1, 100_000), default=200, show_default=True, help="For each figure.")
+@click.option("--trials", type=click.IntRange(1, 100_000), default=200, show_default=True, help="Trials per figure.")
 @click.option(
-    "--voters", type=click.IntRange(3, 9), multiple=True, default=(3, 5), show_default=True, help="May be repeated."
+    "--voters",
+    type=click.IntRange(3, 9),
+    multiple=True,
+    default=(3, 5),
+    show_default=True,
+    help="Number of voters; may be repeated.",
 )
 @click.option(
-    "--fault", "faults", type=click.Choice(_FAULTS), multiple=True, default=_FAULTS, help="Only this; may be repeated."
+    "--fault",
+    "faults",
+    type=click.Choice(_FAULTS),
+    multiple=True,
+    default=_FAULTS,
+    help="Inject only this fault; may be repeated.",
 )
 @click.option(
     "--load", "load_s", type=duration, default="60s", show_default=True, help="How long all processors are kept busy."
 )
 @click.pass_obj
 def _failover(invocation: Invocation, /, save: Path | None, **plan: Any) -> int:
-    """Lose the leader, and measure how soon the others have a new one.
+    """Fail the leader, and measure the time to elect a new one.
 
-    It is killed (sigkill), stopped with its connections open (sigstop), or nothing comes through to it or from it and
-    nobody is told (drop). new_leader is when a majority knows the next one, first_commit when it has answered a write,
-    client_gap the longest time in which no write was answered. Then all processors are kept busy, and elections that
-    nothing called for are counted.
+    The leader is killed (sigkill), frozen with open connections (sigstop), or silently partitioned (drop). new_leader
+    is the time until a majority knows the next leader, and first_commit the time until its first write. client_gap is
+    the longest time without an acknowledged write. The last run counts spurious elections at full CPU load.
     """
     from fdn.bench.failover import FailoverPlan, measure_failover
 

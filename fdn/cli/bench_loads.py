@@ -29,7 +29,7 @@ def _sizes(text: str) -> tuple[int, ...]:
 
 def _options(command: _Command) -> _Command:
     duration_option = click.option(
-        "--duration", type=duration, default="6s", show_default=True, help="For each figure, over all rounds."
+        "--duration", type=duration, default="6s", show_default=True, help="Duration per figure, over all rounds."
     )
     for option in (save_option, duration_option, target_options, output_options):
         command = option(command)
@@ -44,21 +44,27 @@ def _options(command: _Command) -> _Command:
     type=click.FloatRange(1, 10_000),
     default=500,
     show_default=True,
-    help="Round trips that are due in a second.",
+    help="Scheduled round trips per second.",
 )
 @click.option("--size", type=size, default="8MiB", show_default=True, help="Bytes of an object on data.")
 @click.option(
-    "--senders", type=click.IntRange(1, 64), default=4, show_default=True, help="How many send objects at once."
+    "--senders",
+    type=click.IntRange(1, 64),
+    default=4,
+    show_default=True,
+    help="Number of concurrent senders of objects.",
 )
-@click.option("--peers", type=click.Choice(["erlang"]), multiple=True, help="Measure this one too, where it is.")
+@click.option(
+    "--peers", type=click.Choice(["erlang"]), multiple=True, help="Also measure this system, if it is installed."
+)
 @click.pass_obj
 def _mixed(invocation: Invocation, /, duration: float, peers: tuple[str, ...], save: Path | None, **load: Any) -> int:
     """Make round trips on coordination while large objects saturate data.
 
-    Round trips are due on a fixed schedule, and each counts from when it was due. The same is done over one connection
-    that carries everything (b0), in turns. incidents are those more than 10 ms later than the idle 99th percentile,
-    without the time in which the machine itself stood still; excused are those that were late only with it.
-    Then a consumer stops reading, user code holds its loop, and a member is stopped (SIGSTOP).
+    Round trips follow a fixed schedule, and latency counts from the scheduled time. The baseline b0 sends all traffic
+    over one connection. incidents counts round trips more than 10 ms above the idle p99, after subtracting pauses of
+    the machine. excused counts round trips that only those pauses made late. Then a consumer stops reading, user code
+    blocks its event loop, and a member is frozen (SIGSTOP).
     """
     from fdn.bench.mixed import MixedPlan, measure_mixed
 
@@ -98,13 +104,15 @@ def _show_mixed(invocation: Invocation, result: Mapping[str, Any]) -> None:
     type=click.FloatRange(0.1, 10),
     default=2.0,
     show_default=True,
-    help="How many times the capacity is asked for.",
+    help="Offered load, as a multiple of the capacity.",
 )
 @click.option(
     "--work", type=duration, default="200us", show_default=True, help="Processor time that one request costs."
 )
 @click.option("--deadline", type=duration, default="1s", show_default=True, help="Deadline of each call.")
-@click.option("--clients", type=click.IntRange(1, 64), default=2, show_default=True, help="How many processes ask.")
+@click.option(
+    "--clients", type=click.IntRange(1, 64), default=2, show_default=True, help="Number of calling processes."
+)
 @click.option("--handler", type=click.Choice(list(_HANDLERS)), default="both", show_default=True)
 @click.pass_obj
 def _overload(
@@ -117,11 +125,11 @@ def _overload(
     save: Path | None,
     **load: Any,
 ) -> int:
-    """Ask more of a node than it can do, and see what it still does.
+    """Overload a node, and measure its goodput.
 
-    Its capacity is measured first, with as many calls under way as it takes. Then calls are offered at a multiple of
-    that on a fixed schedule: goodput is what was answered before its deadline. Then casts: what was accepted and not
-    handled is lost. The memory of all processes is watched.
+    The benchmark measures the node's capacity, then offers a multiple of it on a fixed schedule. Goodput counts the
+    calls answered before their deadline. Casts follow: an accepted cast that is never handled counts as lost. The
+    memory of all processes is recorded.
     """
     from fdn.bench.overload import OverloadPlan, measure_overload
 
@@ -159,7 +167,7 @@ def _show_overload(invocation: Invocation, result: Mapping[str, Any]) -> None:
 @click.command("large")
 @_options
 @click.option(
-    "--sizes", type=_sizes, default="64KiB,1MiB,4MiB,16MiB", show_default=True, metavar="SIZE,SIZE", help="Of a body."
+    "--sizes", type=_sizes, default="64KiB,1MiB,4MiB,16MiB", show_default=True, metavar="SIZE,SIZE", help="Body sizes."
 )
 @click.option("--in-flight", type=click.IntRange(1, 64), default=4, show_default=True, help="Calls at once.")
 @click.option("--count", type=click.IntRange(1), help="Messages for each figure, in place of a duration.")
@@ -184,7 +192,12 @@ def _large(invocation: Invocation, /, duration: float, save: Path | None, **load
 @click.command("shared")
 @_options
 @click.option(
-    "--sizes", type=_sizes, default="1MiB,4MiB,16MiB", show_default=True, metavar="SIZE,SIZE", help="Written and read."
+    "--sizes",
+    type=_sizes,
+    default="1MiB,4MiB,16MiB",
+    show_default=True,
+    metavar="SIZE,SIZE",
+    help="Sizes of buffers that are written and read.",
 )
 @click.option(
     "--handles",
@@ -193,14 +206,14 @@ def _large(invocation: Invocation, /, duration: float, save: Path | None, **load
     default="1MiB,32MiB,1023MiB",
     show_default=True,
     metavar="SIZE,SIZE",
-    help="Passed, and not looked at.",
+    help="Sizes of buffers that are passed without being read.",
 )
 @click.pass_obj
 def _shared(invocation: Invocation, /, duration: float, save: Path | None, **load: Any) -> int:
     """Pass shared memory between two processes, beside bare pyzmq over ipc.
 
-    At both the sender fills memory with fresh bytes, and the receiver reads every one: again fills the same memory anew
-    once it was read, fresh takes new memory each time. Then memory of several sizes is passed that nobody looks at.
+    The sender writes every byte, and the receiver reads every byte. The case `again` reuses one buffer, and `fresh`
+    allocates a buffer each time. The last run passes buffers of several sizes without reading them.
     """
     from fdn.bench.shared import SharedPlan, measure_shared
 
@@ -220,20 +233,20 @@ def _shared(invocation: Invocation, /, duration: float, save: Path | None, **loa
 @target_options
 @output_options
 @click.option("--size", type=size, default="1GiB", show_default=True, help="Bytes of the object.")
-@click.option("--times", type=click.IntRange(1, 100), default=3, show_default=True, help="How often it is fetched.")
+@click.option("--times", type=click.IntRange(1, 100), default=3, show_default=True, help="Number of fetches.")
 @click.option(
     "--cuts",
     type=click.IntRange(0, 100),
     default=0,
     show_default=True,
-    help="How often all connections are cut on the way, each time.",
+    help="Number of times that all connections are cut during each fetch.",
 )
 @click.pass_obj
 def _blob(invocation: Invocation, /, save: Path | None, **load: Any) -> int:
     """Fetch a large object from another process, in frames and by shared memory, every piece checked.
 
-    The rate is that of the quickest time. extra is by how much each process grew meanwhile; what it maps of shared
-    memory counts. With --cuts, whole says whether what arrived had the digest of the original.
+    The rate comes from the fastest fetch. extra is each process's memory growth, including mapped shared memory. With
+    --cuts, whole shows whether the copy has the original's digest.
     """
     from fdn.bench.blob import BlobPlan, measure_blob
 
@@ -256,30 +269,31 @@ def _blob(invocation: Invocation, /, save: Path | None, **load: Any) -> int:
 @examples("fdn bench load", "fdn bench load --nodes 3 --load 0.8 --json")
 @click.command("load")
 @_options
-@click.option("--nodes", type=click.IntRange(2, 64), default=5, show_default=True, help="How many, a process each.")
+@click.option(
+    "--nodes", type=click.IntRange(2, 64), default=5, show_default=True, help="Number of nodes, one process each."
+)
 @click.option(
     "--load",
     type=click.FloatRange(0.01, 1.0),
     default=0.5,
     show_default=True,
-    help="Which part of the machine's processor time the calls take.",
+    help="Share of the machine's CPU time that the calls use.",
 )
-@click.option("--size", type=size, default="64", show_default=True, help="Bytes of data, there and back.")
+@click.option("--size", type=size, default="64", show_default=True, help="Payload bytes of each request and reply.")
 @click.option("--bulk-size", type=size, default="8MiB", show_default=True, help="Bytes of an object beside the calls.")
 @click.option(
     "--bulk-mb-s",
     type=click.FloatRange(1),
     default=200.0,
     show_default=True,
-    help="How much of them, in 10**6 bytes a second.",
+    help="Rate of bulk traffic, in MB/s.",
 )
 @click.pass_obj
 def _load(invocation: Invocation, /, duration: float, save: Path | None, **load: Any) -> int:
-    """Make calls among nodes that use a part of the machine, with and without bulk traffic.
+    """Measure call latency at a given CPU load, with and without bulk traffic.
 
-    All nodes serve, and all call the others. Calls are due at random times, at the rate that makes the load; each
-    latency counts from when the call was due. by_rate is the same at that part of the highest rate which the nodes keep
-    up with: processors are busy long before that.
+    All nodes serve and call each other. Calls are scheduled at random times, and latency counts from the scheduled
+    time. by_rate applies --load to the highest sustainable call rate instead of CPU time, which saturates much earlier.
     """
     from fdn.bench.load import LoadPlan, measure_load
 

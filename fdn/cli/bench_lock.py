@@ -20,23 +20,28 @@ _DURATION_S_MAX: Final = 600.0
 @click.command("lock")
 @output_options
 @target_options
-@click.option("--duration", type=duration, default="6s", show_default=True, help="For each rate, over all rounds.")
+@click.option("--duration", type=duration, default="6s", show_default=True, help="Duration per rate, over all rounds.")
 @save_option
-@click.option("--voters", type=click.IntRange(1, 7), default=3, show_default=True, help="How many vote.")
+@click.option("--voters", type=click.IntRange(1, 7), default=3, show_default=True, help="Number of voters.")
 @click.option(
-    "--contenders", type=click.IntRange(2, 1000), default=50, show_default=True, help="How many want one lock at once."
+    "--contenders",
+    type=click.IntRange(2, 1000),
+    default=50,
+    show_default=True,
+    help="Number of contenders for one lock.",
 )
-@click.option("--ttl", type=duration, default="2s", show_default=True, help="Of the lock whose holder is killed.")
+@click.option(
+    "--ttl", type=duration, default="2s", show_default=True, help="Lease duration of the lock whose holder is killed."
+)
 @click.pass_obj
 def command(
     invocation: Invocation, /, duration: float, save: Path | None, voters: int, contenders: int, ttl: float
 ) -> int:
-    """Take locks and meet at barriers, in a cluster of its own with its log on disk.
+    """Measure locks and barriers in a temporary cluster with its log on disk.
 
-    Alone, one task takes a lock and gives it back, again and again. Then many want one lock all the time: fairness is
-    the share of grants in the order of requests, and the hand-over from one to the next is timed. At barriers, what
-    passes between the last arrival and all going on. Then a holder is killed, and the next one waits for his time.
-    Where etcd is installed its lock is measured in the same run.
+    The benchmark measures an uncontended lock, then the hand-over time of a contended lock. fairness is the share of
+    grants in request order. For barriers, it measures the time from the last arrival to the release. Then it kills a
+    holder and times the next grant. If etcd is installed, its lock is measured too.
     """
     from fdn.bench.lock import LockPlan, measure_lock
 

@@ -27,20 +27,20 @@ _KINDS: Final = {
 @output_options
 @target_options
 @save_option
-@click.option("--services", type=click.IntRange(1, 10_000), default=100, show_default=True, help="How many names.")
+@click.option("--services", type=click.IntRange(1, 10_000), default=100, show_default=True, help="Number of services.")
 @click.option(
     "--instances",
     type=click.IntRange(1, 1_000_000),
     default=10_000,
     show_default=True,
-    help="Of all services together.",
+    help="Total number of instances.",
 )
 @click.option(
     "--changes",
     type=click.FloatRange(0.1, 10_000),
     default=100,
     show_default=True,
-    help="Instances that change a second.",
+    help="Instance changes per second.",
 )
 @click.option("--duration", type=duration, default="5s", show_default=True)
 @click.pass_obj

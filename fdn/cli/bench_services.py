@@ -18,15 +18,23 @@ __all__ = ("COMMANDS",)
 @output_options
 @target_options
 @save_option
-@click.option("--duration", type=duration, default="6s", show_default=True, help="For each balance, over all rounds.")
-@click.option("--instances", type=click.IntRange(2, 64), default=4, show_default=True, help="How many, a process each.")
 @click.option(
-    "--slow", type=click.FloatRange(1, 1000), default=10.0, show_default=True, help="How many times slower the last is."
+    "--duration", type=duration, default="6s", show_default=True, help="Duration per algorithm, over all rounds."
+)
+@click.option(
+    "--instances", type=click.IntRange(2, 64), default=4, show_default=True, help="Number of nodes, one process each."
+)
+@click.option(
+    "--slow",
+    type=click.FloatRange(1, 1000),
+    default=10.0,
+    show_default=True,
+    help="Slowdown factor of the last instance.",
 )
 @click.option("--rate", type=click.FloatRange(1, 100_000), default=100.0, show_default=True, help="Calls a second.")
 @click.pass_obj
 def _balance(invocation: Invocation, /, duration: float, save: Path | None, **load: Any) -> int:
-    """Call a service with one slow instance, by each `balance` of a policy.
+    """Compare the load balancing algorithms on a service with one slow instance.
 
     slow share is the part of the calls that the slow instance gets. Then 100,000 picks among ten equal instances: the
     largest share beside the mean, and what a pick costs. hash is for calls with a key, and only picked.
@@ -50,20 +58,25 @@ def _balance(invocation: Invocation, /, duration: float, save: Path | None, **lo
 @target_options
 @save_option
 @click.option(
-    "--slow", type=click.FloatRange(1, 1000), default=5.0, show_default=True, help="How many times slower calls become."
+    "--slow", type=click.FloatRange(1, 1000), default=5.0, show_default=True, help="Slowdown factor during the storm."
 )
 @click.option(
-    "--load", type=click.FloatRange(0.01, 1.0), default=0.7, show_default=True, help="Of what the instances can do."
+    "--load",
+    type=click.FloatRange(0.01, 1.0),
+    default=0.7,
+    show_default=True,
+    help="Offered load, as a share of the instances' capacity.",
 )
-@click.option("--duration", type=duration, default="3s", show_default=True, help="Of the storm.")
-@click.option("--rounds", type=click.IntRange(1, 100), default=3, show_default=True, help="The medians count.")
+@click.option("--duration", type=duration, default="3s", show_default=True, help="Duration of the storm.")
+@click.option(
+    "--rounds", type=click.IntRange(1, 100), default=3, show_default=True, help="Number of rounds; results are medians."
+)
 @click.pass_obj
 def _storm(invocation: Invocation, /, duration: float, save: Path | None, **load: Any) -> int:
-    """Make a service slow for a while, and its callers insist, with and without a budget, a breaker, a limit.
+    """Measure a retry storm with and without a retry budget, a circuit breaker and a limit.
 
-    storm per s is what is answered in a second meanwhile, begun per s what the service is asked for, could do per s
-    what it could answer; recovery s is how long it takes, once the service is quick again, until as much is answered as
-    before.
+    During the storm, `storm per s` counts answers, `begun per s` counts requests, and `could do per s` is the capacity.
+    `recovery s` is the time from the end of the slowdown until throughput is restored.
     """
     from fdn.bench.storm import StormPlan, measure_storm
 

@@ -19,8 +19,16 @@ __all__ = ("command",)
 @output_options
 @target_options
 @save_option
-@click.option("--nodes", type=click.IntRange(2, 64), default=8, show_default=True, help="How many, in one process.")
-@click.option("--rounds", type=click.IntRange(1, 1000), default=20, show_default=True, help="Three changes each.")
+@click.option(
+    "--nodes", type=click.IntRange(2, 64), default=8, show_default=True, help="Number of nodes, all in one process."
+)
+@click.option(
+    "--rounds",
+    type=click.IntRange(1, 1000),
+    default=20,
+    show_default=True,
+    help="Number of rounds, three switches each.",
+)
 @click.option(
     "--rate",
     type=click.FloatRange(1, 10_000),
@@ -30,10 +38,10 @@ __all__ = ("command",)
 )
 @click.pass_obj
 def command(invocation: Invocation, /, save: Path | None, **load: Any) -> int:
-    """Change a cluster's topology again and again while its nodes talk.
+    """Switch a cluster's topology repeatedly under traffic.
 
     A round goes from full mesh to HyParView to client-server and back. Every message is numbered and sent at most once;
-    what is lost, comes twice or out of order is counted. Exit status 10 if anything is, or a change was given up.
+    lost, duplicated and reordered messages are counted. Exit status 10 if there are any, or a switch was rolled back.
     """
     own_processes_only(invocation)
     from fdn.bench.switching import SwitchPlan, measure_switches

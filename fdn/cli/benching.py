@@ -16,7 +16,7 @@ from fdn.units import parse_size
 __all__ = ("Keep", "number", "own_processes_only", "progress", "save_option", "size")
 
 save_option = click.option(
-    "--save", type=UserPath(path_type=Path), metavar="FILE", help="Write the result there as JSON."
+    "--save", type=UserPath(path_type=Path), metavar="FILE", help="Write the result to this file as JSON."
 )
 
 

@@ -56,7 +56,7 @@ header_option = click.option(
     multiple=True,
     metavar="NAME:VALUE",
     callback=_headers,
-    help="A header that travels along, over all hops; may be repeated.",
+    help="A header that propagates over all hops; may be repeated.",
 )
 key_option = click.option("--key", help="Partition key: messages with one key reach one instance, in order.")
 priority_option = click.option(
@@ -78,8 +78,8 @@ def call_options(command: _Command) -> _Command:
         priority_option,
         click.option("--match", metavar="EXPRESSION", help="Call only matching instances, such as 'gpu & zone=eu'."),
         items_option,
-        click.option("--count", type=click.IntRange(1), default=1, help="Call so many times, one after the other."),
-        click.option("--bytes", "as_bytes", is_flag=True, help="BODY is bytes as they are, not JSON."),
+        click.option("--count", type=click.IntRange(1), default=1, help="Number of sequential calls."),
+        click.option("--bytes", "as_bytes", is_flag=True, help="Send BODY as raw bytes, not JSON."),
         click.option("--raw", is_flag=True, help="Print text without quotes, and bytes as they are."),
     ):
         command = option(command)

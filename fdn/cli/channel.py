@@ -53,7 +53,7 @@ _WHY: Final = (Column("name", "TO", show=lambda name: name or "?"), Column("lane
 @examples("fdn channel ls", "fdn channel stat data --watch")
 @click.group("channel")
 def command() -> None:
-    """Show the channels of a node, and what goes over them."""
+    """Show a node's channels and their traffic."""
 
 
 @examples(
@@ -70,9 +70,9 @@ def command() -> None:
 def ls(invocation: Invocation, /, node: str | None, watch: bool) -> None:
     """List the channels of the node that answers.
 
-    What was sent counts since each of its open links was made, what was received since the node started. STALLS are
-    sends that waited for credit, REFUSED those of answers to a peer that was gone or full. A channel without numbers
-    belongs to a loop that does not turn.
+    Send counters start when each link opens; receive counters start with the node. STALLS counts sends that waited for
+    credit. REFUSED counts answers to a peer that was gone or full. A channel shows no numbers while its event loop is
+    blocked.
     """
     _print(invocation, node, _CHANNELS, watch, _channels, ("channel",))
 
@@ -88,14 +88,14 @@ def ls(invocation: Invocation, /, node: str | None, watch: bool) -> None:
 @target_options
 @watch_option
 @node_option
-@click.option("--explain", is_flag=True, help="Say of each link why this window, this batch size, and so many lanes.")
+@click.option("--explain", is_flag=True, help="Explain each link's window, batch size and lane count.")
 @click.argument("channel", type=click.Choice([channel.value for channel in Channel]), shell_complete=complete_channels)
 @click.pass_obj
 def stat(invocation: Invocation, /, channel: str, node: str | None, watch: bool, explain: bool) -> None:
-    """List the open links of one channel, with their counters: to whom, on which lane, since each was made.
+    """List the open links of one channel, with peer, lane and counters.
 
-    CREDIT is what may be sent before the peer grants more, WINDOW what of it may be under way, RTT the round trip of
-    probes; links that carry little are not probed.
+    CREDIT is the remaining allowance from the peer. WINDOW is the part of it that may be in flight. RTT is the round
+    trip of probes; links with little traffic are not probed.
     """
 
     def links(client: Any) -> Sequence[dict[str, Any]]:

@@ -24,19 +24,19 @@ class Recipe:
 TOPICS: Final[Mapping[str, tuple[Recipe, ...]]] = {
     "cluster": (
         Recipe("three nodes on this machine, until Ctrl-C", "fdn up 3"),
-        Recipe("the same with a demonstration that kills one of them", "fdn up 3 --demo"),
-        Recipe("a node of its own, and another one that joins it", "fdn node run --name n1 --alone"),
+        Recipe("three nodes, with a demonstration that kills one", "fdn up 3 --demo"),
+        Recipe("start one node, then a second node that joins it", "fdn node run --name n1 --alone"),
         Recipe("", "fdn node run --name n2 --bind tcp://127.0.0.1:7410 --join 127.0.0.1:7400"),
-        Recipe("who is there, and each change from now on", "fdn members"),
+        Recipe("list the members, then follow their changes", "fdn members"),
         Recipe("", "fdn members --watch"),
         Recipe("one node, with its counters", "fdn info n2 --json"),
         Recipe("let a node finish its work and leave", "fdn leave n2 --yes"),
     ),
     "services": (
-        Recipe("what is offered, and by whom", "fdn service ls"),
-        Recipe("call it; the argument is JSON", "fdn request math.add '[2, 3]'"),
+        Recipe("list the services and their nodes", "fdn service ls"),
+        Recipe("call a service; the argument is JSON", "fdn request math.add '[2, 3]'"),
         Recipe("give the argument as fields", "fdn request orders.place region=eu cents=5"),
-        Recipe("call it on one node, with half a second to answer", "fdn request math.add@n2 '[2, 3]' --timeout 500ms"),
+        Recipe("call one node, with a timeout of 500 ms", "fdn request math.add@n2 '[2, 3]' --timeout 500ms"),
         Recipe("send a header along, over all hops", "fdn request math.add '[2, 3]' -H tenant:blue"),
         Recipe(
             "stream items into a call; a streamed reply is printed item by item",
@@ -44,14 +44,14 @@ TOPICS: Final[Mapping[str, tuple[Recipe, ...]]] = {
         ),
         Recipe("serve a name from the shell", "fdn reply text.upper --command 'tr a-z A-Z'"),
         Recipe("which nodes of a service answer, and how fast", "fdn service ping math"),
-        Recipe("what each has been asked", "fdn service stats math"),
+        Recipe("count the calls of each instance", "fdn service stats math"),
     ),
     "events": (
         Recipe("print all events below a subject", "fdn sub 'orders.>'"),
         Recipe("publish one", """fdn pub orders.eu.created '{"id": 7}'"""),
         Recipe("publish each line of a file", "fdn pub orders.eu.created --items orders.ndjson"),
-        Recipe("share the work: one member of the group gets each", "fdn sub 'orders.>' --queue billing"),
-        Recipe("the next two as JSON, one a line, and end", "fdn sub 'orders.*.created' --count 2 --json"),
+        Recipe("consumer group: each event goes to one member", "fdn sub 'orders.>' --queue billing"),
+        Recipe("print the next two events as JSON lines, then exit", "fdn sub 'orders.*.created' --count 2 --json"),
     ),
     "kv": (
         Recipe("set a key and read it", "fdn kv put color red"),
@@ -76,25 +76,25 @@ TOPICS: Final[Mapping[str, tuple[Recipe, ...]]] = {
     ),
     "trouble": (
         Recipe("is this machine fit for a node?", "fdn doctor"),
-        Recipe("does everybody reach everybody?", "fdn reachability"),
-        Recipe("why a member is held dead, and by whom", "fdn why n2"),
+        Recipe("check that all members reach each other", "fdn reachability"),
+        Recipe("show why a member was declared dead", "fdn why n2"),
         Recipe("how long a message takes on each channel", "fdn rtt"),
-        Recipe("what waits, what was dropped", "fdn channel ls"),
+        Recipe("count queued and dropped messages", "fdn channel ls"),
         Recipe("", "fdn channel stat data --watch"),
-        Recipe("what a node is doing, even while its code is stuck", "fdn debug stacks n2"),
+        Recipe("inspect a node, even while its code is blocked", "fdn debug stacks n2"),
         Recipe("", "fdn debug loop n2"),
         Recipe("where a setting came from", "fdn config explain calls.timeout_s"),
     ),
     "scripts": (
-        Recipe("the same data as JSON", "fdn members --json"),
+        Recipe("print the result as JSON", "fdn members --json"),
         Recipe("one object a line", "fdn service ls -o ndjson"),
         Recipe(
-            "fail soon, and tell by the exit status: 3 nobody is there, 4 not found, 5 too late",
+            "fail fast; exit status 3 is unreachable, 4 not found, 5 timeout",
             "fdn request math.add '[2, 3]' --timeout 1s",
         ),
         Recipe("remember a cluster's addresses under a name", "fdn context add shop 10.0.0.1:7400 10.0.0.2:7400 --use"),
-        Recipe("and use them for one command", "fdn members --context shop"),
-        Recipe("let the Tab key know it all", 'eval "$(fdn completion bash)"'),
+        Recipe("use a saved context for one command", "fdn members --context shop"),
+        Recipe("enable shell completion", 'eval "$(fdn completion bash)"'),
     ),
 }
 
@@ -107,7 +107,7 @@ TOPICS: Final[Mapping[str, tuple[Recipe, ...]]] = {
 def command(invocation: Invocation, /, topic: str | None) -> None:
     """Show worked examples, by topic.
 
-    Without TOPIC all of them. `fdn COMMAND --help` has more of one command.
+    Omit TOPIC to show all topics. `fdn COMMAND --help` has more examples for one command.
     """
     if topic is not None:
         topic = next((name for name in TOPICS if name.rstrip("s") == topic.lower().rstrip("s")), topic)

@@ -54,7 +54,7 @@ def claim_options(command: _Command) -> _Command:
         default="15s",
         show_default=True,
         metavar="DURATION",
-        help="How long this machine may be silent before others get it. The command is ended before.",
+        help="Lease duration. If this machine cannot renew the lease, the command is stopped before it expires.",
     )
     wait = click.option(
         "--wait",
@@ -62,7 +62,7 @@ def claim_options(command: _Command) -> _Command:
         default="1m",
         show_default=True,
         metavar="DURATION",
-        help="How long to wait for it; 0 does not wait.",
+        help="Longest time to wait; 0 does not wait.",
     )
     return ttl(wait(command))
 

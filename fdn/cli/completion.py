@@ -26,10 +26,9 @@ _SHELLS: Final = ("bash", "zsh", "fish")
 @click.argument("shell", type=click.Choice(_SHELLS))
 @click.pass_obj
 def command(invocation: Invocation, /, shell: str) -> None:
-    """Print what makes the Tab key complete commands.
+    """Print the shell completion script.
 
-    It completes the names of members, services and the like too: they come from the cluster in use, if that answers
-    within a moment.
+    The script also completes names, such as members and services, if the current cluster answers promptly.
     """
     found = get_completion_class(shell)
     assert found is not None

@@ -33,7 +33,8 @@ _config_option = click.option(
 def command() -> None:
     """Show the settings in force here, and where each came from.
 
-    Strongest first: flag, FDN_* variable, context, ./fdn.toml, /etc/fdn/fdn.toml, what `environment` fills in, default.
+    Precedence, highest first: flag, FDN_* variable, context, ./fdn.toml, /etc/fdn/fdn.toml, the defaults of
+    `environment`, default.
     """
 
 
@@ -41,7 +42,7 @@ def command() -> None:
 @command.command("show")
 @output_options
 @_config_option
-@click.option("--changed", is_flag=True, help="Only those that are not as by default.")
+@click.option("--changed", is_flag=True, help="Show only settings that differ from their defaults.")
 @click.pass_obj
 def show(invocation: Invocation, /, config: Path | None, changed: bool) -> None:
     """List every setting that a node started here would have."""
@@ -65,7 +66,7 @@ def show(invocation: Invocation, /, config: Path | None, changed: bool) -> None:
 @click.argument("key", shell_complete=complete_settings)
 @click.pass_obj
 def explain(invocation: Invocation, /, key: str, config: Path | None) -> None:
-    """Say what setting KEY is here, where that came from, and what else it could be."""
+    """Show the value of setting KEY, its source and its allowed values."""
     field = field_of(key)
     if field is None:
         fields = dict(setting_fields())
@@ -88,7 +89,7 @@ def explain(invocation: Invocation, /, key: str, config: Path | None) -> None:
 @click.argument("file", type=click.Path(path_type=Path), required=False)
 @click.pass_obj
 def validate(invocation: Invocation, /, file: Path | None) -> None:
-    """Check FILE, or all that a node started here would read. Exit status 2 names the first mistake and its line."""
+    """Validate FILE, or the whole local configuration. The first error is shown with its line, and exit status 2."""
     loaded = invocation.load(config=file)
     _tell_ignored(loaded)
     changed = [key for key, origin in loaded.origins.items() if origin != "default"]

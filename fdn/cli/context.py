@@ -43,10 +43,10 @@ def command() -> None:
 )
 @command.command("add")
 @output_options
-@click.option("--cluster", default="", metavar="NAME", help="The cluster's name; the settings' own by default.")
-@click.option("--key-file", default="", metavar="FILE", help="The secret key to talk to it with.")
-@click.option("--use", "use_it", is_flag=True, help="Use it from now on.")
-@click.option("--replace", is_flag=True, help="Replace one of that name.")
+@click.option("--cluster", default="", metavar="NAME", help="The cluster's name (default: from the settings).")
+@click.option("--key-file", default="", metavar="FILE", help="The secret key for this cluster.")
+@click.option("--use", "use_it", is_flag=True, help="Make this the current context.")
+@click.option("--replace", is_flag=True, help="Replace an existing context of this name.")
 @click.option("--dry-run", is_flag=True, help="Only show what would be written.")
 @click.argument("name")
 @click.argument("addresses", nargs=-1, required=True, metavar="HOST:PORT...")
@@ -64,7 +64,7 @@ def add(
 ) -> None:
     """Make a context NAME of a cluster's addresses.
 
-    Any one of them that answers is enough, so name several.
+    Give several addresses: one reachable node is enough.
     """
     try:
         join = tuple(parse_join(address) for address in addresses)

@@ -27,7 +27,7 @@ _SHOWN_MAX: Final = 400  # characters of a value, for people
 @examples("fdn debug stacks n2", "fdn debug loop n2", "fdn debug frames 01919605a00000c0c0")
 @click.group("debug")
 def command() -> None:
-    """Look into a running node, and at what goes over the wire."""
+    """Inspect running nodes, and decode wire frames."""
 
 
 command.add_command(profile)
@@ -42,10 +42,10 @@ command.add_command(trace)
 @_node_argument
 @click.pass_obj
 def stacks(invocation: Invocation, /, node: str | None, everywhere: bool) -> None:
-    """Show where every Python thread of a node is: the one that answers, or the member named NODE.
+    """Show the Python stacks of the node that answers, or of the member named NODE.
 
-    The innermost frame stands last. The node's control plane answers, so also while user code is stuck; only C code
-    that keeps the interpreter to itself delays it.
+    The innermost frame comes last. The control plane answers even while user code is blocked. Only C code that holds
+    the GIL delays it.
     """
     from fdn.runtime.inspection import FRAMES_MAX, THREADS_MAX
 
@@ -74,9 +74,9 @@ def stacks(invocation: Invocation, /, node: str | None, everywhere: bool) -> Non
 @_node_argument
 @click.pass_obj
 def loop(invocation: Invocation, /, node: str | None) -> None:
-    """Show what the loop of a node's user code is doing: its lag, timers, and where its tasks wait.
+    """Show the lag, timers and waiting tasks of a node's event loop.
 
-    It is looked at from outside, so also while it is stuck; its code is then the last line of WHERE.
+    The command also works while the loop is blocked. The last line of WHERE then shows the blocking code.
     """
     with node_client(invocation, node) as client:
         told = ask(client, "fdn.node.loop")
@@ -112,7 +112,7 @@ def loop(invocation: Invocation, /, node: str | None) -> None:
 @click.argument("frames")
 @click.pass_obj
 def frames(invocation: Invocation, /, frames: str, raw: bool, name: str | None) -> int:
-    """Decode wire bytes, and say what is wrong where.
+    """Decode wire frames, and locate their errors.
 
     FRAMES are batch frames in hex, one a line; white space and colons inside one do not matter. @FILE reads them from
     a file, - from standard input. Exit status 9 when something is wrong with one.

@@ -40,14 +40,16 @@ _HIT: Final = (Column("service"), Column("away", "CALLS AWAY"))
 @output_options
 @target_options
 @click.argument("name", required=False, shell_complete=complete_services)
-@click.option("--impact", metavar="NAME", shell_complete=complete_services, help="List who is hit when NAME fails.")
-@click.option("--dot", is_flag=True, help="In the language of Graphviz; circles are red.")
+@click.option(
+    "--impact", metavar="NAME", shell_complete=complete_services, help="List the services affected when NAME fails."
+)
+@click.option("--dot", is_flag=True, help="Print Graphviz DOT; cycles are red.")
 @click.pass_obj
 def deps(invocation: Invocation, /, name: str | None, impact: str | None, dot: bool) -> int:
     """Show which services call which, as the nodes have seen it since their start. NAME shows one service.
 
-    What is called outside of services, by a script's node or for a client, is called by @NODE. Services that everything
-    hangs on come first. Exit status 9 when a node did not answer.
+    Calls from scripts and clients appear under the caller @NODE. Services with the most dependants come first. Exit
+    status 9 when a node did not answer.
     """
     with connected(invocation) as client:
         graph, silent = _learn(client)

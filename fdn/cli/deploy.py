@@ -18,9 +18,9 @@ _Command = TypeVar("_Command", bound=Callable[..., Any])
 def _cluster_options(command: _Command) -> _Command:
     options: tuple[Callable[[Any], Any], ...] = (
         output_options,
-        click.option("--nodes", type=click.IntRange(1, 100), default=3, show_default=True, help="How many nodes."),
+        click.option("--nodes", type=click.IntRange(1, 100), default=3, show_default=True, help="Number of nodes."),
         click.option("--image", required=True, help="An image with fdn, its extras discovery and http, and the app."),
-        click.option("--name", default="", help="Of the cluster; by default that of the app's package."),
+        click.option("--name", default="", help="The cluster's name (default: the app's package)."),
         click.argument("app", metavar="[MODULE:APP]", default=""),
         click.pass_obj,
     )
@@ -32,7 +32,7 @@ def _cluster_options(command: _Command) -> _Command:
 @examples("fdn deploy k8s shop.app:app --image shop:1.0", "fdn deploy systemd shop.app:app")
 @click.group("deploy")
 def command() -> None:
-    """Print what runs nodes elsewhere: Kubernetes manifests, a systemd unit, a Compose file."""
+    """Print Kubernetes manifests, a systemd unit or a Compose file."""
 
 
 @examples(
@@ -65,7 +65,7 @@ def compose(invocation: Invocation, /, app: str, name: str, image: str, nodes: i
 @examples("fdn deploy systemd shop.app:app > /etc/systemd/system/shop.service")
 @command.command("systemd")
 @output_options
-@click.option("--name", default="", help="Of the cluster and the unit; by default that of the app's package.")
+@click.option("--name", default="", help="Name of the cluster and the unit (default: the app's package).")
 @click.option("--program", default="", metavar="PATH", help="The `fdn` to run; by default the one that prints this.")
 @click.option(
     "--directory",

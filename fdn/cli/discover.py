@@ -21,15 +21,15 @@ _COLUMNS: Final = (Column("node"), Column("source"))
 @examples("fdn discover", "fdn discover dns --explain", "fdn discover srv://_fdn._tcp.example.org --json")
 @click.command("discover")
 @output_options
-@click.option("--explain", is_flag=True, help="Say how each was found, and what was left out and why.")
+@click.option("--explain", is_flag=True, help="Show how each node was found, and why addresses were skipped.")
 @click.option("--timeout", "timeout_s", type=duration, default="5s", help="How long a source may take (default 5s).")
 @click.argument("sources", metavar="[SOURCE]...", nargs=-1, shell_complete=lambda ctx, param, begun: _begun(begun))
 @click.pass_obj
 def command(invocation: Invocation, /, sources: tuple[str, ...], explain: bool, timeout_s: float) -> int:
     """Look for the nodes of a cluster, and say how each was found.
 
-    SOURCE is written as in `discovery.sources`; a kind alone (dns, srv and so on) means those of that kind in the
-    settings, and nothing means all of them. Exit status 9 when one of them has failed.
+    Write SOURCE as in `discovery.sources`. A bare kind, such as dns, selects the configured sources of that kind. Omit
+    SOURCE to query all configured sources. Exit status 9 when a source fails.
 
     \b
     HOST:PORT                       a node at a known address

@@ -23,8 +23,8 @@ __all__ = ("command",)
 def command(invocation: Invocation) -> int:
     """Check this machine, its settings and keys for what fdn needs.
 
-    Each source of `discovery.sources` is asked once. With keys, or a node that runs, it looks for mistakes that let
-    strangers in or keep members out, too, for members that report a problem, and for services that are not well.
+    The command queries each source in `discovery.sources` once. With keys or a running node, it also checks for
+    security mistakes, members that report problems, and unhealthy services.
 
     Exit status 9 when a check fails; a warning alone does not count.
     """

@@ -12,18 +12,18 @@ __all__ = ("command",)
 @examples("fdn election run scheduler --wait 7d -- ./scheduler", "fdn election ls scheduler")
 @click.group("election")
 def command() -> None:
-    """Run a command on the machine that leads, and see which one that is."""
+    """Run a command under leader election, and show the leader."""
 
 
 @examples("fdn election run scheduler --wait 7d --value 10.0.0.7:8000 -- ./scheduler")
 @runs(command)
-@click.option("--value", default="", help="What others read of this machine while it leads.")
+@click.option("--value", default="", help="The value that observers see while this machine leads.")
 def run(invocation: Invocation, /, name: str, command: tuple[str, ...], ttl: float, wait: float, value: str) -> int:
     """Wait to be elected, and run COMMAND while this machine leads; see `fdn lock run`."""
     return run_held(invocation, "election", name, command, ttl=ttl, wait=wait, value=value)
 
 
-add_ls(command, "election", "scheduler", "List who leads, and who would.")
+add_ls(command, "election", "scheduler", "List leaders and candidates.")
 
 
 @examples("fdn election depose scheduler")
@@ -34,5 +34,5 @@ add_ls(command, "election", "scheduler", "List who leads, and who would.")
 @click.argument("name")
 @click.pass_obj
 def depose(invocation: Invocation, /, name: str, yes: bool) -> None:
-    """Have the next candidate of election NAME lead at once."""
+    """Depose the leader of election NAME; the next candidate leads immediately."""
     break_line(invocation, "election", name, yes)

@@ -32,16 +32,19 @@ _COLUMNS: Final = (
 )
 
 _node_option = click.option(
-    "--node", metavar="NAME", shell_complete=complete_members, help="The gateway to change, in place of who answers."
+    "--node",
+    metavar="NAME",
+    shell_complete=complete_members,
+    help="The gateway to change (default: the node that answers).",
 )
 
 
 @examples("fdn federation ls", "fdn federation link west 10.2.0.1:7400 --export 'billing.>'")
 @click.group("federation")
 def command() -> None:
-    """Link this cluster to others, and show how the links are.
+    """Link this cluster to other clusters, and show the links' state.
 
-    What is changed here holds until that gateway stops: its settings, [federation.NAME], keep it.
+    Changes last until the gateway stops. To keep them, add [federation.NAME] to its settings.
     """
 
 
@@ -79,15 +82,13 @@ def ls(invocation: Invocation, /) -> int:
 @_node_option
 @click.argument("name")
 @click.argument("gateways", metavar="[HOST:PORT]...", nargs=-1)
-@click.option("--cluster", metavar="NAME", help="What the other cluster calls itself, if not NAME.")
-@click.option("--export", "exports", metavar="PATTERN", multiple=True, help="Services that it may know of.")
-@click.option(
-    "--import", "imports", metavar="PATTERN", multiple=True, help="Services over there to take; all by default."
-)
-@click.option("--events", metavar="PATTERN", multiple=True, help="Subjects to publish over there as well.")
-@click.option("--key-file", metavar="PATH", help="On the gateway: its key for the other cluster.")
-@click.option("--same-names", is_flag=True, help="Call its services as over there, and not NAME.service.")
-@click.option("--transit", is_flag=True, help="Let further clusters go on over this link.")
+@click.option("--cluster", metavar="NAME", help="The remote cluster's own name (default: NAME).")
+@click.option("--export", "exports", metavar="PATTERN", multiple=True, help="Services to export.")
+@click.option("--import", "imports", metavar="PATTERN", multiple=True, help="Remote services to import (default: all).")
+@click.option("--events", metavar="PATTERN", multiple=True, help="Subjects to forward to the remote cluster.")
+@click.option("--key-file", metavar="PATH", help="Path on the gateway of its key for the remote cluster.")
+@click.option("--same-names", is_flag=True, help="Import services under their remote names instead of NAME.service.")
+@click.option("--transit", is_flag=True, help="Let third clusters route through this link.")
 @click.pass_obj
 def link(
     invocation: Invocation,
@@ -97,9 +98,9 @@ def link(
     gateways: Sequence[str],
     **given: Any,
 ) -> None:
-    """Link a gateway to another cluster, which is called NAME here; HOST:PORT are gateways over there.
+    """Link a gateway to a remote cluster under the local name NAME. HOST:PORT are the remote gateways.
 
-    Each side links the other. Without HOST:PORT this one waits to be dialled.
+    Create the link in both clusters. Without HOST:PORT, this gateway waits to be dialled.
     """
     changes = {key: value for key, value in given.items() if value}
     changes |= {"gateways": gateways, "exports": given["exports"]}
@@ -115,7 +116,7 @@ def link(
 @click.argument("patterns", metavar="[PATTERN]...", nargs=-1)
 @click.pass_obj
 def export(invocation: Invocation, /, node: str | None, name: str, patterns: Sequence[str]) -> None:
-    """Let the cluster NAME know of these services, and of no others. Without PATTERN of none."""
+    """Replace the list of services exported to cluster NAME. Omit PATTERN to export none."""
     _change(invocation, node, name, {"exports": patterns}, must_exist=True)
 
 
@@ -128,7 +129,7 @@ def export(invocation: Invocation, /, node: str | None, name: str, patterns: Seq
 @click.argument("patterns", metavar="[PATTERN]...", nargs=-1)
 @click.pass_obj
 def import_(invocation: Invocation, /, node: str | None, name: str, patterns: Sequence[str]) -> None:
-    """Take these services of the cluster NAME, by their names over there, and no others."""
+    """Replace the list of services imported from cluster NAME. Use their remote names."""
     _change(invocation, node, name, {"imports": patterns}, must_exist=True)
 
 

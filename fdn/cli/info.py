@@ -22,7 +22,7 @@ _SHOWN = ("name", "node", "cluster", "version", "python", "pid", "preset", "memb
 def command(invocation: Invocation, /, node: str | None) -> None:
     """Describe the node that answers, or the member named NODE.
 
-    As JSON with the counters of its control plane, under `stats`.
+    With --json, `stats` holds the counters of the node's control plane.
     """
     with node_client(invocation, node) as client:
         info, stats = ask(client, "fdn.node.info"), ask(client, "fdn.node.stats")

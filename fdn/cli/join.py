@@ -21,7 +21,7 @@ __all__ = ("command",)
 def command(invocation: Invocation, /, seeds: tuple[str, ...], dry_run: bool) -> None:
     """Make the node that answers join the cluster of other nodes.
 
-    Any one of them that answers is enough. Which node is told to join: --join and the rest, as everywhere.
+    One reachable address is enough. Select the joining node with --join or --context.
     """
     try:
         endpoints = [parse_join(seed) for seed in seeds]

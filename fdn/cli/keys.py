@@ -43,7 +43,9 @@ _days = click.option(
     metavar="DAYS",
     help="Expire after this many days, or a duration such as 12h (default: never).",
 )
-_client = click.option("--client", is_flag=True, help="It is a client's: it may ask, and not be a member.")
+_client = click.option(
+    "--client", is_flag=True, help="Authorise a client, which can use the cluster but cannot join it."
+)
 
 
 @examples(
@@ -54,12 +56,12 @@ _client = click.option("--client", is_flag=True, help="It is a client's: it may 
 )
 @click.group("keys")
 def command() -> None:
-    """Say who may connect to a cluster that has keys.
+    """Manage the keys that let nodes and clients connect.
 
     `fdn kv ls` lists the keys of the key-value store.
 
-    A folder holds the secret keys, NAME.key, and the file `authorized`: who may connect. Copy that file beside the key
-    of every node and client; nodes that run take changes over within a second.
+    A folder holds the secret keys, NAME.key, and the file `authorized`, which lists the accepted public keys. Copy that
+    file beside the key of every node and client; running nodes apply changes within a second.
     """
 
 
@@ -69,7 +71,7 @@ def command() -> None:
 @folder_option
 @click.pass_obj
 def init(invocation: Invocation, /, folder: Path | None) -> None:
-    """Make a folder for keys. Nobody is authorised yet."""
+    """Create a key folder with no authorised keys."""
     keys = key_folder(invocation, folder)
     keys.init()
     invocation.emit({"folder": str(keys.path)})
@@ -101,7 +103,7 @@ def issue(invocation: Invocation, /, name: str, client: bool, folder: Path | Non
 def rotate(invocation: Invocation, /, name: str, folder: Path | None, days: float | None) -> None:
     """Make a new key for NAME. The former one stays authorised until it is revoked.
 
-    So nothing stops: spread `authorized`, start NAME again with the new key, then revoke the former.
+    To rotate without downtime, distribute `authorized`, restart NAME with the new key, then revoke the old key.
     """
     former = _issue(invocation, folder, name, days, client=False, anew=True)
     note(f"once {name} runs with it, take the former back: fdn keys revoke {former.key.hex()[:16]}")
@@ -119,7 +121,7 @@ def rotate(invocation: Invocation, /, name: str, folder: Path | None, days: floa
 def authorize(
     invocation: Invocation, /, name: str, key: str, client: bool, folder: Path | None, days: float | None
 ) -> None:
-    """Let NAME in with a public KEY that was made elsewhere, as 64 hexadecimal digits."""
+    """Authorise NAME with an existing public KEY of 64 hexadecimal digits."""
     entry = _entry("client" if client else "node", name, key, days)
     key_folder(invocation, folder).authorize(entry)
     invocation.emit(_row(entry), *_COLUMNS)
@@ -133,9 +135,9 @@ def authorize(
 @click.argument("who", metavar="NAME|KEY")
 @click.pass_obj
 def revoke(invocation: Invocation, /, who: str, yes: bool, folder: Path | None) -> None:
-    """Take back all keys of a name, or one key by its first digits.
+    """Revoke all keys of a name, or one key by its first digits.
 
-    Nodes that run hear nothing more from who holds it as soon as they have read the changed file.
+    Running nodes reject the key's holder as soon as they have read the changed file.
     """
     keys = key_folder(invocation, folder)
     keys.authorized()  # a mistake in the folder's name comes before the question
@@ -150,7 +152,7 @@ def revoke(invocation: Invocation, /, who: str, yes: bool, folder: Path | None) 
 @click.argument("name", required=False)
 @click.pass_obj
 def ls(invocation: Invocation, /, name: str | None, folder: Path | None) -> None:
-    """List who is authorised."""
+    """List the authorised keys."""
     keys = key_folder(invocation, folder)
     entries = keys.authorized().entries
     invocation.emit([_row(entry) for entry in entries if name in (None, entry.name)], *_COLUMNS)
@@ -164,9 +166,10 @@ def ls(invocation: Invocation, /, name: str | None, folder: Path | None) -> None
 @folder_option
 @click.pass_obj
 def push(invocation: Invocation, /, folder: Path | None) -> None:
-    """Have the whole cluster take over who is authorised in this folder.
+    """Apply this folder's authorised keys and rules to the whole cluster.
 
-    It takes the key of a node. The cluster agrees on it by consensus, and every node writes it beside its own key.
+    The command needs a node's key. The cluster commits the set by consensus, and every node stores it beside its own
+    key.
     """
     keys = key_folder(invocation, folder)
     refuse_bad_lines(keys)
@@ -184,7 +187,7 @@ def push(invocation: Invocation, /, folder: Path | None) -> None:
 @folder_option
 @click.pass_obj
 def pull(invocation: Invocation, /, folder: Path | None) -> None:
-    """Take over into this folder who is authorised in the cluster."""
+    """Copy the cluster's authorised keys and rules into this folder."""
     keys = key_folder(invocation, folder)
     keys.authorized()  # a folder of keys, and readable
     with connected(invocation) as client:

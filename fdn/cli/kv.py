@@ -29,7 +29,7 @@ _consistency = click.option(
     type=click.Choice(["linearizable", "lease", "local"]),
     default="linearizable",
     show_default=True,
-    help="What the answer has seen: everything that was answered before, or what one node holds.",
+    help="Read consistency: all acknowledged writes, or one node's local copy.",
 )
 
 
@@ -69,7 +69,9 @@ def get(invocation: Invocation, /, key: str, consistency: str, raw: bool) -> Non
 @command.command("put")
 @output_options
 @target_options
-@click.option("--revision", type=int, help="Only if KEY was changed last at this revision; 0: if there is none.")
+@click.option(
+    "--revision", type=int, help="Write only if KEY last changed at this revision; 0 requires that KEY does not exist."
+)
 @click.argument("key")
 @click.argument("value")
 @click.pass_obj
@@ -183,7 +185,7 @@ def watch(invocation: Invocation, /, prefix: str, since: int) -> None:
 @click.argument("transaction")
 @click.pass_obj
 def txn(invocation: Invocation, /, transaction: str) -> None:
-    """Carry out a TRANSACTION as a whole: JSON with `when`, `then` and `otherwise`; - reads it from standard input.
+    """Run a TRANSACTION atomically: JSON with `when`, `then` and `otherwise`; - reads it from standard input.
 
     `when` lists conditions, each a `key` with a `value`, a `modified` revision or a `version` that it must have. If all
     hold, the operations of `then` are done, else those of `otherwise`; an `op` is `put`, `delete` or `get`.

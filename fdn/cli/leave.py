@@ -31,10 +31,11 @@ _INTERVAL_S: Final = 0.05
 @click.argument("node", required=False, shell_complete=complete_members)
 @click.pass_obj
 def command(invocation: Invocation, /, yes: bool, dry_run: bool, node: str | None) -> None:
-    """Make a node leave the cluster, and end.
+    """Drain a node, and make it leave the cluster and exit.
 
-    The node that answers, or the member named NODE. It takes no new work, finishes what it has begun, and is not held
-    dead. The command returns when it has left, or when --timeout has passed; the node then still drains.
+    NODE defaults to the node that answers. The node refuses new work, finishes its work in progress, and is not
+    declared dead. The command returns when the node has left. After --timeout it returns early, and the node keeps
+    draining.
     """
     with connected(invocation) as client:
         members = members_of(client)

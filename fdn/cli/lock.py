@@ -12,7 +12,7 @@ __all__ = ("command",)
 @examples("fdn lock run nightly -- ./report.sh", "fdn lock ls", "fdn lock break nightly")
 @click.group("lock")
 def command() -> None:
-    """Run commands under a lock of the whole cluster."""
+    """Run commands under a distributed lock."""
 
 
 @examples(
@@ -21,18 +21,18 @@ def command() -> None:
     "fdn lock run catalogue --shared -- ./read.sh",
 )
 @runs(command)
-@click.option("--shared", is_flag=True, help="Together with others who say so.")
+@click.option("--shared", is_flag=True, help="Take a shared (read) lock.")
 def run(invocation: Invocation, /, name: str, command: tuple[str, ...], ttl: float, wait: float, shared: bool) -> int:
     """Run COMMAND while this machine holds lock NAME; its exit status becomes that of fdn.
 
-    The command finds the lock's token in FDN_LOCK_TOKEN: give it to what the lock protects, and have that refuse
-    smaller ones. When the cluster cannot be reached any more the command is ended, first with SIGTERM, and before
-    anybody else gets the lock with SIGKILL.
+    FDN_LOCK_TOKEN holds the fencing token. Pass it to the protected resource, and make the resource reject smaller
+    tokens. If the cluster becomes unreachable, the command gets SIGTERM, then SIGKILL before another holder gets the
+    lock.
     """
     return run_held(invocation, "lock", name, command, ttl=ttl, wait=wait, shared=shared)
 
 
-add_ls(command, "lock", "nightly", "List who holds locks and who waits, and for how long.")
+add_ls(command, "lock", "nightly", "List the holders and waiters of locks, with durations.")
 
 
 @examples("fdn lock break nightly", "fdn lock break nightly --yes")
@@ -43,5 +43,5 @@ add_ls(command, "lock", "nightly", "List who holds locks and who waits, and for 
 @click.argument("name")
 @click.pass_obj
 def break_(invocation: Invocation, /, name: str, yes: bool) -> None:
-    """Take lock NAME away from whoever holds it; the next in line gets it at once."""
+    """Revoke lock NAME from its holder; the next waiter gets it immediately."""
     break_line(invocation, "lock", name, yes)

@@ -21,7 +21,7 @@ __all__ = ("command",)
 @examples("fdn migrate libcluster config/runtime.exs", "fdn migrate libcluster config/runtime.exs > fdn.toml")
 @click.group("migrate")
 def command() -> None:
-    """Turn the settings of other systems into those of fdn."""
+    """Convert the settings of other systems to fdn settings."""
 
 
 @examples("fdn migrate libcluster config/runtime.exs", "fdn migrate libcluster topologies.json --json")
@@ -30,10 +30,10 @@ def command() -> None:
 @click.argument("file", type=click.Path(path_type=Path))
 @click.pass_obj
 def libcluster(invocation: Invocation, /, file: Path) -> int:
-    """Print what the topologies of libcluster in FILE become, option by option, as a file of settings.
+    """Convert the libcluster topologies in FILE, and print them as a settings file.
 
-    FILE is Elixir as it is written, or JSON or TOML with the same names; nothing in it is run. Exit status 9 when
-    something is refused or ignored, because what it did is not done here.
+    FILE is Elixir source, or JSON or TOML with the same names; it is never executed. Exit status 9 when an unsupported
+    option is refused or ignored.
     """
     from fdn.discovery.libcluster import migrate, read_topologies
 

@@ -15,7 +15,7 @@ __all__ = ("command",)
 @examples("fdn new app shop", "fdn new service billing")
 @click.group("new")
 def command() -> None:
-    """Begin an app, or add a service to one."""
+    """Create an app, or add a service to one."""
 
 
 @examples("fdn new app shop", "cd shop", "python -m pytest", "fdn run shop.app:app --reload")

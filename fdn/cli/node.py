@@ -28,7 +28,7 @@ def command() -> None:
 @click.argument("apps", metavar="[MODULE:APP]...", nargs=-1)
 @click.pass_obj
 def run(invocation: Invocation, /, apps: tuple[str, ...], **given: Any) -> int:
-    """Run one node until Ctrl-C; the first drains, the second ends at once.
+    """Run one node. The first Ctrl-C drains it; the second stops it immediately.
 
     Each MODULE:APP names an fdn.App to serve; modules are found from the current directory too. A line on standard
     output says when the node is ready; the log goes to standard error. SIGHUP checks the configuration anew, SIGUSR1

@@ -147,7 +147,7 @@ def output_options(command: _Command) -> _Command:
             "-o",
             "--output",
             type=click.Choice([output.value for output in Output]),
-            help="The form of the result.",
+            help="Output format.",
             is_eager=True,
             expose_value=False,
             callback=_store(lambda invocation, value: setattr(invocation, "output", Output(value))),
@@ -163,7 +163,7 @@ def output_options(command: _Command) -> _Command:
         click.option(
             "--no-color",
             is_flag=True,
-            help="No colour; NO_COLOR=1 says the same.",
+            help="Disable colour, as NO_COLOR=1 does.",
             is_eager=True,
             expose_value=False,
             callback=_store(lambda invocation, value: setattr(invocation, "color", False)),

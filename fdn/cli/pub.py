@@ -27,12 +27,12 @@ __all__ = ("command",)
 @key_option
 @priority_option
 @items_option
-@click.option("--count", default=1, type=click.IntRange(min=1), help="Publish it so many times.")
-@click.option("--bytes", "as_bytes", is_flag=True, help="BODY is bytes as they are, not JSON.")
+@click.option("--count", default=1, type=click.IntRange(min=1), help="Number of times to publish the event.")
+@click.option("--bytes", "as_bytes", is_flag=True, help="Send BODY as raw bytes, not JSON.")
 @click.option(
     "--delivery",
     type=click.Choice(["at_least_once", "effectively_once"]),
-    help="Return when the node has taken each event over, and sees to it from then on.",
+    help="Return once the node has accepted responsibility for delivering each event.",
 )
 @click.pass_obj
 def command(
@@ -52,8 +52,8 @@ def command(
     """Publish events.
 
     SUBJECT is tokens joined by dots. BODY is the payload as JSON; @FILE reads it from a file, - from standard input.
-    With --items each line is the payload of one event. Everybody in the cluster who wants the subject gets it, at most
-    once unless --delivery says more; that nobody does is no error.
+    With --items each line is the payload of one event. Every subscriber gets the event, at most once unless you set
+    --delivery. A subject without subscribers is not an error.
 
     NAME=VALUE fields in place of BODY make a map. A VALUE that is not JSON is text, and so is a plain word as BODY.
     """

@@ -26,7 +26,7 @@ _VARIABLE_BYTES_MAX: Final = 128 * 1024 - len("FDN_ITEM=\0")  # MAX_ARG_STRLEN i
 @examples("fdn queue put invoices 4711", "fdn queue run invoices -- ./send.sh", "fdn queue ls")
 @click.group("queue")
 def command() -> None:
-    """Put jobs into queues, and run a command for each."""
+    """Add items to job queues, and run a command for each."""
 
 
 @examples("fdn queue put invoices 4711", "fdn queue put invoices - < invoice.json")
@@ -125,7 +125,7 @@ def retry(invocation: Invocation, /, name: str) -> None:
 @click.argument("name", required=False)
 @click.pass_obj
 def ls(invocation: Invocation, /, name: str | None) -> None:
-    """List queues: how many items wait, are being worked on, and how many takers wait for one."""
+    """List job queues with their waiting items, running items and waiting consumers."""
     with connected(invocation) as client:
         lines = ask(client, "fdn.line.look", {"kind": "queue", "name": name or ""} | time_limit(invocation))
         if name:

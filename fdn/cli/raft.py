@@ -44,7 +44,7 @@ _node = click.argument("node", shell_complete=complete_members)
 @examples("fdn raft status", "fdn raft status --explain", "fdn raft peers", "fdn raft verify")
 @click.group("raft")
 def command() -> None:
-    """Look after the cluster's consensus: who votes, who leads, and why."""
+    """Inspect and manage consensus: leader, voters and learners."""
 
 
 @examples("fdn raft status", "fdn raft status n2 --explain", "fdn raft status --json")
@@ -55,7 +55,7 @@ def command() -> None:
 @click.argument("node", required=False, shell_complete=complete_members)
 @click.pass_obj
 def status(invocation: Invocation, /, explain: bool, node: str | None) -> None:
-    """Show where the node that answers stands, or the member named NODE."""
+    """Show the Raft state of the node that answers, or of the member named NODE."""
     with node_client(invocation, node) as client:
         told = ask(client, "fdn.raft.status")
         names = {member["node"]: member["name"] for member in members_of(client)}
@@ -80,7 +80,7 @@ def status(invocation: Invocation, /, explain: bool, node: str | None) -> None:
 @target_options
 @click.pass_obj
 def peers(invocation: Invocation, /) -> None:
-    """List who holds the log, as the leader sees them."""
+    """List the voters and learners, as the leader sees them."""
     with connected(invocation) as client:
         invocation.emit(ask(client, "fdn.raft.peers"), *_PEERS)
 
@@ -157,7 +157,7 @@ def add_voter(invocation: Invocation, /, node: str) -> None:
 @_node
 @click.pass_obj
 def remove(invocation: Invocation, /, node: str, yes: bool) -> None:
-    """Take NODE out of the group. While it lives it is not taken in again, unless by `add-voter`."""
+    """Remove NODE from the consensus group. While NODE runs, only `add-voter` adds it again."""
     with connected(invocation) as client:
         member = find_member(members_of(client), node)
         confirm(f"Shall {member['name']} hold the log no more?", yes)
@@ -170,15 +170,16 @@ def remove(invocation: Invocation, /, node: str, yes: bool) -> None:
 @examples("fdn raft recover /var/lib/fdn/n1 /var/lib/fdn/n2 --dry-run", "fdn raft recover /var/lib/fdn/n1 --yes")
 @command.command("recover")
 @output_options
-@click.option("--dry-run", is_flag=True, help="Only show what each holds, and which would be chosen.")
+@click.option("--dry-run", is_flag=True, help="Only show each directory's log, and which one would be chosen.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @click.argument("folders", nargs=-1, required=True, metavar="DATA_DIR...", type=click.Path(path_type=Path))
 @click.pass_obj
 def recover(invocation: Invocation, /, folders: tuple[Path, ...], dry_run: bool, yes: bool) -> int:
-    """Found the group anew on the longest log that is left, when most voters are gone for good.
+    """Rebuild consensus from the longest surviving log, after the permanent loss of a majority.
 
-    Stop all nodes first, and name the data directories of all that are left. The chosen one then begins a new cluster:
-    start it without anybody to join. The others join it with empty data directories. What only the dead held is lost.
+    Stop all nodes first, and pass the data directories of all survivors. Start the chosen node without `join`: it
+    founds a new cluster. Join the other nodes to it with empty data directories. Writes that only the lost voters
+    stored are lost.
     """
     from fdn.coordination.recovery import Remains, recover_from
 

@@ -33,10 +33,10 @@ _COLUMNS: Final = (
 @target_options
 @click.pass_obj
 def command(invocation: Invocation) -> int:
-    """Ask every living member whom it reaches.
+    """Show which members each live member can reach.
 
-    One member may see what another does not: a row with names in MISSING shows a link that is broken one way. RELAYED
-    tells to whom its messages go over others. Exit status 9 when somebody does not reach somebody, or does not answer.
+    Names in MISSING show links that are broken in that direction. RELAYED lists the members reached through relays.
+    Exit status 9 when a member misses a peer or does not answer.
     """
     with connected(invocation) as client:
         asked = [member for member in members_of(client) if member["status"] in _LIVING]

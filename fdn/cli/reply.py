@@ -41,7 +41,7 @@ _ERROR_SHOWN_MAX: Final = 1000  # characters of a command's standard error that 
 @click.argument("body", required=False)
 @click.option("--echo", is_flag=True, help="Reply with the payload.")
 @click.option("--command", "line", metavar="CMD", help="Reply with what CMD prints; it is run for each request.")
-@click.option("--count", type=click.IntRange(1), help="End after so many requests.")
+@click.option("--count", type=click.IntRange(1), help="Exit after this number of requests.")
 @click.option("--concurrency", type=click.IntRange(1, 1024), default=1, show_default=True, help="Requests at once.")
 @click.pass_obj
 def command(
@@ -56,11 +56,11 @@ def command(
 ) -> None:
     """Serve NAME (a service.method, or a plain name) until Ctrl-C.
 
-    The node that answers offers it in our stead, to the whole cluster. The reply is BODY (JSON; @FILE and - as for
-    `fdn request`), the payload itself, or what a command prints. CMD is run without a shell. It finds the payload as
-    JSON on standard input, the name in FDN_TARGET, the caller in FDN_CALLER and each header in FDN_HEADER_NAME. It
-    prints JSON, or anything else for text; an exit status other than 0 is an error to the caller. Requests are printed
-    on standard output.
+    The node that answers offers NAME to the whole cluster. The reply is BODY (JSON; @FILE and - as for `fdn request`),
+    the payload itself, or what a command prints. CMD is run without a shell. It finds the payload as JSON on standard
+    input, the name in FDN_TARGET, the caller in FDN_CALLER and each header in FDN_HEADER_NAME. It prints JSON, or
+    anything else for text; an exit status other than 0 is an error to the caller. Requests are printed on standard
+    output.
     """
     if [body is not None, echo, line is not None].count(True) != 1:
         raise click.UsageError("say what to reply: BODY, --echo or --command")

@@ -27,8 +27,8 @@ def command(invocation: Invocation, /, **options: Any) -> None:
     """Call a service; short for `fdn service call`.
 
     TARGET is service.method, or service.method@node. BODY is the argument as JSON; @FILE reads it from a file, - from
-    standard input. The result is a line of JSON, a streamed reply one for each item; --timeout is then how long it may
-    be silent.
+    standard input. The result is one line of JSON. A stream prints one line per item, and --timeout limits the wait for
+    each.
 
     NAME=VALUE fields in place of BODY make a map. A VALUE that is not JSON is text, and so is a plain word as BODY.
     """

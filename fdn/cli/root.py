@@ -29,44 +29,44 @@ __all__ = ("COMMANDS", "main", "root", "run")
 # Name -> (module, one line of help). A test holds the lines and the commands' own help together.
 COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
     "up": ("fdn.cli.up", "Run a cluster of N nodes on this machine, until Ctrl-C."),
-    "run": ("fdn.cli.run", "Serve an app until Ctrl-C; the first drains, the second ends at once."),
+    "run": ("fdn.cli.run", "Serve an app. The first Ctrl-C drains it; the second stops it immediately."),
     "node": ("fdn.cli.node", "Run a node in this process."),
     "agent": ("fdn.cli.agent", "The same as `fdn node run`."),
     "members": ("fdn.cli.members", "List the members of the cluster, as one node sees them."),
-    "why": ("fdn.cli.why", "Show who accused a member that is held suspect or dead, and why."),
+    "why": ("fdn.cli.why", "Show why a member is suspect or dead, and which members reported it."),
     "info": ("fdn.cli.info", "Describe the node that answers, or the member named NODE."),
     "join": ("fdn.cli.join", "Make the node that answers join the cluster of other nodes."),
     "discover": ("fdn.cli.discover", "Look for the nodes of a cluster, and say how each was found."),
-    "migrate": ("fdn.cli.migrate", "Turn the settings of other systems into those of fdn."),
-    "leave": ("fdn.cli.leave", "Make a node leave the cluster, and end."),
-    "service": ("fdn.cli.service", "List the services of the cluster, call them, and see how they are."),
+    "migrate": ("fdn.cli.migrate", "Convert the settings of other systems to fdn settings."),
+    "leave": ("fdn.cli.leave", "Drain a node, and make it leave the cluster and exit."),
+    "service": ("fdn.cli.service", "List, call and inspect the cluster's services."),
     "request": ("fdn.cli.request", "Call a service; short for `fdn service call`."),
     "pub": ("fdn.cli.pub", "Publish events."),
     "sub": ("fdn.cli.sub", "Print the events of a subject or pattern, as they come."),
     "reply": ("fdn.cli.reply", "Serve NAME (a service.method, or a plain name) until Ctrl-C."),
     **{name: command for part in PARTS for name, command in part.commands.items()},
-    "channel": ("fdn.cli.channel", "Show the channels of a node, and what goes over them."),
+    "channel": ("fdn.cli.channel", "Show a node's channels and their traffic."),
     "rtt": ("fdn.cli.rtt", "Measure round trips to the other nodes, by channel."),
-    "reachability": ("fdn.cli.reachability", "Ask every living member whom it reaches."),
-    "topology": ("fdn.cli.topology", "Show which members hold links to one another, and change it."),
-    "keys": ("fdn.cli.keys", "Say who may connect to a cluster that has keys."),
-    "acl": ("fdn.cli.acl", "Say who may do what in a cluster that has keys."),
-    "audit": ("fdn.cli.audit", "Read a node's audit log: who was refused, and who changed who is authorised."),
+    "reachability": ("fdn.cli.reachability", "Show which members each live member can reach."),
+    "topology": ("fdn.cli.topology", "Show and change the cluster's topology."),
+    "keys": ("fdn.cli.keys", "Manage the keys that let nodes and clients connect."),
+    "acl": ("fdn.cli.acl", "Manage the permissions of a cluster that has keys."),
+    "audit": ("fdn.cli.audit", "Read a node's audit log of refusals and authorisation changes."),
     "config": ("fdn.cli.config", "Show the settings in force here, and where each came from."),
     "bench": (
         "fdn.cli.bench",
-        "Measure casts and calls beside bare pyzmq, events, streams, and what load of one kind does to the others.",
+        "Run benchmarks of casts, calls, events, streams and mixed load.",
     ),
     "doctor": ("fdn.cli.doctor", "Check this machine, its settings and keys for what fdn needs."),
-    "debug": ("fdn.cli.debug", "Look into a running node, and at what goes over the wire."),
+    "debug": ("fdn.cli.debug", "Inspect running nodes, and decode wire frames."),
     "context": ("fdn.cli.context", "Name clusters, and choose which one commands talk to."),
-    "completion": ("fdn.cli.completion", "Print what makes the Tab key complete commands."),
+    "completion": ("fdn.cli.completion", "Print the shell completion script."),
     "cheat": ("fdn.cli.cheat", "Show worked examples, by topic."),
     "deploy": (
         "fdn.cli.deploy",
-        "Print what runs nodes elsewhere: Kubernetes manifests, a systemd unit, a Compose file.",
+        "Print Kubernetes manifests, a systemd unit or a Compose file.",
     ),
-    "new": ("fdn.cli.new", "Begin an app, or add a service to one."),
+    "new": ("fdn.cli.new", "Create an app, or add a service to one."),
     "version": ("fdn.cli.version", "Show the versions of fdn and of what it runs on."),
 }
 
@@ -124,10 +124,10 @@ class _LazyGroup(click.Group):
 @target_options
 @click.pass_context
 def root(ctx: click.Context) -> None:
-    """Start nodes, and talk to those that run.
+    """Start nodes, and operate a running cluster.
 
-    Which node a command talks to: --join, else FDN_JOIN, else the context in use (`fdn up` sets one), else fdn.toml,
-    else this machine: 127.0.0.1:7400, or 7404 and so on when nobody listens there.
+    A command finds its node in this order: --join, FDN_JOIN, the current context (`fdn up` sets one), fdn.toml.
+    Otherwise it tries 127.0.0.1:7400, then 7404 and so on.
     """
     if ctx.invoked_subcommand is None:
         click.echo(ctx.get_help(), err=True)

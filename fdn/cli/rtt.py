@@ -41,7 +41,9 @@ _COLUMNS: Final = (
 @click.command("rtt")
 @output_options
 @target_options
-@click.option("--count", type=click.IntRange(1, 1000), default=10, show_default=True, help="Round trips on each.")
+@click.option(
+    "--count", type=click.IntRange(1, 1000), default=10, show_default=True, help="Round trips per node and channel."
+)
 @click.option(
     "--channel",
     "channels",
@@ -64,8 +66,8 @@ def command(
 ) -> int:
     """Measure round trips to the other nodes, by channel.
 
-    Coordination and gossip are answered by the other node's control plane; data and events wait for its user's loop,
-    and for that of the node that measures. Exit status 9 when somebody did not answer.
+    The peer's control plane answers on coordination and gossip. On data and events, the round trip includes both nodes'
+    application event loops. Exit status 9 when a member did not answer.
     """
     wish = {
         "nodes": [] if node is None else [node],

@@ -33,7 +33,7 @@ _KILL_AFTER_S: Final = 5.0  # beyond what a node itself takes to drain and stop
 @click.command("run")
 @output_options
 @node_options
-@click.option("--reload", is_flag=True, help="Start anew whenever the source of the app changes.")
+@click.option("--reload", is_flag=True, help="Restart when the app's source changes.")
 @click.option(
     "--workers",
     type=click.IntRange(1, _WORKERS_MAX),
@@ -44,11 +44,11 @@ _KILL_AFTER_S: Final = 5.0  # beyond what a node itself takes to drain and stop
 @click.argument("apps", metavar="MODULE:APP...", nargs=-1, required=True)
 @click.pass_obj
 def command(invocation: Invocation, /, apps: tuple[str, ...], reload: bool, workers: int, **given: Any) -> int:
-    """Serve an app until Ctrl-C; the first drains, the second ends at once.
+    """Serve an app. The first Ctrl-C drains it; the second stops it immediately.
 
     MODULE:APP names an fdn.App, or a function without arguments that makes one; modules are found from the current
-    directory too. With --workers, each process is a node of its own, named NAME-1, NAME-2 and so on; one that dies is
-    started again, and none outlives this command. With --reload, they are replaced when the app's source changes.
+    directory too. With --workers, each process is a node of its own, named NAME-1, NAME-2 and so on. A worker that dies
+    is restarted, and none outlives this command. With --reload, they are replaced when the app's source changes.
     """
     options = NodeOptions.of(**given)
     loaded = options.load(invocation)

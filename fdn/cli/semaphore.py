@@ -13,13 +13,15 @@ __all__ = ("command",)
 @examples("fdn semaphore run downloads -n 3 -- ./fetch.sh", "fdn semaphore ls", "fdn semaphore resize downloads 5")
 @click.group("semaphore")
 def command() -> None:
-    """Run so many commands at a time in the whole cluster."""
+    """Limit concurrent commands with a distributed semaphore."""
 
 
 @examples("fdn semaphore run downloads -n 3 -- ./fetch.sh")
 @runs(command)
-@click.option("-n", "--permits", type=int, required=True, help="How many there are; the same for all who use it.")
-@click.option("--take", type=int, default=1, show_default=True, help="How many the command needs.")
+@click.option(
+    "-n", "--permits", type=int, required=True, help="Total number of permits; all users must pass the same number."
+)
+@click.option("--take", type=int, default=1, show_default=True, help="Number of permits that the command needs.")
 def run(
     invocation: Invocation,
     /,
@@ -34,10 +36,10 @@ def run(
     return run_held(invocation, "semaphore", name, command, ttl=ttl, wait=wait, size=permits, permits=take)
 
 
-add_ls(command, "semaphore", "downloads", "List who holds permits and who waits, and for how long.")
+add_ls(command, "semaphore", "downloads", "List the holders and waiters of semaphores, with durations.")
 
 
-@examples("fdn semaphore resize downloads 5", "fdn semaphore resize downloads 0   # as those who come say")
+@examples("fdn semaphore resize downloads 5", "fdn semaphore resize downloads 0   # use the size that callers pass")
 @command.command("resize")
 @output_options
 @target_options
@@ -45,7 +47,7 @@ add_ls(command, "semaphore", "downloads", "List who holds permits and who waits,
 @click.argument("permits", type=int)
 @click.pass_obj
 def resize(invocation: Invocation, /, name: str, permits: int) -> None:
-    """Say how many permits semaphore NAME has from now on. Nobody loses what he holds."""
+    """Set the number of permits of semaphore NAME. Current holders keep their permits."""
     with connected(invocation) as client:
         size = ask(client, "fdn.line.resize", {"name": name, "size": permits} | time_limit(invocation))
     invocation.emit({"name": name, "permits": size})

@@ -46,7 +46,7 @@ _service_argument = click.argument("name", shell_complete=complete_services)
 @examples("fdn service ls", "fdn service info math", "fdn service call math.add '[2, 3]'")
 @click.group("service")
 def command() -> None:
-    """List the services of the cluster, call them, and see how they are."""
+    """List, call and inspect the cluster's services."""
 
 
 for _command in (policy_command, *tending):
@@ -63,11 +63,11 @@ for _command in (policy_command, *tending):
 @output_options
 @target_options
 @watch_option
-@click.option("--match", metavar="EXPRESSION", help="Only those that match; & is and, | or, ! not.")
+@click.option("--match", metavar="EXPRESSION", help="List only matching instances; & is and, | or, ! not.")
 @click.argument("name", required=False, shell_complete=complete_services)
 @click.pass_obj
 def ls(invocation: Invocation, /, name: str | None, match: str | None, watch: bool) -> None:
-    """List who offers what: one line for each service on each node. NAME shows one service.
+    """List service instances: one line for each service on each node. NAME shows one service.
 
     With --match a word asks for a capability or a label, and `=`, `!=`, `<`, `<=`, `>`, `>=` compare a label or
     `version`, `weight`, `load`, `health`, `status`, `node`, `service`.
@@ -92,7 +92,7 @@ def ls(invocation: Invocation, /, name: str | None, match: str | None, watch: bo
 @_service_argument
 @click.pass_obj
 def info(invocation: Invocation, /, name: str) -> None:
-    """Describe service NAME: what can be called, on which nodes, in which versions."""
+    """Show the methods, nodes and versions of service NAME."""
     with connected(invocation) as client:
         offers = _offers(client, name)
     targets = {f"{name}.{method}" for offer in offers for method in offer["methods"]}
@@ -114,9 +114,9 @@ def info(invocation: Invocation, /, name: str) -> None:
 @_service_argument
 @click.pass_obj
 def ping(invocation: Invocation, /, name: str) -> int:
-    """Ask the loop of each node that offers service NAME for a sign of life, and say how long that took.
+    """Ping the event loop of each node that offers service NAME, and show the round trip.
 
-    It takes the way of a call, but runs no code of the service. Exit status 9 when one does not answer.
+    A ping follows the path of a call, but runs no service code. Exit status 9 when a node does not answer.
     """
     with connected(invocation) as client:
         serving = {offer["node"] for offer in _offers(client, name)}
@@ -161,8 +161,8 @@ def stats(invocation: Invocation, /, name: str | None, by: str | None, last: flo
     """Count the calls and casts of service NAME on each node that offers it.
 
     A second table has each method's rate, errors and durations, merged over the cluster; with --json it needs --by.
-    Without NAME the counters cover all services of a node. Exit status 9 when a node did not answer, or the loop of its
-    user code does not turn.
+    Without NAME the counters cover all services of a node. Exit status 9 when a node did not answer, or its event loop
+    is blocked.
     """
     with connected(invocation) as client:
         offers = _offers(client, name) if name else ask(client, "fdn.node.services")
@@ -224,8 +224,8 @@ def _stats_of(client: Any, member: dict[str, Any], services: Sequence[str], name
 def service_call(invocation: Invocation, /, **options: Any) -> None:
     """Call TARGET (service.method, or service.method@node) on one of the nodes that offer it.
 
-    BODY is the argument as JSON; @FILE reads it from a file, - from standard input. The result is printed as JSON, and
-    an error of the handler with its traceback over there, on standard error.
+    BODY is the argument as JSON; @FILE reads it from a file, - from standard input. The result is printed as JSON. A
+    handler's error and its remote traceback go to standard error.
     """
     call(invocation, **options)
 

@@ -33,9 +33,10 @@ _WHERE: Final = (Column("service"), Column("node"))
 @click.argument("name", required=False, shell_complete=complete_services)
 @click.pass_obj
 def health(invocation: Invocation, /, name: str | None) -> int:
-    """Tell how each instance of service NAME is, or of all, by its node's checks; `-o wide` shows each check.
+    """Show the health of each instance of service NAME, or of all services; `-o wide` shows each check.
 
-    `ready` is whether it takes new work, and `health` whether it is well. Exit status 9 when one is critical.
+    `ready` shows whether an instance accepts new work; `health` is the result of its checks. Exit status 9 when an
+    instance is critical.
     """
     with connected(invocation) as client:
         rows = [row for row in ask(client, "fdn.node.services") if name in (None, row["service"])]
@@ -60,18 +61,21 @@ def health(invocation: Invocation, /, name: str | None) -> int:
 @output_options
 @target_options
 @node_option
-@click.option("--endpoint", required=True, metavar="HOST:PORT", help="Where it listens.")
-@click.option("--version", default="", help="Its own version.")
-@click.option("--capability", "capabilities", multiple=True, metavar="WORD", help="What it can do. May be repeated.")
-@click.option("--label", "labels", multiple=True, metavar="NAME=VALUE", help="What else to say of it. May be repeated.")
-@click.option("--weight", default=1, show_default=True, type=click.IntRange(1, 1000), help="Its share of the work.")
+@click.option("--endpoint", required=True, metavar="HOST:PORT", help="Address of the service.")
+@click.option("--version", default="", help="Version of the service.")
+@click.option(
+    "--capability", "capabilities", multiple=True, metavar="WORD", help="A capability of the service. May be repeated."
+)
+@click.option("--label", "labels", multiple=True, metavar="NAME=VALUE", help="A label of the service. May be repeated.")
+@click.option("--weight", default=1, show_default=True, type=click.IntRange(1, 1000), help="Load balancing weight.")
 @click.option("--check", "checks", multiple=True, metavar="WHAT", help="tcp:, http:/PATH or a URL. May be repeated.")
 @click.argument("name")
 @click.pass_obj
 def register(invocation: Invocation, /, name: str, node: str | None, labels: tuple[str, ...], **said: Any) -> None:
-    """Have a node tell the cluster of NAME, a service that does not speak fdn, and look after it.
+    """Register the external service NAME at a node, which announces it and runs its health checks.
 
-    It is told of until it is deregistered or that node stops. `tcp:` and `http:/PATH` look at its endpoint.
+    The registration lasts until you deregister it or the node stops. `tcp:` and `http:/PATH` check the service's
+    endpoint.
     """
     pairs = {label: value for label, _, value in (label.partition("=") for label in labels)}
     with node_client(invocation, node) as client:
@@ -86,7 +90,7 @@ def register(invocation: Invocation, /, name: str, node: str | None, labels: tup
 @click.argument("name", shell_complete=complete_services)
 @click.pass_obj
 def deregister(invocation: Invocation, /, name: str) -> None:
-    """Have the cluster told no more of NAME, which was registered; `@node` behind it says where, if several tell."""
+    """Deregister the external service NAME. Write NAME@node if several nodes have registered it."""
     _at_its_node(invocation, name, "fdn.node.deregister")
 
 
@@ -94,11 +98,11 @@ def deregister(invocation: Invocation, /, name: str) -> None:
 @click.command("drain")
 @output_options
 @target_options
-@click.option("--undo", is_flag=True, help="Have it take work again.")
+@click.option("--undo", is_flag=True, help="Send calls to the instance again.")
 @click.argument("name", shell_complete=complete_services)
 @click.pass_obj
 def drain(invocation: Invocation, /, name: str, undo: bool) -> None:
-    """Send no new calls to one instance of NAME, such as math@n2; what it has begun is done.
+    """Send no new calls to one instance of NAME, such as math@n2; calls in progress finish.
 
     Its node's other services go on. It lasts until --undo, or until the node starts again.
     """

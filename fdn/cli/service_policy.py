@@ -22,15 +22,15 @@ _COUNTERS: Final = ("under_way", "calls", "refused", "failed", "retried", "out_o
 @click.command("policy")
 @output_options
 @target_options
-@click.option("--instances", is_flag=True, help="Show how each instance does, as its callers see it.")
+@click.option("--instances", is_flag=True, help="Show each instance's state, as its callers see it.")
 @click.argument("name", required=False, shell_complete=complete_services)
 @click.pass_obj
 def command(invocation: Invocation, /, name: str | None, instances: bool) -> int:
-    """Show which policies are in use for service NAME, or any: one line for each node that calls it by one.
+    """Show the call policies in use for service NAME, or for all services: one line per calling node.
 
-    The breaker is closed, open (calls are refused), or on trial (one call at a time). An instance is in, out (left out
-    for a while, because calls to it fail), or on trial. Services that are called without a policy are not listed. Exit
-    status 9 when a breaker is not closed, an instance is out, or a node did not answer.
+    The circuit breaker is closed, open (calls are refused), or on trial (one call at a time). An instance is in, out
+    (ejected after failed calls), or on trial. Services that are called without a policy are not listed. Exit status 9
+    when a breaker is not closed, an instance is out, or a node did not answer.
     """
     rows: list[dict[str, Any]] = []
     with connected(invocation) as client:

@@ -104,27 +104,33 @@ def node_options(command: _Command) -> _Command:
             "--discover",
             multiple=True,
             metavar="SOURCE",
-            help="Where to look for others: dns://NAME:PORT, srv://NAME, ...",
+            help="A discovery source: dns://NAME:PORT, srv://NAME, ...",
         ),
-        click.option("--alone", is_flag=True, help="Join nobody, whatever the context or a file says."),
+        click.option("--alone", is_flag=True, help="Join no cluster, regardless of the context and settings."),
         click.option("--name", help="The node's name, unique in the cluster."),
         click.option(
             "--bind",
             metavar="ENDPOINT",
             help="Where to listen: tcp://HOST:PORT; port 0 for any (default: 7400 on this machine, or the next free).",
         ),
-        click.option("--advertise", metavar="HOST", help="Where others find it, when that is not where it listens."),
+        click.option("--advertise", metavar="HOST", help="The address that peers dial, if it differs from --bind."),
         click.option("--cluster", metavar="NAME", help="The cluster's name."),
         click.option(
-            "--http", metavar="HOST:PORT", help="Answer HTTP there: services as Consul and Prometheus know them."
+            "--http", metavar="HOST:PORT", help="Address of the HTTP listener, for Consul clients and Prometheus."
         ),
-        click.option("--dns", metavar="HOST:PORT", help="Answer DNS there: web.service.fdn and the like."),
-        click.option("--data-dir", metavar="DIR", help="Keeps the node's identity over restarts."),
-        click.option("--environment", type=click.Choice([*ENVIRONMENTS]), help="Fill in what is said nowhere else."),
-        click.option("--preset", type=click.Choice(["local", "lan", "wan"]), help="How fast failures are noticed."),
-        click.option("--expect", metavar="N", help="Begin consensus once N nodes that say the same have met."),
         click.option(
-            "--key-file", metavar="FILE", help="The node's secret key: encrypt, and let in who is authorised."
+            "--dns", metavar="HOST:PORT", help="Address of the DNS listener, for names such as web.service.fdn."
+        ),
+        click.option("--data-dir", metavar="DIR", help="Directory that keeps the node's identity across restarts."),
+        click.option(
+            "--environment",
+            type=click.Choice([*ENVIRONMENTS]),
+            help="Apply this environment's defaults to unset settings.",
+        ),
+        click.option("--preset", type=click.Choice(["local", "lan", "wan"]), help="Timings of the failure detector."),
+        click.option("--expect", metavar="N", help="Start consensus once N nodes with this value have met."),
+        click.option(
+            "--key-file", metavar="FILE", help="The node's secret key; enables encryption and authentication."
         ),
         click.option("--insecure", is_flag=True, help="Listen beyond this machine without keys."),
     )

@@ -26,8 +26,10 @@ __all__ = ("command",)
 @output_options
 @target_options
 @click.argument("subject")
-@click.option("--queue", default="", metavar="GROUP", help="Join a queue group: one of its members gets each event.")
-@click.option("--count", type=click.IntRange(min=1), help="End after so many events.")
+@click.option(
+    "--queue", default="", metavar="GROUP", help="Join a consumer group: each event goes to one of its members."
+)
+@click.option("--count", type=click.IntRange(min=1), help="Exit after this number of events.")
 @click.option("--headers-only", is_flag=True, help="Print subject and headers, not the payload.")
 @click.option("--raw", is_flag=True, help="Print only the payload: text without quotes, bytes as they are.")
 @click.pass_obj

@@ -45,7 +45,7 @@ _EDGES: Final = (Column("from"), Column("to"), Column("open"))
 @examples("fdn topology show", "fdn topology set hyparview")
 @click.group("topology")
 def command() -> None:
-    """Show which members hold links to one another, and change it."""
+    """Show and change the cluster's topology."""
 
 
 @examples("fdn topology show", "fdn topology show --node n2 --json")
@@ -55,9 +55,9 @@ def command() -> None:
 @node_option
 @click.pass_obj
 def show(invocation: Invocation, /, node: str | None) -> None:
-    """Show the topology, and the links of one node with why each is there.
+    """Show the topology, and the links of one node with the reason for each.
 
-    Members without a link are reached all the same: a message to one opens a connection for it.
+    Members without a link stay reachable: a message opens a connection on demand.
     """
     with node_client(invocation, node) as client:
         found: dict[str, Any] = ask(client, "fdn.topology.show")
@@ -80,10 +80,10 @@ def show(invocation: Invocation, /, node: str | None) -> None:
 @click.argument("topology", type=click.Choice(["mesh", *_NAMES]))
 @click.pass_obj
 def set_(invocation: Invocation, /, topology: str) -> int:
-    """Change the topology of the whole cluster, while it works on.
+    """Change the topology of the running cluster.
 
-    The new links are made before the old ones go. If they cannot be, because somebody does not answer, say, everything
-    stays as it is, and the exit status is 9.
+    The new links open before the old links close. If they cannot open, the old topology stays, and the exit status is
+    9.
     """
     with connected(invocation) as client:
         client.timeout = max(client.timeout, _SWITCH_S)
@@ -101,13 +101,13 @@ def set_(invocation: Invocation, /, topology: str) -> int:
 @command.command("plan")
 @output_options
 @target_options
-@click.option("--explain", is_flag=True, help="Also say how the costs come about.")
+@click.option("--explain", is_flag=True, help="Also show how the costs are calculated.")
 @click.pass_obj
 def plan(invocation: Invocation, /, explain: bool) -> None:
     """Show what each topology would cost this cluster, the cheapest first.
 
-    The cost is what the busiest member has to do, and how late news arrives, in microseconds of work a second. Sizes,
-    round trips and the amount of news are measured; the prices are assumptions.
+    The cost combines the busiest member's load and the broadcast delay, in microseconds of work per second. Sizes,
+    round trips and the update rate are measured; their weights are assumptions.
     """
     with connected(invocation) as client:
         found: dict[str, Any] = ask(client, "fdn.topology.plan")
@@ -141,7 +141,7 @@ def _explained(found: dict[str, Any]) -> list[str]:
 @node_option
 @click.pass_obj
 def history(invocation: Invocation, /, node: str | None) -> None:
-    """List what has become of a node's topology, oldest first."""
+    """List a node's topology changes, oldest first."""
     with node_client(invocation, node) as client:
         invocation.emit(ask(client, "fdn.topology.history"), *_HISTORY)
 
@@ -150,10 +150,10 @@ def history(invocation: Invocation, /, node: str | None) -> None:
 @command.command("graph")
 @output_options
 @target_options
-@click.option("--dot", is_flag=True, help="In the language of Graphviz.")
+@click.option("--dot", is_flag=True, help="Print Graphviz DOT.")
 @click.pass_obj
 def graph(invocation: Invocation, /, dot: bool) -> int:
-    """List the links between neighbours, as every member tells of its own."""
+    """List the links between neighbours, as each member reports them."""
     edges: list[dict[str, Any]] = []
     silent = []
     with connected(invocation) as client:

@@ -34,7 +34,7 @@ _BASE_PORT_MAX = 65500
 @output_options
 @click.argument("count", metavar="[N]", type=click.IntRange(1, 64), default=3)
 @click.option("--demo", is_flag=True, help="Put the nodes to work, kill one of them, and check that nothing is lost.")
-@click.option("--exit", "end", is_flag=True, help="With --demo: end afterwards; 10 when a promise was missed.")
+@click.option("--exit", "end", is_flag=True, help="With --demo: exit afterwards, with status 10 if a check failed.")
 @click.option(
     "--app", "apps", multiple=True, metavar="MODULE:APP", help="An fdn.App that every node serves; may be repeated."
 )
@@ -45,7 +45,7 @@ _BASE_PORT_MAX = 65500
 )
 @click.option("--keys", is_flag=True, help="Encrypt everything, with a key for each node and one for commands.")
 @click.option("--restart", is_flag=True, help="Start a node again when it dies.")
-@click.option("--name", default="up", show_default=True, help="The context that leads other commands here.")
+@click.option("--name", default="up", show_default=True, help="Name of the context to create for this cluster.")
 @click.pass_obj
 def command(
     invocation: Invocation,
@@ -60,7 +60,7 @@ def command(
 ) -> int:
     """Run a cluster of N nodes on this machine, until Ctrl-C.
 
-    Each is a process of its own. Other commands find them without flags, by the context that is written here. The
+    Each node is a separate process. Other commands find them without flags, by the context that is written here. The
     first Ctrl-C drains the nodes, the second ends them at once; none outlives this command, however it ends.
     """
     if end and not demo:

@@ -19,7 +19,7 @@ _CLEAR: Final = "\x1b[2J\x1b[H"
 _Row = Mapping[str, Any]
 
 watch_option = click.option(
-    "-w", "--watch", is_flag=True, help="Go on, and show each change; as JSON, one changed row a line."
+    "-w", "--watch", is_flag=True, help="Keep running and show each change; as JSON, one changed row per line."
 )
 
 

@@ -49,15 +49,14 @@ _COLUMNS: Final = (
 @click.argument("name", shell_complete=complete_members)
 @click.pass_obj
 def command(invocation: Invocation, /, name: str, origin: str | None, black_box: bool) -> None:
-    """Show who accused a member that is held suspect or dead, and why.
+    """Show why a member is suspect or dead, and which members reported it.
 
-    Each line is something that was said of NAME (a member's, or its id) and believed, oldest first: who accused it, who
-    confirmed that, when it refuted. It is the evidence of one member; others may have heard from somebody else. The
-    last few are kept.
+    NAME is a member's name or id. Each line is an accepted suspicion, confirmation or refutation, oldest first. The
+    lines are one member's most recent evidence; other members may have different evidence.
 
     After a death, the node's black box follows: its last stacks, slow spans and memory, as two neighbours hold them.
 
-    Of a service each line is an instance: whether it gets calls, and why not.
+    If NAME is a service, each line shows whether an instance gets calls, and the reason if not.
     """
     with node_client(invocation, origin) as client:
         members = members_of(client)

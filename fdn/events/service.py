@@ -59,15 +59,15 @@ class EventsStats:
     """Counters since the start."""
 
     published: int  # events published here
-    sent: int  # envelopes to other nodes; an event that nobody wants is not sent
+    sent: int  # envelopes sent to other nodes; an event without subscribers is not sent
     unreachable: int  # nodes that wanted an event and could not be reached
-    received: int  # from other nodes
-    unwanted: int  # received, and no subscription here matched any more
+    received: int  # events received from other nodes
+    unwanted: int  # received events that matched no subscription
     malformed: int
-    dropped: int  # by subscriptions whose queue was full
+    dropped: int  # events dropped by full subscriptions
     failed: int  # payloads that did not fit, handlers that raised
     expired: int  # events whose deadline had passed
-    pending: int  # waiting in subscriptions now
+    pending: int  # events queued in subscriptions
     subscriptions: int
     trees: EventTreesStats
 

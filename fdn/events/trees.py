@@ -52,8 +52,8 @@ class EventTreesStats:
     """Counters since the start."""
 
     plumtree: plumtree.PlumtreeStats
-    lost: int  # events that others have published and that never came
-    late: int  # that came when they were given up, and were dropped
+    lost: int  # events from other nodes that never arrived
+    late: int  # events dropped because they arrived after being counted as lost
     malformed: int
 
 

@@ -13,7 +13,7 @@ class ServiceCounts:
     casts: int = 0
     failed: int = 0  # failed casts, and calls whose handler raised something that is not an `fdn.Error`
     expired: int = 0  # dropped or cancelled at their deadline
-    cancelled: int = 0  # by the caller, or because the caller's node is gone
+    cancelled: int = 0  # calls cancelled by the caller or by the loss of its node
     overloaded: int = 0  # refused or dropped at a full mailbox
     queued: int = 0  # waiting in the mailbox
     running: int = 0  # calls accepted and not answered yet
@@ -26,11 +26,11 @@ class DispatchStats:
     calls: int  # CALLs that came in
     casts: int
     failed: int  # handlers that raised something that is not an `fdn.Error`
-    expired: int  # dropped at dispatch, or cancelled, because the deadline had passed
-    cancelled: int  # by the caller, or because the caller's node is gone
+    expired: int  # requests dropped or cancelled at their deadline
+    cancelled: int  # calls cancelled by the caller or by the loss of its node
     overloaded: int  # refused (calls) or dropped (casts) at a full mailbox
     not_found: int
-    queued: int  # waiting in mailboxes now
+    queued: int  # requests waiting in mailboxes
     running: int  # calls taken in and not answered yet
-    overruns: int  # items of request streams past what was granted
-    services: dict[str, ServiceCounts] = dataclasses.field(default_factory=dict, hash=False)  # by service name
+    overruns: int  # items of request streams beyond the granted credit
+    services: dict[str, ServiceCounts] = dataclasses.field(default_factory=dict, hash=False)  # counters by service name

@@ -48,7 +48,7 @@ OnEnded = Callable[[str], None]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class BulkStats:
-    """Both directions."""
+    """Incoming and outgoing bulk transfers."""
 
     sent: BulkSenderStats
     received: BulkReceiverStats

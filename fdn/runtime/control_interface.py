@@ -37,7 +37,7 @@ class ControlPlaneStats:
     swim: swim.SwimStats
     records: records.RecordsStats
     bulk: BulkStats
-    relay: relay.RelayStats | None  # None: off
+    relay: relay.RelayStats | None  # None if relaying is disabled
     topology: switching.SwitcherStats
     broadcasts: plumtree.PlumtreeStats
     sessions: SessionsStats
@@ -46,7 +46,7 @@ class ControlPlaneStats:
     unsent: int  # messages to peers that no open link led to
     malformed: int  # messages of core protocols that could not be read
     unknown_kinds: int
-    data_lag_s: float  # of the last beat of the user's loop
+    data_lag_s: float  # latest lag of the application's event loop
     data_lag_worst_s: float
 
 

@@ -143,14 +143,14 @@ class DataPlaneStats:
 
     sessions: SessionsStats
     listeners: Mapping[str, ListenerStats]  # by channel
-    links: Mapping[str, ConnectionStats]  # by "node channel", open ones; behind it the lane, unless it is 0
-    unknown_kinds: int  # envelopes of kinds that nobody registered for
-    expired: int  # messages dropped because they were so long on their way that an answer would have come too late
+    links: Mapping[str, ConnectionStats]  # open links by "node channel", plus the lane unless it is 0
+    unknown_kinds: int  # envelopes of a kind that has no handler
+    expired: int  # messages dropped because an answer would have missed the deadline
     malformed: int  # CREDITs that could not be read
     unanswerable: int  # answers dropped because the requester cannot be reached
-    bulk: AssemblyStats  # large messages, as they come in
-    handler_faults: int  # our own handlers that raised: bugs
-    flows: Mapping[str, FlowStats]  # by the keys of `links`: what is made of each
+    bulk: AssemblyStats  # incoming large messages
+    handler_faults: int  # exceptions in fdn's internal handlers; each is a bug
+    flows: Mapping[str, FlowStats]  # congestion control state, keyed like `links`
     overdrawn: int  # messages that were sent without the credit that they need
     relaying: RelayingStats
 

@@ -85,7 +85,7 @@ class MemberLeft(Fact, frozen=True, tag=True):
 
 
 class LinkUp(Fact, frozen=True, tag=True):
-    """Our connection to a peer on one channel is open."""
+    """This node's connection to a peer opened on one channel."""
 
     node: str
     channel: str
@@ -93,7 +93,7 @@ class LinkUp(Fact, frozen=True, tag=True):
 
 
 class LinkDown(Fact, frozen=True, tag=True):
-    """Our connection to a peer on one channel ended, and what was still queued on it is dropped."""
+    """This node's connection to a peer closed on one channel. Its queued messages are dropped."""
 
     node: str
     channel: str
@@ -103,7 +103,7 @@ class LinkDown(Fact, frozen=True, tag=True):
 
 
 class LinkCongested(Fact, frozen=True, tag=True):
-    """Less than the peer allows is sent to it from now on, because what is under way takes too long (`reason`)."""
+    """A link is congested, so this node uses only part of the peer's credit. `reason` gives the cause."""
 
     node: str
     channel: str
@@ -120,7 +120,7 @@ class LinkRelieved(Fact, frozen=True, tag=True):
 
 
 class PeerOverdrew(Fact, frozen=True, tag=True):
-    """A peer sends more than it was granted: so many messages since the last such fact. No queue here grows for it."""
+    """A peer exceeded its credit. The count covers the messages since the previous such fact; no queue grows."""
 
     node: str
     channel: str
@@ -128,7 +128,7 @@ class PeerOverdrew(Fact, frozen=True, tag=True):
 
 
 class HandshakeRefused(Fact, frozen=True, tag=True):
-    """A handshake was refused: ours by a peer (`inbound` false), or a peer's by us."""
+    """A peer refused this node's handshake (`inbound` is false), or this node refused a peer's."""
 
     endpoint: str
     code: str
@@ -137,7 +137,7 @@ class HandshakeRefused(Fact, frozen=True, tag=True):
 
 
 class SettingsDiffer(Fact, frozen=True, tag=True):
-    """A peer runs with other settings than ours where all should agree."""
+    """A peer differs from this node in settings that all members should share."""
 
     node: str
     theirs: str
@@ -145,16 +145,16 @@ class SettingsDiffer(Fact, frozen=True, tag=True):
 
 
 class NameClash(Fact, frozen=True, tag=True):
-    """Two living nodes have one name; both work, people will mix them up."""
+    """Two live nodes have the same name. Both keep working."""
 
     name: str
     nodes: tuple[str, str]
 
 
 class LeaderChanged(Fact, frozen=True, tag=True):
-    """Another node leads the cluster's consensus, to this one, which votes in it or learns from it; and why.
+    """The consensus leader changed. Only voters and learners report this fact.
 
-    `leader` is a node id, `name` its name for people; both are empty while nobody leads.
+    `leader` is the leader's node id, and `name` is its name. Both are empty while there is no leader.
     """
 
     leader: str
@@ -164,7 +164,7 @@ class LeaderChanged(Fact, frozen=True, tag=True):
 
 
 class RouteChanged(Fact, frozen=True, tag=True):
-    """Messages to a member take another way: over these relays (names, in order), or directly if there are none."""
+    """The route to a member changed. Relays are listed by name, in order; a direct route has none."""
 
     node: str
     name: str
@@ -173,7 +173,7 @@ class RouteChanged(Fact, frozen=True, tag=True):
 
 
 class TopologyChanged(Fact, frozen=True, tag=True):
-    """This node takes its neighbours from another overlay from now on."""
+    """This node switched to another topology."""
 
     before: str
     after: str
@@ -182,14 +182,14 @@ class TopologyChanged(Fact, frozen=True, tag=True):
 
 
 class TopologyRecommended(Fact, frozen=True, tag=True):
-    """The advisor recommends another overlay for the cluster; `fdn topology plan` shows its sums."""
+    """The advisor recommends another overlay for the cluster; `fdn topology plan` shows the costs."""
 
     topology: str
     why: str
 
 
 class TopologySwitchEnded(Fact, frozen=True, tag=True):
-    """A switch that this node led has ended: `topology` runs. `why_not` says why the new one was given up, if so."""
+    """A topology switch that this node led has ended, and `topology` is active. `why_not` explains a rollback."""
 
     topology: str
     epoch: int
@@ -199,7 +199,7 @@ class TopologySwitchEnded(Fact, frozen=True, tag=True):
 
 
 class DataPlaneLagging(Fact, frozen=True, tag=True):
-    """This node's user loop has not turned for `lag_s`; `where` is the code that holds it, if known."""
+    """The application's event loop has been blocked for `lag_s`. `where` is the blocking code, if known."""
 
     lag_s: float
     state: str
@@ -207,13 +207,13 @@ class DataPlaneLagging(Fact, frozen=True, tag=True):
 
 
 class DataPlaneRecovered(Fact, frozen=True, tag=True):
-    """This node's user loop turns again."""
+    """The application's event loop runs again."""
 
     lag_s: float
 
 
 class NodesFound(Fact, frozen=True, tag=True):
-    """A source of `discovery.sources` names other nodes than before, by their base addresses."""
+    """The base addresses that a source in `discovery.sources` returns have changed."""
 
     source: str
     found: tuple[str, ...]
@@ -221,21 +221,21 @@ class NodesFound(Fact, frozen=True, tag=True):
 
 
 class DialFailed(Fact, frozen=True, tag=True):
-    """Nobody answers at an address where a node is looked for. Told again when the reason is another."""
+    """No node answers at a discovered or configured address. The fact repeats when the reason changes."""
 
     endpoint: str
     reason: str
 
 
 class DiscoveryFailed(Fact, frozen=True, tag=True):
-    """A source cannot say who is there, and why; what it said before stands. Told again when the reason is another."""
+    """A discovery source failed, and its last result stays in use. The fact repeats when the reason changes."""
 
     source: str
     reason: str
 
 
 class DeliveryGivenUp(Fact, frozen=True, tag=True):
-    """Messages that were to be acknowledged by `node` were given up: `count` of them, the last of them `to` this."""
+    """This node gave up delivering `count` messages to `node`. `to` is the target of the last message."""
 
     node: str
     to: str
@@ -244,7 +244,7 @@ class DeliveryGivenUp(Fact, frozen=True, tag=True):
 
 
 class InstanceEjected(Fact, frozen=True, tag=True):
-    """This node leaves an instance of a service out for `for_s`: so many of its calls in a row have failed there."""
+    """This node ejected a service instance from load balancing for `for_s`, after consecutive failures."""
 
     service: str
     node: str
@@ -254,7 +254,7 @@ class InstanceEjected(Fact, frozen=True, tag=True):
 
 
 class InstanceReturned(Fact, frozen=True, tag=True):
-    """An instance that was left out answers, and has its share of this node's calls again."""
+    """An ejected instance answers again, and is back in load balancing."""
 
     service: str
     node: str
@@ -262,11 +262,11 @@ class InstanceReturned(Fact, frozen=True, tag=True):
 
 
 class BreakerChanged(Fact, frozen=True, tag=True):
-    """The breaker of this node for a service is `open` (calls are refused at once), or `closed` again."""
+    """This node's circuit breaker for a service is `open` (calls are refused at once), or `closed` again."""
 
     service: str
     state: str
-    failed: int  # of `tries`, lately
+    failed: int  # failures among the recent `tries`
     tries: int
 
 
@@ -277,7 +277,7 @@ class FactsMissed(Fact, frozen=True, tag=True):
 
 
 class DrainStageEnded(Fact, frozen=True, tag=True):
-    """This node drains, and one stage of it has ended: with `left` of `before` unfinished."""
+    """One stage of this node's drain ended, with `left` of `before` items unfinished."""
 
     stage: str
     before: int
@@ -290,11 +290,11 @@ class ClusterLinkUp(Fact, frozen=True, tag=True):
 
     link: str
     cluster: str
-    gateway: str  # where
+    gateway: str  # the remote gateway
 
 
 class ClusterLinkDown(Fact, frozen=True, tag=True):
-    """This gateway does not reach another cluster any more; it goes on trying."""
+    """This gateway lost its link to another cluster, and keeps redialling."""
 
     link: str
     cluster: str

@@ -45,16 +45,16 @@ _answer_decoder: Final = msgspec.msgpack.Decoder(tuple[int, int, int, int, int])
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class FlowStats:
-    """What the governor makes of one link now."""
+    """The congestion control state of one link."""
 
     rtt_us: int  # round trip, smoothed; 0 as long as none was measured
-    rtt_min_us: int  # the least of the last minutes
-    share: float  # of the peer's credit that may be used, above 0 to 1
-    window_messages: int  # what that is in messages; 0 is no limit
+    rtt_min_us: int  # shortest round trip in the last minutes
+    share: float  # usable share of the peer's credit, above 0 and up to 1
+    window_messages: int  # congestion window in messages; 0 means no limit
     batch_bytes: int
-    lanes: int  # in use to this peer on this channel
+    lanes: int  # lanes in use to this peer on this channel
     congested: bool
-    explain: tuple[str, ...]  # why this window, this batch size, so many lanes, and where the last message went
+    explain: tuple[str, ...]  # reasons for the window, batch size, lane count and last lane choice
 
 
 class _Flow:

@@ -72,14 +72,14 @@ class RelayingPlane(Protocol):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RelayingStats:
-    """What is open now, and counters since the start."""
+    """Open relayed connections, and counters since the start."""
 
-    connections: int  # of ours over relays
-    inbound: int  # of others over relays to us
-    relayed: int  # envelopes passed on for others
-    unrelayed: int  # that could not be, or may not be
-    lost: int  # our own connections that ended because something was lost on the way
-    malformed: int  # what nobody honest sends
+    connections: int  # outgoing connections through relays
+    inbound: int  # incoming connections through relays
+    relayed: int  # envelopes forwarded for other members
+    unrelayed: int  # envelopes that this node failed or refused to forward
+    lost: int  # outgoing relayed connections closed after a lost frame
+    malformed: int  # invalid relay messages
 
 
 @dataclasses.dataclass(slots=True)

@@ -29,42 +29,42 @@ class LinkSettings:
     KEY: ClassVar[str] = "links"
 
     # Seconds before the first redial of a lost connection; doubled with each failure, with jitter. Lower finds a
-    # restarted peer sooner, and knocks more often on one that is down.
+    # restarted peer sooner, and sends more attempts to a peer that is down.
     redial_min_s: float = within(0.05, 0.001, 60.0)
 
-    # Seconds that the redial pause never passes. Higher is kinder to a network with many dead peers; a peer that
-    # comes back may then be seen that much later.
+    # Longest pause between redials, in seconds. Higher sends fewer attempts to dead peers, and finds a restarted peer
+    # later.
     redial_max_s: float = within(2.0, 0.01, 600.0)
 
-    # Seconds from the connection to the peer's WELCOME. Higher tolerates a busier peer; lower moves on sooner from
-    # an address where something answers that is not fdn.
+    # Seconds to wait for the peer's WELCOME after connecting. Higher tolerates a busier peer; lower gives up sooner on
+    # a server that is not fdn.
     handshake_timeout_s: float = within(2.0, 0.05, 60.0)
 
-    # Seconds that whoever connects to this node may take to say a HELLO that is believed; then it is disconnected.
-    # Higher suits clients that connect long before they speak, and keeps those that never will for as long.
+    # Seconds that a new connection has to send a valid HELLO before the node closes it. Higher suits clients that
+    # connect early, and keeps silent connections open longer.
     introduction_timeout_s: float = within(10.0, 0.1, 3600.0)
 
-    # Connections, per channel, that have not said such a HELLO yet. Past it the one that has waited for longest is
-    # closed. Higher lets more come at once; each costs a descriptor.
+    # Connections per channel that have not sent a valid HELLO yet. At the limit the node closes the oldest one. Each
+    # costs a file descriptor.
     strangers_max: int = within(256, 1, 100_000)
 
-    # Messages a second that one connection may bring unasked: on `data` and `events` those that make no sense or exceed
-    # its credit; on the others, which have no credit, all. Past it the connection is closed. Higher bears longer
-    # backlogs of busy peers, and lets hostile ones fill more memory first.
+    # Unsolicited messages per second at which the node closes a connection. On `data` and `events`, only invalid
+    # messages and messages beyond the credit count. On the other channels, all messages count. Higher tolerates longer
+    # backlogs, and lets a hostile peer use more memory.
     flood_per_s: int = within(20_000, 100, 10_000_000)
 
-    # Memory for what has come on `data` and `events` and was not read yet, because user code holds the loop or more
-    # comes than it can read; a quarter of it again for the other channels. Past it those connections are closed that
-    # hold most of it. `data.credit_bytes` of each peer should fit in, for as many as send much at once. Higher bears
-    # longer stalls, and lets hostile peers fill more memory. Only on Linux, and not for ipc.
+    # Bytes of received, unread data on `data` and `events`; the other channels get an additional quarter. At the limit
+    # the node closes the connections with the most unread data. Allow `data.credit_bytes` for each busy peer. Higher
+    # tolerates a longer block of the event loop, and lets hostile peers use more memory. Applies only on Linux, and not
+    # to ipc.
     unread_bytes_max: int = within(256 * _MIB, 1 * _MIB, 1024 * _GIB)
 
     # Seconds without traffic after which a `data` or `events` link closes. Higher saves the handshake of the next
     # use, and keeps the descriptors of idle peers for as long.
     idle_close_s: float = within(60.0, 0.1, 86400.0)
 
-    # Links of `data` and `events` that may be open at once. Past it those that have been idle for a second are closed,
-    # and opened again with their next message. Higher saves handshakes in clusters where everybody talks to everybody.
+    # Open `data` and `events` links. Above the limit, links that were idle for 1 s close until their next message.
+    # Higher saves handshakes when all members talk to each other.
     open_max: int = within(512, 1, 100_000)
 
     # Connections that a listener admits, per channel. Each costs a descriptor and the memory of its queues; past it a
@@ -91,23 +91,23 @@ class DiscoverySettings:
 
     KEY: ClassVar[str] = "discovery"
 
-    # Where to look, all at once: addresses, and sources such as "dns://NAME:PORT"; `fdn discover --help` lists them.
-    # Unlike with `join`, a node starts alone when nobody is there yet. Consensus begins once `expect` of them have met.
+    # Addresses and discovery sources, such as "dns://NAME:PORT", queried concurrently; `fdn discover --help` lists the
+    # kinds. Unlike with `join`, a node that finds no peer starts alone. Consensus starts once `expect` nodes have met.
     sources: tuple[str, ...] = ()
 
-    # A file with the topologies of libcluster, as they are: Elixir, JSON or TOML. Its sources count beside the others,
-    # its polling interval in place of `interval_s`. `fdn migrate libcluster FILE` shows what becomes of each option.
+    # A file of libcluster topologies in Elixir, JSON or TOML. Its sources are added to `sources`, and its polling
+    # interval replaces `interval_s`. `fdn migrate libcluster FILE` shows how each option is converted.
     libcluster_topologies: str = ""
 
-    # Seconds between two questions to a source that does not tell of changes by itself. Lower finds new nodes sooner,
-    # and asks more of the name server.
+    # Polling interval in seconds, for sources that do not push changes. Lower finds new nodes sooner, and adds load to
+    # the name server.
     interval_s: float = within(5.0, 0.05, 86400.0)
 
-    # So many answers in a row may lack an address before it is no longer looked for. Higher suits name servers that
-    # answer with some of many records; a node that is connected stays so in any case.
+    # Consecutive answers that may omit an address before the node stops dialling it. Higher suits name servers that
+    # return a subset of their records. Connected nodes stay connected.
     misses_max: int = within(3, 0, 1_000_000)
 
-    # Addresses that one source may name. What is above it is left out, and logged.
+    # Addresses accepted from one source. The node ignores further addresses and logs that.
     nodes_max: int = within(4096, 1, 1_000_000)
 
     def __post_init__(self) -> None:
@@ -121,35 +121,34 @@ class DiscoverySettings:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class OverlaySettings:
-    """`overlay`: to whom a node holds links, where `topology` is not "full-mesh"."""
+    """`overlay`: the links between members when `topology` is not "full-mesh"."""
 
     KEY: ClassVar[str] = "overlay"
 
-    # HyParView: neighbours of a node. More of them survive more failures at once, and cost links and copies of what is
-    # broadcast.
+    # HyParView: size of the active view, a node's neighbours. Higher survives more simultaneous failures, and costs
+    # links and duplicate broadcasts.
     active_max: int = within(5, 2, 64)
 
-    # HyParView: members that a node remembers to take a lost neighbour's place. More of them survive larger failures.
+    # HyParView: size of the passive view, from which a node replaces lost neighbours. Higher survives larger failures.
     passive_max: int = within(30, 2, 1024)
 
-    # HyParView: seconds after which a node tries to exchange a far neighbour for a nearer one, again and again; 0 for
-    # never. For clusters over several sites: links become shorter, and cost a connection each time.
+    # HyParView: seconds between attempts to replace a distant neighbour with a nearer one; 0 disables them. Use it in
+    # multi-site clusters. Each attempt costs a connection.
     optimise_interval_s: float = within(0.0, 0.0, 86400.0)
 
     # Client-server: members with this tag are servers; all others are their clients.
     server_tag: str = "server"
 
-    # Client-server: servers that a client is with. With two the loss of one interrupts nothing, at the price of a link.
+    # Client-server: number of servers that each client links to. With 2, the loss of one server causes no interruption.
     homes: int = within(2, 1, 16)
 
-    # Client-server: clients that a server lets in. Past it they go to the next one.
+    # Client-server: number of clients that a server accepts. Further clients try the next server.
     clients_max: int = within(4096, 1, 1_000_000)
 
     # Static: pairs of names that are linked, as "n1:n2"; the same list on every node.
     links: tuple[str, ...] = ()
 
-    # Seconds that a switch to another overlay may take before it is given up, and the old one stays. Higher suits
-    # larger clusters.
+    # Seconds after which an unfinished topology switch is rolled back. Higher suits larger clusters.
     switch_timeout_s: float = within(20.0, 1.0, 600.0)
 
     # Whether the cluster changes its overlay by itself when the advisor recommends another (`fdn topology plan`).
@@ -170,38 +169,39 @@ class OverlaySettings:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RelaySettings:
-    """`relay`: talking to a member over others, where the direct way is down or much slower."""
+    """`relay`: routing through other members when the direct route is down or much slower."""
 
     KEY: ClassVar[str] = "relay"
 
-    # Talk over others, and pass on for others. Off, a member that cannot be connected to directly cannot be called.
+    # Whether the node uses relays and acts as one. If false, it can call only the members that it reaches directly.
     enabled: bool = True
 
-    # Neighbours that are asked for a path at a time, while a direct way is bad. More find better paths, and each costs
-    # two small messages in an interval.
+    # Neighbours asked for a route at a time while the direct route is bad. Higher finds better routes; each neighbour
+    # costs two small messages per interval.
     candidates: int = within(3, 1, 64)
 
-    # Nodes that a path may lead over. Higher finds ways through stranger networks, each node of which adds its delay.
+    # Largest number of relays in one route. Higher finds routes in sparser networks; each relay adds latency.
     ttl: int = within(3, 1, 5)
 
-    # Seconds between two measurements of the way to each member in use. Lower notices sooner, and costs two small
-    # messages each time.
+    # Seconds between probes of the route to each member in use. Lower detects changes sooner; each probe costs two
+    # small messages.
     interval_s: float = within(1.0, 0.05, 60.0)
 
-    # A path must be so many times faster than a direct way that is up. Lower relays for smaller gains.
+    # Factor by which a relayed route must be faster than a working direct route. Lower relays for smaller gains.
     factor: float = within(3.0, 1.0, 1000.0)
 
-    # ... and faster by so many seconds. Lower relays on fast networks too, where it rarely pays.
+    # Seconds that a relayed route must save over a working direct route, in addition to `factor`. Lower also relays on
+    # fast networks, where it rarely helps.
     gain_s: float = within(0.02, 0.0001, 60.0)
 
-    # Seconds for which another way must have been better before it is taken. Higher changes less often, and later.
+    # Seconds that another route must stay better before the node switches to it. Higher switches later and less often.
     hold_s: float = within(2.0, 0.1, 600.0)
 
-    # Messages of one origin that may wait here to be passed on to one node. Past it the origin's connection over us
-    # ends, and its calls fail.
+    # Messages that this relay queues per origin and destination. At the limit the relayed connection closes, and its
+    # calls fail.
     queue_messages_max: int = within(1024, 1, 1_000_000)
 
-    # The same in bytes.
+    # Bytes that this relay queues per origin and destination.
     queue_bytes_max: int = within(4 * _MIB, 64 * _KIB, 1 * _GIB)
 
     def __post_init__(self) -> None:
@@ -210,33 +210,34 @@ class RelaySettings:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class ConsensusSettings:
-    """`consensus`: what the cluster agrees on. It begins, and costs something, when it is first used."""
+    """`consensus`: the Raft group. It starts on first use, and costs nothing before."""
 
     KEY: ClassVar[str] = "consensus"
 
-    # So many members vote, if there are so many. Each holds a copy of the log, and a majority has every write on its
-    # disk before it is answered; 3 survive the death of one, 5 of two at a time.
+    # Target number of voters. Each voter stores the log, and a write is acknowledged once a majority has it on disk. 3
+    # voters tolerate one failure; 5 tolerate two.
     voters_target: int = within(5, 1, 64)
 
-    # Members that hold the log and do not vote, ready to take the place of a voter that died.
+    # Target number of learners. A learner stores the log without voting, and can replace a dead voter.
     learners_target: int = within(2, 0, 64)
 
-    # Whether this node, if it is given a vote, holds no data: a witness. Beside 2, 4 or 6 voters with data it lets half
-    # of them die at one moment, and costs little more than heartbeats. It is one of `voters_target`.
+    # Whether this node is a witness, which stores no data when it votes. With a witness, 2, 4 or 6 data voters tolerate
+    # the simultaneous loss of half of them. A witness costs little more than heartbeats, and counts towards
+    # `voters_target`.
     witness: bool = False
 
-    # Seconds for which a voter must be dead before a spare takes its place. Lower replaces it sooner, and for nothing
-    # when it was only restarted.
+    # Seconds that a voter must be dead before a learner replaces it. Lower also replaces voters that are only
+    # restarting.
     dead_after_s: float = within(5.0, 0.1, 86400.0)
 
-    # Seconds for which a spare must have been in contact, and have held all, before it votes.
+    # Seconds that a learner must be reachable and up to date before it becomes a voter.
     stable_s: float = within(2.0, 0.0, 86400.0)
 
-    # Seconds between two signs of life of the leader. Lower notices a silent one sooner, and costs messages.
+    # Seconds between the leader's heartbeats. Lower detects a silent leader sooner, and costs messages.
     heartbeat_interval_s: float = within(0.08, 0.001, 60.0)
 
-    # Seconds for which no leader was heard before another one is elected; a connection that closes tells sooner. Higher
-    # rides out longer pauses of a busy machine.
+    # Seconds without a message from the leader before an election starts. A closed connection starts one sooner. Higher
+    # tolerates longer pauses of a busy machine.
     election_timeout_s: float = within(0.25, 0.01, 600.0)
 
     # Seconds after which the log names a lock, permit or queue item that this node has not released; 0 for never.
@@ -245,15 +246,15 @@ class ConsensusSettings:
     # Seconds for which this node may be silent before its session ends, and with it its ephemeral keys.
     session_ttl_s: float = within(15.0, 1.0, 3600.0)
 
-    # Requests of this node that may be unanswered at once; past it, Overloaded.
+    # Consensus requests that this node may have in flight. Further requests raise Overloaded.
     requests_max: int = within(65536, 1, 10_000_000)
 
-    # Sessions that clients may have opened at this node, of the 65536 that the cluster takes; one client half as many.
-    # Each lock that a client holds, or waits for, has one. Past it, Overloaded.
+    # Client sessions at this node, out of 65536 per cluster; one client may open half of this limit. Each held or
+    # awaited lock uses one session. Further sessions raise Overloaded.
     client_sessions_max: int = within(8192, 2, 65536)
 
-    # Bytes of keys and values up to which a node that holds no log keeps a copy of them, while there are reads with
-    # `consistency="local"`. Without a copy those are answered by a node that holds the log; 0 keeps none.
+    # Bytes of keys and values that a node without the log caches for `consistency="local"` reads. Without the cache, a
+    # voter or learner answers these reads. 0 disables the cache.
     copy_bytes_max: int = within(64 * _MIB, 0, 1 * _GIB)
 
     def __post_init__(self) -> None:
@@ -269,24 +270,24 @@ class ConsensusSettings:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaSettings:
-    """`replicas`: what needs no leader, `node.quorum` and `node.eventual`. It costs something when it is first used."""
+    """`replicas`: quorum registers (`node.quorum`) and CRDTs (`node.eventual`). They start on first use."""
 
     KEY: ClassVar[str] = "replicas"
 
-    # Seconds between two comparisons of this node's counters, sets and maps with those of another member. Lower finds
-    # sooner what a lost message left out, and costs a small message each time.
+    # Seconds between anti-entropy rounds, which compare this node's CRDTs with another member's. Lower repairs lost
+    # updates sooner; each round costs a small message.
     compare_interval_s: float = within(2.0, 0.05, 3600.0)
 
-    # Seconds after which what was removed from sets and maps is forgotten. Who was away for longer brings it back.
+    # Seconds that CRDT sets and maps keep tombstones. A member that was away for longer restores the removed entries.
     removed_s: float = within(7 * 86400.0, 60.0, 10 * 365 * 86400.0)
 
-    # Keys, elements and counts in all counters, sets and maps together. Past it, Overloaded.
+    # Total keys, elements and counts in all CRDTs. Further ones raise Overloaded.
     parts_max: int = within(1_000_000, 1, 100_000_000)
 
-    # Registers whose copy this node holds, deleted ones among them. Past it, it refuses further ones.
+    # Quorum registers that this node stores, including deleted ones. The node refuses further registers.
     registers_max: int = within(1_000_000, 1, 100_000_000)
 
-    # Copies that this node keeps for replicas that cannot be reached. Past it, it stands in for nobody.
+    # Hinted handoff: writes that this node keeps for unreachable replicas. The node refuses further hints.
     hints_max: int = within(100_000, 0, 100_000_000)
 
     # Bytes of one value, with its key.
@@ -298,19 +299,19 @@ class ReplicaSettings:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RegistrySettings:
-    """`registry`: what this node says of its services, and how it looks after them."""
+    """`registry`: announcements and health checks of this node's services."""
 
     KEY: ClassVar[str] = "registry"
 
-    # Seconds between two measurements of how busy its services are; 0 tells nobody. Lower lets callers that go by load
-    # know sooner, and tells all members up to as often.
+    # Seconds between load measurements of this node's services; 0 reports no load. Lower gives load balancing fresher
+    # figures, and costs more gossip.
     load_interval_s: float = within(2.0, 0.0, 3600.0)
 
-    # Seconds between two changes of what it says of health and load, on average: the first few are told at once. Higher
-    # tells more of them together, and later.
+    # Average seconds between announcements of health and load; the first few changes go out immediately. Higher batches
+    # more changes, and delays them.
     change_interval_s: float = within(0.1, 0.0, 60.0)
 
-    # Services that may be registered here that are no fdn services.
+    # External (non-fdn) services that may be registered at this node.
     external_max: int = within(1024, 0, 100_000)
 
     # Scripts of health checks that run at once; further ones wait.

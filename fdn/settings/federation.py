@@ -28,34 +28,34 @@ class FederationSettings:
 
     KEY: ClassVar[str] = "federation.NAME"
 
-    # The name that the other cluster gives itself; empty: NAME.
+    # The remote cluster's own name. Empty means NAME.
     cluster: str = ""
 
-    # Base addresses of the other cluster's gateways; any one that answers is enough. Empty: the other side is to dial,
-    # and calls go both ways over its connections.
+    # Base addresses of the remote cluster's gateways; one reachable gateway is enough. If empty, the remote cluster
+    # dials, and its connections carry calls in both directions.
     gateways: tuple[str, ...] = ()
 
-    # A secret key that the other cluster knows as a client's, for one that has keys. What may be called there is up to
-    # its rules (`fdn acl`).
+    # A secret client key for a remote cluster that uses keys. That cluster's permissions (`fdn acl`) decide which calls
+    # are allowed.
     key_file: str = ""
 
-    # What the other cluster is told of, as names of services, or patterns of what can be called: "math", "orders.>".
+    # Services exported to the remote cluster, as names or patterns: "math", "orders.>".
     exports: tuple[str, ...] = ()
 
-    # What is taken of that which the other cluster tells of, as names and patterns over there.
+    # Services imported from the remote cluster, as remote names or patterns.
     imports: tuple[str, ...] = (">",)
 
-    # Whether imported services have the same names here as over there; members of this cluster that offer the name
-    # come first. Without it they are called NAME.service.
+    # Whether imported services keep their remote names; callers then prefer local instances. If false, they are named
+    # NAME.service.
     same_names: bool = False
 
-    # Subjects of events, or patterns, that are published over there as well.
+    # Subjects or patterns whose events are also published in the remote cluster.
     events: tuple[str, ...] = ()
 
-    # Whether what comes from further clusters may go on over this link, and they are told of what is behind it.
+    # Whether third clusters may see the services behind this link and send traffic through it.
     transit: bool = False
 
-    # Seconds between two looks at the link. Lower notices sooner that it is cut, or what is new over there.
+    # Seconds between checks of the link. Lower detects a failed link and new remote services sooner.
     check_interval_s: float = within(1.0, 0.05, 3600.0)
 
     def __post_init__(self) -> None:

@@ -20,82 +20,85 @@ class DataSettings:
 
     KEY: ClassVar[str] = "data"
 
-    # Messages that one peer may have sent and we not yet handled. Higher rides out longer pauses of a handler, and
-    # lets more work wait here when it could run elsewhere.
+    # Flow control window: unhandled messages that one peer may have sent to this node. Higher tolerates longer pauses
+    # of a handler, and queues more work that another node could run.
     credit_messages: int = within(8192, 16, 10_000_000)
 
-    # The same in bytes: the memory that one peer may fill here. Multiply by the number of peers for the worst case.
+    # Flow control window: unhandled bytes that one peer may have sent to this node. Multiply by the number of peers for
+    # the worst case.
     credit_bytes: int = within(8 * _MIB, 64 * _KIB, 4 * _GIB)
 
-    # Connections (lanes) side by side to each peer, at most. More carry one key's messages past another's large ones
-    # and fill long fat networks; each costs two descriptors and a credit window at both ends, and messages without a
-    # key are no longer ordered among each other.
+    # Largest number of parallel connections (lanes) to each peer. More lanes reduce head-of-line blocking between keys,
+    # and fill long fat networks. Each lane costs two file descriptors and a credit window at both ends. With several
+    # lanes, messages without a key are unordered.
     parallelism: int = within(1, 1, 64)
 
-    # What a send does when the queue to its node is full, because that node grants no credit or the network is slow:
-    # wait (for the deadline at most) or refuse with Overloaded, at once, so that whoever sends can do something else.
+    # Back-pressure when the queue to a node is full: `wait` blocks the sender until its deadline at most; `refuse`
+    # raises Overloaded immediately. The queue fills when the receiver grants no credit or the network is slow.
     when_full: str = one_of("wait", "refuse")
 
     # Whether batches from 1 KiB are compressed (zlib, level 1) where they shrink. One core does about 150 MB/s, so it
     # pays on networks below 1 Gbit/s, and only costs on faster ones.
     compression: str = one_of("off", "on")
 
-    # What adapts to what is seen of each link: `on` sends less ahead than the credit allows while that would only wait
-    # longer at the other side, and smaller batches over slow networks; `lanes` also uses fewer than `parallelism` lanes
-    # while they do not pay; `off` measures only. At idle none of them changes anything.
+    # Congestion control for each link. `on` shrinks the window while messages queue at the receiver, and shrinks
+    # batches on slow networks. `lanes` also uses fewer than `parallelism` lanes when more do not help. `off` only
+    # measures. Idle links are unaffected.
     adapt: str = one_of("on", "lanes", "off")
 
-    # Seconds of work that may be under way to a peer which is the bottleneck. Lower keeps more of it here, where it can
-    # be overtaken, expire or go elsewhere; below the pauses of its handlers it lets them run dry.
+    # Seconds of work that may be in flight to a saturated peer. Lower keeps more messages at the sender, where they can
+    # be overtaken, expire or be rerouted. A value below the pauses of the peer's handlers starves them.
     backlog_s: float = within(0.25, 0.005, 60.0)
 
-    # Seconds without a beat of the user's loop after which its lag is gossiped and callers avoid this node. Lower
-    # steers calls away sooner; below a handler's ordinary pauses it makes traffic flutter.
+    # Seconds that the event loop may be blocked before the node counts as stalled, and callers avoid it. A value below
+    # a handler's usual pauses makes traffic flap.
     stall_warn_s: float = within(0.5, 0.05, 3600.0)
 
-    # Seconds after which the node is alive but not reachable: its registrations drain, its sessions are not renewed.
-    # Lower frees its work sooner; a long garbage collection or import must still fit.
+    # Seconds that the event loop may be blocked before the node counts as wedged: it gets no calls and renews no
+    # sessions. Lower releases its work sooner. Allow for long garbage collections and imports.
     stall_max_s: float = within(15.0, 0.1, 86400.0)
 
-    # Seconds between beats. Lower notices a stall sooner, and wakes an idle loop more often.
+    # Seconds between heartbeats of the event loop. Lower notices a stall sooner, and wakes an idle loop more often.
     beat_interval_s: float = within(0.25, 0.01, 60.0)
 
-    # What an idle node does: sleep until something comes, or ask its sockets again and again for a moment after each
-    # message. `spin` answers sooner, and takes a core of its own while there is traffic.
+    # Whether an idle node sleeps, or busy-polls its sockets for `spin_s` after each message. `spin` lowers latency, and
+    # occupies one core while there is traffic.
     latency: str = one_of("sleep", "spin")
 
-    # Seconds that `latency = "spin"` goes on after a message. Higher catches rarer ones, at the price of a busy core.
+    # Seconds that `latency = "spin"` polls after a message. Higher also speeds up sparser traffic, and keeps a core
+    # busy longer.
     spin_s: float = within(0.001, 0.00001, 1.0)
 
-    # Messages that a sending task may queue before it gives the loop a turn, even while there is room. Higher favours
-    # throughput of one sender, lower the latency of everything else on the loop.
+    # Messages that a sending task may queue before it yields to the event loop, even while there is room. Higher
+    # favours throughput of one sender, lower the latency of everything else on the loop.
     sends_per_pass_max: int = within(512, 1, 65536)
 
-    # Bytes of one message's body: a GiB, and what is around it. Higher passes larger objects whole, and lets one of
-    # them take as much memory here.
+    # Largest message body, in bytes. The default fits 1 GiB plus encoding overhead. One message can use this amount of
+    # the receiver's memory.
     body_bytes_max: int = within(1 * _GIB + 1 * _MIB, 1 * _KIB, 64 * _GIB)
 
-    # Bytes of a body that goes in one frame: to and from clients, and peers that take nothing in pieces. The same on
-    # every node, or those that send more lose their links.
+    # Largest body in one frame, in bytes. It limits clients and peers that do not support chunking. Set one value on
+    # all nodes: a node that sends larger frames loses its links.
     frame_bytes_max: int = within(16 * _MIB, 128 * _KIB, 1 * _GIB)
 
-    # Bodies with a part above this go in pieces of this size, between which everything else passes. Lower lets urgent
-    # messages pass sooner; higher carries more a second.
+    # Chunk size of large bodies, in bytes. Other messages pass between chunks. Lower reduces the latency of urgent
+    # messages; higher raises throughput.
     chunk_bytes: int = within(1 * _MIB, 64 * _KIB, 16 * _MIB)
 
-    # Bytes of large messages that one peer may have begun, or we not yet taken up; one more than this still passes.
-    # Higher lets it run further ahead of slow handlers, in our memory.
+    # Bytes of incomplete or unhandled large messages from one peer; one message may exceed the limit. Higher lets the
+    # peer run further ahead of slow handlers, and uses more memory.
     bulk_window_bytes: int = within(64 * _MIB, 1 * _MIB, 64 * _GIB)
 
-    # The same of all peers together. Past it a large message is refused, and its sender hears Overloaded.
+    # Bytes of incomplete or unhandled large messages from all peers. At the limit the sender of a large message gets
+    # Overloaded.
     assembly_bytes_max: int = within(2 * _GIB, 1 * _MIB, 256 * _GIB)
 
-    # Bytes a second that large messages take of one connection; 0 sets no pace. Below what the network carries, it
-    # leaves time between the pieces for everything else on the machine.
+    # Rate limit for large messages on one connection, in bytes per second; 0 means no limit. A value below the
+    # network's bandwidth leaves room for other traffic.
     bulk_bytes_per_s: float = within(0.0, 0.0, 1e12)
 
-    # How much the I/O threads of this plane yield to everything else where processors are short, those of coordination
-    # above all: their nice value (Linux). Higher keeps heartbeats on time beside saturated data, and carries less.
+    # Nice value of the data plane's I/O threads (Linux). On a saturated machine, higher keeps heartbeats on time and
+    # lowers throughput.
     io_nice: int = within(0, 0, 19)
 
     def __post_init__(self) -> None:
@@ -115,40 +118,39 @@ class CallSettings:
 
     KEY: ClassVar[str] = "calls"
 
-    # Seconds that a call may take when its caller set no deadline. Higher waits longer for a node that will never
-    # answer; there is no way to wait for ever.
+    # Default timeout in seconds for a call without a deadline. This setting must be finite.
     timeout_s: float = within(5.0, 0.001, 86400.0)
 
     # Calls of this node that may await an answer at once. Higher lets more wait, in memory; past it `call` raises
     # Overloaded.
     in_flight_max: int = within(65536, 1, 10_000_000)
 
-    # Calls and casts of one client that this node may have under way. Higher lets one client take more of its time and
-    # memory from the others; past it calls hear Overloaded, and casts are dropped and counted.
+    # Calls and casts that one client may have in flight at this node. Higher lets one client use more of the node's
+    # time and memory. At the limit, calls raise Overloaded, and casts are dropped and counted.
     client_calls_max: int = within(16384, 1, 10_000_000)
 
-    # Worker tasks of a service that does not say itself. Higher overlaps more waiting; it adds no CPU.
+    # Default number of worker tasks per service. Higher overlaps more I/O; it adds no CPU.
     concurrency: int = within(64, 1, 65536)
 
-    # Requests that wait for a free worker of one service. Higher queues longer before callers hear Overloaded, and
-    # they then wait for answers that come too late.
+    # Requests that may wait for a free worker of one service. Further calls raise Overloaded. Higher absorbs larger
+    # bursts, and lets more answers arrive late.
     mailbox_max: int = within(65536, 1, 10_000_000)
 
     # Items of one stream that may wait at its reader. Higher lets a producer run further ahead of a slow reader.
     stream_window_items: int = within(1024, 1, 1_000_000)
 
-    # The same in bytes; one item more than this still passes. A node's open streams may hold so much each.
+    # Bytes of one stream that may wait at its reader; one item may exceed the limit.
     stream_window_bytes: int = within(1 * _MIB, 1 * _KIB, 1 * _GIB)
 
     # Names that clients of this node may serve in all. All travel in one record to every member.
     client_services_max: int = within(1024, 1, 100_000)
 
-    # Calls of one name that may be under way at this node's clients at once, and as many that wait.
+    # Calls in flight to one name that this node's clients serve. An equal number may wait.
     client_service_calls_max: int = within(1024, 1, 1_000_000)
 
-    # Further attempts, on other nodes where there are any, of calls that surely were not carried out. Each multiplies
-    # the load at the worst moment, so the default is none, and all of them together are at most a fifth of the calls.
-    # A policy (`services.NAME`) says it for one service, and also repeats what is marked as idempotent.
+    # Retries of calls that certainly did not run, on other nodes if possible. Retries add load during failures, so they
+    # are off by default and limited to 20% of calls. A policy (`services.NAME`) sets retries for one service, and also
+    # retries idempotent methods.
     retries: int = within(0, 0, 16)
 
     # Encoded bytes of all answers that one `ask_all` accepts. An answer that does not fit is reported as `too_large`.
@@ -167,37 +169,39 @@ class EventSettings:
 
     KEY: ClassVar[str] = "events"
 
-    # Connections (lanes) side by side to each peer, at most; as `data.parallelism`.
+    # Largest number of parallel connections (lanes) to each peer on the `events` channel. `data.parallelism` describes
+    # the costs.
     parallelism: int = within(1, 1, 64)
 
-    # Whether batches are compressed; as `data.compression`.
+    # Whether batches of events from 1 KiB are compressed (zlib, level 1).
     compression: str = one_of("off", "on")
 
-    # Events that wait in one subscription which does not say itself. Higher rides out longer pauses of its reader;
-    # past it the subscription's policy decides.
+    # Default number of events that one subscription queues. Higher tolerates longer pauses of the subscriber. At the
+    # limit the subscription's policy applies.
     queue_max: int = within(8192, 1, 10_000_000)
 
-    # The same in bytes of payload.
+    # Default number of payload bytes that one subscription queues.
     queue_bytes_max: int = within(16 * _MIB, 1 * _KIB, 4 * _GIB)
 
     # Subscriptions of this node, those of its clients included. All their patterns travel in one record to every
     # member: prefer few wide ones.
     subscriptions_max: int = within(1024, 1, 100_000)
 
-    # Subscriptions of one client, and as many names that it may serve. Higher lets one client leave fewer to others.
+    # Subscriptions per client, and also served names per client. Higher lets one client take a larger share of the
+    # node's limits.
     client_subscriptions_max: int = within(256, 1, 100_000)
 
-    # Seconds that subscribing waits for the members to confirm that they know. Higher waits longer for one that is
-    # busy or cannot be reached, before it is named as unaware.
+    # Seconds that `subscribe` waits for members to confirm a subscription. A member that has not confirmed by then is
+    # listed as unaware.
     subscribe_timeout_s: float = within(2.0, 0.01, 3600.0)
 
-    # Where `topology` is one of few links: nodes that a publisher connects to for an event, and that subscribing asks.
-    # Events for more nodes go along trees instead, and pass through every member. Higher is faster for mid-sized
-    # audiences, and opens more connections.
+    # In a sparse `topology`: largest number of nodes that a publisher or a new subscriber contacts directly. Events for
+    # more nodes use broadcast trees, which pass through every member. Higher is faster for mid-sized audiences, and
+    # opens more connections.
     direct_max: int = within(32, 0, 100_000)
 
-    # Seconds that an event which came along a tree waits for an earlier one of its publisher. Higher loses fewer while
-    # a tree mends, and holds up those behind a lost one for longer.
+    # Seconds that an event from a broadcast tree waits for its publisher's previous event. Higher loses fewer events
+    # during tree repair, and delays events longer after a loss.
     gap_s: float = within(2.0, 0.01, 60.0)
 
     def __post_init__(self) -> None:
@@ -210,30 +214,30 @@ class BlobSettings:
 
     KEY: ClassVar[str] = "blobs"
 
-    # Bytes of a piece of the blobs that are made here. Higher costs less a byte; lower finds a bad piece sooner, and
-    # loses less when a link is cut.
+    # Piece size in bytes for blobs that this node creates. Higher has less overhead; lower detects corruption sooner,
+    # and repeats less after a link failure.
     piece_bytes: int = within(1 * _MIB, 64 * _KIB, 8 * _MIB)
 
-    # Pieces that one transfer asks for ahead. So many are in memory at each end; higher fills a longer path.
+    # Pieces that one transfer requests ahead, and that each end keeps in memory. Higher suits paths with more latency.
     window_pieces: int = within(8, 1, 256)
 
     # Seconds that one request for a piece may take before the next holder is asked.
     piece_timeout_s: float = within(10.0, 0.01, 3600.0)
 
-    # Seconds without a piece after which a transfer gives up. Higher bridges a longer cut of the network.
+    # Seconds without a piece after which a transfer gives up. Higher tolerates a longer network outage.
     patience_s: float = within(60.0, 0.0, 86400.0)
 
     # Blobs that this node holds at once; past it making one raises Overloaded.
     held_max: int = within(1024, 1, 1_000_000)
 
-    # Bytes of those that lie in memory rather than in files.
+    # Total bytes of the blobs that this node holds in memory.
     memory_bytes_max: int = within(1 * _GIB, 0, 1024 * _GIB)
 
     # Largest blob that is read into memory at once; larger ones are saved, or taken piece by piece.
     read_bytes_max: int = within(1 * _GIB, 0, 1024 * _GIB)
 
-    # Where blobs made of iterables are kept, in files without a name; empty takes the system's folder for temporary
-    # files, which on some systems lies in memory.
+    # Directory for the unnamed files that hold blobs made from iterables. Empty uses the system's temporary directory,
+    # which may be in memory.
     spool_dir: str = ""
 
     def __post_init__(self) -> None:
@@ -242,15 +246,15 @@ class BlobSettings:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class DeliverySettings:
-    """`delivery`: messages that are acknowledged. Those that are sent at most once, the default, cost none of it."""
+    """`delivery`: acknowledged delivery. At-most-once messages, the default, do not use it."""
 
     KEY: ClassVar[str] = "delivery"
 
-    # Copies of messages, one for each node, that this node keeps because they are not acknowledged yet. Higher rides
-    # out a longer absence of a receiver, and loses more should this node die; past it `when_full` decides.
+    # Unacknowledged messages that this node keeps, counted once per receiving node. Higher tolerates a longer outage of
+    # a receiver, and loses more if this node dies. At the limit `when_full` applies.
     buffer_max: int = within(8192, 1, 10_000_000)
 
-    # The same in bytes of payload, a payload counted once for each node that it goes to.
+    # Payload bytes of the unacknowledged messages that this node keeps, counted once per receiving node.
     buffer_bytes_max: int = within(16 * _MIB, 1 * _KIB, 4 * _GIB)
 
     # Copies that this node keeps between their ACK and their HANDLED. Past this limit the oldest copies for the slowest
@@ -267,45 +271,45 @@ class DeliverySettings:
     # crashes every receiver.
     receivers_max: int = within(16, 1, 1000)
 
-    # What a publisher that meets a full buffer gets, when it does not say itself: it waits, or Overloaded.
+    # Default back-pressure when the buffer is full: the publisher either waits or gets Overloaded.
     when_full: str = one_of("wait", "refuse")
 
-    # Seconds before a message that is not acknowledged is sent again the first time, half of it by chance; longer where
-    # acknowledgements take longer. It doubles with each time. Lower repairs a loss sooner, and sends more for nothing
-    # to a receiver that is merely busy.
+    # Seconds before the first retransmission of an unacknowledged message, with 50% jitter. The delay grows with slow
+    # acknowledgements, and doubles with each retransmission. Lower repairs a loss sooner, and sends more duplicates to
+    # a busy receiver.
     retransmit_min_s: float = within(0.25, 0.01, 60.0)
 
-    # Seconds that this pause never passes.
+    # Longest pause between retransmissions, in seconds.
     retransmit_max_s: float = within(5.0, 0.01, 600.0)
 
-    # Messages from one node, past the first that is missing, that are taken here. Higher lets more pass one that
-    # finds no room; costs a number each.
+    # Receive window: messages accepted from one node beyond its first missing message. Higher lets more messages
+    # overtake a blocked one; each costs a stored sequence number.
     window_max: int = within(8192, 16, 1_000_000)
 
-    # Messages that may wait here for one before them (of their key, or by their cause). Past it they are dropped, and
-    # sent again by their sender.
+    # Messages that may wait for a predecessor in key order or causal order. The node drops further messages, and their
+    # sender retransmits them.
     held_max: int = within(4096, 1, 1_000_000)
 
-    # Seconds that a message with `causal=` waits for what comes before it. Higher keeps the order over longer losses;
-    # past it the message is handed over regardless.
+    # Seconds that a message with `causal=` waits for its predecessors before it is delivered anyway. Higher preserves
+    # the order through longer outages.
     held_max_s: float = within(5.0, 0.01, 3600.0)
 
-    # Streams of senders that are remembered, so that what they send again is known. Past it the one that was silent for
-    # longest is forgotten.
+    # Sender streams that the node tracks to detect retransmissions. At the limit it forgets the stream that was idle
+    # longest.
     streams_max: int = within(4096, 1, 1_000_000)
 
-    # Messages of one origin that are remembered for `effectively_once`. Higher recognises a message that comes again
-    # after a longer time; each costs some 100 bytes.
+    # Messages per origin in the deduplication window of `effectively_once`. Higher detects later duplicates; each
+    # message costs about 100 bytes.
     dedup_window: int = within(8192, 1, 10_000_000)
 
-    # Origins (nodes, and clients that publish so) that are remembered for it. Multiply for the worst case.
+    # Origins (nodes and clients) that have a deduplication window. Multiply by `dedup_window` for the worst case.
     dedup_origins_max: int = within(256, 1, 1_000_000)
 
-    # Labels of `causal=` whose past is remembered.
+    # Labels of `causal=` whose history the node tracks.
     causal_labels_max: int = within(1024, 1, 1_000_000)
 
-    # What one message may name as its past. Higher keeps the order among more nodes; it travels with every message
-    # that has the label, some 60 bytes each.
+    # Causal predecessors that one message may list. Higher preserves the order among more nodes; each predecessor adds
+    # about 60 bytes to a message.
     causal_past_max: int = within(128, 1, 256)
 
     def __post_init__(self) -> None:
@@ -325,21 +329,22 @@ class SharedSettings:
 
     KEY: ClassVar[str] = "shared"
 
-    # Whether nodes of this host and user pass arrays and buffers in shared memory as handles. Without, and on systems
-    # without /dev/shm, they go as frames.
+    # Whether nodes of this host and user pass arrays and buffers in shared memory as handles. If false, or without
+    # /dev/shm, they are sent as frames.
     enabled: bool = True
 
-    # Bytes of shared memory that this node may have made and not given back. Past it, and where /dev/shm is full, users
-    # get memory of the process's own, which goes as frames.
+    # Bytes of shared memory that this node may have allocated. At the limit, or when /dev/shm is full, allocations use
+    # private memory, which is sent as frames.
     bytes_max: int = within(4 * _GIB, 0, 1024 * _GIB)
 
-    # Segments that this node has made, or mapped, at once; each costs two descriptors. Past it what comes is copied.
+    # Segments that this node has made, or mapped, at once; each costs two descriptors. At the limit, incoming data is
+    # copied.
     segments_max: int = within(256, 0, 100_000)
 
-    # Bytes that are kept to be used again: pages that were used before cost nothing to have.
+    # Bytes of released shared memory kept for reuse, which avoids page faults.
     spare_bytes_max: int = within(128 * _MIB, 0, 64 * _GIB)
 
-    # Seconds between two looks for what killed processes have left in /dev/shm; there is one at each start, too.
+    # Seconds between sweeps for files that killed processes left in /dev/shm. A node also sweeps when it starts.
     sweep_interval_s: float = within(60.0, 0.1, 86400.0)
 
     def __post_init__(self) -> None:

@@ -64,7 +64,7 @@ class LogSettings:
     # The least severe level that is written. Debug writes a line per connection and per probe that failed.
     level: str = one_of("info", "debug", "warning", "error")
 
-    # Lines for people, or one JSON object a line for a collector.
+    # Log format: readable text, or one JSON object per line.
     format: str = one_of("console", "json")
 
     def __post_init__(self) -> None:
@@ -77,77 +77,82 @@ class Settings:
 
     KEY: ClassVar[str] = ""
 
-    # The node's name for people, 1 to 64 of a-z 0-9 . _ -; empty makes one from the host's name and 32 random bits.
+    # The node's name: 1 to 64 characters of a-z 0-9 . _ -. Empty generates a name from the host name and 32 random
+    # bits.
     name: str = ""
 
-    # Nodes talk only to nodes that name the same cluster; the same letters as in `name`.
+    # The cluster's name: 1 to 64 characters of a-z 0-9 . _ -. Only nodes with equal cluster names connect.
     cluster: str = "fdn"
 
     # Base address: the four channels listen on this port and the three above. Port 0 takes four ephemeral ports; a
-    # trailing `+` takes the first group of four that is free, from this port upwards. IPv6 goes in brackets.
-    # Where nothing is said, `fdn run` and `fdn node run` take "tcp://127.0.0.1:7400+".
+    # trailing `+` takes the first group of four that is free, from this port upwards. IPv6 goes in brackets. By
+    # default, `fdn run` and `fdn node run` take "tcp://127.0.0.1:7400+".
     bind: str = "tcp://127.0.0.1:0"
 
-    # Where peers find this node when that is not where it binds (NAT, containers): a host, whose ports are the bound
-    # ones, or a map of all channels: "coordination=tcp://H:P,gossip=tcp://H:P,data=tcp://H:P,events=tcp://H:P".
+    # The address that peers dial, if it differs from `bind` (NAT, containers). Give a host to keep the bound ports, or
+    # a map of all channels: "coordination=tcp://H:P,gossip=tcp://H:P,data=tcp://H:P,events=tcp://H:P".
     advertise: str = ""
 
-    # Base addresses of nodes that may already be there; any one that answers is enough. "host:port" means tcp.
+    # Base addresses of seed nodes; one reachable seed is enough. "host:port" means tcp.
     join: tuple[str, ...] = ()
 
     # Seconds that a start may take to reach one of `join`. Higher lets whole clusters start in any order.
     join_timeout_s: float = within(10.0, 0.1, 86400.0)
 
-    # Begin consensus when this many nodes with the same value have met. Address lists in `join`, names with several
-    # addresses and discovery need it. With 0, the node that joins no other node founds consensus on its first use.
+    # Number of nodes, each with this value, that must meet before consensus starts. Address lists in `join`, names with
+    # several addresses and discovery need it. With 0, the node that joins no other node founds consensus on its first
+    # use.
     expect: int = within(0, 0, 64)
 
-    # A directory of this node's own, where its identity survives a restart; empty makes a new node of every start.
+    # The directory that keeps this node's identity across restarts. Each node needs its own. If empty, every start
+    # creates a new node.
     data_dir: str = ""
 
-    # This node's secret key, made by `fdn keys issue`; who may connect is read from `authorized` beside it. Everything
-    # is encrypted then, and nobody else gets in. Empty uses no keys.
+    # This node's secret key, from `fdn keys issue`. With a key, all channels are encrypted, and only peers in the
+    # adjacent file `authorized` may connect. Empty uses no keys.
     key_file: str = ""
 
-    # A file to which this node appends who was refused and why, and who changed who is authorised; `fdn audit` reads
-    # it. It needs a key_file. Empty writes none.
+    # The audit log, which records refused peers and changes of authorisation; `fdn audit` reads it. It needs
+    # `key_file`. Empty disables the log.
     audit_file: str = ""
 
-    # Without keys, only this permits to listen where other machines can connect. Whoever reaches the ports can then
-    # do anything that a member can.
+    # Allow a node without keys to listen beyond loopback. Any program that reaches its ports then has all rights of a
+    # member.
     insecure: bool = False
 
-    # Where this node answers HTTP, as "127.0.0.1:7480": which services there are, for programs that know Consul or
-    # Prometheus, and whether it is well. Nothing can be changed there. A trailing `+` takes the next free port, for
-    # several nodes on one machine. Empty answers none.
+    # Address of the read-only HTTP listener, such as "127.0.0.1:7480". It serves health checks, and the service catalog
+    # for Consul clients and Prometheus. A trailing `+` takes the next free port. Empty disables HTTP.
     http: str = ""
 
-    # Where this node answers DNS, as "127.0.0.1:7453": `web.service.fdn` and the like. Otherwise as `http`.
+    # Address of the DNS listener, such as "127.0.0.1:7453". It resolves names such as `web.service.fdn`. A trailing `+`
+    # takes the next free port. Empty disables DNS.
     dns: str = ""
 
-    # Permits `http` and `dns` where other machines can ask. They know no keys: whoever asks is told which services
-    # there are, and where. `insecure` permits it, too.
+    # Allow `http` and `dns` to listen beyond loopback. They check no keys, so any program can list the services and
+    # their addresses. `insecure` also allows this.
     open_catalog: bool = False
 
-    # Pace of the failure detector. A faster one (`local`) finds a dead machine sooner, and suspects one that is
-    # merely busy; a slower one (`wan`) bears long and lossy paths. Empty takes `local` on loopback, `lan` elsewhere.
+    # Timings of the failure detector. A faster one (`local`) finds a dead machine sooner, and suspects one that is
+    # merely busy; a slower one (`wan`) tolerates long and lossy paths. Empty takes `local` on loopback, `lan`
+    # elsewhere.
     preset: str = one_of("", "local", "lan", "wan")
 
-    # Seconds for which a leaving node finishes what it has begun. Higher loses less work, and stops later.
+    # Seconds that a leaving node has to finish its work in progress. Higher loses less work, and stops later.
     drain_timeout_s: float = within(10.0, 0.0, 86400.0)
 
-    # Seconds that stopping may take after that, before sockets are closed regardless.
+    # Seconds that a node has to stop after draining. It then closes its sockets regardless.
     stop_timeout_s: float = within(5.0, 0.1, 3600.0)
 
-    # What this node is in the cluster.
+    # This node's role in the cluster.
     role: str = one_of("member")
 
     # Labels of this node that all members see: "zone=eu", or a bare "server".
     tags: tuple[str, ...] = ()
 
-    # Which members hold links to one another, the same on every node: all ("full-mesh", up to some tens of nodes), a
-    # few each ("hyparview", up to thousands), clients to servers ("client-server"), or those of `overlay.links`
-    # ("static"). Whatever it is, every member can call every other. `fdn topology set` changes it while a cluster runs.
+    # The overlay topology; set one value on all nodes. "full-mesh" links all members, and suits tens of nodes.
+    # "hyparview" gives each member a few links, and suits thousands. "client-server" links clients to servers. "static"
+    # uses `overlay.links`. In every topology, any member can call any other. `fdn topology set` changes a running
+    # cluster.
     topology: str = one_of("full-mesh", "hyparview", "client-server", "static")
 
     links: LinkSettings = dataclasses.field(default_factory=LinkSettings)
@@ -166,10 +171,10 @@ class Settings:
     facts: FactSettings = dataclasses.field(default_factory=FactSettings)
     log: LogSettings = dataclasses.field(default_factory=LogSettings)
 
-    # How this node treats the services that it calls, by their names; "*" stands for all others.
+    # Call policies by service name; "*" applies to all other services.
     services: Mapping[str, Policy] = dataclasses.field(default_factory=dict)
 
-    # Links to other clusters, by what these are called here.
+    # Links to other clusters, by their local names.
     federation: Mapping[str, FederationSettings] = dataclasses.field(default_factory=dict)
 
     # The sections that entries of `fdn.parts` add, by part name. `section` reads one, with its defaults.

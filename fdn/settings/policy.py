@@ -19,7 +19,7 @@ BALANCES = ("round-robin", "random", "least-loaded", "p2c", "peak-ewma", "hash")
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Policy:
-    """`services.NAME`: how this node treats a service that it calls. `[services."*"]` is for those not named.
+    """`services.NAME`: this node's policy for calls to one service. `[services."*"]` covers all other services.
 
     Raises:
         ConfigError: A value is not possible.
@@ -27,79 +27,81 @@ class Policy:
 
     KEY: ClassVar[str] = "services.NAME"
 
-    # Whose turn it is: "round-robin" by turns, "random"; "least-loaded", with the fewest of our calls under way; "p2c",
-    # the less loaded of two at random; "peak-ewma", the one of two that is expected to answer sooner; "hash", where
-    # calls with a `key` stay with their instance until it has a quarter more than its share. All heed weights.
+    # The load balancing algorithm. "round-robin" rotates, and "random" picks at random. "least-loaded" picks the
+    # instance with the fewest calls in flight from this node. "p2c" picks the less loaded of two random instances;
+    # "peak-ewma" picks the one with the lower expected latency. "hash" keeps each `key` on one instance until that
+    # instance is 25% above its share. All respect weights.
     balance: str = one_of(*BALANCES)
 
-    # A tag such as "zone": instances on nodes that have the same value of it as ours come first, and the others have
-    # work only while none of those is well. Empty asks all alike.
+    # A locality tag, such as "zone". Calls prefer nodes that share this node's value of the tag. Other instances get
+    # calls only while no preferred instance is healthy. Empty treats all instances alike.
     prefer: str = ""
 
-    # Seconds in which an instance that has just come gets more and more, from a tenth of its share up to all of it.
-    # Higher is for services that warm up slowly.
+    # Seconds over which a new instance ramps up from 10% to 100% of its share. Raise it for services that warm up
+    # slowly.
     slow_start_s: float = within(0.0, 0.0, 3600.0)
 
-    # Failures in a row after which an instance is left out for a while, if another one answers; 0 leaves out none. This
-    # and the next two are for all calls to the service: what the settings say of it comes before the policy of a call.
+    # Outlier ejection: consecutive failures after which an instance is ejected, if another instance answers; 0 disables
+    # ejection. The `eject_*` settings apply to all calls to the service, and override the policy of a single call.
     eject_after: int = within(5, 0, 1_000_000)
 
-    # Seconds for which it is left out; as many more each time that it fails again when it is back, up to ten times.
+    # Seconds that an instance stays ejected. Each repeated ejection adds this duration, up to ten times the value.
     eject_s: float = within(5.0, 0.001, 86400.0)
 
-    # The share of the instances that may be left out at once. What is above it stays, however often it fails.
+    # Largest share of the instances that may be ejected at once. Further failing instances stay in use.
     eject_share_max: float = within(0.5, 0.0, 1.0)
 
-    # Further tries, each at another instance if there is one. What surely was not carried out may be tried again; what
-    # may have been only if its method is marked `@fdn.idempotent`.
+    # Number of retries, each on another instance if possible. A call that certainly did not run can always be retried.
+    # A call that may have run is retried only if its method is `@fdn.idempotent`.
     retries: int = within(0, 0, 16)
 
-    # Seconds before the second further try, at most; the first goes out at once. It doubles with each, up to a second,
-    # and chance takes a part of it away.
+    # Backoff in seconds before the second retry; the first retry is immediate. The backoff doubles up to 1 s, and
+    # jitter shortens it.
     retry_pause_s: float = within(0.02, 0.0, 60.0)
 
-    # Further tries as a share of the calls of the last ten seconds; besides, there is one a second. When a service
-    # fails as a whole, this is all that retries add to its load.
+    # Retry budget, as a share of the calls in the last 10 s, plus one retry per second. It bounds the extra load on a
+    # failing service.
     retry_share_max: float = within(0.2, 0.0, 10.0)
 
-    # Seconds that one try may take, before the next one; 0 gives each all that is left until the deadline. Below what
-    # the method takes when it is slow, it makes every call fail.
+    # Timeout of one attempt, in seconds; 0 allows all time until the deadline. A value below the method's duration
+    # makes every call fail.
     try_timeout_s: float = within(0.0, 0.0, 86400.0)
 
-    # Seconds without an answer after which an idempotent call is also made at a second instance: the first answer
-    # counts, and the other call is cancelled. 0 never does.
+    # Hedging: seconds without an answer after which an idempotent call also goes to a second instance. The first answer
+    # wins, and the slower call is cancelled. 0 disables this trigger.
     hedge_after_s: float = within(0.0, 0.0, 3600.0)
 
-    # The same after the time in which so many of a hundred calls were answered lately, but not before
-    # `hedge_after_s`. 95 shortens the tail for a twentieth more calls; 0 never does.
+    # Hedge a call once it exceeds this percentile of recent latency, but not before `hedge_after_s`. 95 shortens the
+    # tail for 5% more calls. 0 disables this trigger.
     hedge_percentile: float = within(0.0, 0.0, 99.9)
 
-    # Calls of this node to the service that may be under way at once; further ones are refused (Overloaded). 0 has no
-    # bound but `calls.in_flight_max`. Lower keeps one slow service from taking all of a caller.
+    # Bulkhead: calls that this node may have in flight to the service. Further calls raise Overloaded. With 0, only
+    # `calls.in_flight_max` applies. Lower keeps one slow service from exhausting the caller.
     calls_max: int = within(0, 0, 10_000_000)
 
-    # Calls of this node to the service in `rate_window_s`; further ones are refused (Overloaded). 0 has no bound.
+    # Rate limit: calls from this node to the service per `rate_window_s`. Further calls raise Overloaded. 0 means no
+    # limit.
     rate_max: int = within(0, 0, 1_000_000_000)
 
-    # Seconds that `rate_max` is for.
+    # Length of the window for `rate_max`, in seconds.
     rate_window_s: float = within(1.0, 0.001, 86400.0)
 
-    # How they are counted: "bucket" lets a full window's worth go at once, and refills it steadily; "window" never lets
-    # more than `rate_max` go in any window, but for what it knows of the last one only on average.
+    # The rate limiting algorithm. "bucket" is a token bucket that allows bursts of `rate_max` calls. "window" is a
+    # sliding window that estimates the previous window from its average.
     rate_kind: str = one_of("bucket", "window")
 
-    # Whether `rate_max` is this node's, or the "cluster"'s: then each living member has an equal share of it, which is
-    # lost where it is not used.
+    # Whether `rate_max` applies to this node or to the cluster. With "cluster", each live member gets an equal share,
+    # and unused shares are lost.
     rate_scope: str = one_of("node", "cluster")
 
-    # The share of failed tries within ten seconds at which the breaker opens: calls are refused at once (Unreachable)
-    # instead of waiting for a service that does not answer. 0 has none.
+    # Share of failed attempts within 10 s that opens the circuit breaker. While it is open, calls raise Unreachable
+    # immediately. 0 disables the breaker.
     breaker_share: float = within(0.0, 0.0, 1.0)
 
-    # Tries within these ten seconds below which it stays closed, whatever becomes of them.
+    # Fewest attempts within 10 s that can open the circuit breaker.
     breaker_calls_min: int = within(20, 1, 1_000_000)
 
-    # Seconds until an open breaker lets single calls through to see whether the service is back.
+    # Seconds until an open circuit breaker becomes half-open and allows single trial calls.
     breaker_open_s: float = within(2.0, 0.001, 86400.0)
 
     def __post_init__(self) -> None:

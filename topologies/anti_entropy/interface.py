@@ -87,10 +87,10 @@ class AntiEntropyStats:
     """Sizes now, and counters since the start."""
 
     entries: int
-    total_bytes: int  # of their keys and values
-    rounds: int  # that we began
-    parts: int  # of the tree that differed, when we compared
-    taken: int  # entries of others that we took
-    given: int  # entries that we sent
-    deferred: int  # messages that asked for more than one may be answered with
-    ignored: int  # absurd, too large, or more than there is room for
+    total_bytes: int  # bytes of all keys and values
+    rounds: int  # rounds that this node started
+    parts: int  # parts of the hash tree that differed
+    taken: int  # entries accepted from peers
+    given: int  # entries sent to peers
+    deferred: int  # requests that exceeded the limit of one answer
+    ignored: int  # inputs that were invalid, too large, or over the capacity

@@ -49,15 +49,15 @@ _LIVE = (Status.ALIVE, Status.SUSPECT)
 class ClientServerStats:
     """Sizes now, and counters since the start."""
 
-    servers: int  # that live, ourselves excluded
-    homes: int  # at which we are
-    clients: int  # that are with us
+    servers: int  # live servers, excluding this node
+    homes: int  # servers that this node is attached to
+    clients: int  # clients attached to this node
     links: int
-    moves: int  # to servers that suit better
+    moves: int  # moves to a better server
     failed: int  # servers that were lost, silent or full
-    refused: int  # clients for whom we had no room
-    stale: int  # messages about a stay that is over
-    ignored: int  # absurd, or of another overlay
+    refused: int  # clients refused at the limit
+    stale: int  # messages about an attachment that has ended
+    ignored: int  # messages that were invalid or for another overlay
 
 
 class ClientServer:

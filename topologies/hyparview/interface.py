@@ -11,12 +11,12 @@ class HyParViewStats:
 
     active: int
     passive: int
-    links: int  # held now, for whatever reason
-    joins: int  # of others, through us
-    asked: int  # whom we asked to be neighbours
-    refused: int  # and who had no room
-    failed: int  # and who could not be reached, or did not answer in time
+    links: int  # open links of any purpose
+    joins: int  # members that joined through this node
+    asked: int  # neighbour requests sent
+    refused: int  # neighbour requests that a full peer refused
+    failed: int  # neighbour requests that failed or timed out
     demoted: int  # neighbours that had to make room
     lost: int  # neighbours whose link or process failed
-    stale: int  # messages about a neighbourship that is over
-    ignored: int  # absurd peers, unknown messages
+    stale: int  # messages about a neighbour link that has ended
+    ignored: int  # invalid peers, unknown messages

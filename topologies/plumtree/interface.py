@@ -100,15 +100,15 @@ class PlumtreeStats:
     """Sizes now, and counters since the start."""
 
     neighbours: int
-    eager_push_peers: int  # on the shared tree
-    trees: int  # of single roots
-    missing: int  # announced, not here yet
+    eager_push_peers: int  # eager peers on the shared tree
+    trees: int  # trees that belong to a single root
+    missing: int  # messages announced but not yet received
     stored: int
     delivered: int
     duplicates: int
-    announced: int  # ids in our IHave messages
-    grafts: int  # that we sent
+    announced: int  # ids sent in IHave messages
+    grafts: int  # Graft messages sent
     prunes: int
-    optimisations: int  # a shorter way was taken into a tree
+    optimisations: int  # times that a tree adopted a shorter path
     missed: int
-    ignored: int  # absurd, or too large
+    ignored: int  # invalid or oversized messages

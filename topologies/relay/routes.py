@@ -126,13 +126,13 @@ RelayEffect = RelaySend | RouteChanged
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RelayStats:
-    """What is known now, and counters since the start."""
+    """Current routes, and counters since the start."""
 
-    in_use: int  # members whose direct way is measured
-    relayed: int  # of these, those that are talked to over others
-    changes: int  # of routes
-    asked: int  # questions of others that were answered
-    ignored: int  # answers to nothing that was asked, or that make no path
+    in_use: int  # members whose direct route is measured
+    relayed: int  # members reached through relays
+    changes: int  # route changes
+    asked: int  # route requests answered
+    ignored: int  # answers that were unsolicited or gave no route
 
 
 @dataclasses.dataclass(slots=True)

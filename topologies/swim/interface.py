@@ -142,16 +142,16 @@ Effect = Send | MemberChanged | Refuted
 class SwimStats:
     """Counters since the start, and three sizes."""
 
-    members: int  # believed alive or suspect, ourselves excluded
+    members: int  # alive or suspect members, excluding this node
     suspects: int
-    remembered: int  # dead and left
+    remembered: int  # remembered members that died or left
     probes: int
     probes_failed: int
-    indirect_probes: int  # for which helpers were asked
+    indirect_probes: int  # probes repeated through other members
     suspicions: int
     deaths: int
     refutations: int
-    claims_ignored: int  # absurd, or more than a message may hold, or the table was full
-    health_score: int  # 0: we are well; more: we get too few answers, and probe more slowly
-    acks_unexpected: int  # late, or never asked for
+    claims_ignored: int  # membership claims that were invalid, or over the message or table limit
+    health_score: int  # local health: 0 is healthy; higher means missed answers and slower probing
+    acks_unexpected: int  # late or unsolicited acknowledgements
     pauses: int  # times when this node itself had not run

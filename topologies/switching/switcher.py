@@ -133,10 +133,10 @@ SwitcherEffect = OverlayEffect | OverlaySend | Decide | Switched | SwitchEnded
 class SwitcherStats:
     """Counters since the start."""
 
-    epoch: int  # of the last decision
-    switches: int  # of what this node takes its neighbours from
-    rolled_back: int  # that this node prepared in vain
-    ignored: int  # messages that were absurd, or of an overlay that is over
+    epoch: int  # epoch of the last decision
+    switches: int  # topology switches on this node
+    rolled_back: int  # switches that this node prepared and rolled back
+    ignored: int  # messages that were invalid or for a former overlay
 
 
 @dataclasses.dataclass(slots=True)

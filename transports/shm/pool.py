@@ -33,20 +33,20 @@ _WASTE: Final = 2  # a spare may be so many times larger than what is wanted
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PoolStats:
-    """What there is now, and counters since the start."""
+    """Current use of shared memory, and counters since the start."""
 
-    own: int  # segments made here that something here refers to
+    own: int  # segments that this node created and still references
     own_bytes: int
     mapped: int  # segments of other processes
     mapped_bytes: int
-    spare_bytes: int  # kept to be used again
+    spare_bytes: int  # bytes kept for reuse
     in_flight: int  # handles sent, and not known to have arrived
     passed: int  # handles sent since the start
     received: int
     copied: int  # handles received whose content was copied, because too many are mapped
-    refused: int  # segments that could not be had: /dev/shm is full, or a bound was reached
+    refused: int  # failed allocations: /dev/shm is full, or a bound was reached
     lost: int  # handles received whose segment was not there
-    swept: int  # files of processes that were killed, removed by us
+    swept: int  # files of killed processes that this node removed
 
 
 class Loan:

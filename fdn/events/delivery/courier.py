@@ -72,10 +72,10 @@ class CourierStats:
 
     sender: SenderStats
     receiver: ReceiverStats
-    expired: int  # received when their deadline had passed
+    expired: int  # messages received after their deadline
     malformed: int  # messages and ACKs that could not be read
-    causal_past: int  # messages that what is sent now would name as its past, over all labels
-    causal_forgotten: int  # of those, dropped because of a bound
+    causal_past: int  # causal predecessors tracked, over all labels
+    causal_forgotten: int  # causal predecessors dropped at a limit
     redelivery: RedeliveryStats
 
 

@@ -68,12 +68,12 @@ class ReceiverStats:
     """Counters since the start."""
 
     accepted: int  # messages handed over and accepted
-    refused: int  # that nobody here wanted
-    duplicates: int  # dropped, because they had been accepted before
-    overflowed: int  # dropped, because a bound was reached; their senders send them again
-    held: int  # waiting now for those before them
-    overdue: int  # handed over without their causal past, which did not come in time
-    streams: int  # of senders, known now
+    refused: int  # messages without a local recipient
+    duplicates: int  # duplicate messages dropped
+    overflowed: int  # messages dropped at a limit; their senders retransmit them
+    held: int  # messages waiting for a predecessor
+    overdue: int  # messages delivered after the wait for their causal predecessors timed out
+    streams: int  # sender streams tracked
     remembered: int  # messages in the dedup window now
 
 

@@ -76,14 +76,14 @@ class Transmission(NamedTuple):
 class SenderStats:
     """Counters since the start."""
 
-    messages: int  # submitted
+    messages: int  # messages submitted
     unacked: int  # copies that wait for their acknowledgement now
     unacked_bytes: int
     transmitted: int  # copies sent for the first time
-    retransmitted: int  # sent again
+    retransmitted: int  # copies retransmitted
     acked: int
     redelivered: int  # copies that went to another member, because the first was gone or did not want them
-    given_up: int  # copies whose node is gone, or that nobody wants any more
+    given_up: int  # copies whose node is gone, or that have no recipient left
     expired: int  # copies given up because their deadline had passed
     full: int  # times that a publisher met a full buffer
 

@@ -33,15 +33,15 @@ class Reassembled:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class BulkReceiverStats:
-    """What is held, and counters since the start."""
+    """Counters and current sizes of incoming bulk transfers."""
 
     delivered: int  # messages that came whole
-    pieces: int  # that added something
-    repeated: int  # that we had already, or that did not follow on what we have
+    pieces: int  # pieces with new data
+    repeated: int  # duplicate or out-of-order pieces
     refused: int
-    expired: int  # transfers that were forgotten, because no more of them came or their peer is gone
+    expired: int  # transfers dropped after a timeout or the loss of their peer
     held: int  # transfers that are incomplete now
-    held_bytes: int  # what has come of them
+    held_bytes: int  # bytes received of incomplete transfers
 
 
 class _Assembly:

@@ -121,14 +121,14 @@ BulkEffect = WaitIdle | BulkSend | Ended
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class BulkSenderStats:
-    """What is queued, and counters since the start."""
+    """Counters and current sizes of outgoing bulk transfers."""
 
     delivered: int  # messages that peers have acknowledged
-    failed: int  # refused, given up, or their peer is gone
+    failed: int  # transfers that were refused, were abandoned, or lost their peer
     pieces: int
-    resent: int  # pieces that were sent before
+    resent: int  # pieces retransmitted
     queued: int  # transfers under way or waiting now
-    queued_bytes: int  # of these, what is not acknowledged
+    queued_bytes: int  # unacknowledged bytes of queued transfers
 
 
 class _Transfer:

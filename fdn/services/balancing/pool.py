@@ -34,10 +34,10 @@ class InstanceStats:
     """One instance, as this node sees it."""
 
     node: str
-    state: str  # in, out (left out for a while), or trial (one call at a time, whose outcome decides)
-    calls: int  # of this node, under way there
-    latency_ms: float  # that is expected of it; 0 where nothing is known
-    failures: int  # calls in a row that failed there
+    state: str  # in, out (ejected), or trial (one call at a time, whose outcome decides)
+    calls: int  # calls in flight from this node to the instance
+    latency_ms: float  # expected latency; 0 if unknown
+    failures: int  # consecutive failed calls
 
 
 class Pool:

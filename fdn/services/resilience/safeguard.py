@@ -18,14 +18,14 @@ class SafeguardStats:
     """Counters since the start."""
 
     breaker: str  # closed, open, or trial (one call at a time)
-    under_way: int  # calls
+    under_way: int  # calls in flight
     calls: int
     refused: int  # calls that a limit or the breaker refused
-    failed: int  # calls that failed in the end, those that were refused among them
-    retried: int  # further tries
-    out_of_budget: int  # further tries that `retry_share_max` forbade
+    failed: int  # calls that finally failed, including refused calls
+    retried: int  # retries
+    out_of_budget: int  # retries that `retry_share_max` forbade
     hedged: int  # calls that were made at a second instance as well
-    hedges_won: int  # of these, those that the second instance answered first
+    hedges_won: int  # hedged calls that the second instance answered first
 
 
 class Safeguard:
