@@ -2,6 +2,7 @@
 
 import asyncio
 import importlib
+import math
 import random
 import statistics
 import time
@@ -43,6 +44,7 @@ def measure_telemetry(rounds: int) -> dict[str, Any]:
         "added_ns": statistics.median(pair["def"] for pair in pairs) + fold_ns,
         "added_async_ns": statistics.median(pair["async"] for pair in pairs) + fold_ns,
         "rss_mb": recorded_mb + numpy_mb,
+        "record_alone_ns": asyncio.run(_record_alone_ns(samples, 5 * rounds)),
         "fold_ns": fold_ns,
         "histogram_without_numpy_ns": python_ns,
         "rss_without_numpy_mb": recorded_mb,
@@ -91,6 +93,16 @@ async def _added_ns() -> dict[str, float]:
             turns = [[await _call_ns(node, name, _CALLS) for node in (off, on, on, off)] for _ in range(_TURNS)]
             added[name] = statistics.median((b + c - a - d) / 4 for a, b, c, d in turns)  # two blocks, two sides
     return added
+
+
+async def _record_alone_ns(samples: list[float], repeat: int) -> float:
+    """Time the statement that records a call in a tight loop, where it has the processor's caches to itself."""
+    async with Node() as node:
+        table = node._recorder.tables["call.out"]
+        began = table.now()
+        meter = table["bench"]
+        meter._slow_s = math.inf  # all samples share one start, which would make them slow calls
+        return _each_ns(f"metric.known.get('bench').done({began}, None, '', 1)", table, samples, repeat)
 
 
 async def _call_ns(node: Node, target: str, calls: int) -> float:
