@@ -44,7 +44,7 @@ def soak(cluster: ProcessCluster, requests: int, slow_s: float) -> dict[str, Any
 
 
 def _read(client: fdn.sync.Client, expected: list[list[str]]) -> Any:
-    return client.call("fdn.trace.get", {"trace_id": expected[0][0]}, channel="coordination")
+    return client.call("fdn.trace.get", {"trace_id": expected[0][0], "timeout_s": 15}, channel="coordination")
 
 
 def _with_parent(trace: Any, expected: list[list[str]]) -> int:

@@ -7,6 +7,7 @@ import fdn
 
 ON = {"parts": {"traces": {"spans_max": 64}, "debug": {"blackboxes_max": 8}}}
 front, back = fdn.App(), fdn.App()
+logging.getLogger("shop").setLevel(logging.WARNING)
 
 
 @front.service("order")
