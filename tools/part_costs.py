@@ -22,9 +22,10 @@ from typing import Any, Final
 __all__ = ("run",)
 
 _RELEASED: Final = "30fc6cd"
-_MESSAGES: Final = 20  # in one timed block: short enough that most blocks are not interrupted
-_TURNS: Final = 600
-_INTERCEPTOR_TURNS: Final = 20
+# Messages in one timed block. A switch rebinds `cast` and `publish`, and the interpreter needs a longer block to adapt.
+_MESSAGES: Final = {"call": 25, "cast": 200, "publish": 200}
+_MESSAGES_PER_PATH: Final = 20_000
+_INTERCEPTOR_TURNS: Final = 15
 _PATHS: Final = tuple((verb, kind) for verb in ("call", "cast", "publish") for kind in ("def", "async"))
 _IDLE: Final = """
 import time
@@ -116,7 +117,7 @@ async def _observer_costs(observer: object) -> dict[str, float]:
         ]
         for verb, kind in _PATHS:
             turns = []
-            for _ in range(_TURNS):
+            for _ in range(_MESSAGES_PER_PATH // _MESSAGES[verb]):
                 turn = {}
                 for variant in rng.sample(("observer", "noise", "bare"), 3):  # a fixed order would meet periodic work
                     for holder, name in holders:
@@ -144,7 +145,7 @@ def _two_empty_calls_ns(observer: Any) -> float:
             observer.end(observer.begin("call.in", "", None), "", None)
         return (time.thread_time_ns() - between - (between - began)) / 1000
 
-    return statistics.median(turn() for _ in range(_TURNS))
+    return statistics.median(turn() for _ in range(200))
 
 
 @contextlib.asynccontextmanager
@@ -166,14 +167,15 @@ async def _pair(**options: Any) -> AsyncIterator[tuple[Sequence[Any], Callable[[
 
     async def block_ns(verb: str, target: str) -> float:
         send = getattr(nodes[0 if verb == "call" else 1], verb)
+        count = _MESSAGES[verb]
         handled.clear()
         await asyncio.sleep(0)  # calls to the own node never yield to its heartbeats
         began = time.thread_time_ns()
-        for number in range(_MESSAGES):
+        for number in range(count):
             await send(target, number)
-        while len(handled) < _MESSAGES:  # noqa: ASYNC110 - an event would add work to the timed handlers
+        while len(handled) < count:  # noqa: ASYNC110 - an event would add work to the timed handlers
             await asyncio.sleep(0)
-        return (time.thread_time_ns() - began) / _MESSAGES / 2
+        return (time.thread_time_ns() - began) / count / 2
 
     app = fdn.App()
     for kind, handler in (("def", plain), ("async", coroutine)):

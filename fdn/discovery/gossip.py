@@ -17,7 +17,7 @@ from fdn.discovery.announcement import Announcement, opened, sealed, secret_key
 from fdn.discovery.strategy import Found, LookFailed, Surroundings
 from fdn.sources import Source
 
-__all__ = ("Gossip",)
+__all__ = ("MulticastDiscovery",)
 
 _BEAT_S: Final = 2.0
 _SILENT_S: Final = 5 * _BEAT_S
@@ -28,7 +28,7 @@ _SECRET_BYTES_MIN: Final = 16
 _INTERFACE_HINT: Final = "name an interface by an address of this machine: ?interface=ADDRESS"
 
 
-class Gossip(asyncio.DatagramProtocol):
+class MulticastDiscovery(asyncio.DatagramProtocol):
     """See the module."""
 
     waits: ClassVar[bool] = True

@@ -19,7 +19,7 @@ _STRATEGIES: Final[Mapping[str, tuple[str, str]]] = {
     "file": ("addresses_file", "AddressesFile"),
     "dns": ("dns", "Addresses"),
     "srv": ("dns", "Services"),
-    "gossip": ("gossip", "Gossip"),
+    "gossip": ("gossip", "MulticastDiscovery"),
     "k8s": ("kubernetes", "Kubernetes"),
     "consul": ("consul", "Consul"),
     "consul of=sessions": ("consul_sessions", "ConsulSessions"),

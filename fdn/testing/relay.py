@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol, cast
 
 import msgspec
 
-from fdn.testing.zmtp import Piece, PieceKind, ZmtpStream, frames_of
+from fdn.testing.zmtp import PieceKind, ZmtpSegment, ZmtpStream, frames_of
 from fdn.transports.errors import RemoteProtocolError
 from fdn.transports.wire.batch import decode_batch
 from fdn.transports.wire.envelope import Kind
@@ -158,7 +158,7 @@ class Relay:
         self._back.stop()
         self._switchboard.relay_ended(self)
 
-    def _on_first_message(self, message: list[Piece]) -> None:
+    def _on_first_message(self, message: list[ZmtpSegment]) -> None:
         """The dialler's HELLO: now we know whose connection this is."""
         self.dialler = _name_in_hello(frames_of(message))
         self._attribute()
@@ -222,7 +222,7 @@ class _Pipe:
         is_stopped: Whether the connection is over.
     """
 
-    def __init__(self, relay: Relay, rng: random.Random, on_first: Callable[[list[Piece]], None] | None) -> None:
+    def __init__(self, relay: Relay, rng: random.Random, on_first: Callable[[list[ZmtpSegment]], None] | None) -> None:
         self.fault = Fault()
         self.traffic = Traffic()
         self.is_blocked = False
@@ -233,7 +233,7 @@ class _Pipe:
         self._loop = asyncio.get_running_loop()
         self._stream = ZmtpStream()
         self._messages = 0
-        self._first: list[Piece] = []
+        self._first: list[ZmtpSegment] = []
         self._is_dropping = False
         self._partial: list[bytes] = []  # of a message that may come twice, or be overtaken
         self._overtaken = b""
@@ -338,7 +338,7 @@ class _Pipe:
         if self._held_bytes > HELD_BYTES_MAX and self._source.transport is not None:
             self._source.transport.pause_reading()
 
-    def _mixed(self, piece: Piece) -> bytes:
+    def _mixed(self, piece: ZmtpSegment) -> bytes:
         """What goes on now because of a piece: of a message that may come twice or be overtaken nothing before it is
         whole; with it, perhaps, one that it has overtaken.
         """
@@ -375,7 +375,7 @@ class _Pipe:
             self._hold(overtaken)
             self.pump()
 
-    def _drops(self, piece: Piece) -> bool:
+    def _drops(self, piece: ZmtpSegment) -> bool:
         if piece.kind is not PieceKind.MESSAGE:
             return False
         if piece.first:

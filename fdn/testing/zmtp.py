@@ -10,7 +10,7 @@ import enum
 from collections.abc import Sequence
 from typing import Final
 
-__all__ = ("Piece", "PieceKind", "ZmtpStream", "frames_of")
+__all__ = ("PieceKind", "ZmtpSegment", "ZmtpStream", "frames_of")
 
 _GREETING_BYTES: Final = 64
 _MECHANISM: Final = slice(12, 32)
@@ -29,7 +29,7 @@ class PieceKind(enum.Enum):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Piece:
+class ZmtpSegment:
     """Some bytes of the stream that belong together.
 
     Attributes:
@@ -63,13 +63,13 @@ class ZmtpStream:
         self._flags = 0
         self._in_message = False  # a message has begun, and more frames of it follow
 
-    def feed(self, data: bytes) -> list[Piece]:
+    def feed(self, data: bytes) -> list[ZmtpSegment]:
         """Take in what was received, and tell what it is."""
-        pieces: list[Piece] = []
+        pieces: list[ZmtpSegment] = []
         at = 0
         while at < len(data):
             if self._is_opaque:
-                pieces.append(Piece(PieceKind.OPAQUE, data[at:], False, False))
+                pieces.append(ZmtpSegment(PieceKind.OPAQUE, data[at:], False, False))
                 break
             if len(self._greeting) < _GREETING_BYTES:
                 at = self._greet(data, at, pieces)
@@ -82,7 +82,7 @@ class ZmtpStream:
                 at = self._begin_frame(data, at, pieces)
         return pieces
 
-    def _greet(self, data: bytes, at: int, pieces: list[Piece]) -> int:
+    def _greet(self, data: bytes, at: int, pieces: list[ZmtpSegment]) -> int:
         """The greeting is passed on byte by byte if need be: the other side answers its first part."""
         begun = len(self._greeting)
         end = min(len(data), at + _GREETING_BYTES - begun)
@@ -92,14 +92,14 @@ class ZmtpStream:
         self._is_opaque = wrong or (len(held) > _MAJOR_AT and held[_MAJOR_AT] < 3)
         whole = len(held) == _GREETING_BYTES
         if self._is_opaque:
-            pieces.append(Piece(PieceKind.OPAQUE, data[at:end], False, False))
+            pieces.append(ZmtpSegment(PieceKind.OPAQUE, data[at:end], False, False))
             return end
         if whole:
             self.mechanism = bytes(held[_MECHANISM]).rstrip(b"\0").decode("ascii", "replace")
-        pieces.append(Piece(PieceKind.GREETING, data[at:end], begun == 0, whole))
+        pieces.append(ZmtpSegment(PieceKind.GREETING, data[at:end], begun == 0, whole))
         return end
 
-    def _begin_frame(self, data: bytes, at: int, pieces: list[Piece]) -> int:
+    def _begin_frame(self, data: bytes, at: int, pieces: list[ZmtpSegment]) -> int:
         """Read a header, and with it whatever of the body is here."""
         header = self._header
         flags = header[0] if header else data[at]
@@ -109,7 +109,7 @@ class ZmtpStream:
         at += taken
         if flags & _RESERVED or (flags & _COMMAND and flags & _MORE):
             self._is_opaque = True
-            pieces.append(Piece(PieceKind.OPAQUE, bytes(header), False, False))
+            pieces.append(ZmtpSegment(PieceKind.OPAQUE, bytes(header), False, False))
             header.clear()
             return at
         if len(header) < size:
@@ -122,17 +122,17 @@ class ZmtpStream:
         header.clear()
         return end
 
-    def _piece(self, data: bytes, begins_frame: bool) -> Piece:
+    def _piece(self, data: bytes, begins_frame: bool) -> ZmtpSegment:
         ends_frame = not self._left
         if self._flags & _COMMAND:
-            return Piece(PieceKind.COMMAND, data, begins_frame, ends_frame)
+            return ZmtpSegment(PieceKind.COMMAND, data, begins_frame, ends_frame)
         first = begins_frame and not self._in_message
         last = ends_frame and not self._flags & _MORE
         self._in_message = not last
-        return Piece(PieceKind.MESSAGE, data, first, last)
+        return ZmtpSegment(PieceKind.MESSAGE, data, first, last)
 
 
-def frames_of(message: Sequence[Piece]) -> list[bytes]:
+def frames_of(message: Sequence[ZmtpSegment]) -> list[bytes]:
     """The frames of one whole message, without their headers, from its pieces."""
     data = b"".join(piece.data for piece in message)
     frames = []

@@ -10,7 +10,7 @@ from tests.hosts.network import Network, missing
 
 MEMBERS = """
 import asyncio, random
-from fdn.discovery.gossip import Gossip
+from fdn.discovery.gossip import MulticastDiscovery
 from fdn.discovery.strategy import Surroundings
 from fdn.sources import parse_source
 async def main():

@@ -1,8 +1,10 @@
 """Every module says what it is, what it offers, and where it is tested."""
 
 import ast
+import collections
 import graphlib
 import importlib
+import re
 import types
 from pathlib import Path
 
@@ -93,6 +95,21 @@ def test_no_import_circle():
     imports = {name: graph.find_modules_directly_imported_by(name) for name in graph.modules}
     order = list(graphlib.TopologicalSorter(imports).static_order())  # CycleError names the circle
     assert order.index("fdn.transports.channel") < order.index("fdn.node")
+
+
+def test_a_class_name_has_one_meaning():
+    same_meaning = (
+        "Client ClientClaim ClientService ClientStream ClientSubscription Node "  # asyncio and blocking forms
+        "PeerGone PeerUp Received Send Tick "  # each pure core declares its own inputs and effects
+        "Compacted Kind LinkDown LinkUp RemoteProtocolError RouteChanged"  # layers that may not import each other
+    )
+    wire_tags = "Ack Compare Gossip Refused"
+    homes = collections.defaultdict(list)
+    for path in FILES:
+        for name in re.findall(r"^class ([A-Z]\w*)", (ROOT / path).read_text(encoding="utf-8"), re.MULTILINE):
+            homes[name].append(str(path))
+    allowed = f"{same_meaning} {wire_tags}".split()
+    assert not {name: paths for name, paths in homes.items() if len(paths) > 1 and name not in allowed}
 
 
 def test_the_rule_for_test_files():

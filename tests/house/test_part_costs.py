@@ -12,6 +12,6 @@ def test_the_observer_under_measurement_sees_both_sides_of_its_blocks_only(monke
         def begin(self, activity, target, envelope):
             seen[activity, target] += 1
 
-    monkeypatch.setattr(part_costs, "_TURNS", 1)
+    monkeypatch.setattr(part_costs, "_MESSAGES_PER_PATH", 200)
     asyncio.run(asyncio.wait_for(part_costs._observer_costs(Counts()), 60))
-    assert list(seen.values()) == [2 * part_costs._MESSAGES] * 2 * len(part_costs._PATHS)
+    assert list(seen.values()) == [2 * 200] * 2 * len(part_costs._PATHS)

@@ -9,7 +9,7 @@ import pytest
 import fdn
 from fdn.discovery import gossip as gossip_module
 from fdn.discovery.announcement import Announcement, sealed, secret_key
-from fdn.discovery.gossip import Gossip
+from fdn.discovery.gossip import MulticastDiscovery
 from fdn.discovery.strategy import LookFailed, Surroundings
 from fdn.errors import ConfigError
 from fdn.settings import DiscoverySettings, Settings
@@ -30,7 +30,7 @@ def around(endpoint: str, cluster: str = "fdn") -> Surroundings:
     return Surroundings(cluster, endpoint, AROUND.rng)
 
 
-async def until_heard(gossip: Gossip, *endpoints: str) -> None:
+async def until_heard(gossip: MulticastDiscovery, *endpoints: str) -> None:
     async with asyncio.timeout(20):
         while [*(await gossip.look()).nodes] != [*endpoints]:
             pass
@@ -41,9 +41,10 @@ def test_those_of_one_cluster_hear_each_other(where: str, port: int) -> None:
     # libcluster 94, 184, 187, 189: two nodes of one machine, and the interface that is meant.
     async def main() -> None:
         source = parse_source(f"gossip://{where % port}")
-        stranger = Gossip(source, around("", "nobody's"))
+        stranger = MulticastDiscovery(source, around("", "nobody's"))
         one, two, other = (
-            Gossip(source, each) for each in (around("tcp://a:1"), around("tcp://b:1"), around("tcp://c:1", "other"))
+            MulticastDiscovery(source, each)
+            for each in (around("tcp://a:1"), around("tcp://b:1"), around("tcp://c:1", "other"))
         )
         try:
             await asyncio.gather(one.look(), other.look())
@@ -60,7 +61,7 @@ def test_those_of_one_cluster_hear_each_other(where: str, port: int) -> None:
 def test_who_falls_silent_is_gone(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         source = parse_source(f"gossip://127.255.255.255:{port}")
-        one, two = Gossip(source, around("tcp://a:1")), Gossip(source, around("tcp://b:1"))
+        one, two = MulticastDiscovery(source, around("tcp://a:1")), MulticastDiscovery(source, around("tcp://b:1"))
         await one.look()
         await until_heard(two, "tcp://a:1")
         await one.close()
@@ -78,8 +79,8 @@ def test_without_the_secret_nobody_is_believed(port: int, tmp_path: Path) -> Non
 
     async def main() -> None:
         text = f"gossip://127.255.255.255:{port}"
-        knows = Gossip(parse_source(f"{text}?key_file={secret}"), around("tcp://a:1"))
-        other = Gossip(parse_source(text), around("tcp://b:1"))
+        knows = MulticastDiscovery(parse_source(f"{text}?key_file={secret}"), around("tcp://a:1"))
+        other = MulticastDiscovery(parse_source(text), around("tcp://b:1"))
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as friend:
             friend.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
             await knows.look()
@@ -99,7 +100,7 @@ def test_without_the_secret_nobody_is_believed(port: int, tmp_path: Path) -> Non
 def test_what_is_wrong_is_said_with_what_to_do(port: int, tmp_path: Path) -> None:
     async def failure(options: str) -> str:
         with pytest.raises(LookFailed) as caught:
-            await Gossip(parse_source(f"gossip://{GROUP}:{port}?{options}"), AROUND).look()
+            await MulticastDiscovery(parse_source(f"gossip://{GROUP}:{port}?{options}"), AROUND).look()
         return str(caught.value)
 
     open_secret = tmp_path / "secret"

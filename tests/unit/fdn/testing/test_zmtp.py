@@ -5,7 +5,7 @@ import itertools
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fdn.testing.zmtp import Piece, PieceKind, ZmtpStream, frames_of
+from fdn.testing.zmtp import PieceKind, ZmtpSegment, ZmtpStream, frames_of
 
 GREETING = bytes.fromhex("ff00000000000000017f03014e554c4c" + "00" * 48)
 READY = bytes.fromhex("04290552454144590b536f636b65742d54797065000000064445414c4552084964656e7469747900000000")
@@ -26,7 +26,7 @@ WHOLE = [
 ]
 
 
-def joined(pieces: list[Piece]) -> list[tuple[PieceKind, bytes]]:
+def joined(pieces: list[ZmtpSegment]) -> list[tuple[PieceKind, bytes]]:
     """Greetings, commands and messages, each put together from its pieces."""
     found: list[tuple[PieceKind, bytes]] = []
     for piece in pieces:
@@ -111,5 +111,5 @@ def test_what_is_no_zmtp_3_is_passed_on_as_it_is():
     for begin in (b"GET / HTTP/1.1\r\n\r\n", GREETING[:10] + b"\x01\x05" + GREETING[12:], GREETING + b"\x80\x01\x01"):
         stream = ZmtpStream()
         pieces = [*stream.feed(begin), *stream.feed(b"anything")]
-        assert pieces[-1] == Piece(PieceKind.OPAQUE, b"anything", False, False)
+        assert pieces[-1] == ZmtpSegment(PieceKind.OPAQUE, b"anything", False, False)
         assert b"".join(piece.data for piece in pieces) == begin + b"anything"
