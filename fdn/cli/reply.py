@@ -71,13 +71,13 @@ def command(
         if body is not None
         else _echo
     )
-    desk = _Desk(invocation, answer, count)
+    replier = _Replier(invocation, answer, count)
     with (
         connected(invocation, reconnect=True) as client,
-        client.serve(name, desk.handle, concurrency=concurrency) as service,
+        client.serve(name, replier.handle, concurrency=concurrency) as service,
     ):
         note(f"serving {name} at {client.node['name']}")
-        desk.wait(service)
+        replier.wait(service)
 
 
 def _constant(value: Any) -> _Answer:
@@ -146,7 +146,7 @@ def _environment(context: ClientContext) -> dict[str, str]:
     return {**os.environ, **headers, "FDN_TARGET": context.target, "FDN_CALLER": context.caller}
 
 
-class _Desk:
+class _Replier:
     """Takes requests, tells of them, and knows when it has been enough."""
 
     def __init__(self, invocation: Invocation, answer: _Answer, count: int | None) -> None:

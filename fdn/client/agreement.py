@@ -15,8 +15,8 @@ from fdn.errors import Error
 
 if TYPE_CHECKING:
     from fdn.calls.retry import Retry
+    from fdn.client.claim_service import ClientClaimService
     from fdn.client.claims import ClaimSteps
-    from fdn.client.desk import ClientClaimService
     from fdn.client.kv import ClientKv
     from fdn.client.verbs import Steps
 
@@ -103,7 +103,7 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         from fdn.coordination.lock import RwLock
 
         return self._in_our_way(
-            RwLock(self._desk, name, ttl=ttl, timeout=timeout, delay=delay, prefer_writers=prefer_writers)
+            RwLock(self._claim_service, name, ttl=ttl, timeout=timeout, delay=delay, prefer_writers=prefer_writers)
         )
 
     def semaphore(
@@ -112,7 +112,7 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         """Return a cluster-wide semaphore. See `fdn.Node.semaphore`."""
         from fdn.coordination.semaphore import Semaphore
 
-        return self._in_our_way(Semaphore(self._desk, name, permits, take=take, ttl=ttl, timeout=timeout))
+        return self._in_our_way(Semaphore(self._claim_service, name, permits, take=take, ttl=ttl, timeout=timeout))
 
     def election(
         self, name: str, *, value: bytes | str = b"", ttl: Duration | None = None, timeout: Duration | None = None
@@ -120,7 +120,7 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         """Return a leader election. On a client, `observe` polls every 250 ms. See `fdn.Node.election`."""
         from fdn.coordination.election import Election
 
-        return self._in_our_way(Election(self._desk, name, value=value, ttl=ttl, timeout=timeout))
+        return self._in_our_way(Election(self._claim_service, name, value=value, ttl=ttl, timeout=timeout))
 
     def barrier(
         self, name: str, parties: int, *, party: str = "", ttl: Duration | None = None, timeout: Duration | None = None
@@ -128,7 +128,7 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         """Return a reusable barrier. See `fdn.Node.barrier`."""
         from fdn.coordination.barrier import Barrier
 
-        return self._in_our_way(Barrier(self._desk, name, parties, party=party, ttl=ttl, timeout=timeout))
+        return self._in_our_way(Barrier(self._claim_service, name, parties, party=party, ttl=ttl, timeout=timeout))
 
     def queue(
         self, name: str, *, ttl: Duration | None = None, timeout: Duration | None = None, tries: int = TRIES
@@ -136,7 +136,7 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         """Return a durable job queue. See `fdn.Node.queue`."""
         from fdn.coordination.queue import Queue
 
-        return self._in_our_way(Queue(self._desk, name, ttl=ttl, timeout=timeout, tries=tries))
+        return self._in_our_way(Queue(self._claim_service, name, ttl=ttl, timeout=timeout, tries=tries))
 
     def counter(self, name: str) -> Any:
         """Return an atomic counter. See `fdn.Node.counter`."""
@@ -167,7 +167,7 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         from fdn.coordination.lock import RwLock
         from fdn.coordination.run_once import once
 
-        lock = RwLock(self._desk, f"fdn.once/{name}", ttl=ttl, timeout=timeout).exclusive()
+        lock = RwLock(self._claim_service, f"fdn.once/{name}", ttl=ttl, timeout=timeout).exclusive()
         return self._in_our_way(once(self._awaited_kv, lock, name, lambda: resolved(work())))
 
     def members(self) -> Any:
@@ -224,8 +224,8 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         return members_of([row for row in rows if not only or row[only]])
 
     @functools.cached_property
-    def _desk(self) -> "ClientClaimService":
-        from fdn.client.desk import ClientClaimService
+    def _claim_service(self) -> "ClientClaimService":
+        from fdn.client.claim_service import ClientClaimService
 
         return ClientClaimService(self)
 

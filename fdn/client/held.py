@@ -111,7 +111,7 @@ class BaseClaim:
     async def _look(self) -> "LineShown | None":
         from fdn.consensus.claims import Kind
 
-        return next(iter(await self._client._desk.look(Kind(self._steps.kind), self.name)), None)
+        return next(iter(await self._client._claim_service.look(Kind(self._steps.kind), self.name)), None)
 
 
 class ClientClaim(BaseClaim):

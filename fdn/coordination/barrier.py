@@ -28,7 +28,7 @@ class Barrier(Claimable):
 
     def __init__(
         self,
-        desk: ClaimService,
+        claim_service: ClaimService,
         name: str,
         parties: int,
         *,
@@ -36,7 +36,7 @@ class Barrier(Claimable):
         ttl: Duration | None = None,
         timeout: Duration | None = None,
     ) -> None:
-        super().__init__(desk, Enter(Kind.BARRIER, name, parties, party=party), ttl=ttl, timeout=timeout)
+        super().__init__(claim_service, Enter(Kind.BARRIER, name, parties, party=party), ttl=ttl, timeout=timeout)
 
     async def wait(self, *, timeout: Duration | None = None) -> int:
         """Wait until all participants have arrived, and return the number of the round.
@@ -57,4 +57,4 @@ class Barrier(Claimable):
         """
         await super().end(hold, error)
         if error is None:
-            await self._desk.wait_left(Kind.BARRIER, self._wanted.name, hold.token, timeout=self._timeout)
+            await self._claim_service.wait_left(Kind.BARRIER, self._wanted.name, hold.token, timeout=self._timeout)

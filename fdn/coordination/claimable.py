@@ -24,7 +24,7 @@ class Claimable:
 
     def __init__(
         self,
-        desk: ClaimService,
+        claim_service: ClaimService,
         wanted: Enter,
         *,
         ttl: Duration | None = None,
@@ -32,7 +32,7 @@ class Claimable:
         timeout: Duration | None = None,
         beside: "Claimable | None" = None,
     ) -> None:
-        self._desk = desk
+        self._claim_service = claim_service
         self._wanted = wanted
         self._ttl = to_seconds("ttl", ttl, longest=TTL_S_MAX)
         self._delay = to_seconds("delay", delay, longest=TTL_S_MAX, required=True)
@@ -55,7 +55,7 @@ class Claimable:
             Conflict: Other users give this name different parameters.
         """
         wait = self._timeout if timeout is None else to_seconds("timeout", timeout)
-        hold = await self._desk.enter(self._wanted, ttl=self._ttl, delay=self._delay, timeout=wait)
+        hold = await self._claim_service.enter(self._wanted, ttl=self._ttl, delay=self._delay, timeout=wait)
         assert hold is not None
         hold._on_exit = self.end
         return hold
@@ -63,14 +63,14 @@ class Claimable:
     async def try_acquire(self) -> Hold | None:
         """Acquire without waiting, or return None. Use the result in `async with`, or release it."""
         wanted = msgspec.structs.replace(self._wanted, waits=False)
-        hold = await self._desk.enter(wanted, ttl=self._ttl, delay=self._delay)
+        hold = await self._claim_service.enter(wanted, ttl=self._ttl, delay=self._delay)
         if hold is not None:
             hold._on_exit = self.end
         return hold
 
     async def look(self) -> LineShown | None:
         """Return the holders and waiters, or None if the name is unused."""
-        found = await self._desk.look(self._wanted.kind, self._wanted.name)
+        found = await self._claim_service.look(self._wanted.kind, self._wanted.name)
         return found[0] if found else None
 
     async def __aenter__(self) -> Hold:

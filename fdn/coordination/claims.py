@@ -55,18 +55,20 @@ class Hold:
 
     _on_exit: "Callable[[Hold, BaseException | None], Awaitable[None]]"  # set by the `Claimable` that acquired it
 
-    def __init__(self, desk: "MemberClaimService", kind: Kind, name: str, claim: Claim, lease: "HeldLease") -> None:
+    def __init__(
+        self, claim_service: "MemberClaimService", kind: Kind, name: str, claim: Claim, lease: "HeldLease"
+    ) -> None:
         self.name = name
         self.token = claim.token
         self.value = claim.value if claim.item is None else claim.item.value
         self.attempt = 0 if claim.item is None else claim.item.attempt
-        self._desk = desk
+        self._claim_service = claim_service
         self._kind = kind
         self._claim = claim.number
         self._lease = lease
         self._is_over = False
         self._left: asyncio.Future[Answer] | None = None  # once it was released
-        self._end_watch = desk.watch_hold(self, kind, lease)
+        self._end_watch = claim_service.watch_hold(self, kind, lease)
 
     async def __aenter__(self) -> Self:
         if self._is_released():
@@ -98,7 +100,7 @@ class Hold:
         `expired` precedes the next holder's acquisition, unless an operator forces the release or this process is
         paused.
         """
-        gone = asyncio.ensure_future(self._desk.wait_gone(self._kind, self.name, self._claim))
+        gone = asyncio.ensure_future(self._claim_service.wait_gone(self._kind, self.name, self._claim))
         told = None
         try:
             while told is not LeaseState.EXPIRED:
@@ -133,7 +135,7 @@ class Hold:
             DeadlineExceeded: No answer came in time.
             Conflict: The session expired, so the outcome is unknown.
         """
-        left = await self._desk.wait_answer(self._leave(done))
+        left = await self._claim_service.wait_answer(self._leave(done))
         return left is not None and left.token > 0
 
     async def proclaim(self, value: bytes | str) -> None:
@@ -143,7 +145,7 @@ class Hold:
             Conflict: The hold is lost.
         """
         said = value.encode() if isinstance(value, str) else value
-        if await self._desk.do(Tell(self._kind, self.name, self._claim, said)) is None:
+        if await self._claim_service.do(Tell(self._kind, self.name, self._claim, said)) is None:
             self._set_over()
             raise lost(self._kind, self.name)
         self.value = said
@@ -159,7 +161,7 @@ class Hold:
         if self._left is None:
             self._set_over()
             self._lease.users -= 1
-            self._left = self._desk.leave(self._kind, self.name, self._claim, done=done)
+            self._left = self._claim_service.leave(self._kind, self.name, self._claim, done=done)
         return self._left
 
     def _set_over(self) -> None:

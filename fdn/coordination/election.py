@@ -51,7 +51,7 @@ class Election(Claimable):
 
     def __init__(
         self,
-        desk: ClaimService,
+        claim_service: ClaimService,
         name: str,
         *,
         value: bytes | str = b"",
@@ -60,7 +60,7 @@ class Election(Claimable):
     ) -> None:
         said = value.encode() if isinstance(value, str) else value
         wait = DEADLINE_S_MAX if timeout is None else timeout
-        super().__init__(desk, Enter(Kind.ELECTION, name, value=said), ttl=ttl, timeout=wait)
+        super().__init__(claim_service, Enter(Kind.ELECTION, name, value=said), ttl=ttl, timeout=wait)
 
     async def leader(self) -> Leader | None:
         """Return the current leader from a linearizable read, or None."""
@@ -69,7 +69,7 @@ class Election(Claimable):
     async def observe(self) -> AsyncIterator[Leader | None]:
         """Yield the current leader or None, and each change. A short leadership may be skipped."""
         told: Leader | object | None = self
-        async for line in self._desk.watch(Kind.ELECTION, self._wanted.name):
+        async for line in self._claim_service.watch(Kind.ELECTION, self._wanted.name):
             leader = _leader_of(line)
             if leader != told:
                 told = leader

@@ -44,7 +44,7 @@ class RwLock:
 
     def __init__(
         self,
-        desk: ClaimService,
+        claim_service: ClaimService,
         name: str,
         *,
         ttl: Duration | None = None,
@@ -52,7 +52,7 @@ class RwLock:
         timeout: Duration | None = None,
         prefer_writers: bool = False,
     ) -> None:
-        make = functools.partial(Lock, desk, ttl=ttl, delay=delay, timeout=timeout)
+        make = functools.partial(Lock, claim_service, ttl=ttl, delay=delay, timeout=timeout)
         self._shared = make(Enter(Kind.LOCK, name, shared=True))
         self._exclusive = make(Enter(Kind.LOCK, name, first=prefer_writers), beside=self._shared)
 

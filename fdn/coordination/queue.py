@@ -34,14 +34,14 @@ class Queue(Claimable):
 
     def __init__(
         self,
-        desk: ClaimService,
+        claim_service: ClaimService,
         name: str,
         *,
         ttl: Duration | None = None,
         timeout: Duration | None = None,
         tries: int = TRIES,
     ) -> None:
-        super().__init__(desk, Enter(Kind.QUEUE, name), ttl=ttl, timeout=timeout)
+        super().__init__(claim_service, Enter(Kind.QUEUE, name), ttl=ttl, timeout=timeout)
         self._tries = valid_tries(tries)
 
     async def put(self, value: bytes | str, *, timeout: Duration | None = None) -> int:
@@ -53,7 +53,7 @@ class Queue(Claimable):
         if not isinstance(value, bytes | str):
             raise BadRequest(f"an item of type {type(value).__name__}", hint="expected bytes, or a string")
         said = value.encode() if isinstance(value, str) else value
-        number: int = await self._desk.do(Push(self._wanted.name, said), to_seconds("timeout", timeout))
+        number: int = await self._claim_service.do(Push(self._wanted.name, said), to_seconds("timeout", timeout))
         return number
 
     async def size(self) -> int:
@@ -96,7 +96,9 @@ class Queue(Claimable):
 
     def failed(self) -> "Queue":
         """The dead-letter queue `NAME.failed`, which holds the items that were set aside."""
-        return Queue(self._desk, failed_queue(self._wanted.name), ttl=self._ttl, timeout=self._timeout, tries=0)
+        return Queue(
+            self._claim_service, failed_queue(self._wanted.name), ttl=self._ttl, timeout=self._timeout, tries=0
+        )
 
     async def retry_failed(self) -> int:
         """Move the items that were set aside to the end of this queue, with fresh tries. Returns their number.

@@ -23,7 +23,7 @@ class Semaphore(Claimable):
 
     def __init__(
         self,
-        desk: ClaimService,
+        claim_service: ClaimService,
         name: str,
         permits: int,
         *,
@@ -31,7 +31,7 @@ class Semaphore(Claimable):
         ttl: Duration | None = None,
         timeout: Duration | None = None,
     ) -> None:
-        super().__init__(desk, Enter(Kind.SEMAPHORE, name, permits, take), ttl=ttl, timeout=timeout)
+        super().__init__(claim_service, Enter(Kind.SEMAPHORE, name, permits, take), ttl=ttl, timeout=timeout)
 
     async def resize(self, permits: int) -> None:
         """Set the number of permits, overriding every user's `permits`. Pass 0 to remove the override.
@@ -41,4 +41,4 @@ class Semaphore(Claimable):
         Raises:
             Conflict: A waiter needs more than `permits`.
         """
-        await self._desk.do(Resize(self._wanted.name, permits))
+        await self._claim_service.do(Resize(self._wanted.name, permits))

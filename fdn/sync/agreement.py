@@ -83,7 +83,7 @@ class Blocking:
         module = type(result).__module__
         return (
             Blocking(self._node, result)
-            if module.startswith(("fdn.coordination", "fdn.client.desk")) and _waits(result)
+            if module.startswith(("fdn.coordination", "fdn.client.claim_service")) and _waits(result)
             else result
         )
 

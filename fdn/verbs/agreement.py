@@ -52,7 +52,7 @@ class AgreementVerbs(Assembly):
         from fdn.consensus.claims import Enter, Kind
         from fdn.coordination.lock import Lock
 
-        return Lock(self._desk, Enter(Kind.LOCK, name), ttl=ttl, delay=delay, timeout=timeout)
+        return Lock(self._claim_service, Enter(Kind.LOCK, name), ttl=ttl, delay=delay, timeout=timeout)
 
     def rwlock(
         self,
@@ -75,7 +75,7 @@ class AgreementVerbs(Assembly):
         """
         from fdn.coordination.lock import RwLock
 
-        return RwLock(self._desk, name, ttl=ttl, delay=delay, timeout=timeout, prefer_writers=prefer_writers)
+        return RwLock(self._claim_service, name, ttl=ttl, delay=delay, timeout=timeout, prefer_writers=prefer_writers)
 
     def semaphore(
         self, name: str, permits: int, *, take: int = 1, ttl: Duration | None = None, timeout: Duration | None = None
@@ -92,7 +92,7 @@ class AgreementVerbs(Assembly):
         """
         from fdn.coordination.semaphore import Semaphore
 
-        return Semaphore(self._desk, name, permits, take=take, ttl=ttl, timeout=timeout)
+        return Semaphore(self._claim_service, name, permits, take=take, ttl=ttl, timeout=timeout)
 
     def election(
         self, name: str, *, value: bytes | str = b"", ttl: Duration | None = None, timeout: Duration | None = None
@@ -108,7 +108,7 @@ class AgreementVerbs(Assembly):
         """
         from fdn.coordination.election import Election
 
-        return Election(self._desk, name, value=value, ttl=ttl, timeout=timeout)
+        return Election(self._claim_service, name, value=value, ttl=ttl, timeout=timeout)
 
     def barrier(
         self, name: str, parties: int, *, party: str = "", ttl: Duration | None = None, timeout: Duration | None = None
@@ -126,7 +126,7 @@ class AgreementVerbs(Assembly):
         """
         from fdn.coordination.barrier import Barrier
 
-        return Barrier(self._desk, name, parties, party=party, ttl=ttl, timeout=timeout)
+        return Barrier(self._claim_service, name, parties, party=party, ttl=ttl, timeout=timeout)
 
     def queue(
         self, name: str, *, ttl: Duration | None = None, timeout: Duration | None = None, tries: int = TRIES
@@ -143,7 +143,7 @@ class AgreementVerbs(Assembly):
         """
         from fdn.coordination.queue import Queue
 
-        return Queue(self._desk, name, ttl=ttl, timeout=timeout, tries=tries)
+        return Queue(self._claim_service, name, ttl=ttl, timeout=timeout, tries=tries)
 
     def counter(self, name: str) -> "Counter":
         """Return a cluster-wide atomic counter."""
@@ -235,7 +235,7 @@ class AgreementVerbs(Assembly):
         return Bridge(self._host, self._consensus, self._loop)
 
     @functools.cached_property
-    def _desk(self) -> "MemberClaimService":
+    def _claim_service(self) -> "MemberClaimService":
         from fdn.coordination.claims import MemberClaimService
 
         timeout_s, own = self.settings.calls.timeout_s, self.settings.consensus

@@ -17,7 +17,7 @@ from tests.unit.fdn.harness import Mallory, World, until, virtual
 from tools.victim import app
 
 ROOT = Path(__file__).parents[2]
-ROOMS = ("fdn", "transports", "topologies", "consensus")
+PACKAGES = ("fdn", "transports", "topologies", "consensus")
 EXECUTES = {"pickle", "cPickle", "dill", "cloudpickle", "marshal", "shelve", "joblib", "jsonpickle"}
 RUNS = {"eval", "exec", "compile", "__import__", "import_module", "run_path", "run_module", "spec_from_file_location"}
 # Where something is run or imported by a name that is no constant, and whose word that is.
@@ -33,7 +33,7 @@ BY_NAME = {
     "fdn/sync/__init__.py": "a name of ours",
     "fdn/testing/__init__.py": "a name of ours",
 }
-SOURCES = [path for room in ROOMS for path in sorted((ROOT / room).rglob("*.py"))]
+SOURCES = [path for package in PACKAGES for path in sorted((ROOT / package).rglob("*.py"))]
 
 
 def imported(path: Path) -> set[str]:
@@ -61,7 +61,7 @@ def run_by_name(path: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_no_room_runs_its_input(path: Path):
+def test_no_package_runs_its_input(path: Path):
     assert not imported(path) & EXECUTES
     assert bool(run_by_name(path)) is (str(path.relative_to(ROOT)) in BY_NAME)
 

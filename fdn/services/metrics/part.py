@@ -85,7 +85,7 @@ class MetricsPart(Part):
     async def answer(self, name: str, payload: Any) -> Any:
         query = read(payload, MetricsQuery)
         if name == READ:
-            return msgspec.msgpack.encode(await self.read(query))  # as bytes, which the asker decodes on a thread
+            return msgspec.msgpack.encode(await self.read(query))  # as bytes, which the requester decodes on a thread
         return await self.query(query)
 
     async def answer_http(self, route: str, request: Any) -> Any:

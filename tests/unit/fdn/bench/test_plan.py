@@ -35,7 +35,7 @@ class FakeWorker:
 @pytest.mark.parametrize(("transport", "scheme"), [("tcp", "tcp://127.0.0.1:"), ("ipc", "ipc:///")])
 def test_two_pairs_are_connected_and_ended(transport: str, scheme: str, monkeypatch: pytest.MonkeyPatch) -> None:
     FakeWorker.made = []
-    monkeypatch.setattr(module, "Worker", FakeWorker)
+    monkeypatch.setattr(module, "BenchProcess", FakeWorker)
     with pairs(Plan(transport=transport)):
         assert [worker.role for worker in FakeWorker.made] == [
             "node-receiver",

@@ -154,7 +154,7 @@ async def test_an_operator_may_take_a_lock_away() -> None:
         line = await cluster[0].lock("x").look()
         assert line is not None
         assert not lost.done()
-        await cluster[0]._desk.leave(line.kind, "x", line.holders[0].number)
+        await cluster[0]._claim_service.leave(line.kind, "x", line.holders[0].number)
         await lost
         assert held.state == "expired"
         with pytest.raises(Conflict, match="was lost"):
