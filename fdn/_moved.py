@@ -105,10 +105,10 @@ MODULES: Final = {
 # Old module name to its renamed classes.
 CLASSES: Final = {
     "consensus.autopilot": {"Plan": "MembershipPlan"},
-    "consensus.lines": {"Line": "ClaimQueue", "Lines": "ClaimTable", "Refused": "ClaimRefused"},
+    "consensus.lines": {"Kind": "ClaimKind", "Line": "ClaimQueue", "Lines": "ClaimTable", "Refused": "ClaimRefused"},
     "consensus.lines.line": {"Line": "ClaimQueue"},
     "consensus.lines.lines": {"Lines": "ClaimTable"},
-    "consensus.lines.operations": {"Refused": "ClaimRefused"},
+    "consensus.lines.operations": {"Kind": "ClaimKind", "Refused": "ClaimRefused"},
     "consensus.machine": {"State": "MachineState"},
     "consensus.machine.machine": {"State": "MachineState"},
     "consensus.machine.sessions": {"Session": "MachineSession", "Sessions": "MachineSessions"},

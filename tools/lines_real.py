@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from fdn import Client
-from fdn.consensus.claims import Kind
+from fdn.consensus.claims import ClaimKind
 from fdn.errors import Conflict, Error
 from fdn.testing import eventually
 from tools import raft_real
@@ -49,26 +49,26 @@ class LineClients(raft_real.Clients):
         super().__init__(endpoints, count, seed)
 
     async def _operate(self, client: Client, number: int, rng: random.Random) -> bool:
-        what = rng.choice([*Kind, _REGISTERS, _SET])
+        what = rng.choice([*ClaimKind, _REGISTERS, _SET])
         name = f"{what}/{int(time.monotonic() / _NAME_LASTS_S)}"
         me = f"{number}-{len(self.history.operations)}-{rng.getrandbits(32)}"
         if what == _SET:
             return await self._add(client, me)
         if what == _REGISTERS:
             return await self._use_register(client, number, name, me, rng)
-        return await self._hold(client, number, Kind(what), name, me, rng)
+        return await self._hold(client, number, ClaimKind(what), name, me, rng)
 
-    async def _hold(self, client: Client, number: int, kind: Kind, name: str, me: str, rng: random.Random) -> bool:
+    async def _hold(self, client: Client, number: int, kind: ClaimKind, name: str, me: str, rng: random.Random) -> bool:
         """Stand in line, hold for a moment, and give back."""
         history, size = self.history, SIZES.get(kind, 0)
-        if kind is Kind.QUEUE:
+        if kind is ClaimKind.QUEUE:
             push = history.invoke(number, "push", name, me)
             with contextlib.suppress(Error):
                 payload = {"kind": "queue", "name": name, "value": me}
                 await client.call("fdn.line.push", payload, channel="coordination")
                 history.ok(push)
         enter, leave = VERBS.get(kind, ("acquire", "release"))
-        permits = rng.randint(1, size) if kind is Kind.SEMAPHORE else 1
+        permits = rng.randint(1, size) if kind is ClaimKind.SEMAPHORE else 1
         claim = client.claim(kind.value, name, ttl=_TTL_S, timeout=_WAIT_S, size=size, permits=permits)
         taken = history.invoke(number, enter, name, me if kind in VERBS else [me, permits])
         expire = history.invoke(number, "expire", name, me)
@@ -76,10 +76,10 @@ class LineClients(raft_real.Clients):
             await claim.acquire()
         except Error:
             return False  # what it may have got it has given back at any time since, or its lease ends
-        history.ok(taken, claim.value.decode() if kind is Kind.QUEUE else claim.token)
+        history.ok(taken, claim.value.decode() if kind is ClaimKind.QUEUE else claim.token)
         try:
             await asyncio.sleep(_HELD_S * rng.random())
-            if kind is Kind.LOCK:
+            if kind is ClaimKind.LOCK:
                 await self._write_guarded(client, number, name, me, claim.token)
             left = history.invoke(number, leave, name, me)
             history.ok(left, await claim.release())
@@ -142,7 +142,7 @@ class LineClients(raft_real.Clients):
                 return verdict
             steps += verdict.steps
         meetings: dict[str, list[Operation]] = {}
-        for operation in kinds.get(Kind.BARRIER, ()):
+        for operation in kinds.get(ClaimKind.BARRIER, ()):
             meetings.setdefault(operation.key, []).append(operation)
         for name, operations in meetings.items():
             try:

@@ -7,10 +7,10 @@ through the log alone.
 
 from fdn.consensus.claims.operations import (
     Claim,
+    ClaimKind,
     ClaimRefused,
     Enter,
     Item,
-    Kind,
     Leave,
     LineOperation,
     Push,
@@ -22,12 +22,12 @@ from fdn.consensus.claims.table import ClaimTable, OnLine
 
 __all__ = (
     "Claim",
+    "ClaimKind",
     "ClaimQueue",
     "ClaimRefused",
     "ClaimTable",
     "Enter",
     "Item",
-    "Kind",
     "Leave",
     "LineOperation",
     "OnLine",

@@ -5,14 +5,14 @@ from typing import TypeAlias
 
 import msgspec
 
-__all__ = ("Claim", "ClaimRefused", "Enter", "Item", "Kind", "Leave", "LineOperation", "Push", "Resize", "Tell")
+__all__ = ("Claim", "ClaimKind", "ClaimRefused", "Enter", "Item", "Leave", "LineOperation", "Push", "Resize", "Tell")
 
 
 def _name(name: str) -> str:
     return f"{name}/1"
 
 
-class Kind(enum.StrEnum):
+class ClaimKind(enum.StrEnum):
     """The kind of a coordination primitive. Each kind has its own namespace.
 
     Attributes:
@@ -51,7 +51,7 @@ class Enter(msgspec.Struct, frozen=True, array_like=True, tag=_name):
             claim that its owner has here since `asked_ms`.
     """
 
-    kind: Kind
+    kind: ClaimKind
     name: str
     size: int = 0
     permits: int = 1
@@ -74,7 +74,7 @@ class Leave(msgspec.Struct, frozen=True, array_like=True, tag=_name):
         done: Of a queue: the item is dealt with, and goes. Else the next in line gets it.
     """
 
-    kind: Kind
+    kind: ClaimKind
     name: str
     claim: int
     done: bool = True
@@ -83,7 +83,7 @@ class Leave(msgspec.Struct, frozen=True, array_like=True, tag=_name):
 class Tell(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     """Change the value of one's claim. The answer is the claim; None if it has gone."""
 
-    kind: Kind
+    kind: ClaimKind
     name: str
     claim: int
     value: bytes

@@ -4,7 +4,7 @@ import bisect
 
 import msgspec
 
-from fdn.consensus.claims.operations import Claim, Item, Kind
+from fdn.consensus.claims.operations import Claim, ClaimKind, Item
 
 __all__ = ("ClaimQueue",)
 
@@ -25,7 +25,7 @@ class ClaimQueue(msgspec.Struct, array_like=True):
         said: The size that the last one who came has said: the one that counts once a `Resize` is taken back.
     """
 
-    kind: Kind
+    kind: ClaimKind
     name: str
     size: int = 0
     is_fixed: bool = False
@@ -73,7 +73,7 @@ class ClaimQueue(msgspec.Struct, array_like=True):
         Args:
             index: Of the command that is carried out.
         """
-        if self.kind is Kind.BARRIER:
+        if self.kind is ClaimKind.BARRIER:
             count = self.size if not self.holders and len(self.waiting) >= self.size else 0
             return [self._let_in(index) for _ in range(count)]
         admitted = []
@@ -83,9 +83,9 @@ class ClaimQueue(msgspec.Struct, array_like=True):
 
     def _fits(self, claim: Claim) -> bool:
         match self.kind:
-            case Kind.QUEUE:
+            case ClaimKind.QUEUE:
                 return bool(self.items)
-            case Kind.SEMAPHORE:
+            case ClaimKind.SEMAPHORE:
                 return sum(holder.permits for holder in self.holders) + claim.permits <= self.size
             case _:
                 return not self.holders or (claim.shared and self.holders[0].shared)
@@ -98,7 +98,7 @@ class ClaimQueue(msgspec.Struct, array_like=True):
 
     def _let_in(self, token: int) -> Claim:
         item = None
-        if self.kind is Kind.QUEUE:
+        if self.kind is ClaimKind.QUEUE:
             item = self.items.pop(0)
             item = msgspec.structs.replace(item, attempt=item.attempt + 1)
         claim = msgspec.structs.replace(self.waiting.pop(0), token=token, item=item)

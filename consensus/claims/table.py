@@ -7,10 +7,10 @@ import msgspec
 
 from fdn.consensus.claims.operations import (
     Claim,
+    ClaimKind,
     ClaimRefused,
     Enter,
     Item,
-    Kind,
     Leave,
     LineOperation,
     Push,
@@ -22,7 +22,7 @@ from fdn.consensus.claims.queue import ClaimQueue
 __all__ = ("ClaimTable", "OnLine")
 
 _CLAIM_BYTES: Final = 64  # what a claim, an item or a line weighs without its strings, roughly
-_OUTLIVES: Final = frozenset({Kind.LOCK, Kind.ELECTION, Kind.SEMAPHORE})  # what a lock-delay is good for
+_OUTLIVES: Final = frozenset({ClaimKind.LOCK, ClaimKind.ELECTION, ClaimKind.SEMAPHORE})  # what a lock-delay is good for
 
 OnLine = Callable[[ClaimQueue, Collection[int]], None]
 
@@ -48,7 +48,7 @@ class ClaimTable:
         self._value_bytes_max = value_bytes_max
         self._name_bytes_max = name_bytes_max
         self._on_line = on_line
-        self._lines: dict[tuple[Kind, str], ClaimQueue] = {}
+        self._lines: dict[tuple[ClaimKind, str], ClaimQueue] = {}
         self._owned: dict[int, dict[int, ClaimQueue]] = {}  # by session, by number of the claim
         self._bytes = 0
 
@@ -64,11 +64,11 @@ class ClaimTable:
         """To be read only, as all lines that are handed out; in the order in which they came into being."""
         return iter(self._lines.values())
 
-    def get(self, kind: Kind, name: str) -> ClaimQueue | None:
+    def get(self, kind: ClaimKind, name: str) -> ClaimQueue | None:
         """A line, if anybody is there."""
         return self._lines.get((kind, name))
 
-    def holds(self, kind: Kind, name: str, token: int) -> bool:
+    def holds(self, kind: ClaimKind, name: str, token: int) -> bool:
         """Whether somebody holds it with this token."""
         line = self._lines.get((kind, name))
         return line is not None and token > 0 and any(claim.token == token for claim in line.holders)
@@ -99,7 +99,7 @@ class ClaimTable:
                 0 if nobody does. The token of the old holder is worth nothing in any case.
             index: Of the command that is carried out.
         """
-        settled: dict[tuple[Kind, str], list[int]] = {}
+        settled: dict[tuple[ClaimKind, str], list[int]] = {}
         for session, heir in heirs.items():
             for number, line in self._owned.pop(session, {}).items():
                 claim = line.find(number)
@@ -140,7 +140,7 @@ class ClaimTable:
         line.said = max(0, wanted.size)
         self._bytes += _weight(claim)
         before = None
-        if wanted.kind is Kind.BARRIER and wanted.party:
+        if wanted.kind is ClaimKind.BARRIER and wanted.party:
             before = next((each for each in line.claims() if each.party == wanted.party), None)
         if before is not None:
             self._succeed(line, before, claim)
@@ -162,7 +162,7 @@ class ClaimTable:
 
     def _line(self, wanted: Enter) -> ClaimQueue:
         """The line to stand in: the one there is, or a new one that nobody knows of yet."""
-        sized = wanted.kind in (Kind.BARRIER, Kind.SEMAPHORE)
+        sized = wanted.kind in (ClaimKind.BARRIER, ClaimKind.SEMAPHORE)
         line = self._lines.get((wanted.kind, wanted.name))
         if line is None:
             line = ClaimQueue(wanted.kind, wanted.name, wanted.size if sized else 0)
@@ -170,7 +170,7 @@ class ClaimTable:
             raise ClaimRefused(f"{wanted.kind} {wanted.name!r} is in use with a size of {line.size}, not {wanted.size}")
         if sized and line.size <= 0:
             raise ClaimRefused(f"{wanted.kind} {wanted.name!r} needs a size; 1 is the least")
-        if wanted.kind is Kind.SEMAPHORE and not 0 < wanted.permits <= line.size:
+        if wanted.kind is ClaimKind.SEMAPHORE and not 0 < wanted.permits <= line.size:
             raise ClaimRefused(
                 f"semaphore {wanted.name!r} has {line.size} permits; {wanted.permits} cannot be had of it"
             )
@@ -187,7 +187,7 @@ class ClaimTable:
         line.changed = now.number
         self._on_line(line, (before.number,))
 
-    def _leave(self, kind: Kind, name: str, number: int, done: bool, index: int) -> Claim | None:
+    def _leave(self, kind: ClaimKind, name: str, number: int, done: bool, index: int) -> Claim | None:
         line = self._lines.get((kind, name))
         claim = line.find(number) if line is not None else None
         if line is None or claim is None:
@@ -212,7 +212,7 @@ class ClaimTable:
 
     def _push(self, push: Push, index: int) -> int:
         item = Item(index, push.value)
-        line = self._lines.get((Kind.QUEUE, push.name)) or ClaimQueue(Kind.QUEUE, push.name)
+        line = self._lines.get((ClaimKind.QUEUE, push.name)) or ClaimQueue(ClaimKind.QUEUE, push.name)
         self._check(line, push.value, _weight(item))
         self._hold(line)
         line.items.append(item)
@@ -223,7 +223,7 @@ class ClaimTable:
     def _resize(self, resize: Resize, index: int) -> int:
         if resize.size < 0:
             raise ClaimRefused(f"a semaphore of {resize.size} permits makes no sense")
-        line = self._lines.get((Kind.SEMAPHORE, resize.name)) or ClaimQueue(Kind.SEMAPHORE, resize.name)
+        line = self._lines.get((ClaimKind.SEMAPHORE, resize.name)) or ClaimQueue(ClaimKind.SEMAPHORE, resize.name)
         self._check(line, b"", 0)
         size = resize.size or line.said or line.size
         wanted = max((claim.permits for claim in line.waiting), default=0)

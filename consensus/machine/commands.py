@@ -10,7 +10,7 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from fdn.consensus.claims import Claim, Kind, LineOperation
+from fdn.consensus.claims import Claim, ClaimKind, LineOperation
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex
 
@@ -163,7 +163,7 @@ class Guard(msgspec.Struct, frozen=True, array_like=True):
         token: The fencing token. It exceeds the token of every earlier holder that this holder excludes.
     """
 
-    kind: Kind
+    kind: ClaimKind
     name: str
     token: int
 

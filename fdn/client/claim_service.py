@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fdn.client.claims import ClaimSteps
 from fdn.client.verbs import Steps, resolved
-from fdn.consensus.claims import Claim, Enter, Kind, LineOperation, Push, Resize
+from fdn.consensus.claims import Claim, ClaimKind, Enter, LineOperation, Push, Resize
 from fdn.coordination.claims import Hold, lost
 from fdn.coordination.lease import LeaseState
 from fdn.coordination.messages import LineShown
@@ -38,7 +38,7 @@ class ClientClaimService:
             raise BadRequest(f"timeout={timeout}", hint="expected seconds, 0 or more")
         names = ("size", "permits", "shared", "first", "waits", "party", "value")
         fields = {name: getattr(wanted, name) for name in names} | {"delay": delay}
-        if wanted.kind is Kind.QUEUE:
+        if wanted.kind is ClaimKind.QUEUE:
             fields["tries"] = 0  # `Queue` counts them
         steps = self._client._claim_steps(wanted.kind.value, wanted.name, ttl, fields)
         steps.ends_with_client = True
@@ -47,15 +47,15 @@ class ClientClaimService:
     async def do(self, operation: LineOperation, timeout: float | None = None) -> Any:
         """Add a queue item, or resize a semaphore."""
         if isinstance(operation, Push):
-            return await self._ask("push", Kind.QUEUE, operation.name, timeout, value=operation.value)
+            return await self._ask("push", ClaimKind.QUEUE, operation.name, timeout, value=operation.value)
         assert isinstance(operation, Resize)
-        return await self._ask("resize", Kind.SEMAPHORE, operation.name, timeout, size=operation.size)
+        return await self._ask("resize", ClaimKind.SEMAPHORE, operation.name, timeout, size=operation.size)
 
-    async def look(self, kind: Kind, name: str = "") -> tuple[LineShown, ...]:
+    async def look(self, kind: ClaimKind, name: str = "") -> tuple[LineShown, ...]:
         """Read the holders and waiters."""
         return tuple(map(_line_of, await self._ask("look", kind, name)))
 
-    async def watch(self, kind: Kind, name: str) -> AsyncIterator[LineShown | None]:
+    async def watch(self, kind: ClaimKind, name: str) -> AsyncIterator[LineShown | None]:
         """Poll the holders and waiters, through outages."""
         while True:
             try:
@@ -67,7 +67,7 @@ class ClientClaimService:
                 yield lines[0] if lines else None
             await resolved(self._client._do(self._client._verbs.pause_watch(_POLL_S)))
 
-    async def wait_left(self, kind: Kind, name: str, token: int, *, timeout: float | None = None) -> None:
+    async def wait_left(self, kind: ClaimKind, name: str, token: int, *, timeout: float | None = None) -> None:
         """Wait until no holder has `token`."""
         ends_at = time.monotonic() + (self._client.timeout if timeout is None else timeout)
         while inside := [one for line in await self.look(kind, name) for one in line.holders if one.token == token]:
@@ -79,7 +79,7 @@ class ClientClaimService:
                 )
             await self._ask("wait", kind, name, claim=inside[0].number, until="gone", wait_s=wait_s)
 
-    async def _ask(self, verb: str, kind: Kind, name: str, timeout: float | None = None, **fields: Any) -> Any:
+    async def _ask(self, verb: str, kind: ClaimKind, name: str, timeout: float | None = None, **fields: Any) -> Any:
         return await self._client._ask_node(f"fdn.line.{verb}", {"kind": kind.value, "name": name, **fields}, timeout)
 
 
@@ -88,7 +88,7 @@ class ClientHold(Hold):
 
     def __init__(self, client: "AgreeingDriver[Any]", steps: ClaimSteps) -> None:
         self.name, self.token, self.value, self.attempt = steps.name, steps.token, steps.value, steps.attempt
-        self._kind = Kind(steps.kind)
+        self._kind = ClaimKind(steps.kind)
         self._client = client
         self._steps = steps
         self._was_held: bool | None = None
@@ -142,7 +142,7 @@ def _line_of(shown: dict[str, Any]) -> LineShown:
         )
 
     return LineShown(
-        kind=Kind(shown["kind"]),
+        kind=ClaimKind(shown["kind"]),
         holders=claims(shown["holders"]),
         waiting=claims(shown["waiting"]),
         owners={row["claim"]: row["owner"] for row in (*shown["holders"], *shown["waiting"])},

@@ -109,9 +109,9 @@ class BaseClaim:
         return self._client._do(steps.end(error, self._timeout))
 
     async def _look(self) -> "LineShown | None":
-        from fdn.consensus.claims import Kind
+        from fdn.consensus.claims import ClaimKind
 
-        return next(iter(await self._client._claim_service.look(Kind(self._steps.kind), self.name)), None)
+        return next(iter(await self._client._claim_service.look(ClaimKind(self._steps.kind), self.name)), None)
 
 
 class ClientClaim(BaseClaim):

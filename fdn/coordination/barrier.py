@@ -2,7 +2,7 @@
 
 import contextlib
 
-from fdn.consensus.claims import Enter, Kind
+from fdn.consensus.claims import ClaimKind, Enter
 from fdn.coordination.claimable import Claimable
 from fdn.coordination.claims import ClaimService, Hold
 from fdn.durations import Duration
@@ -36,7 +36,7 @@ class Barrier(Claimable):
         ttl: Duration | None = None,
         timeout: Duration | None = None,
     ) -> None:
-        super().__init__(claim_service, Enter(Kind.BARRIER, name, parties, party=party), ttl=ttl, timeout=timeout)
+        super().__init__(claim_service, Enter(ClaimKind.BARRIER, name, parties, party=party), ttl=ttl, timeout=timeout)
 
     async def wait(self, *, timeout: Duration | None = None) -> int:
         """Wait until all participants have arrived, and return the number of the round.
@@ -57,4 +57,4 @@ class Barrier(Claimable):
         """
         await super().end(hold, error)
         if error is None:
-            await self._claim_service.wait_left(Kind.BARRIER, self._wanted.name, hold.token, timeout=self._timeout)
+            await self._claim_service.wait_left(ClaimKind.BARRIER, self._wanted.name, hold.token, timeout=self._timeout)

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.consensus.claims import Claim, Enter, Kind, Leave, LineOperation, Push, Resize, Tell
+from fdn.consensus.claims import Claim, ClaimKind, Enter, Leave, LineOperation, Push, Resize, Tell
 from fdn.consensus.machine import Do, Failure, encode_command
 from fdn.coordination.kv_requests import TIMEOUT_S, Seconds, bounded, bytes_of, read
 from fdn.coordination.messages import Answer, LineFor, LineIs, LineShown, QuestionKind, Until
@@ -26,7 +26,7 @@ _UNTIL: Final = {"held": Until.HELD, "gone": Until.GONE}
 class _Asked(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     """`sequence` and `acknowledged` number the requests of `session`, so that one may be asked again elsewhere."""
 
-    kind: Kind = Kind.LOCK
+    kind: ClaimKind = ClaimKind.LOCK
     name: str = ""
     session: int = 0
     sequence: int = 0

@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from fdn.consensus.claims import Claim, ClaimQueue, Kind
+from fdn.consensus.claims import Claim, ClaimKind, ClaimQueue
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import Machine
 from fdn.coordination.messages import LineFor, LineIs, LineShown, Until
@@ -27,7 +27,7 @@ class ClaimWaits:
         self._machine = machine
         self._lines = machine.lines
         self._loop = loop
-        self._waiting: dict[tuple[Kind, str], dict[asyncio.Future[None], LineFor]] = {}
+        self._waiting: dict[tuple[ClaimKind, str], dict[asyncio.Future[None], LineFor]] = {}
 
     def __len__(self) -> int:
         return sum(map(len, self._waiting.values()))

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
 import msgspec
 
-from fdn.consensus.claims import Claim, Enter, Kind, Leave, LineOperation, Tell
+from fdn.consensus.claims import Claim, ClaimKind, Enter, Leave, LineOperation, Tell
 from fdn.consensus.machine import Guard
 from fdn.context import current_scope
 from fdn.coordination.leak_watch import watch_for_leak
@@ -35,7 +35,7 @@ _SETTLE_S: Final = 3600.0  # for what must be carried out though nobody waits fo
 _EXPLAIN_S: Final = 0.5  # to find out who holds what was not to be had
 _AGAIN_S: Final = 0.2
 _TICK_S: Final = 0.001  # less time than that is none
-_WATCHED: Final = frozenset({Kind.LOCK, Kind.SEMAPHORE, Kind.QUEUE})  # leadership is meant to last
+_WATCHED: Final = frozenset({ClaimKind.LOCK, ClaimKind.SEMAPHORE, ClaimKind.QUEUE})  # leadership is meant to last
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -56,7 +56,7 @@ class Hold:
     _on_exit: "Callable[[Hold, BaseException | None], Awaitable[None]]"  # set by the `Claimable` that acquired it
 
     def __init__(
-        self, claim_service: "MemberClaimService", kind: Kind, name: str, claim: Claim, lease: "HeldLease"
+        self, claim_service: "MemberClaimService", kind: ClaimKind, name: str, claim: Claim, lease: "HeldLease"
     ) -> None:
         self.name = name
         self.token = claim.token
@@ -178,11 +178,11 @@ class ClaimService(Protocol):
 
     async def do(self, operation: LineOperation, timeout: float | None = None) -> Any: ...
 
-    async def look(self, kind: Kind, name: str = "") -> tuple[LineShown, ...]: ...
+    async def look(self, kind: ClaimKind, name: str = "") -> tuple[LineShown, ...]: ...
 
-    def watch(self, kind: Kind, name: str) -> AsyncIterator[LineShown | None]: ...
+    def watch(self, kind: ClaimKind, name: str) -> AsyncIterator[LineShown | None]: ...
 
-    async def wait_left(self, kind: Kind, name: str, token: int, *, timeout: float | None = None) -> None: ...
+    async def wait_left(self, kind: ClaimKind, name: str, token: int, *, timeout: float | None = None) -> None: ...
 
 
 class MemberClaimService:
@@ -253,7 +253,7 @@ class MemberClaimService:
                 return None
             # The lease has ended, as when this node was cut off for long: it stands in line anew.
 
-    def watch_hold(self, hold: Hold, kind: Kind, lease: "HeldLease") -> Callable[[], None]:
+    def watch_hold(self, hold: Hold, kind: ClaimKind, lease: "HeldLease") -> Callable[[], None]:
         """Log the hold if its holder does not release it. Returns the function that ends the watch."""
         if kind not in _WATCHED:
             return lambda: None
@@ -270,7 +270,7 @@ class MemberClaimService:
         answer = await self._bridge.do(operation, self._ends_at(timeout) - self._now())
         return answer.result
 
-    def leave(self, kind: Kind, name: str, claim: int, *, done: bool = True) -> "asyncio.Future[Answer]":
+    def leave(self, kind: ClaimKind, name: str, claim: int, *, done: bool = True) -> "asyncio.Future[Answer]":
         """Give a claim back; it is done in the end, whether anybody waits for it or not."""
         return self._settle(Leave(kind, name, claim, done))
 
@@ -282,7 +282,7 @@ class MemberClaimService:
         """
         return _claim_of(await self._within(answered, self._now() + before_deadline(self._timeout_s)))
 
-    async def look(self, kind: Kind, name: str = "", *, timeout: float | None = None) -> tuple[LineShown, ...]:
+    async def look(self, kind: ClaimKind, name: str = "", *, timeout: float | None = None) -> tuple[LineShown, ...]:
         """Lines as they are: this one, or all of their kind. Where nobody is, there is none.
 
         Raises:
@@ -291,7 +291,7 @@ class MemberClaimService:
         self._check()
         return (await self._ask(LineFor(kind, name), self._ends_at(timeout))).lines
 
-    async def watch(self, kind: Kind, name: str) -> AsyncIterator[LineShown | None]:
+    async def watch(self, kind: ClaimKind, name: str) -> AsyncIterator[LineShown | None]:
         """A line as it is, and again whenever it has changed; None while nobody is there."""
         seen = -1
         while True:
@@ -302,12 +302,12 @@ class MemberClaimService:
                 seen = 0 if line is None else line.changed
                 yield line
 
-    async def wait_gone(self, kind: Kind, name: str, claim: int) -> None:
+    async def wait_gone(self, kind: ClaimKind, name: str, claim: int) -> None:
         """Return when a claim is not there any more."""
         while not (await self._ask_on(LineFor(kind, name, Until.GONE, claim, _LOOK_S))).met:
             pass
 
-    async def wait_left(self, kind: Kind, name: str, token: int, *, timeout: float | None = None) -> None:
+    async def wait_left(self, kind: ClaimKind, name: str, token: int, *, timeout: float | None = None) -> None:
         """Return when nobody holds it with this token.
 
         Raises:
@@ -387,9 +387,9 @@ class MemberClaimService:
         line = lines[0]
         holders = ", ".join(line.owners.get(claim.session, "?") for claim in line.holders)
         match wanted.kind:
-            case Kind.BARRIER if not holders:
+            case ClaimKind.BARRIER if not holders:
                 why = f"{line.waits} of {line.size} were there"
-            case Kind.QUEUE:
+            case ClaimKind.QUEUE:
                 why = f"nobody has put anything there, {line.waits - 1} others wait"
             case _:
                 why = f"{holders or 'nobody'} has it, {line.waits - 1} others wait"
@@ -471,7 +471,7 @@ def _is_forgotten(error: BaseException | None) -> bool:
     return isinstance(error, Conflict) and bool(error.facts.get("maybe_carried_out"))
 
 
-def lost(kind: Kind, name: str) -> Conflict:
+def lost(kind: ClaimKind, name: str) -> Conflict:
     """For whoever believed that he had it."""
     return Conflict(
         f"{kind} {name!r} was lost: its lease has ended, or somebody took it away",

@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator
 
 import msgspec
 
-from fdn.consensus.claims import Enter, Kind
+from fdn.consensus.claims import ClaimKind, Enter
 from fdn.context import DEADLINE_S_MAX
 from fdn.coordination.claimable import Claimable
 from fdn.coordination.claims import ClaimService
@@ -60,7 +60,7 @@ class Election(Claimable):
     ) -> None:
         said = value.encode() if isinstance(value, str) else value
         wait = DEADLINE_S_MAX if timeout is None else timeout
-        super().__init__(claim_service, Enter(Kind.ELECTION, name, value=said), ttl=ttl, timeout=wait)
+        super().__init__(claim_service, Enter(ClaimKind.ELECTION, name, value=said), ttl=ttl, timeout=wait)
 
     async def leader(self) -> Leader | None:
         """Return the current leader from a linearizable read, or None."""
@@ -69,7 +69,7 @@ class Election(Claimable):
     async def observe(self) -> AsyncIterator[Leader | None]:
         """Yield the current leader or None, and each change. A short leadership may be skipped."""
         told: Leader | object | None = self
-        async for line in self._claim_service.watch(Kind.ELECTION, self._wanted.name):
+        async for line in self._claim_service.watch(ClaimKind.ELECTION, self._wanted.name):
             leader = _leader_of(line)
             if leader != told:
                 told = leader

@@ -10,7 +10,7 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
-from fdn.consensus.claims import Kind
+from fdn.consensus.claims import ClaimKind
 from fdn.consensus.machine import (
     Add,
     CloseSession,
@@ -83,7 +83,7 @@ class _Operation(msgspec.Struct, forbid_unknown_fields=True):
 class _Guard(msgspec.Struct, forbid_unknown_fields=True):
     name: str
     token: int
-    kind: Kind = Kind.LOCK
+    kind: ClaimKind = ClaimKind.LOCK
 
 
 class _Txn(_Asked):

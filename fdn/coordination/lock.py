@@ -2,7 +2,7 @@
 
 import functools
 
-from fdn.consensus.claims import Enter, Kind
+from fdn.consensus.claims import ClaimKind, Enter
 from fdn.coordination.claimable import Claimable
 from fdn.coordination.claims import ClaimService
 from fdn.durations import Duration
@@ -53,8 +53,8 @@ class RwLock:
         prefer_writers: bool = False,
     ) -> None:
         make = functools.partial(Lock, claim_service, ttl=ttl, delay=delay, timeout=timeout)
-        self._shared = make(Enter(Kind.LOCK, name, shared=True))
-        self._exclusive = make(Enter(Kind.LOCK, name, first=prefer_writers), beside=self._shared)
+        self._shared = make(Enter(ClaimKind.LOCK, name, shared=True))
+        self._exclusive = make(Enter(ClaimKind.LOCK, name, first=prefer_writers), beside=self._shared)
 
     def __repr__(self) -> str:
         return f"<rwlock {self._shared._wanted.name!r}>"

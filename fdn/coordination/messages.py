@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.consensus.claims import Claim, Kind
+from fdn.consensus.claims import Claim, ClaimKind
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import Failure, KeyChange, KeyValue, TxnResult
 from fdn.consensus.machine.commands import CutRows
@@ -129,7 +129,7 @@ class LineFor(msgspec.Struct, frozen=True, array_like=True):
         wait_s: How long to wait at most; the requester asks again.
     """
 
-    kind: Kind
+    kind: ClaimKind
     name: str
     until: Until = Until.NOW
     number: int = 0
@@ -152,7 +152,7 @@ class LineShown(msgspec.Struct, frozen=True, array_like=True):
         size: The permits of a semaphore, or the parties of a barrier.
     """
 
-    kind: Kind
+    kind: ClaimKind
     name: str
     size: int
     holders: tuple[Claim, ...]

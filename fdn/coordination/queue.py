@@ -4,7 +4,7 @@ import contextlib
 import logging
 from collections.abc import Awaitable, Callable
 
-from fdn.consensus.claims import Enter, Kind, Push
+from fdn.consensus.claims import ClaimKind, Enter, Push
 from fdn.coordination.claimable import Claimable
 from fdn.coordination.claims import ClaimService, Hold
 from fdn.coordination.failed_items import TRIES, describe_set_aside, failed_queue, valid_tries
@@ -41,7 +41,7 @@ class Queue(Claimable):
         timeout: Duration | None = None,
         tries: int = TRIES,
     ) -> None:
-        super().__init__(claim_service, Enter(Kind.QUEUE, name), ttl=ttl, timeout=timeout)
+        super().__init__(claim_service, Enter(ClaimKind.QUEUE, name), ttl=ttl, timeout=timeout)
         self._tries = valid_tries(tries)
 
     async def put(self, value: bytes | str, *, timeout: Duration | None = None) -> int:

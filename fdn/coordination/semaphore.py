@@ -1,6 +1,6 @@
 """Semaphores: so many at a time in the whole cluster."""
 
-from fdn.consensus.claims import Enter, Kind, Resize
+from fdn.consensus.claims import ClaimKind, Enter, Resize
 from fdn.coordination.claimable import Claimable
 from fdn.coordination.claims import ClaimService
 from fdn.durations import Duration
@@ -31,7 +31,7 @@ class Semaphore(Claimable):
         ttl: Duration | None = None,
         timeout: Duration | None = None,
     ) -> None:
-        super().__init__(claim_service, Enter(Kind.SEMAPHORE, name, permits, take), ttl=ttl, timeout=timeout)
+        super().__init__(claim_service, Enter(ClaimKind.SEMAPHORE, name, permits, take), ttl=ttl, timeout=timeout)
 
     async def resize(self, permits: int) -> None:
         """Set the number of permits, overriding every user's `permits`. Pass 0 to remove the override.

@@ -49,10 +49,10 @@ class AgreementVerbs(Assembly):
             delay: The lock delay: the time for which the lock stays unavailable after its lease expires.
             timeout: The longest wait. None uses `calls.timeout_s`.
         """
-        from fdn.consensus.claims import Enter, Kind
+        from fdn.consensus.claims import ClaimKind, Enter
         from fdn.coordination.lock import Lock
 
-        return Lock(self._claim_service, Enter(Kind.LOCK, name), ttl=ttl, delay=delay, timeout=timeout)
+        return Lock(self._claim_service, Enter(ClaimKind.LOCK, name), ttl=ttl, delay=delay, timeout=timeout)
 
     def rwlock(
         self,

@@ -9,7 +9,7 @@ import dataclasses
 from collections.abc import Callable, Generator, Sequence
 from typing import Any, Final
 
-from fdn.consensus.claims import Claim, Enter, Kind, Leave, Push
+from fdn.consensus.claims import Claim, ClaimKind, Enter, Leave, Push
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import (
     Command,
@@ -34,8 +34,8 @@ __all__ = ("BARRIER_SIZE", "COUNTER", "SEMAPHORE_SIZE", "SIZES", "VERBS", "LineC
 COUNTER: Final = "counter"
 SEMAPHORE_SIZE: Final = 3
 BARRIER_SIZE: Final = 2
-SIZES: Final = {Kind.SEMAPHORE: SEMAPHORE_SIZE, Kind.BARRIER: BARRIER_SIZE}
-VERBS: Final = {Kind.QUEUE: ("take", "done"), Kind.BARRIER: ("meet", "part")}  # to get in, and out again
+SIZES: Final = {ClaimKind.SEMAPHORE: SEMAPHORE_SIZE, ClaimKind.BARRIER: BARRIER_SIZE}
+VERBS: Final = {ClaimKind.QUEUE: ("take", "done"), ClaimKind.BARRIER: ("meet", "part")}  # to get in, and out again
 _LONG_S: Final = 10_000.0
 _REPEAT_S: Final = 0.3  # without an answer another member is asked
 _LOOK_S: Final = 0.05  # between two looks at a claim that waits
@@ -57,7 +57,7 @@ class LineClientSettings:
     """
 
     servers: Sequence[str]
-    kinds: Sequence[Kind] = (*Kind,)
+    kinds: Sequence[ClaimKind] = (*ClaimKind,)
     ttl_s: float = 1.0
     guarded: bool = True
     clocks_hold: bool = True
@@ -214,15 +214,15 @@ class LineClient:
             yield from self._use(rng.choice(settings.kinds))
             yield 0.1 * rng.random()
 
-    def _use(self, kind: Kind) -> Script:
+    def _use(self, kind: ClaimKind) -> Script:
         rng, name = self._process.rng, f"{kind}"
-        for _ in range(rng.randint(0, 2) if kind is Kind.QUEUE else 0):
+        for _ in range(rng.randint(0, 2) if kind is ClaimKind.QUEUE else 0):
             item = f"{self._process.name}-{self._process.life}-{self._serial}"
             push = self._history.invoke(self._number, "push", name, item)
             self._history.ok(push, (yield self._do(Push(name, item.encode()))) and None)
         self._claims += 1
         me = f"{self._process.name}-{self._process.life}-{self._claims}"
-        permits = rng.randint(1, SEMAPHORE_SIZE) if kind is Kind.SEMAPHORE else 1
+        permits = rng.randint(1, SEMAPHORE_SIZE) if kind is ClaimKind.SEMAPHORE else 1
         size = SIZES.get(kind, 0)
         verb = VERBS.get(kind, ("acquire", "release"))[0]
         taken = self._history.invoke(self._number, verb, name, [me, permits] if kind not in VERBS else me)
@@ -244,12 +244,12 @@ class LineClient:
             yield from self._hold(kind, name, me, claim)
         yield from self._let_go(kind, name, me, number, taken)
 
-    def _hold(self, kind: Kind, name: str, me: str, claim: Claim) -> Script:
+    def _hold(self, kind: ClaimKind, name: str, me: str, claim: Claim) -> Script:
         rng = self._process.rng
-        if kind is Kind.ELECTION:
+        if kind is ClaimKind.ELECTION:
             observed = self._history.invoke(self._number, "observe", name)
             self._history.ok(observed, (yield self._request("line", input=[kind, name])))
-        if kind is not Kind.LOCK:
+        if kind is not ClaimKind.LOCK:
             yield 0.3 * rng.random()
             return
         for _ in range(rng.randint(1, 3)):
@@ -265,7 +265,7 @@ class LineClient:
             if self._settings.guarded:
                 self._history.ok(write, done)
 
-    def _let_go(self, kind: Kind, name: str, me: str, number: int, taken: Noted) -> Script:
+    def _let_go(self, kind: ClaimKind, name: str, me: str, number: int, taken: Noted) -> Script:
         release = self._history.invoke(self._number, VERBS.get(kind, ("acquire", "release"))[1], name, me)
         left = yield self._do(Leave(kind, name, number))
         if taken.return_ns is None:  # it gave up waiting, and may have got it just then

@@ -9,7 +9,7 @@ import functools
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from fdn.consensus.claims import Kind
+from fdn.consensus.claims import ClaimKind
 from fdn.consensus.machine import Get
 from fdn.consensus.raft import RaftSettings
 from tools.sim import faults, linearizability
@@ -30,11 +30,11 @@ _LOOSE_S: Final = 20.0
 _SERVES_AGAIN_S: Final = 15.0
 _CLIENTS: Final = 4
 _SETTINGS: Final = RaftSettings(snapshot_after_entries=60, trailing_entries=10, snapshot_chunk_bytes=512)
-MODELS: Final[Mapping[Kind, linearizability.Model]] = {
-    Kind.LOCK: Holders(),
-    Kind.ELECTION: Holders(),
-    Kind.SEMAPHORE: Holders(SEMAPHORE_SIZE),
-    Kind.QUEUE: WorkQueue(),
+MODELS: Final[Mapping[ClaimKind, linearizability.Model]] = {
+    ClaimKind.LOCK: Holders(),
+    ClaimKind.ELECTION: Holders(),
+    ClaimKind.SEMAPHORE: Holders(SEMAPHORE_SIZE),
+    ClaimKind.QUEUE: WorkQueue(),
 }
 _TRUE_CLOCKS: Final = tuple(kind for kind in KINDS if kind not in ("drift", "jump"))
 
@@ -60,7 +60,7 @@ def _play(guarded: bool, clocks_hold: bool, simulation: Simulation, count: int, 
         simulation.add(name, functools.partial(RaftMember, members, watch))
     settings = LineClientSettings(
         servers=names,
-        kinds=[*Kind] if guarded else [Kind.LOCK],
+        kinds=[*ClaimKind] if guarded else [ClaimKind.LOCK],
         guarded=guarded,
         clocks_hold=clocks_hold,
         ends_at_s=_LOOSE_S + _SERVES_AGAIN_S,
@@ -84,7 +84,7 @@ def _play(guarded: bool, clocks_hold: bool, simulation: Simulation, count: int, 
         if not verdict.linearizable:
             raise Violation(str(verdict))
         steps += verdict.steps
-    meetings = check_meetings([it for it in history.operations if it.key == Kind.BARRIER])
+    meetings = check_meetings([it for it in history.operations if it.key == ClaimKind.BARRIER])
     counted, counter = sum(it.counted for it in lives), _counter(simulation)
     if guarded and counter < counted:
         raise Violation(f"{counted} writes were told to be done, and the counter says {counter}")

@@ -7,7 +7,7 @@ session's owner lives, and is answered by the leader alone: others answer None.
 
 from typing import Any
 
-from fdn.consensus.claims import Kind
+from fdn.consensus.claims import ClaimKind
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import ExpireSessions, Get, Leases, Machine, MachineLimits, encode_command
 from fdn.consensus.raft import Entry
@@ -49,7 +49,7 @@ class MachineStore(StateMachine):
                 return rows[0].value if rows else None
             case "claim":
                 kind, name, number = request.input
-                line = self.machine.lines.get(Kind(kind), name)
+                line = self.machine.lines.get(ClaimKind(kind), name)
                 return None if line is None else line.find(number)
             case "line":
                 line = self.machine.lines.get(*request.input)

@@ -1,15 +1,15 @@
 import msgspec
 import pytest
 
-from fdn.consensus.claims import Claim, Enter, Kind, Leave, LineOperation, Push, Resize, Tell
+from fdn.consensus.claims import Claim, ClaimKind, Enter, Leave, LineOperation, Push, Resize, Tell
 
 
 @pytest.mark.parametrize(
     "operation",
     [
-        Enter(Kind.LOCK, "a", shared=True, value=b"v"),
-        Leave(Kind.QUEUE, "a", 7, done=False),
-        Tell(Kind.ELECTION, "a", 7, b"v"),
+        Enter(ClaimKind.LOCK, "a", shared=True, value=b"v"),
+        Leave(ClaimKind.QUEUE, "a", 7, done=False),
+        Tell(ClaimKind.ELECTION, "a", 7, b"v"),
         Push("a", b"v"),
         Resize("a", 3),
     ],

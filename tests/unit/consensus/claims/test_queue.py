@@ -1,7 +1,7 @@
-from fdn.consensus.claims import Claim, ClaimQueue, Item, Kind
+from fdn.consensus.claims import Claim, ClaimKind, ClaimQueue, Item
 
 
-def line(kind: Kind, *waiting: Claim, size: int = 0) -> ClaimQueue:
+def line(kind: ClaimKind, *waiting: Claim, size: int = 0) -> ClaimQueue:
     made = ClaimQueue(kind, "x", size)
     for claim in waiting:
         made.join(claim)
@@ -13,7 +13,7 @@ def admitted(made: ClaimQueue, index: int = 100) -> list[int]:
 
 
 def test_a_lock_lets_in_one():
-    lock = line(Kind.LOCK, Claim(1, 9), Claim(2, 9))
+    lock = line(ClaimKind.LOCK, Claim(1, 9), Claim(2, 9))
     assert admitted(lock) == [1]
     assert admitted(lock) == []
     lock.remove(lock.holders[0])
@@ -21,7 +21,9 @@ def test_a_lock_lets_in_one():
 
 
 def test_those_who_share_hold_together_with_one_token():
-    lock = line(Kind.LOCK, Claim(1, 9, shared=True), Claim(2, 9, shared=True), Claim(3, 9), Claim(4, 9, shared=True))
+    lock = line(
+        ClaimKind.LOCK, Claim(1, 9, shared=True), Claim(2, 9, shared=True), Claim(3, 9), Claim(4, 9, shared=True)
+    )
     assert admitted(lock) == [1, 2]
     assert [holder.token for holder in lock.holders] == [1, 1]
     lock.remove(lock.holders[0])
@@ -33,7 +35,7 @@ def test_those_who_share_hold_together_with_one_token():
 
 
 def test_who_is_overtaken_gets_a_larger_token_all_the_same():
-    lock = line(Kind.LOCK, Claim(1, 9))
+    lock = line(ClaimKind.LOCK, Claim(1, 9))
     lock.admit(1)
     lock.join(Claim(2, 9, shared=True))
     lock.join(Claim(3, 9, first=True))
@@ -44,14 +46,14 @@ def test_who_is_overtaken_gets_a_larger_token_all_the_same():
 
 
 def test_a_large_claim_on_a_semaphore_is_not_passed_by_small_ones():
-    semaphore = line(Kind.SEMAPHORE, Claim(1, 9, permits=2), Claim(2, 9, permits=2), Claim(3, 9), size=3)
+    semaphore = line(ClaimKind.SEMAPHORE, Claim(1, 9, permits=2), Claim(2, 9, permits=2), Claim(3, 9), size=3)
     assert admitted(semaphore) == [1]
     semaphore.remove(semaphore.holders[0])
     assert admitted(semaphore) == [2, 3]
 
 
 def test_a_barrier_lets_in_all_at_once_and_the_next_ones_when_these_have_left():
-    barrier = line(Kind.BARRIER, Claim(1, 9), size=2)
+    barrier = line(ClaimKind.BARRIER, Claim(1, 9), size=2)
     assert admitted(barrier) == []
     for number in (2, 3, 4):
         barrier.join(Claim(number, 9))
@@ -64,7 +66,7 @@ def test_a_barrier_lets_in_all_at_once_and_the_next_ones_when_these_have_left():
 
 
 def test_an_item_that_comes_back_is_the_next_one_again():
-    queue = line(Kind.QUEUE, Claim(5, 9), Claim(6, 9))
+    queue = line(ClaimKind.QUEUE, Claim(5, 9), Claim(6, 9))
     queue.items += [Item(1, b"a"), Item(2, b"b"), Item(3, b"c")]
     first, second = queue.admit(7)
     assert (first.item, second.item) == (Item(1, b"a", 1), Item(2, b"b", 1))

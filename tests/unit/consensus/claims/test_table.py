@@ -6,11 +6,11 @@ import pytest
 
 from fdn.consensus.claims import (
     Claim,
+    ClaimKind,
     ClaimQueue,
     ClaimRefused,
     ClaimTable,
     Enter,
-    Kind,
     Leave,
     LineOperation,
     Push,
@@ -32,7 +32,7 @@ class Log:
         self.index += 1
         return self.lines.carry_out(operation, self.index, session)
 
-    def enter(self, kind: Kind, session: int = 1, **more: object) -> Claim:
+    def enter(self, kind: ClaimKind, session: int = 1, **more: object) -> Claim:
         claim = self.do(Enter(kind, "x", **more), session)  # type: ignore[arg-type]
         assert isinstance(claim, Claim)
         return claim
@@ -41,7 +41,7 @@ class Log:
         self.index += 1
         self.lines.end_sessions(dict.fromkeys(sessions, heir), self.index)
 
-    def token(self, claim: Claim, kind: Kind) -> int | None:
+    def token(self, claim: Claim, kind: ClaimKind) -> int | None:
         """What it holds; 0 while it waits, None if it has gone."""
         line = self.lines.get(kind, "x")
         found = line.find(claim.number) if line else None
@@ -54,62 +54,62 @@ def log() -> Log:
 
 
 def test_locks_go_round_in_the_order_of_requests(log: Log):
-    claims = [log.enter(Kind.LOCK, session) for session in (1, 2, 3)]
+    claims = [log.enter(ClaimKind.LOCK, session) for session in (1, 2, 3)]
     assert [claim.token for claim in claims] == [1, 0, 0]
     log.told.clear()
-    log.do(Leave(Kind.LOCK, "x", 1))
+    log.do(Leave(ClaimKind.LOCK, "x", 1))
     assert log.told == [("x", [1, 2])], "only the next in line is woken"
-    assert log.lines.holds(Kind.LOCK, "x", 2)
-    assert not log.lines.holds(Kind.LOCK, "x", 1)
-    assert not log.lines.holds(Kind.ELECTION, "x", 2)
+    assert log.lines.holds(ClaimKind.LOCK, "x", 2)
+    assert not log.lines.holds(ClaimKind.LOCK, "x", 1)
+    assert not log.lines.holds(ClaimKind.ELECTION, "x", 2)
 
 
 def test_nobody_releases_what_has_become_somebody_elses(log: Log):
-    old = log.enter(Kind.LOCK, 1)
-    new = log.enter(Kind.LOCK, 2)
+    old = log.enter(ClaimKind.LOCK, 1)
+    new = log.enter(ClaimKind.LOCK, 2)
     log.end(1)
-    assert log.do(Leave(Kind.LOCK, "x", old.number)) is None
-    assert log.token(new, Kind.LOCK) == new.number
+    assert log.do(Leave(ClaimKind.LOCK, "x", old.number)) is None
+    assert log.token(new, ClaimKind.LOCK) == new.number
 
 
 def test_no_lock_is_granted_to_a_session_that_has_ended(log: Log):
-    log.enter(Kind.LOCK, 1)
-    dead = log.enter(Kind.LOCK, 2)
-    alive = log.enter(Kind.LOCK, 3)
+    log.enter(ClaimKind.LOCK, 1)
+    dead = log.enter(ClaimKind.LOCK, 2)
+    alive = log.enter(ClaimKind.LOCK, 3)
     log.end(1, 2)
-    assert log.token(dead, Kind.LOCK) is None
-    assert log.token(alive, Kind.LOCK) == alive.number
+    assert log.token(dead, ClaimKind.LOCK) is None
+    assert log.token(alive, ClaimKind.LOCK) == alive.number
 
 
 def test_a_wait_that_is_given_up_leaves_nothing_behind(log: Log):
-    held = log.enter(Kind.LOCK, 1)
-    waits = log.enter(Kind.LOCK, 2)
-    assert log.do(Enter(Kind.LOCK, "x", waits=False), 3) is None
-    log.do(Leave(Kind.LOCK, "x", waits.number))
-    log.do(Leave(Kind.LOCK, "x", held.number))
+    held = log.enter(ClaimKind.LOCK, 1)
+    waits = log.enter(ClaimKind.LOCK, 2)
+    assert log.do(Enter(ClaimKind.LOCK, "x", waits=False), 3) is None
+    log.do(Leave(ClaimKind.LOCK, "x", waits.number))
+    log.do(Leave(ClaimKind.LOCK, "x", held.number))
     assert (len(log.lines), log.lines.size) == (0, 0)
 
 
 def test_a_lock_whose_holder_fell_silent_may_be_delayed(log: Log):
-    old = log.enter(Kind.LOCK, 1)
-    new = log.enter(Kind.LOCK, 2)
+    old = log.enter(ClaimKind.LOCK, 1)
+    new = log.enter(ClaimKind.LOCK, 2)
     log.end(1, heir=77)
-    assert not log.lines.holds(Kind.LOCK, "x", old.token), "the old token is worth nothing at once"
-    assert log.token(new, Kind.LOCK) == 0
+    assert not log.lines.holds(ClaimKind.LOCK, "x", old.token), "the old token is worth nothing at once"
+    assert log.token(new, ClaimKind.LOCK) == 0
     log.end(77)
-    assert log.token(new, Kind.LOCK) == new.number
+    assert log.token(new, ClaimKind.LOCK) == new.number
 
 
 def test_a_semaphore_is_resized_and_nobody_loses_what_he_holds(log: Log):
-    holders = [log.enter(Kind.SEMAPHORE, size=3) for _ in range(3)]
+    holders = [log.enter(ClaimKind.SEMAPHORE, size=3) for _ in range(3)]
     assert log.do(Resize("x", 1)) == 1
-    waits = log.enter(Kind.SEMAPHORE, size=3)  # what was said with Resize counts
+    waits = log.enter(ClaimKind.SEMAPHORE, size=3)  # what was said with Resize counts
     for holder in holders:
-        assert log.token(waits, Kind.SEMAPHORE) == 0
-        log.do(Leave(Kind.SEMAPHORE, "x", holder.number))
-    assert log.token(waits, Kind.SEMAPHORE) == waits.number
-    log.do(Leave(Kind.SEMAPHORE, "x", waits.number))
-    line = log.lines.get(Kind.SEMAPHORE, "x")
+        assert log.token(waits, ClaimKind.SEMAPHORE) == 0
+        log.do(Leave(ClaimKind.SEMAPHORE, "x", holder.number))
+    assert log.token(waits, ClaimKind.SEMAPHORE) == waits.number
+    log.do(Leave(ClaimKind.SEMAPHORE, "x", waits.number))
+    line = log.lines.get(ClaimKind.SEMAPHORE, "x")
     assert line is not None
     assert line.size == 1, "the size stays when nobody is there"
     log.do(Resize("x", 0))
@@ -117,15 +117,15 @@ def test_a_semaphore_is_resized_and_nobody_loses_what_he_holds(log: Log):
 
 
 def test_what_would_wait_for_ever_is_refused(log: Log):
-    log.enter(Kind.SEMAPHORE, size=3, permits=3)
-    log.enter(Kind.SEMAPHORE, size=3, permits=2)
+    log.enter(ClaimKind.SEMAPHORE, size=3, permits=3)
+    log.enter(ClaimKind.SEMAPHORE, size=3, permits=2)
     for operation in (
         Resize("x", 1),
         Resize("x", -1),
-        Enter(Kind.SEMAPHORE, "x", size=3, permits=4),
-        Enter(Kind.SEMAPHORE, "x", size=4),
-        Enter(Kind.SEMAPHORE, "y", size=0),
-        Enter(Kind.BARRIER, "y"),
+        Enter(ClaimKind.SEMAPHORE, "x", size=3, permits=4),
+        Enter(ClaimKind.SEMAPHORE, "x", size=4),
+        Enter(ClaimKind.SEMAPHORE, "y", size=0),
+        Enter(ClaimKind.BARRIER, "y"),
     ):
         with pytest.raises(ClaimRefused) as caught:
             log.do(operation)
@@ -134,15 +134,15 @@ def test_what_would_wait_for_ever_is_refused(log: Log):
 
 
 def test_a_party_that_comes_again_is_counted_once(log: Log):
-    log.enter(Kind.BARRIER, 1, size=2, party="a")
-    again = log.enter(Kind.BARRIER, 2, size=2, party="a")
+    log.enter(ClaimKind.BARRIER, 1, size=2, party="a")
+    again = log.enter(ClaimKind.BARRIER, 2, size=2, party="a")
     assert again.token == 0
-    other = log.enter(Kind.BARRIER, 3, size=2, party="b")
-    assert other.token == log.token(again, Kind.BARRIER) == log.index
-    back = log.enter(Kind.BARRIER, 4, size=2, party="b")
+    other = log.enter(ClaimKind.BARRIER, 3, size=2, party="b")
+    assert other.token == log.token(again, ClaimKind.BARRIER) == log.index
+    back = log.enter(ClaimKind.BARRIER, 4, size=2, party="b")
     assert back.token == other.token, "who comes back while they are inside is inside"
     log.end(2, 3)
-    assert log.token(back, Kind.BARRIER) == back.token
+    assert log.token(back, ClaimKind.BARRIER) == back.token
     log.end(4)
     assert len(log.lines) == 0
 
@@ -150,27 +150,27 @@ def test_a_party_that_comes_again_is_counted_once(log: Log):
 def test_an_item_whose_holder_fell_silent_is_handed_out_again(log: Log):
     assert log.do(Push("x", b"one")) == 1
     log.do(Push("x", b"two"))
-    first, second = log.enter(Kind.QUEUE, 1), log.enter(Kind.QUEUE, 2)
+    first, second = log.enter(ClaimKind.QUEUE, 1), log.enter(ClaimKind.QUEUE, 2)
     assert [it.item and it.item.value for it in (first, second)] == [b"one", b"two"]
-    third = log.enter(Kind.QUEUE, 3)
+    third = log.enter(ClaimKind.QUEUE, 3)
     log.end(1)
-    line = log.lines.get(Kind.QUEUE, "x")
+    line = log.lines.get(ClaimKind.QUEUE, "x")
     assert line is not None
     found = line.find(third.number)
     assert found is not None
     assert found.item is not None
     assert (found.item.value, found.item.attempt) == (b"one", 2)
-    log.do(Leave(Kind.QUEUE, "x", second.number))
-    log.do(Leave(Kind.QUEUE, "x", third.number))
+    log.do(Leave(ClaimKind.QUEUE, "x", second.number))
+    log.do(Leave(ClaimKind.QUEUE, "x", third.number))
     assert (len(log.lines), log.lines.size) == (0, 0)
 
 
 def test_a_leader_proclaims(log: Log):
-    leader = log.enter(Kind.ELECTION, value=b"here")
-    told = log.do(Tell(Kind.ELECTION, "x", leader.number, b"there"))
+    leader = log.enter(ClaimKind.ELECTION, value=b"here")
+    told = log.do(Tell(ClaimKind.ELECTION, "x", leader.number, b"there"))
     assert isinstance(told, Claim)
     assert (told.value, told.token) == (b"there", leader.token)
-    assert log.do(Tell(Kind.ELECTION, "x", 99, b"")) is None
+    assert log.do(Tell(ClaimKind.ELECTION, "x", 99, b"")) is None
 
 
 def test_limits():
@@ -179,7 +179,7 @@ def test_limits():
         Push("", b""),
         Push("x" * 101, b""),
         Push("x", bytes(101)),
-        Enter(Kind.LOCK, "x", value=bytes(101)),
+        Enter(ClaimKind.LOCK, "x", value=bytes(101)),
     ):
         with pytest.raises(ClaimRefused) as caught:
             log.do(operation)
@@ -198,16 +198,16 @@ def check(lines: ClaimTable, alive: set[int]) -> None:
         assert not any(claim.token for claim in line.waiting)
         held = line.holders
         match line.kind:
-            case Kind.LOCK | Kind.ELECTION:
+            case ClaimKind.LOCK | ClaimKind.ELECTION:
                 assert len(held) <= 1 or all(claim.shared for claim in held)
                 assert held or not line.waiting
-            case Kind.SEMAPHORE:
+            case ClaimKind.SEMAPHORE:
                 free = line.size - sum(claim.permits for claim in held)
                 assert not line.waiting or line.waiting[0].permits > free
-            case Kind.BARRIER:
+            case ClaimKind.BARRIER:
                 assert len({claim.token for claim in held}) <= 1
                 assert held or len(line.waiting) < line.size
-            case Kind.QUEUE:
+            case ClaimKind.QUEUE:
                 assert not (line.waiting and line.items)
 
 
@@ -216,10 +216,10 @@ def test_whatever_happens_the_rules_hold(seed: int):
     chance = random.Random(seed)
     log = Log()
     alive = {1, 2, 3, 4}
-    tokens: Counter[Kind] = Counter()
+    tokens: Counter[ClaimKind] = Counter()
     pushed, done = 0, 0
     for _ in range(300):
-        kind = chance.choice(list(Kind))
+        kind = chance.choice(list(ClaimKind))
         line = log.lines.get(kind, "x")
         session = chance.choice(sorted(alive))
         match chance.randrange(10):
@@ -239,25 +239,25 @@ def test_whatever_happens_the_rules_hold(seed: int):
                 log.do(Push("x", b"v"))
                 pushed += 1
             case _:
-                size = 3 if kind in (Kind.BARRIER, Kind.SEMAPHORE) else 0
+                size = 3 if kind in (ClaimKind.BARRIER, ClaimKind.SEMAPHORE) else 0
                 wanted = Enter(
                     kind,
                     "x",
                     size,
                     permits=chance.randrange(1, 4),
-                    shared=kind is Kind.LOCK and chance.random() < 0.5,
+                    shared=kind is ClaimKind.LOCK and chance.random() < 0.5,
                     first=chance.random() < 0.2,
                     waits=chance.random() < 0.8,
                     party=chance.choice(["", "a", "b"]),
                 )
                 log.do(wanted, session)
         check(log.lines, alive)
-        lock = log.lines.get(Kind.LOCK, "x")
+        lock = log.lines.get(ClaimKind.LOCK, "x")
         if lock is not None and lock.holders:
             assert len({abs(holder.token) for holder in lock.holders}) == 1, "those who share have one token"
-            assert abs(lock.holders[0].token) >= tokens[Kind.LOCK], "tokens never go down"
-            tokens[Kind.LOCK] = abs(lock.holders[0].token)
-    queue = log.lines.get(Kind.QUEUE, "x")
+            assert abs(lock.holders[0].token) >= tokens[ClaimKind.LOCK], "tokens never go down"
+            tokens[ClaimKind.LOCK] = abs(lock.holders[0].token)
+    queue = log.lines.get(ClaimKind.QUEUE, "x")
     left = 0 if queue is None else len(queue.items) + len(queue.holders)
     assert left == pushed - done, "every item is there until somebody was done with it"
     copies = [msgspec.msgpack.decode(msgspec.msgpack.encode(line), type=ClaimQueue) for line in log.lines]
@@ -281,32 +281,32 @@ def test_names_take_room_too():
 
 
 def test_who_does_not_wait_at_a_barrier_leaves_his_old_place_too(log: Log):
-    log.enter(Kind.BARRIER, size=2, party="a")
-    assert log.do(Enter(Kind.BARRIER, "x", 2, party="a", waits=False), 2) is None
+    log.enter(ClaimKind.BARRIER, size=2, party="a")
+    assert log.do(Enter(ClaimKind.BARRIER, "x", 2, party="a", waits=False), 2) is None
     assert (len(log.lines), log.lines.size) == (0, 0)
 
 
 def test_nothing_is_told_of_what_was_lost(log: Log):
-    claim = log.enter(Kind.LOCK, 1)
+    claim = log.enter(ClaimKind.LOCK, 1)
     log.end(1, heir=9)
-    assert log.do(Tell(Kind.LOCK, "x", claim.number, b"still here")) is None
+    assert log.do(Tell(ClaimKind.LOCK, "x", claim.number, b"still here")) is None
 
 
 def test_a_size_that_was_taken_back_is_what_those_who_come_say(log: Log):
-    log.enter(Kind.SEMAPHORE, size=2)
+    log.enter(ClaimKind.SEMAPHORE, size=2)
     log.do(Resize("x", 5))
-    log.enter(Kind.SEMAPHORE, size=2)
-    log.enter(Kind.SEMAPHORE, size=2)
+    log.enter(ClaimKind.SEMAPHORE, size=2)
+    log.enter(ClaimKind.SEMAPHORE, size=2)
     assert log.do(Resize("x", 0)) == 2
-    assert log.enter(Kind.SEMAPHORE, size=2).token == 0
+    assert log.enter(ClaimKind.SEMAPHORE, size=2).token == 0
     log.do(Resize("x", 5))
-    log.do(Leave(Kind.SEMAPHORE, "x", 1))
-    log.enter(Kind.SEMAPHORE, size=2, permits=5)
+    log.do(Leave(ClaimKind.SEMAPHORE, "x", 1))
+    log.enter(ClaimKind.SEMAPHORE, size=2, permits=5)
     with pytest.raises(ClaimRefused, match="waits for 5 permits"):
         log.do(Resize("x", 0))
 
 
 def test_who_asks_again_has_the_claim_that_he_made(log: Log):
-    made = [log.enter(Kind.LOCK, 1, asked_ms=when) for when in (7, 8)]
-    assert [log.enter(Kind.LOCK, 1, asked_ms=when, again=True) for when in (7, 8)] == made
-    assert log.enter(Kind.LOCK, 2, asked_ms=8, again=True).number == 5, "another's is not his"
+    made = [log.enter(ClaimKind.LOCK, 1, asked_ms=when) for when in (7, 8)]
+    assert [log.enter(ClaimKind.LOCK, 1, asked_ms=when, again=True) for when in (7, 8)] == made
+    assert log.enter(ClaimKind.LOCK, 2, asked_ms=8, again=True).number == 5, "another's is not his"

@@ -3,7 +3,7 @@ import random
 import blake3
 import pytest
 
-from fdn.consensus.claims import Claim, Enter, Kind, Leave, LineOperation, Push
+from fdn.consensus.claims import Claim, ClaimKind, Enter, Leave, LineOperation, Push
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex, Term
 from fdn.consensus.machine import (
@@ -116,13 +116,13 @@ def test_entries_come_in_order(machine: Machine):
 
 def test_who_lost_a_lock_writes_nothing_that_it_protects(machine: Machine):
     apply(machine, OpenSession("other", 5.0))
-    old = apply(machine, Do(LogIndex(2), 1, 0, Enter(Kind.LOCK, "x")))
-    new = apply(machine, Do(LogIndex(3), 1, 0, Enter(Kind.LOCK, "x")))
+    old = apply(machine, Do(LogIndex(2), 1, 0, Enter(ClaimKind.LOCK, "x")))
+    new = apply(machine, Do(LogIndex(3), 1, 0, Enter(ClaimKind.LOCK, "x")))
     assert isinstance(old, Claim)
     assert isinstance(new, Claim)
 
     def write(token: int, session: int, sequence: int) -> Result:
-        guard = Guard(Kind.LOCK, "x", token)
+        guard = Guard(ClaimKind.LOCK, "x", token)
         return apply(machine, Do(LogIndex(session), sequence, 0, Txn(then=(Put("k", b"v"),), guards=(guard,))))
 
     assert isinstance(write(old.token, 2, 2), TxnResult)
@@ -139,19 +139,19 @@ def test_a_lock_delay_is_a_session_that_nobody_renews():
     machine = Machine(MachineLimits(), on_session=lambda number, ttl_s: heard.append((number, ttl_s)))
     apply(machine, OpenSession("one", 10.0, 15.0))
     apply(machine, OpenSession("two", 10.0))
-    apply(machine, Do(LogIndex(1), 1, 0, Enter(Kind.LOCK, "x")))
-    apply(machine, Do(LogIndex(2), 1, 0, Enter(Kind.LOCK, "x")))
+    apply(machine, Do(LogIndex(1), 1, 0, Enter(ClaimKind.LOCK, "x")))
+    apply(machine, Do(LogIndex(2), 1, 0, Enter(ClaimKind.LOCK, "x")))
     apply(machine, ExpireSessions((LogIndex(1),)))
     assert heard[-2:] == [(1, None), (5, 15.0)]
-    assert not machine.lines.holds(Kind.LOCK, "x", 3)
+    assert not machine.lines.holds(ClaimKind.LOCK, "x", 3)
     for handle in range(-9, 9):
         found = machine.sessions.of(handle)
         assert found is None or found.number == 2, "who guesses its handle could keep the lock for ever"
     machine.load(list(machine.dump()))
     apply(machine, CloseSession(5))
-    assert not machine.lines.holds(Kind.LOCK, "x", 4)
+    assert not machine.lines.holds(ClaimKind.LOCK, "x", 4)
     apply(machine, ExpireSessions((LogIndex(5),)))
-    assert machine.lines.holds(Kind.LOCK, "x", 4)
+    assert machine.lines.holds(ClaimKind.LOCK, "x", 4)
     assert [session.number for session in machine.sessions] == [2]
     for delay_s in (-1.0, 1e9):
         assert isinstance(apply(machine, OpenSession("three", 10.0, delay_s)), Failure)
@@ -159,19 +159,19 @@ def test_a_lock_delay_is_a_session_that_nobody_renews():
 
 def test_a_claim_may_belong_to_another_session_than_that_which_asks(machine: Machine):
     apply(machine, OpenSession("lease", 5.0))
-    claim = apply(machine, Do(LogIndex(2), 1, 0, Enter(Kind.LOCK, "x", session=3)))
+    claim = apply(machine, Do(LogIndex(2), 1, 0, Enter(ClaimKind.LOCK, "x", session=3)))
     assert isinstance(claim, Claim)
     assert claim.session == 3
     apply(machine, ExpireSessions((LogIndex(3),)))
     assert len(machine.lines) == 0
-    told = apply(machine, Do(LogIndex(2), 2, 0, Enter(Kind.LOCK, "x", session=3)))
+    told = apply(machine, Do(LogIndex(2), 2, 0, Enter(ClaimKind.LOCK, "x", session=3)))
     assert isinstance(told, Failure)
     assert told.code is FailureCode.FENCED
 
 
 def test_what_contradicts_others_is_a_conflict(machine: Machine):
-    apply(machine, Do(LogIndex(2), 1, 0, Enter(Kind.SEMAPHORE, "x", 2)))
-    wanted: tuple[Operation, ...] = (Enter(Kind.SEMAPHORE, "x", 3), Txn(then=(Put("k", b""), Add("k"))))
+    apply(machine, Do(LogIndex(2), 1, 0, Enter(ClaimKind.SEMAPHORE, "x", 2)))
+    wanted: tuple[Operation, ...] = (Enter(ClaimKind.SEMAPHORE, "x", 3), Txn(then=(Put("k", b""), Add("k"))))
     for sequence, operation in enumerate(wanted, 2):
         told = apply(machine, Do(LogIndex(2), sequence, 0, operation))
         assert isinstance(told, Failure)
@@ -197,7 +197,7 @@ def storm(seed: int, length: int) -> list[Command | None]:
                 commands.append(chance.choice(commands[3:]))
             case 12 | 13 | 14 | 15:
                 sequences[session] += 1
-                kind = chance.choice([Kind.LOCK, Kind.QUEUE, Kind.SEMAPHORE])
+                kind = chance.choice([ClaimKind.LOCK, ClaimKind.QUEUE, ClaimKind.SEMAPHORE])
                 claimed = chance.randrange(1, len(commands) + 1)
                 lines: list[LineOperation | Txn] = [
                     Enter(kind, "x", 2),

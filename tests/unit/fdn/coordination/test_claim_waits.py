@@ -1,6 +1,6 @@
 import asyncio
 
-from fdn.consensus.claims import Enter, Kind, Leave, LineOperation, Push
+from fdn.consensus.claims import ClaimKind, Enter, Leave, LineOperation, Push
 from fdn.consensus.identity import LogIndex, Term
 from fdn.consensus.machine import Command, Do, Machine, MachineLimits, OpenSession, encode_command
 from fdn.consensus.raft import Entry, EntryKind
@@ -8,7 +8,7 @@ from fdn.coordination.claim_waits import ClaimWaits
 from fdn.coordination.messages import LineFor, Until
 from fdn.testing import virtual
 
-LOCK = Kind.LOCK
+LOCK = ClaimKind.LOCK
 
 
 class Log:
@@ -76,8 +76,8 @@ async def test_whoever_looks_sees_each_change() -> None:
 async def test_a_list_leaves_out_what_is_large() -> None:
     log = Log()
     log.do(Push("jobs", bytes(1000)))
-    log.do(Enter(Kind.QUEUE, "jobs"))
+    log.do(Enter(ClaimKind.QUEUE, "jobs"))
     log.do(Enter(LOCK, "x"))
-    (line,) = (await log.waits.wait(LineFor(Kind.QUEUE, ""))).lines
+    (line,) = (await log.waits.wait(LineFor(ClaimKind.QUEUE, ""))).lines
     assert line.holders[0].item is not None
     assert line.holders[0].item.value == b""

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from fdn.consensus.claims import Enter, Kind
+from fdn.consensus.claims import ClaimKind, Enter
 from fdn.context import deadline
 from fdn.errors import BadRequest, DeadlineExceeded, NoQuorum
 from fdn.testing import virtual
@@ -16,10 +16,10 @@ async def test_without_a_majority_it_says_who_is_missing_and_nothing_stays() -> 
     async with three_voters() as cluster:
         cluster.partition([0])
         with pytest.raises(NoQuorum, match="n2, n3 of the voters"):
-            await cluster[0]._claim_service.enter(Enter(Kind.LOCK, "x"), timeout=3.0)
+            await cluster[0]._claim_service.enter(Enter(ClaimKind.LOCK, "x"), timeout=3.0)
         cluster.heal()
         await asyncio.sleep(20.0)
-        assert await cluster[1]._claim_service.look(Kind.LOCK) == ()
+        assert await cluster[1]._claim_service.look(ClaimKind.LOCK) == ()
 
 
 @virtual
@@ -134,5 +134,5 @@ async def test_whoever_gave_up_when_he_was_cut_off_has_left_nothing_at_any_momen
             await asyncio.sleep(20.0)
             if not asked.exception():
                 await asked.result().release()
-        assert [line.name for line in await cluster[0]._claim_service.look(Kind.LOCK)] == ["kept"]
+        assert [line.name for line in await cluster[0]._claim_service.look(ClaimKind.LOCK)] == ["kept"]
         assert await kept.release()

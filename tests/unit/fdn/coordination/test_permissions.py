@@ -3,7 +3,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from fdn.consensus.claims import Enter, Kind, Leave, Push, Resize
+from fdn.consensus.claims import ClaimKind, Enter, Leave, Push, Resize
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.machine import (
     Add,
@@ -26,7 +26,7 @@ TXN = Txn(
     (Compare("a", Property.VERSION, Operator.EQUAL, 0),),
     (Put("b", b""), Delete("c/d", True)),
     (Get("e"), Add("f")),
-    (Guard(Kind.LOCK, "nightly", 1),),
+    (Guard(ClaimKind.LOCK, "nightly", 1),),
 )
 OF_TXN = [("read", "a"), ("write", "b"), ("write", "c/>"), ("read", "e"), ("write", "f"), ("hold", "lock/nightly")]
 
@@ -38,12 +38,12 @@ OF_TXN = [("read", "a"), ("write", "b"), ("write", "c/>"), ("read", "e"), ("writ
         (QuestionKind.LOCAL_READ, Get("a/b", True), [("read", "a/>")]),
         (QuestionKind.WATCH, WatchFor("a/", True, 0, 1.0), [("read", "a/>")]),
         (QuestionKind.COPY, CopyFor(7), [("read", ">")]),
-        (QuestionKind.LINE, LineFor(Kind.QUEUE, ""), [("hold", "queue/>")]),
+        (QuestionKind.LINE, LineFor(ClaimKind.QUEUE, ""), [("hold", "queue/>")]),
         (QuestionKind.RENEW, 7, []),
         (QuestionKind.COMMAND, OpenSession("n1", 1.0), []),
         (QuestionKind.COMMAND, Do(LogIndex(1), 1, 0, TXN), OF_TXN),
-        (QuestionKind.COMMAND, Do(LogIndex(1), 1, 0, Enter(Kind.ELECTION, "chief")), [("hold", "election/chief")]),
-        (QuestionKind.COMMAND, Do(LogIndex(1), 1, 0, Leave(Kind.BARRIER, "gate", 1)), [("hold", "barrier/gate")]),
+        (QuestionKind.COMMAND, Do(LogIndex(1), 1, 0, Enter(ClaimKind.ELECTION, "chief")), [("hold", "election/chief")]),
+        (QuestionKind.COMMAND, Do(LogIndex(1), 1, 0, Leave(ClaimKind.BARRIER, "gate", 1)), [("hold", "barrier/gate")]),
         (QuestionKind.COMMAND, Do(LogIndex(1), 1, 0, Push("jobs", b"")), [("hold", "queue/jobs")]),
         (QuestionKind.COMMAND, Do(LogIndex(1), 1, 0, Resize("db", 3)), [("hold", "semaphore/db")]),
         (QuestionKind.COMMAND, "no command", []),

@@ -1,6 +1,6 @@
 import functools
 
-from fdn.consensus.claims import Kind
+from fdn.consensus.claims import ClaimKind
 from fdn.consensus.machine import Get
 from tools.sim.history import History, Outcome
 from tools.sim.line_client import COUNTER, LineClient, LineClientSettings
@@ -15,7 +15,7 @@ def test_it_writes_down_what_it_was_told():
     history = History(simulation.world)
     members = RaftMemberSettings(voters=("n",), store=MachineStore)
     member = simulation.add("n", functools.partial(RaftMember, members, RaftWatch()))
-    settings = LineClientSettings(servers=["n"], kinds=[Kind.LOCK], ends_at_s=5.0)
+    settings = LineClientSettings(servers=["n"], kinds=[ClaimKind.LOCK], ends_at_s=5.0)
     client = simulation.add("c", functools.partial(LineClient, settings, history, 0)).program
     simulation.run(10.0)
     assert isinstance(client, LineClient)

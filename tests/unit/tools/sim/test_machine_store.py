@@ -1,6 +1,6 @@
 import pytest
 
-from fdn.consensus.claims import Enter, Kind
+from fdn.consensus.claims import ClaimKind, Enter
 from fdn.consensus.identity import LogIndex, Term
 from fdn.consensus.machine import Command, Do, OpenSession, Put, Txn, encode_command
 from fdn.consensus.raft import Entry, EntryKind
@@ -25,12 +25,12 @@ def test_it_answers_from_the_real_machine():
     store = MachineStore()
     apply(store, OpenSession("me", 10.0))
     apply(store, Do(LogIndex(1), 1, 0, Txn(then=(Put("k", b"v"),))))
-    claim = apply(store, Do(LogIndex(1), 2, 1, Enter(Kind.LOCK, "x", value=b"me")))
+    claim = apply(store, Do(LogIndex(1), 2, 1, Enter(ClaimKind.LOCK, "x", value=b"me")))
     other = MachineStore(store.dump())
     assert ask(other, "get", "k") == b"v"
-    assert ask(other, "claim", input=[Kind.LOCK, "x", claim.number]) == claim
-    assert ask(other, "line", input=[Kind.LOCK, "x"]) == ["me"]
-    assert ask(other, "line", input=[Kind.LOCK, "y"]) == []
+    assert ask(other, "claim", input=[ClaimKind.LOCK, "x", claim.number]) == claim
+    assert ask(other, "line", input=[ClaimKind.LOCK, "x"]) == ["me"]
+    assert ask(other, "line", input=[ClaimKind.LOCK, "y"]) == []
     with pytest.raises(ValueError, match="expected command"):
         ask(other, "steal")
 
