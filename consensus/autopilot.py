@@ -196,7 +196,11 @@ class _Chooser:
 
     def _without_dead_learners(self) -> MembershipPlan | None:
         gone = frozenset(node for node in self._learners if self._is_gone(node))
-        return MembershipPlan(self._voters, self._learners - gone, f"dead spares go: {_named(gone)}") if gone else None
+        return (
+            MembershipPlan(self._voters, self._learners - gone, f"removing dead learners: {_named(gone)}")
+            if gone
+            else None
+        )
 
     def _replace(self) -> MembershipPlan | None:
         dead = sorted(
@@ -220,8 +224,8 @@ class _Chooser:
         voters = (self._voters - taken) | added
         if not self._is_majority(voters):
             return None
-        by = f", for them {_named(added)}" if added else ", and no spare is ready"
-        return MembershipPlan(voters, self._learners - added, f"dead voters go: {_named(taken)}{by}")
+        by = f", replaced by {_named(added)}" if added else ", and no learner is ready"
+        return MembershipPlan(voters, self._learners - added, f"removing dead voters: {_named(taken)}{by}")
 
     def _promote(self) -> MembershipPlan | None:
         if any(not self._is_alive(node) for node in self._voters):
@@ -238,7 +242,7 @@ class _Chooser:
             witness = frozenset()  # it would help nobody: of three or four voters one may die
         if not added | witness:
             return None
-        reason = f"{len(self._voters)} of {self._settings.voters_target} vote: {_named(added | witness)} will, too"
+        reason = f"{len(self._voters)} of {self._settings.voters_target} voters: promoting {_named(added | witness)}"
         return MembershipPlan(self._voters | added | witness, self._learners - added, reason, witness)
 
     def _demote(self) -> MembershipPlan | None:
@@ -269,7 +273,7 @@ class _Chooser:
         added = frozenset(self._spread(outside, members, missing)) if missing > 0 else frozenset()
         if not added:
             return None
-        return MembershipPlan(self._voters, self._learners | added, f"spares are wanted: {_named(added)}")
+        return MembershipPlan(self._voters, self._learners | added, f"adding learners: {_named(added)}")
 
     def _spares(self, beside: frozenset[NodeId], count: int) -> list[NodeId]:
         ready = [

@@ -60,7 +60,7 @@ def choose(survivors: Iterable[Survivor]) -> Survivor:
     everyone = list(survivors)
     with_data = [it for it in everyone if it.has_data]
     if not with_data:
-        raise RecoveryRefused("no survivor holds data; expected one at least that is no witness")
+        raise RecoveryRefused("no survivor holds data; expected at least one that is not a witness")
     best = max(with_data, key=lambda it: (it.last_term, it.last_index, it.node))
     names = {it.node for it in everyone if it.may_vote}
     if all(2 * len(names & {*half}) > len(half) for half in best.configuration.halves):

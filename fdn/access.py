@@ -141,7 +141,7 @@ class Access:
     def _object_to(self, session: Session, request: str, payload: Any) -> Denied | None:
         changes = reserved(request, payload)
         if changes and not self.keyring.may_change(session.key):
-            why = f"the key of {session.peer} is a client's: only nodes change who is authorised"
+            why = f"the key of {session.peer} is a client's: only nodes change the authorised keys"
             self._note("request denied", session.peer, f"{request}: {why}")
             return Denied(why)
         denied = self.permissions.objection_to(session.peer, request, payload)

@@ -213,7 +213,8 @@ class App(AppContents):
         """
         if inspect.iscoroutinefunction(function):
             raise ConfigError(
-                f"lifespan {function.__qualname__} has no yield", hint="what comes after it runs when the node stops"
+                f"lifespan {function.__qualname__} has no yield",
+                hint="add a yield; the code after it runs when the node stops",
             )
         if inspect.isgeneratorfunction(function):
             raise ConfigError(f"lifespan {function.__qualname__} is a plain `def`", hint="write `async def`")

@@ -84,7 +84,7 @@ class Lifespans:
             if not self._entered.done():
                 self._entered.set_exception(error)
             elif self._leave.is_set():
-                _log.exception("a lifespan failed while it was left")
+                _log.exception("a lifespan failed during shutdown")
             else:
                 _log.exception("a lifespan ended by itself")
                 self.broken = (

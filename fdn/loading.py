@@ -71,7 +71,7 @@ def source_folders(names: Sequence[str]) -> list[Path]:
             near = _near(top)
             raise BadRequest(
                 f'there is no source of "{top}" for "{name}"',
-                hint=f'did you mean "{near}"?' if near else f"it is looked for in {here} and where Python looks",
+                hint=f'did you mean "{near}"?' if near else f"fdn searches {here} and sys.path",
             )
         folders.append(Path(spec.origin).resolve().parent)
     return sorted({folder for folder in folders if not any(other in folder.parents for other in folders)})
@@ -100,7 +100,7 @@ def _imported(name: str, module_name: str, here: str) -> types.ModuleType:
         near = _near(error.name)
         raise BadRequest(
             f'there is no module "{error.name}" for "{name}"',
-            hint=f'did you mean "{near}"?' if near else f"it is looked for in {here} and where Python looks",
+            hint=f'did you mean "{near}"?' if near else f"fdn searches {here} and sys.path",
         ) from None
 
 

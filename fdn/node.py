@@ -453,7 +453,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
                 async with asyncio.timeout(self.settings.stop_timeout_s):
                     await self._lifespans.leave()
             except TimeoutError:
-                _log.error("a lifespan was not left within stop_timeout_s=%g", self.settings.stop_timeout_s)
+                _log.error("a lifespan did not exit within stop_timeout_s=%g", self.settings.stop_timeout_s)
             await self._parts.leave()
             await self._host.call(lambda: self._control.leave("stopped"))
         await self._tear_down()

@@ -88,7 +88,10 @@ def _check_place() -> None:
     except RuntimeError:
         pass
     else:
-        raise Error("App.run() has a loop of its own, and one runs here", hint="use `async with fdn.Node(app)` on it")
+        raise Error(
+            "App.run() starts its own event loop, but one is already running",
+            hint="use `async with fdn.Node(app)` on it",
+        )
     if threading.current_thread() is not threading.main_thread():
         raise Error("App.run() takes signals, which only the main thread can", hint="use `fdn.sync.Node` in a thread")
 

@@ -302,8 +302,8 @@ def _module(name: str, taken: frozenset[str]) -> str:
     module = name.replace("-", "_")
     if not _NAME.fullmatch(name) or len(name) > _NAME_CHARACTERS_MAX:
         raise BadRequest(
-            f'"{name}" will not do as a name',
-            hint=f"use small letters and digits, with - or _ between, at most {_NAME_CHARACTERS_MAX} characters",
+            f'"{name}" is not a valid name',
+            hint=f"use lower-case letters and digits, with - or _ between, at most {_NAME_CHARACTERS_MAX} characters",
         )
     if keyword.iskeyword(module) or module in taken or module in sys.stdlib_module_names:
         raise BadRequest(

@@ -13,8 +13,8 @@ __all__ = ("read_toml",)
 
 # Advice by a pattern in the parser's message, then by a pattern in the line. The first match wins.
 _BY_MESSAGE: Final = {
-    "Cannot declare": "this table stands twice in the file; merge the two, or rename one",
-    "Cannot overwrite|Duplicate": "this key stands twice in the file; remove one",
+    "Cannot declare": "this table appears twice in the file; merge the two, or rename one",
+    "Cannot overwrite|Duplicate": "this key appears twice in the file; remove one",
     "Unescaped|hex value": "a backslash in double quotes begins an escape; use single quotes",
     "Unterminated|(Illegal|invalid) character '.n'|Expected \"'\"": "a closing quote is missing",
     "Unclosed": "a comma or a closing bracket is missing",

@@ -221,5 +221,5 @@ class Advisor:
             return []
         self._better = None
         self._quiet_until = now + self._settings.cooldown_s
-        costly = "is possible no more" if runs is None else f"costs {runs.total_us / best.total_us:.1f} times as much"
+        costly = "is no longer possible" if runs is None else f"costs {runs.total_us / best.total_us:.1f} times as much"
         return [Recommend(best.shape, f"{shape} {costly} with {seen.members} members")]

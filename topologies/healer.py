@@ -59,8 +59,8 @@ class HealerSettings:
                 raise ValueError(f"{field.name} is {value}; it must be above 0")
         if self.interval_min_s > self.interval_max_s:
             raise ValueError(
-                f"interval_min_s is {self.interval_min_s}, interval_max_s {self.interval_max_s}; "
-                "the least must not be above the most"
+                f"interval_min_s is {self.interval_min_s}, interval_max_s {self.interval_max_s}; the minimum must not "
+                "exceed the maximum"
             )
 
 

@@ -230,7 +230,7 @@ class Reassembly:
         """Drop a transfer to make room for others."""
         self._refused += 1
         self._drop(self._incoming.pop(transfer))
-        return TransferRefusal(transfer, "there is no room for all, and it came too slowly")
+        return TransferRefusal(transfer, "the buffer is full, and this transfer was too slow")
 
     def close(self) -> None:
         """The connection is gone, and with it what had not come whole."""

@@ -64,7 +64,7 @@ class NoSocket(TransportError):
     """No socket can be had: this process, the machine or the transport has as many as it may have."""
 
     def __init__(self, reason: str) -> None:
-        super().__init__(f"no socket can be had ({reason}); raise the limit of open files, or close connections")
+        super().__init__(f"no socket can be opened ({reason}); raise the limit of open files, or close connections")
 
 
 class TransportClosed(LocalProtocolError):

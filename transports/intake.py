@@ -99,7 +99,7 @@ class Intake:
                 envelopes = [envelope for envelope in envelopes if envelope.kind != _RUN or members(envelope)]
                 if not envelopes:
                     self.malformed += malformed - 1
-                    self._drop("it holds nothing but runs of nothing")
+                    self._drop("it holds only empty runs")
                     return
             in_runs = sum(runs) - len(runs) + runs.count(0)
         if malformed:

@@ -342,7 +342,7 @@ class MemoryConnection(Outbox):
     def _objection(self, theirs: Keys | None) -> str:
         """Why CURVE, or who is asked with it, would let nobody through; empty if it would."""
         if theirs is None or self.key is None:
-            return "" if theirs is None and self.key is None else "one has keys, and the other has none"
+            return "" if theirs is None and self.key is None else "only one side has keys"
         return theirs.refusal(self.key) if theirs.public in self._their_keys else OTHER_KEY
 
     def _write(self, frame: bytes, attachments: Sequence[Buffer] = ()) -> bool:

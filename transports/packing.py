@@ -74,7 +74,7 @@ def unpack(frame: bytes | memoryview) -> bytes:
         MalformedBatch: It is not what the specification says, or says that it is larger.
     """
     if len(frame) <= _HEAD_BYTES or frame[1] != _CODEC_ZLIB:
-        raise MalformedBatch("packed in no way that is known", len(frame))
+        raise MalformedBatch("unknown compression format", len(frame))
     size = int.from_bytes(frame[2:_HEAD_BYTES], "big")
     if size > PACKED_BYTES_MAX:
         raise MalformedBatch(f"it would unpack to {size} bytes; no more than {PACKED_BYTES_MAX} are packed", len(frame))

@@ -172,7 +172,7 @@ class ClaimTable:
             raise ClaimRefused(f"{wanted.kind} {wanted.name!r} needs a size; 1 is the least")
         if wanted.kind is ClaimKind.SEMAPHORE and not 0 < wanted.permits <= line.size:
             raise ClaimRefused(
-                f"semaphore {wanted.name!r} has {line.size} permits; {wanted.permits} cannot be had of it"
+                f"semaphore {wanted.name!r} has {line.size} permits; a request for {wanted.permits} is invalid"
             )
         return line
 
@@ -222,13 +222,13 @@ class ClaimTable:
 
     def _resize(self, resize: Resize, index: int) -> int:
         if resize.size < 0:
-            raise ClaimRefused(f"a semaphore of {resize.size} permits makes no sense")
+            raise ClaimRefused(f"a semaphore cannot have {resize.size} permits")
         line = self._lines.get((ClaimKind.SEMAPHORE, resize.name)) or ClaimQueue(ClaimKind.SEMAPHORE, resize.name)
         self._check(line, b"", 0)
         size = resize.size or line.said or line.size
         wanted = max((claim.permits for claim in line.waiting), default=0)
         if size < wanted:
-            raise ClaimRefused(f"somebody waits for {wanted} permits of semaphore {resize.name!r}, and would for ever")
+            raise ClaimRefused(f"a waiter needs {wanted} permits of semaphore {resize.name!r}, and would wait for ever")
         self._hold(line)
         line.size, line.is_fixed = size, resize.size > 0
         self._admit(line, index)
@@ -272,7 +272,8 @@ class ClaimTable:
             raise ClaimRefused(f"a value of {len(value)} bytes exceeds {self._value_bytes_max}", is_limit=True)
         if added > 0 and self._bytes + added > self._bytes_max:
             raise ClaimRefused(
-                f"{self._bytes} bytes are held in lines, {added} more exceed {self._bytes_max}", is_limit=True
+                f"{self._bytes} bytes are held in locks and queues, {added} more exceed {self._bytes_max}",
+                is_limit=True,
             )
 
 

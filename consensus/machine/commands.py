@@ -359,4 +359,4 @@ def decode_command(data: bytes) -> Command:
     try:
         return _decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise RemoteProtocolError(f"{len(data)} bytes in the log are no command: {error}") from error
+        raise RemoteProtocolError(f"{len(data)} bytes in the log are not a valid command: {error}") from error

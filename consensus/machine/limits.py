@@ -37,4 +37,6 @@ class MachineLimits:
     def __post_init__(self) -> None:
         for field in dataclasses.fields(self):
             if getattr(self, field.name) <= 0:
-                raise ValueError(f"{field.name}={getattr(self, field.name)} is no bound; give a positive number")
+                raise ValueError(
+                    f"{field.name}={getattr(self, field.name)} is not a valid limit; give a positive number"
+                )

@@ -78,7 +78,7 @@ def read_state(pieces: Iterable[bytes], limits: MachineLimits) -> MachineState:
         store = Store(limits)
         store.load([_rows.decode(next(frames)) for _ in range(head.rows)])
         if next(frames, None) is not None:
-            raise RemoteProtocolError("the snapshot cannot be read: it goes on behind its end")
+            raise RemoteProtocolError("the snapshot cannot be read: it has trailing data")
     except StopIteration:
         raise RemoteProtocolError("the snapshot cannot be read: it ends too early") from None
     except (msgspec.MsgspecError, ValueError) as error:
@@ -202,7 +202,7 @@ class Machine:
             if isinstance(operation, Enter) and operation.session:
                 owner = self._sessions.of(operation.session)
                 if owner is None:
-                    return Failure(FailureCode.FENCED, "the session of the claim has ended, or never was"), []
+                    return Failure(FailureCode.FENCED, "the session of the claim has ended, or never existed"), []
                 operation = msgspec.structs.replace(operation, session=owner.number)
             if not isinstance(operation, Txn):
                 return self.lines.carry_out(operation, self.index, session), []
@@ -265,4 +265,4 @@ def _unframed(pieces: Iterable[bytes]) -> Iterator[bytes]:
             start = end
         del held[:start]
     if held:
-        raise ValueError(f"{len(held)} bytes at its end belong to nothing")
+        raise ValueError(f"it has {len(held)} trailing bytes")

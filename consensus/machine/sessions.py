@@ -113,7 +113,7 @@ class MachineSessions:
         """The session if this request is to be carried out now; else its answer."""
         session = self._by_handle.get(command.session)
         if session is None:
-            return None, Failure(FailureCode.NO_SESSION, "it has ended, or never was")
+            return None, Failure(FailureCode.NO_SESSION, "the session has ended, or never existed")
         acknowledged = min(command.acknowledged, command.sequence - 1)  # nobody has the answer before he asks
         if acknowledged > session.acknowledged:
             for number in [number for number in session.answers if number <= acknowledged]:
@@ -123,7 +123,7 @@ class MachineSessions:
             return None, session.answers[command.sequence]
         if command.sequence <= session.acknowledged:
             return None, Failure(
-                FailureCode.ANSWERED, f"request {command.sequence} was answered, and that acknowledged"
+                FailureCode.ANSWERED, f"request {command.sequence} was already answered and acknowledged"
             )
         if len(session.answers) >= self._limits.window_max:
             return None, Failure(

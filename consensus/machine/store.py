@@ -202,7 +202,9 @@ class Store:
             if each.key in put:
                 raise ClaimRefused(f"a transaction may put a key or add to it, not both: {each.key[:40]!r}")
             if row is not None and not _is_number(row.value):
-                raise ClaimRefused(f"nothing can be added to the value of {each.key[:40]!r}, which is no whole number")
+                raise ClaimRefused(
+                    f"nothing can be added to the value of {each.key[:40]!r}, which is not a whole number"
+                )
 
     def _delete(self, delete: Delete, revision: int, changes: list[KeyChange]) -> tuple[KeyValue, ...]:
         keys = [delete.key] if delete.key in self._rows else []

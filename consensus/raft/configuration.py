@@ -123,13 +123,13 @@ def flaw(configuration: Configuration) -> str | None:
     voters, learners = frozenset(configuration.voters), frozenset(configuration.learners)
     outgoing, learners_next = frozenset(configuration.outgoing), frozenset(configuration.learners_next)
     if outgoing and not voters:
-        return "a joint configuration needs voters to come"
+        return "a joint configuration needs incoming voters"
     if learners and not voters:
         return "learners need voters to learn from"
     if learners & (voters | outgoing):
         return f"{sorted(learners & (voters | outgoing))} both vote and learn"
     if not learners_next <= outgoing - voters:
-        return f"{sorted(learners_next - (outgoing - voters))} are to be demoted and are no outgoing voters"
+        return f"{sorted(learners_next - (outgoing - voters))} are to be demoted and are not outgoing voters"
     witnesses = frozenset(configuration.witnesses)
     if not witnesses <= voters | outgoing:
         return f"{sorted(witnesses - voters - outgoing)} are witnesses and do not vote"

@@ -295,7 +295,7 @@ class Leadership:
         heir = self._furthest()
         if heir is not None:
             self._state.send(heir, TimeoutNow(self._state.term))
-        self.resignation = Resignation(cause, f"handed over to {heir}" if heir else "nobody is up to date")
+        self.resignation = Resignation(cause, f"handed over to {heir}" if heir else "no voter is up to date")
 
     # -- handing over
 
@@ -303,7 +303,7 @@ class Leadership:
         state = self._state
         target = wanted.target or self._furthest(behind=True)
         if target is None or target == state.me or target not in self._heirs():
-            detail = f"{target or 'nobody'} is no voter that could take over"
+            detail = f"{target or 'nobody'} is not a voter that could take over"
             state.refuse(wanted.request, Refusal.INVALID, detail)
             return
         if self._transfer is not None:

@@ -85,7 +85,7 @@ def _flaw_of_witnesses(current: Configuration, change: ChangeMembers) -> str | N
         return f"{', '.join(sorted(had_data))} cannot become a witness: it holds data; remove it first"
     to_learn = change.learners & frozenset(current.witnesses)
     if to_learn:
-        return f"{', '.join(sorted(to_learn))} is a witness and cannot learn; remove it first"
+        return f"{', '.join(sorted(to_learn))} is a witness and cannot become a learner; remove it first"
     if not change.witnesses <= change.voters:
         return f"{', '.join(sorted(change.witnesses - change.voters))} would witness without a vote"
     witnesses = change.voters & (change.witnesses | frozenset(current.witnesses))

@@ -84,7 +84,7 @@ class RaftSettings:
         if self.election_timeout_s < 2 * self.heartbeat_interval_s:
             raise ValueError(
                 f"election_timeout_s is {self.election_timeout_s}, heartbeat_interval_s {self.heartbeat_interval_s}; "
-                "the timeout must be twice the interval at least, so that one lost heartbeat is no lost leader"
+                "the timeout must be twice the interval at least, so that one lost heartbeat starts no election"
             )
         if self.lease_s > self.election_timeout_s:
             raise ValueError(

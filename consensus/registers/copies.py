@@ -59,7 +59,7 @@ class Copies:
         """
         if owner:
             if self._hint_count >= self._hints_max and key not in self._hints.get(owner, {}):
-                raise CopiesFull(f"{self._hints_max} copies are kept for others already")
+                raise CopiesFull(f"{self._hints_max} hints are already stored for other replicas")
         elif len(self._own) >= self._keys_max and key not in self._own:
             raise CopiesFull(f"there are {self._keys_max} keys already")
 

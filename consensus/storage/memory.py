@@ -43,7 +43,7 @@ class MemoryStorage:
                 case Restore(snapshot=snapshot):
                     data = bytes(self._received)
                     if len(data) != snapshot.size or blake3.blake3(data).digest() != snapshot.digest:
-                        raise LogCorrupted(f"the snapshot of {snapshot.index} is not what its leader says")
+                        raise LogCorrupted(f"the snapshot of {snapshot.index} does not match the leader's description")
                     self._snapshots = {(snapshot.index, snapshot.term): data}
                     self._received.clear()
 

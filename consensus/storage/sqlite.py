@@ -113,7 +113,7 @@ class SqliteStorage:
         except (OSError, sqlite3.Error) as error:
             self.close()
             if isinstance(error, sqlite3.DatabaseError) and not isinstance(error, sqlite3.OperationalError):
-                raise LogCorrupted(f"{self._path / _DATABASE} is no database any more: {error}") from error
+                raise LogCorrupted(f"{self._path / _DATABASE} is not a valid database: {error}") from error
             raise StorageFailed(f"{self._path} cannot be opened: {error}") from error
         except StorageError:
             self.close()
@@ -283,7 +283,7 @@ class SqliteStorage:
         is_new = not (self._path / _DATABASE).exists()
         mark = self._mark.read()
         if is_new and mark.sequence:
-            raise LogCorrupted(f"{self._path / _DATABASE} is missing, and was there: {_where(mark)}")
+            raise LogCorrupted(f"{self._path / _DATABASE} is missing, but existed before: {_where(mark)}")
         if is_new:
             (self._path / _DATABASE).touch(0o600)  # SQLite gives its write-ahead log the same mode
         # Used by one thread at a time, which need not be the one that opens it.
@@ -296,7 +296,7 @@ class SqliteStorage:
             row = database.execute("SELECT packed, checksum FROM facts").fetchone()
         if row is None:
             if mark.sequence:
-                raise LogCorrupted(f"{self._path / _DATABASE} is empty, and was not: {_where(mark)}")
+                raise LogCorrupted(f"{self._path / _DATABASE} is empty, but had data before: {_where(mark)}")
             self._found(database, directory)
             return Opened(Durable(self._founding), is_new=True)
         self._facts = self._written = facts = self._read_facts(*row)
@@ -351,7 +351,7 @@ class SqliteStorage:
             try:
                 entry = Entry(index, Term(term), EntryKind(kind), data)
             except ValueError:
-                raise LogCorrupted(f"entry {index} in {self._path} is of kind {kind}, which there is not") from None
+                raise LogCorrupted(f"entry {index} in {self._path} has the unknown kind {kind}") from None
             before = link(before, entry)
             if before != kept:
                 raise LogCorrupted(f"entry {index} of term {term} in {self._path} does not match its checksum")

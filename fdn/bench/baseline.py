@@ -23,7 +23,7 @@ def load(path: Path) -> dict[str, Any]:
     except (OSError, ValueError) as error:
         raise ConfigError(f"{path} cannot be read: {error}", hint="make one with --save") from error
     if not isinstance(result, dict) or not rates(result):
-        raise ConfigError(f"{path} is no result of `fdn bench`", hint="make one with --save")
+        raise ConfigError(f"{path} is not a result of `fdn bench`", hint="make one with --save")
     return result
 
 

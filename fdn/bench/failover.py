@@ -183,4 +183,4 @@ class _Cluster:
                 if 2 * len(times) > self._count:
                     return sorted(times)[self._count // 2]
             time.sleep(_LOOK_S)
-        raise Error(f"nobody was elected within {_LOST_S:g} s")
+        raise Error(f"no leader was elected within {_LOST_S:g} s")

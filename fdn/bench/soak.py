@@ -149,7 +149,7 @@ class _Run:
         join += self._start(range(1, len(self._hosts)), first=True, join=join)
         self._start(range(len(self._hosts)), first=False, join=join)
         started_s = time.monotonic() - begun
-        plan.say("waiting until all see all")
+        plan.say("waiting for membership to converge")
         seen = self._wait("see", plan.timeout_s, count=plan.nodes)
         return {
             "started_s": started_s,

@@ -159,7 +159,7 @@ class BenchProcess:
 
     def _ended(self) -> Error:
         status = self._process.wait()
-        return Error(f"the {self.role} process ended with status {status}", hint="what it wrote is above")
+        return Error(f"the {self.role} process ended with status {status}", hint="see its output above")
 
 
 def exchange(answer: Mapping[str, Any]) -> dict[str, Any] | None:

@@ -95,7 +95,7 @@ class Blobs:
         try:
             content, outline = await self._outlined(source)
         except ValueError as error:
-            raise BadRequest(f"no blob can be made of it: {error}", hint="raise blobs.piece_bytes") from error
+            raise BadRequest(f"cannot create a blob: {error}", hint="raise blobs.piece_bytes") from error
         self._holdings.add(outline, content)
         reference = Reference(outline.id, outline.size, outline.piece_bytes, outline.digest, (self._node,))
         return Blob(reference, self, times=1)
@@ -184,7 +184,7 @@ class Blobs:
             memory = MemoryContent(source)
         except (TypeError, ValueError) as error:
             raise BadRequest(
-                f"no blob can be made of a {type(source).__name__}: {error}",
+                f"cannot create a blob from a {type(source).__name__}: {error}",
                 hint="expected a path, a contiguous buffer, or an iterable of buffers",
             ) from error
         self._holdings.check_room(memory.memory)

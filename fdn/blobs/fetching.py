@@ -224,7 +224,7 @@ class BlobFetch:
         await self._look_further()
         if not self._holders:
             raise error or NotFound(
-                f"no member holds blob {self._reference.id.hex()}", hint="ask its maker for it anew"
+                f"no member holds blob {self._reference.id.hex()}", hint="ask the blob's creator for a new reference"
             )
 
     async def _look_further(self) -> None:

@@ -116,7 +116,7 @@ class Holdings:
         if len(self._held) >= self._held_max:
             raise Overloaded(
                 f"this node holds {len(self._held)} blobs (blobs.held_max)",
-                hint="release what nobody will fetch any more: `async with`, or blob.release()",
+                hint="release unused blobs: `async with`, or blob.release()",
             )
         if self._memory + memory > self._memory_bytes_max:
             raise Overloaded(
@@ -225,6 +225,6 @@ class BlobService:
         if found is None:
             raise NotFound(
                 f"node {self._node_name!r} does not hold blob {blob_id.hex()[:64]}",
-                hint="it was released, or its holder was started again; ask for it anew",
+                hint="the blob was released, or its holder restarted; ask for a new reference",
             )
         return found

@@ -33,7 +33,7 @@ def part_path(target: Path, blob_id: bytes) -> Path:
 def wrong_reference(wanted: bytes, came: bytes) -> Corrupt:
     """The pieces are those of the outline, and yet the whole has another id."""
     return Corrupt(
-        f"what came for blob {wanted.hex()} has the id {came.hex()}",
+        f"the data received for blob {wanted.hex()} has the id {came.hex()}",
         hint="its reference names the pieces of another blob: ask its maker for a new one",
     )
 
@@ -124,7 +124,7 @@ class PartFile:
                 file.close()
                 raise
             file.close()
-        raise Conflict(f"{self._path} is being replaced again and again", hint="save under another name")
+        raise Conflict(f"{self._path} is being replaced repeatedly", hint="save under another name")
 
     def _check(self) -> None:
         outline = self._outline

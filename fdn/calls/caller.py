@@ -54,9 +54,9 @@ class CallerStats:
     deadline_exceeded: int
     cancelled: int
     retried: int
-    stray_answers: int  # answers to no call of ours, late ones included, or from a node that was not asked
+    stray_answers: int  # answers that were late, matched no call, or came from the wrong node
     streams: int  # calls with streams that are open now
-    overruns: int  # items of streamed replies past what was granted
+    overruns: int  # items of streamed replies beyond the granted credit
 
 
 class Caller(PendingCalls):

@@ -17,7 +17,7 @@ from fdn.transports.wire.envelope import Envelope
 
 __all__ = ("Connector", "LaneSender", "Way")
 
-_NO_ROOM: Final = "its handlers are slower than what is sent; slow down or add nodes"
+_NO_ROOM: Final = "the receiver's handlers cannot keep up; slow down or add nodes"
 
 
 class Way:

@@ -185,7 +185,9 @@ class _Method:
         try:
             hints = typing.get_type_hints(function, include_extras=True)
         except (TypeError, NameError) as error:
-            raise _cannot(name, f"its annotations cannot be read: {error}", "import what they name") from error
+            raise _cannot(
+                name, f"its annotations cannot be read: {error}", "import the types that the annotations name"
+            ) from error
         _, *parameters = inspect.signature(function).parameters.values()
         self.is_async = not blocking and (inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function))
         result = hints.get("return", Any)
@@ -334,4 +336,4 @@ def _item(hint: Any) -> Any:
 
 
 def _cannot(name: str, why: str, hint: str) -> ConfigError:
-    return ConfigError(f"{name} cannot be called from afar: {why}", hint=hint)
+    return ConfigError(f"{name} cannot be called remotely: {why}", hint=hint)

@@ -339,7 +339,7 @@ class StreamCaller:
         if call is None:
             return False
         if call.received.items_came:
-            self._end(call, BadRequest(f"{call.to} sent a REPLY behind ITEMs", hint="see the wire specification, 4.6"))
+            self._end(call, BadRequest(f"{call.to} sent a REPLY after ITEMs", hint="see the wire specification, 4.6"))
             return True
         call.received.one = True
         call.received.put(envelope.body)
@@ -423,7 +423,7 @@ class StreamCaller:
         except asyncio.CancelledError:
             if call.call_id not in self._open:  # it was we who cancelled this task
                 raise
-            failure = Cancelled(f"whatever makes the items for {call.to} was cancelled")
+            failure = Cancelled(f"the producer of the items for {call.to} was cancelled")
         except Exception as error:  # of whatever makes the items: the caller's own code
             failure = error
         if failure is None:
@@ -433,7 +433,7 @@ class StreamCaller:
             # No END: the handler must not take what it has for all. It is cancelled, as if the caller had gone.
             self.fail(call, failure)
         elif failure is not sender.failure:
-            _log.warning("the items for %s failed once nobody wanted them: %r", call.to, failure)
+            _log.warning("the items for %s failed after the call had ended: %r", call.to, failure)
 
     async def _send_all(self, to: str, sender: StreamSender, items: Items) -> None:
         checked_body = self._caller.checked_body
@@ -484,7 +484,7 @@ class StreamCaller:
 
     @staticmethod
     def _stopped() -> Unreachable:
-        return Unreachable("this node has stopped", hint="make a new one")
+        return Unreachable("this node has stopped", hint="create a new Node")
 
 
 async def _leave(items: Items) -> None:

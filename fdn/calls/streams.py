@@ -67,7 +67,7 @@ class Stream(Generic[T]):
             Error: As `Node.call`.
         """
         if self._closed:
-            raise BadRequest(f"this stream of {self.target} has been closed", hint="make a new one")
+            raise BadRequest(f"this stream of {self.target} has been closed", hint="create a new Node")
         if self._call is None:
             await self._open()
         return self

@@ -78,7 +78,7 @@ def set_(invocation: Invocation, /, effect: str, who: str, act: str, what: str, 
         raise BadRequest(cause, hint="`fdn acl set --help` has examples")
     keys.rule(rule, forget=effect == "default")
     if not who.startswith("@") and not keys.authorized().of(rule.who):
-        note(f"nobody of the name {who} has a key yet")
+        note(f"{who} has no key yet")
     invocation.emit(_row(rule) | {"effect": effect}, *_COLUMNS)
 
 
@@ -100,7 +100,7 @@ def check(invocation: Invocation, /, who: str, act_and_what: tuple[str, ...], fo
     """
     *acts, what = act_and_what
     if len(acts) > 1 or not set(acts) <= set(ACTS):
-        raise BadRequest(f"{' '.join(acts)} is no act", hint=f"give one of {', '.join(ACTS)}, or none")
+        raise BadRequest(f"{' '.join(acts)} is not a valid ACT", hint=f"give one of {', '.join(ACTS)}, or none")
     keys = key_folder(invocation, folder)
     authorized = keys.authorized()
     rules = {act: authorized.judge(who, act, what) for act in acts or ACTS}
@@ -128,7 +128,7 @@ def _rule(effect: str, who: str, act: str, what: str) -> Rule:
 
 
 def _nobody(name: str) -> NotFound:
-    return NotFound(f"{name!r} has no key here", hint="`fdn keys ls` shows who has one")
+    return NotFound(f"{name!r} has no key here", hint="`fdn keys ls` lists the names with a key")
 
 
 def _row(rule: Rule) -> dict[str, Any]:

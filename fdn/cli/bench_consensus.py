@@ -106,7 +106,7 @@ def _show(invocation: Invocation, result: Mapping[str, Any]) -> None:
             continue
         for fault, figures in faults.items():
             if fault == "spurious_elections_per_hour":
-                note(f"{voters.replace('_', ' ')}: {figures:g} elections an hour that nothing called for, at full load")
+                note(f"{voters.replace('_', ' ')}: {figures:g} spurious elections per hour at full load")
                 continue
             row = {"voters": int(voters.partition("_")[0]), "fault": fault}
             rows.append(

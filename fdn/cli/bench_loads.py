@@ -218,7 +218,7 @@ def _shared(invocation: Invocation, /, duration: float, save: Path | None, **loa
     from fdn.bench.shared import SharedPlan, measure_shared
 
     if any(each % 8 for each in load["sizes"]):
-        raise click.BadParameter("expected multiples of 8: what is read is added up by eights", param_hint="--sizes")
+        raise click.BadParameter("expected multiples of 8: the receiver sums 8-byte words", param_hint="--sizes")
     plan: Any = SharedPlan(duration_s=_seconds(invocation, duration), say=progress(), **load)
     result = measure_shared(plan)
     rows = [*result["rows"], *({"kind": "handle", **row} for row in result["handles"])]

@@ -121,7 +121,7 @@ def _reasons(link: dict[str, Any]) -> Sequence[str]:
 def _channels(client: Any) -> list[dict[str, Any]]:
     rows: list[dict[str, Any]] = ask(client, "fdn.node.channels")
     if not all(row["answered"] for row in rows):
-        note(f"note: the loop of {client.node['name']}'s own user code does not turn; its channels are left out")
+        note(f"note: the event loop of {client.node['name']} is blocked; its channels are omitted")
     return rows
 
 

@@ -206,7 +206,9 @@ def _configuration(env: Mapping[str, str]) -> Iterator[CheckResult]:
     )
     if loaded.ignored:
         hint = "correct the name, or unset it"
-        yield CheckResult("environment", Verdict.WARN, f"ignored, being no settings: {', '.join(loaded.ignored)}", hint)
+        yield CheckResult(
+            "environment", Verdict.WARN, f"unknown settings are ignored: {', '.join(loaded.ignored)}", hint
+        )
 
 
 def _context(invocation: Invocation) -> CheckResult:

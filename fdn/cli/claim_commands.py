@@ -116,7 +116,7 @@ def run_held(
     with connected(invocation, reconnect=True) as client:
         claim = client.claim(kind, name, ttl=ttl, waits=wait > 0, **fields)
         if not claim.acquire(wait or None):
-            raise Conflict(f'{kind} "{name}" is taken', hint=f"`fdn {kind} ls {name}` says by whom")
+            raise Conflict(f'{kind} "{name}" is taken', hint=f"`fdn {kind} ls {name}` shows the holder")
         done = False
         try:
             status = _run(claim, kind, name, command, variables(claim))
@@ -124,7 +124,7 @@ def run_held(
         finally:
             was_held = claim.release(done=done)
     if not was_held:
-        raise Conflict(f'{kind} "{name}" was lost while the command ran', hint="somebody else may have had it")
+        raise Conflict(f'{kind} "{name}" was lost while the command ran', hint="another holder may have acquired it")
     return status
 
 

@@ -122,4 +122,4 @@ def _shown(value: Any) -> str:
 
 def _tell_ignored(loaded: Loaded) -> None:
     for name in loaded.ignored:
-        note(f"note: {name} is no setting; ignored")
+        note(f"note: {name} is not a setting; ignored")

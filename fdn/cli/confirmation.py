@@ -17,5 +17,5 @@ def confirm(question: str, yes: bool) -> None:
     if yes:
         return
     if not sys.stdin.isatty():
-        raise click.UsageError(f"{question} There is no terminal to ask on: say --yes if you mean it")
+        raise click.UsageError(f"{question} There is no terminal to ask on: pass --yes to confirm")
     click.confirm(question, abort=True, err=True)

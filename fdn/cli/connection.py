@@ -88,7 +88,7 @@ def member_client(client: "Client", member: dict[str, Any]) -> contextlib.Abstra
     """Connect to a member that the node of `client` has listed."""
     endpoint = member["endpoints"].get("coordination", "")
     if not endpoint:
-        raise Unreachable(f"node {member['name']} has told no address", hint="try again in a second")
+        raise Unreachable(f"node {member['name']} has advertised no address", hint="try again in a second")
     # Behind forwarded ports, the address in use reaches the node and its advertised address does not.
     return _dialled(client, client.endpoint if member.get("me") else endpoint, member)
 

@@ -73,7 +73,7 @@ def add(
     store = invocation.contexts
     store.path(name)  # refuses what could not be a name
     if name in store.names() and not replace:
-        raise Conflict(f'there is a context "{name}" already', hint="say --replace, or take another name")
+        raise Conflict(f'there is a context "{name}" already', hint="pass --replace, or choose another name")
     made = ClusterContext(join=join, cluster=cluster, key_file=os.path.abspath(key_file) if key_file else "")
     if not dry_run:
         store.write(name, made)
@@ -106,7 +106,7 @@ def ls(invocation: Invocation) -> None:
 def use(invocation: Invocation, /, name: str | None, nothing: bool) -> None:
     """Talk to the cluster of context NAME from now on."""
     if (name is None) is not nothing:
-        raise click.UsageError("name one context, or say --none")
+        raise click.UsageError("name one context, or pass --none")
     store = invocation.contexts
     if name is not None and store.read(name).ended:
         note(f'note: the cluster of context "{name}" has ended')
@@ -144,7 +144,7 @@ def rm(invocation: Invocation, /, name: str, yes: bool, dry_run: bool) -> None:
     if row["pid"] and not row["ended"]:
         raise Conflict(
             f'context "{name}" belongs to process {row["pid"]}, which still runs',
-            hint="it goes when that process ends",
+            hint="the context is removed when that process ends",
         )
     if dry_run:
         note(f'context "{name}" would be removed')

@@ -108,7 +108,7 @@ class ContextStore:
         ):
             raise ConfigError(
                 f"{path}: expected join as a list of strings, cluster and key_file as strings, pid as a number",
-                hint="mend the file, or delete it",
+                hint="correct the file, or delete it",
             )
         return ClusterContext(join=tuple(join), cluster=cluster, key_file=key_file, pid=pid)
 

@@ -136,13 +136,13 @@ def _frames(text: str, name: str | None) -> Iterator[bytes]:
         return
     lines = [line for line in text.splitlines() if line.strip()]
     if not lines:
-        raise click.BadParameter("no frame is in it", param_hint="FRAMES")
+        raise click.BadParameter("the input has no frame", param_hint="FRAMES")
     for number, line in enumerate(lines, start=1):
         digits = re.sub(r"[\s:]|\\x|0x", "", line)
         try:
             yield binascii.unhexlify(digits)
         except ValueError as error:
-            raise click.BadParameter(f"line {number} is no frame in hex: {error}", param_hint="FRAMES") from None
+            raise click.BadParameter(f"line {number} is not a frame in hex: {error}", param_hint="FRAMES") from None
 
 
 def _vector(text: str, name: str) -> Iterator[bytes]:
@@ -150,7 +150,7 @@ def _vector(text: str, name: str) -> Iterator[bytes]:
         tree = json.loads(text)
         vectors = {vector["name"]: vector["hex"] for vector in (*tree["batches"], *tree["refused"])}
     except (ValueError, LookupError, TypeError) as error:
-        raise click.BadParameter(f"it is no file of golden vectors: {error}", param_hint="FRAMES") from None
+        raise click.BadParameter(f"the input is not a file of golden vectors: {error}", param_hint="FRAMES") from None
     if name not in vectors:
         raise NotFound(f'there is no vector "{name}"', hint=f"there are {', '.join(vectors)}")
     yield bytes.fromhex(vectors[name])

@@ -58,7 +58,7 @@ def deps(invocation: Invocation, /, name: str | None, impact: str | None, dot: b
     if impact is not None:
         hit = graph.impact(_known(graph, impact))
         invocation.emit([{"service": each, "away": away} for each, away in hit.items()], *_HIT)
-        note(f"{impact} takes {len(hit)} with it" if hit else f"nobody depends on {impact}")
+        note(f"{impact} takes {len(hit)} with it" if hit else f"no service depends on {impact}")
     elif dot:
         click.echo("\n".join(graph.dot()))
     else:
@@ -103,7 +103,7 @@ def _row(graph: Dependencies, name: str) -> dict[str, Any]:
 
 def _warn(graph: Dependencies) -> None:
     for circle in graph.cycles():
-        note(f"warning: {', '.join(circle)} call each other in a circle: none of them can do without the others")
+        note(f"warning: {', '.join(circle)} call each other in a cycle: none of them can do without the others")
     for name, count in graph.critical():
         if graph.services.get(name) == 1 and count > 1:
             note(f"warning: one node offers {name}, and {count} depend on it")

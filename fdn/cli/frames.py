@@ -122,7 +122,7 @@ def _check_meta(value: Any, size: int) -> str:
     if not isinstance(value, dict):
         return f"{_kind_of(value)}: expected nil or a map"
     if not all(map(_is_int, value)):
-        return "a key is no integer"
+        return "a key is not an integer"
     if len(value) > _META_KEYS_MAX:
         return f"{len(value)} keys: expected at most {_META_KEYS_MAX}"
     return "" if size <= META_BYTES_MAX else f"{size} bytes: expected at most {META_BYTES_MAX}"

@@ -106,7 +106,7 @@ def rotate(invocation: Invocation, /, name: str, folder: Path | None, days: floa
     To rotate without downtime, distribute `authorized`, restart NAME with the new key, then revoke the old key.
     """
     former = _issue(invocation, folder, name, days, client=False, anew=True)
-    note(f"once {name} runs with it, take the former back: fdn keys revoke {former.key.hex()[:16]}")
+    note(f"once {name} runs with it, revoke the old key: fdn keys revoke {former.key.hex()[:16]}")
 
 
 @examples("fdn keys authorize n4 8f1c03ab... # as `fdn keys ls` shows it where it was made")
@@ -141,7 +141,7 @@ def revoke(invocation: Invocation, /, who: str, yes: bool, folder: Path | None) 
     """
     keys = key_folder(invocation, folder)
     keys.authorized()  # a mistake in the folder's name comes before the question
-    confirm(f"{who} will not get in any more.", yes)
+    confirm(f"{who} will no longer be able to connect.", yes)
     invocation.emit([_row(entry) for entry in keys.revoke(who.lower())], *_COLUMNS)
 
 

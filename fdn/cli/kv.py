@@ -56,7 +56,7 @@ def get(invocation: Invocation, /, key: str, consistency: str, raw: bool) -> Non
         wanted = {"key": key, "consistency": consistency, "timeout_s": invocation.timeout_s * _SHARE}
         rows = ask(client, "fdn.kv.get", wanted)["rows"]
     if not rows:
-        raise NotFound(f'there is no key "{key}"', hint="`fdn kv ls` lists those that there are", key=key)
+        raise NotFound(f'there is no key "{key}"', hint="`fdn kv ls` lists the keys", key=key)
     if invocation.is_json:
         invocation.emit(_shown(rows[0]))
     else:
@@ -107,7 +107,7 @@ def delete(invocation: Invocation, /, key: str, prefix: bool) -> None:
         done = dict(error.facts)
     deleted = done["count"] if "count" in done else len(done["rows"][0])  # older nodes do not count
     if not deleted and not prefix:
-        raise NotFound(f'there is no key "{key}"', hint="`fdn kv ls` lists those that there are", key=key)
+        raise NotFound(f'there is no key "{key}"', hint="`fdn kv ls` lists the keys", key=key)
     invocation.emit({"key": key, "deleted": deleted, "revision": done["revision"]})
 
 
@@ -157,7 +157,7 @@ def watch(invocation: Invocation, /, prefix: str, since: int) -> None:
             if changes["compacted"]:
                 raise NotFound(
                     f"changes from revision {wanted['since']} on are not kept any more",
-                    hint=f"read what there is with `fdn kv ls`, and watch from revision {changes['compacted']} on",
+                    hint=f"read the current keys with `fdn kv ls`, and watch from revision {changes['compacted']} on",
                 )
             wanted["since"] = changes["next"]
             rows = [
@@ -193,9 +193,11 @@ def txn(invocation: Invocation, /, transaction: str) -> None:
     try:
         given = json.loads(sys.stdin.read() if transaction == "-" else transaction)
     except ValueError as error:
-        raise BadRequest(f"the transaction is no JSON: {error}") from error
+        raise BadRequest(f"the transaction is not JSON: {error}") from error
     if not isinstance(given, dict):
-        raise BadRequest("the transaction is no JSON object", hint='expected {"when": [], "then": [], "otherwise": []}')
+        raise BadRequest(
+            "the transaction is not a JSON object", hint='expected {"when": [], "then": [], "otherwise": []}'
+        )
     done = _txn(invocation, given)
     invocation.emit(done | {"rows": [[_shown(row) for row in rows] for rows in done["rows"]]})
     if (shown := sum(map(len, done["rows"]))) < done.get("count", 0):

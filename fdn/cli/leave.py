@@ -42,7 +42,7 @@ def command(invocation: Invocation, /, yes: bool, dry_run: bool, node: str | Non
         leaver = find_member(members, client.node["node"] if node is None else node)
         if leaver["status"] in ("dead", "left"):
             raise Conflict(
-                f"node {leaver['name']} is {leaver['status']} already", hint="`fdn members` shows who is there"
+                f"node {leaver['name']} is {leaver['status']} already", hint="`fdn members` lists the members"
             )
         result = {"node": leaver["node"], "name": leaver["name"], "status": leaver["status"]}
         if dry_run:

@@ -129,7 +129,7 @@ def verify(invocation: Invocation, /) -> int:
                 break
             time.sleep(_PAUSE_S)
         else:
-            raise Conflict("the members were never at the same index", hint="try again while less is written")
+            raise Conflict("the members were never at the same index", hint="try again when there are fewer writes")
     invocation.emit(rows)
     return ExitCode.OK if len({row["digest"] for row in rows}) == 1 else ExitCode.DEGRADED
 
@@ -160,7 +160,7 @@ def remove(invocation: Invocation, /, node: str, yes: bool) -> None:
     """Remove NODE from the consensus group. While NODE runs, only `add-voter` adds it again."""
     with connected(invocation) as client:
         member = find_member(members_of(client), node)
-        confirm(f"Shall {member['name']} hold the log no more?", yes)
+        confirm(f"Remove {member['name']} from the consensus group?", yes)
         if member["status"] == "alive":
             with member_client(client, member) as leaving:
                 ask(leaving, "fdn.raft.aside", True)
@@ -188,9 +188,9 @@ def recover(invocation: Invocation, /, folders: tuple[Path, ...], dry_run: bool,
         if remains.best is None:
             note(remains.why_none)
         elif not dry_run:
-            confirm(f"Shall the cluster begin anew with what {remains.best.identity.name} holds?", yes)
+            confirm(f"Rebuild the cluster from the log of {remains.best.identity.name}?", yes)
             cluster_id = recover_from(remains.best)
-            note(f"it begins anew as cluster {cluster_id}: start {remains.best.identity.name} with nobody to join")
+            note(f"recovered as cluster {cluster_id}: start {remains.best.identity.name} without `join`")
     invocation.emit(rows, *_SURVEY)
     return ExitCode.OK if remains.best is not None else ExitCode.DEGRADED
 

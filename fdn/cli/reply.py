@@ -63,7 +63,7 @@ def command(
     output.
     """
     if [body is not None, echo, line is not None].count(True) != 1:
-        raise click.UsageError("say what to reply: BODY, --echo or --command")
+        raise click.UsageError("give a reply: BODY, --echo or --command")
     answer = (
         Command(line).answer
         if line is not None
@@ -124,7 +124,7 @@ class Command:
                 check=False,
             )
         except subprocess.TimeoutExpired:
-            raise DeadlineExceeded(f"{program} had not ended when the caller's time was up") from None
+            raise DeadlineExceeded(f"{program} had not ended at the caller's deadline") from None
         except OSError as error:
             raise Error(f"{program} cannot be run: {error.strerror or error}") from None
         if done.returncode:

@@ -71,7 +71,7 @@ def command(invocation: Invocation, /, apps: tuple[str, ...], reload: bool, work
         watch=_watched(folders) if reload else None,
     )
     for name in loaded.ignored:
-        note(f"note: {name} is no setting; ignored")
+        note(f"note: {name} is not a setting; ignored")
     return asyncio.run(supervise(order, WorkerReporter(lambda rows: _ready(invocation, rows), note)))
 
 

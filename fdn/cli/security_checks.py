@@ -69,7 +69,7 @@ def _without_keys(settings: Settings) -> CheckResult:
         return CheckResult(
             "secret key",
             Verdict.WARN,
-            "none, and insecure = true: whoever reaches the ports of a node can do whatever a member can",
+            "none, and insecure = true: any program that reaches a node's ports has all rights of a member",
             "`fdn keys init`, then `fdn keys issue` for each node, and key_file in its settings",
         )
     return CheckResult("secret key", Verdict.OK, "none, which is enough on loopback")
@@ -105,7 +105,7 @@ def _secrets(folder: Path, own: Path) -> CheckResult:
         return CheckResult(
             name,
             Verdict.WARN,
-            f"{folder} also holds those of {_some(others)}: whoever breaks in here can pose as them",
+            f"{folder} also holds the secret keys of {_some(others)}: an intruder here can impersonate them",
             "move each to the machine of its owner, and keep none where nodes run",
         )
     return CheckResult(name, Verdict.OK, "none here")
@@ -120,7 +120,7 @@ def _audit(path: Path) -> CheckResult:
     except Error as error:
         return CheckResult(name, Verdict.FAIL, error.message, error.hint)
     if damaged:
-        hint = f"keep {path} as evidence, look who can write it, and name a new file in audit_file"
+        hint = f"keep {path} as evidence, check its write permissions, and name a new file in audit_file"
         return CheckResult(name, Verdict.FAIL, f"line {damaged} of {path} is not as it was written", hint)
     return CheckResult(name, Verdict.OK, f"{path}: {good} entries, as they were written")
 
@@ -129,13 +129,13 @@ def _own_key(held: Authorized, own: AuthorizedKey, now: float) -> CheckResult:
     name = "authorisation"
     entry = held.owner(own.key)
     if entry is None:
-        hint = f"take over the newest set (`fdn keys pull`); if it was revoked, `fdn keys rotate {own.name}`"
+        hint = f"fetch the newest set (`fdn keys pull`); if it was revoked, `fdn keys rotate {own.name}`"
         return CheckResult(
-            name, Verdict.FAIL, f"nobody lets the key of {own.name} in: `authorized` does not name it", hint
+            name, Verdict.FAIL, f"nodes refuse the key of {own.name}: `authorized` does not name it", hint
         )
     if entry.ended(now):
         hint = f"`fdn keys rotate {own.name}` where the keys are made, and `fdn keys push`"
-        return CheckResult(name, Verdict.FAIL, f"that of {own.name} ended at {entry.until}", hint)
+        return CheckResult(name, Verdict.FAIL, f"the authorisation of {own.name} ended at {entry.until}", hint)
     return CheckResult(name, Verdict.OK, f"{own.name} is a {entry.role}")
 
 
@@ -145,8 +145,8 @@ def _ends(held: Authorized, now: float) -> CheckResult:
     last = {entry.name: max((each.until or "forever") for each in held.of(entry.name)) for entry in held.limited}
     over = sorted(f"{who} at {until}" for who, until in last.items() if until <= utc(now + _SOON_S))
     if over:
-        hint = "`fdn keys rotate NAME --days N` for those that are to stay, and `fdn keys revoke NAME` for the others"
-        return CheckResult(name, Verdict.WARN, f"soon, or over: {_some(over)}", hint)
+        hint = "renew keys with `fdn keys rotate NAME --days N`, or remove them with `fdn keys revoke NAME`"
+        return CheckResult(name, Verdict.WARN, f"expiring or expired: {_some(over)}", hint)
     return CheckResult(name, Verdict.OK, "none within two weeks")
 
 
@@ -154,7 +154,7 @@ def _rotation(held: Authorized) -> CheckResult:
     name = "rotated keys"
     several = sorted({entry.name for entry in held.entries if len(held.of(entry.name)) > 1})
     if several:
-        hint = "once each runs with its new key, take the former back: `fdn keys ls NAME`, `fdn keys revoke KEY`"
+        hint = "once each owner runs with its new key, revoke the old key: `fdn keys ls NAME`, `fdn keys revoke KEY`"
         return CheckResult(name, Verdict.WARN, f"more than one key is good for {_some(several)}", hint)
     return CheckResult(name, Verdict.OK, f"{len(held.entries)} keys, one for each name")
 
@@ -167,7 +167,7 @@ def _rules(held: Authorized) -> CheckResult:
     clients = {entry.name for entry in held.entries if entry.role == "client"}
     idle = sorted(who for who in clients if all(rule.effect == "deny" for rule in held.rules.about("client", who)))
     if idle:
-        hint = f"`fdn acl set allow {idle[0]} call 'SERVICE.*'`, or revoke keys that nobody needs"
+        hint = f"`fdn acl set allow {idle[0]} call 'SERVICE.*'`, or revoke unused keys"
         return CheckResult(name, Verdict.WARN, f"no rule allows anything to {_some(idle)}", hint)
     return CheckResult(name, Verdict.OK, f"{len(held.rules.all)} rules")
 
@@ -189,7 +189,7 @@ def _of_cluster(invocation: Invocation, settings: Settings) -> Iterator[CheckRes
     except Unreachable as error:
         if "key" in error.hint:
             mend = "name its key in key_file" if not settings.key_file else "give every node a key, or none"
-            yield CheckResult(name, Verdict.FAIL, f"{error.message}: one side uses keys, or others", mend)
+            yield CheckResult(name, Verdict.FAIL, f"{error.message}: only one side uses keys, or the keys differ", mend)
     except Error:
         pass  # another cluster, or too slow: not about keys
 
@@ -209,8 +209,10 @@ def _revision(settings: Settings, text: str) -> CheckResult:
     if ours.lines == theirs.lines:
         return CheckResult(name, Verdict.OK, f"the same as ours, revision {theirs.revision}")
     newer = theirs.revision > ours.revision
-    hint = "`fdn keys pull` takes it over" if newer else "`fdn keys push` has the cluster take over ours"
-    detail = f"revision {theirs.revision}, and ours, {ours.revision}, says something else"
+    hint = (
+        "`fdn keys pull` fetches the cluster's set" if newer else "`fdn keys push` applies the local set to the cluster"
+    )
+    detail = f"revision {theirs.revision} differs from the local revision {ours.revision}"
     return CheckResult(name, Verdict.WARN, detail, hint)
 
 

@@ -203,7 +203,7 @@ def _stats_of(client: Any, member: dict[str, Any], services: Sequence[str], name
     except Error as error:
         return {**row, **nothing, "error": error.message}
     if work is None:
-        return {**row, **nothing, "error": "the loop of its user code does not turn"}
+        return {**row, **nothing, "error": "its event loop is blocked"}
     counts = work["dispatch"]
     if name and "services" in counts:
         counts = counts["services"].get(name, nothing)  # an external service has no counters

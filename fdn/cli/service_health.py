@@ -131,7 +131,7 @@ def _checks(client: Any, member: dict[str, Any]) -> list[dict[str, Any]]:
             checks: list[dict[str, Any]] = ask(other, "fdn.node.checks")
             return checks
     except Error as error:
-        note(f"{member['name']} does not tell of its checks: {error.message}")
+        note(f"{member['name']} does not report its checks: {error.message}")
         return []
 
 

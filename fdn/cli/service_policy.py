@@ -56,7 +56,7 @@ def command(invocation: Invocation, /, name: str | None, instances: bool) -> int
     errors = Column("error", show=lambda text: text or "-", wide=not any(row["error"] for row in rows))
     invocation.emit(rows, Column("caller"), Column("service"), *shown, errors)
     if not rows:
-        note("nobody has called by a policy yet; callers set one in fdn.toml: [services.NAME]")
+        note("no caller has used a policy yet; callers set one in fdn.toml: [services.NAME]")
     is_well = all(
         not row["error"] and row.get("breaker", "closed") == "closed" and row.get("state") != "out" for row in rows
     )

@@ -58,10 +58,10 @@ class NodeOptions:
             click.UsageError: They contradict one another.
         """
         if alone and join:
-            raise click.UsageError("--alone joins nobody, and --join names somebody: leave one of them out")
+            raise click.UsageError("--alone conflicts with --join: leave one of them out")
         sources = tuple(filter(None, discover))  # an empty one says that there are none, whatever a file says
         if alone and sources:
-            raise click.UsageError("--alone joins nobody, and --discover looks for others: leave one of them out")
+            raise click.UsageError("--alone conflicts with --discover: leave one of them out")
         given: dict[str, object] = {**flags, "insecure": insecure or None}
         if alone or join:
             given["join"] = join
@@ -157,7 +157,7 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
     for name in apps:  # what they log is wanted as much as what fdn does
         logging.getLogger(name.partition(":")[0].partition(".")[0]).setLevel(loaded.settings.log.level.upper())
     for name in loaded.ignored:
-        note(f"note: {name} is no setting; ignored")
+        note(f"note: {name} is not a setting; ignored")
     services = [load_app(name) for name in apps]
     settle_process()
     node = Node(*services, settings=loaded.settings)
@@ -196,9 +196,9 @@ def _hangup(load: Callable[[], Loaded], running: "Settings") -> str:
     try:
         settings = load().settings
     except Error as error:
-        return f"SIGHUP: the configuration is not in order, and the node keeps what it has: {error}"
+        return f"SIGHUP: the configuration is invalid, and the node keeps its settings: {error}"
     changed = [key for key, _ in setting_fields() if value_of(settings, key) != value_of(running, key)]
     changed += ["services"] * (settings.services != running.services)
     if not changed:
-        return "SIGHUP: the configuration is in order, and unchanged"
-    return f"SIGHUP: the configuration is in order; changed, from the next start on: {', '.join(changed)}"
+        return "SIGHUP: the configuration is valid and unchanged"
+    return f"SIGHUP: the configuration is valid; these changes need a restart: {', '.join(changed)}"

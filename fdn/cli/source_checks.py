@@ -10,7 +10,7 @@ from fdn.errors import Error
 __all__ = ("examine_sources",)
 
 _PATIENCE_S: Final = 3.0
-_HINT: Final = "a node goes on alone until it answers; `fdn discover --explain` shows more"
+_HINT: Final = "a node runs alone until the source answers; `fdn discover --explain` shows more"
 
 
 def examine_sources(invocation: Invocation) -> list[CheckResult]:

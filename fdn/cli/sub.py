@@ -48,7 +48,7 @@ def command(
         subscription = client.subscribe(subject, queue=queue)
         note(f"subscribed to {subject} at {client.node['name']}")
         if subscription.unaware:
-            note(f"these do not know of it yet: {', '.join(subscription.unaware)}")
+            note(f"these members have not confirmed the subscription yet: {', '.join(subscription.unaware)}")
         # Not closed at the end: leaving the client ends it too, and a lost node must not be asked once more.
         for event in itertools.islice(subscription, count):
             told = {**event._asdict(), "headers": dict(event.headers), "payload": jsonable(event.payload)}

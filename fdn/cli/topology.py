@@ -124,11 +124,15 @@ def plan(invocation: Invocation, /, explain: bool) -> None:
 
 def _explained(found: dict[str, Any]) -> list[str]:
     saw, prices = found["saw"], found["prices"]
-    changes = "it is changed by itself" if found["automatic"] else "it is only recommended (overlay.automatic is off)"
+    changes = (
+        "the topology changes automatically"
+        if found["automatic"]
+        else "it is only recommended (overlay.automatic is off)"
+    )
     rtt_ms, news = saw["rtt_s"] * 1000, saw["news_per_s"]
     lines = [f"seen: {saw['members']} members, {saw['servers']} of them servers; round trip {rtt_ms:.2f} ms"]
-    lines += [f"seen: {news:.2f} news a second that all must hear: members that come and go, services, subscriptions"]
-    lines += [f"cost = peers * {prices['peer_us']:g} + news * copies * {prices['message_us']:g}"]
+    lines += [f"seen: {news:.2f} broadcasts a second: changes of members, services and subscriptions"]
+    lines += [f"cost = peers * {prices['peer_us']:g} + broadcasts * copies * {prices['message_us']:g}"]
     lines += [f"     + delay in seconds * {prices['delay_us_per_s']:g} (+ {prices['detour_us']:g} where links are few)"]
     lines += [f"when another has cost {prices['factor']:g} times less for {prices['hold_s']:g} s, {changes}"]
     return lines

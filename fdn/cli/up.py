@@ -64,7 +64,7 @@ def command(
     first Ctrl-C drains the nodes, the second ends them at once; none outlives this command, however it ends.
     """
     if end and not demo:
-        raise click.UsageError("--exit ends after the demonstration: say --demo too")
+        raise click.UsageError("--exit ends after the demonstration: pass --demo too")
     if demo and count < 2:
         raise click.UsageError("--demo kills one of the nodes: it needs at least 2")
     store = invocation.contexts

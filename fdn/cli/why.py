@@ -80,7 +80,7 @@ def command(invocation: Invocation, /, name: str, origin: str | None, black_box:
         told_by = client.node["name"]
     note(f"{member['name']} is {member['status']} to {told_by}" + (f": {member['reason']}" if member["reason"] else ""))
     if not rows:
-        note(f"nothing was ever said against it to {told_by}")
+        note(f"no suspicion of this member has reached {told_by}")
     invocation.emit([row | {"said": _said(row)} for row in rows], *_COLUMNS)
     _print_boxes(boxes)
 

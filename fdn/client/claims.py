@@ -180,7 +180,7 @@ class ClaimSteps:
         try:
             if (yield from self.leave(error is None, timeout)):
                 return
-            problem = Conflict("the lock was lost meanwhile", hint="somebody else may have had it", reason="lost")
+            problem = Conflict("the lock was lost meanwhile", hint="another holder may have acquired it", reason="lost")
         except Error as late:
             problem = late
         if error is None:
@@ -199,8 +199,8 @@ class ClaimSteps:
             left = gives_up_at - self._clock()
             if left <= 0:
                 raise DeadlineExceeded(
-                    f"{self._line['kind']} {self._line['name']!r} was not to be had in time",
-                    hint=f"wait longer, or see who is there with `fdn {self._line['kind']} ls`",
+                    f"{self._line['kind']} {self._line['name']!r} was not acquired in time",
+                    hint=f"wait longer, or list the holders with `fdn {self._line['kind']} ls`",
                 )
             try:
                 found = yield from self._wait("held", min(left, _LOOK_S))
@@ -209,7 +209,7 @@ class ClaimSteps:
                     raise
                 yield from self._verbs.pause_watch(_PAUSE_S)
             if found is None:
-                raise Conflict(f"{self._line['kind']} {self._line['name']!r}: our session ended while we waited")
+                raise Conflict(f"{self._line['kind']} {self._line['name']!r}: the session ended during the wait")
         return found
 
     def _set_aside(self, value: bytes, reason: str) -> Steps[bool]:

@@ -492,7 +492,7 @@ class ClientConnection:
             self.phase, self._leaves_at, self._why = Phase.LEAVING, at, why
 
     def _lose(self, why: str, now: float, is_warning: bool = True) -> None:
-        error = Unreachable(why, hint="whether what was under way was carried out is not known")
+        error = Unreachable(why, hint="requests in flight may or may not have run")
         self._failures = [error]
         self._give_up(error, now)
         if not self._reconnect:
@@ -559,5 +559,5 @@ def _refusal(endpoint: str, body: Mapping[str, Any]) -> Error:
         case "wrong_cluster":
             return ConfigError(reason, hint="name the cluster: FDN_CLUSTER, `fdn context add --cluster`, or cluster=")
         case "denied":
-            return Denied(reason, hint="`fdn keys ls` shows who is authorised")
+            return Denied(reason, hint="`fdn keys ls` lists the authorised keys")
     return Unreachable(reason, hint="try another node")

@@ -154,7 +154,7 @@ class Core(Owner):
 
     def close(self) -> None:
         """Give up everything, and say goodbye. It can be used again."""
-        error = Error("this client was closed meanwhile", hint="close it when nothing is under way")
+        error = Error("this client was closed meanwhile", hint="close the client after its requests have finished")
         for pending in list(self._calls.values()):
             pending.fail(error)
         self._calls.clear()
@@ -514,7 +514,9 @@ class Core(Owner):
                 self._jobs[job.number] = job
             self._run_next(service, now)
         elif job.number:
-            self._refuse(job.number, misfit or Overloaded(f"{service.name} has too much waiting", hint="call it less"))
+            self._refuse(
+                job.number, misfit or Overloaded(f"{service.name} has too many requests waiting", hint="call it less")
+            )
         else:
             service.dropped += 1
 

@@ -208,7 +208,9 @@ class ClientKv:
         if (revision is None) == (expected is None):
             raise BadRequest(f"cas({key!r}) needs either revision= or expected=")
         if revision is not None and revision < 0:
-            raise BadRequest(f"revision={revision}", hint="expected that of a row, or 0 for a key that there is not")
+            raise BadRequest(
+                f"revision={revision}", hint="expected a row's revision, or 0 for a key that does not exist"
+            )
         when, put = {"key": key, "modified": revision, "value": expected}, {"op": "put", "key": key, "value": value}
         done = yield from self._txn([when], [put], [{"op": "get", "key": key}], guard, timeout)
         if not done["succeeded"]:

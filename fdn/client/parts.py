@@ -59,7 +59,7 @@ def put_back(body: Any, indexes: Any, frames: Sequence[bytes]) -> tuple[Any, int
         ValueError: It names what did not come, or twice.
     """
     if not isinstance(indexes, list) or len(set(map(repr, indexes))) != len(indexes):
-        raise ValueError("a list of attachments that is none")
+        raise ValueError("an invalid list of attachments")
     if not all(type(index) is int and 0 <= index < len(frames) for index in indexes):
         raise ValueError("an attachment that did not come")
     left: dict[int, bytes] = {at: frames[index] for at, index in enumerate(indexes)}

@@ -112,7 +112,7 @@ class ReplyStream(Pending):
                 if not self.reply.put(received.body, received.size):
                     self.fail(
                         BadRequest(
-                            f"{self.target} sends more items than asked for", hint="report it: a fault over there"
+                            f"{self.target} sends more items than asked for", hint="report this as a bug in the sender"
                         )
                     )
                     return True

@@ -262,7 +262,7 @@ class Verbs:
             self.core.lost_events = False
             raise Unreachable(
                 "the connection was lost and made again: some of the events since the last flush may not have arrived",
-                hint="publish them again, if hearing them twice does no harm",
+                hint="publish them again, if duplicates do no harm",
                 maybe_carried_out=True,
             )
 

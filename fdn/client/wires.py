@@ -324,7 +324,7 @@ def _explain(wire: _Wire, how: int) -> Error | None:
     if how == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
         return Denied(
             f"{wire.endpoint} does not let our key in: it is revoked, expired or unknown",
-            hint="`fdn keys ls` shows who is authorised",
+            hint="`fdn keys ls` lists the authorised keys",
         )
     if how != zmq.EVENT_DISCONNECTED:
         return None

@@ -79,7 +79,7 @@ class AutopilotDriver:
         try:
             await self._group.change_members(plan.voters, plan.learners, CHANGE_S, plan.witnesses)
         except Error as error:
-            _log.info("consensus: its members stay for now: %s", error)
+            _log.info("consensus: the membership change is postponed: %s", error)
         self._on_changed()
 
 

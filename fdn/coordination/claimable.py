@@ -78,7 +78,7 @@ class Claimable:
         if task in self._held:
             raise BadRequest(
                 f"this task has {self._wanted.kind} {self._wanted.name!r} already, and would wait for itself",
-                hint="give it back first; what is shared cannot be made exclusive on the way",
+                hint="release it first; a shared hold cannot be upgraded to an exclusive one",
             )
         self._held[task] = hold = await self.acquire()
         return hold
@@ -101,7 +101,7 @@ class Claimable:
             else:
                 was_held = await hold.release(done=error is None)
         except Error as late:
-            _log.warning("%s %r is given back later: %s", self._wanted.kind, self._wanted.name, late)
+            _log.warning("%s %r will be released later: %s", self._wanted.kind, self._wanted.name, late)
         if was_held:
             return
         problem = lost(self._wanted.kind, self._wanted.name)

@@ -317,7 +317,8 @@ class MemberClaimService:
         while not (await self._ask(LineFor(kind, name, Until.LEFT, token, self._part(ends_at)), ends_at)).met:
             if self._now() >= ends_at - _TICK_S:
                 raise DeadlineExceeded(
-                    f"{kind} {name!r}: others were still there", hint=f"wait longer, or see who with `fdn {kind} ls`"
+                    f"{kind} {name!r}: other participants were still there",
+                    hint=f"wait longer, or list the participants with `fdn {kind} ls`",
                 )
 
     # -- inside
@@ -383,19 +384,19 @@ class MemberClaimService:
         except Error:
             lines = ()
         if not lines:
-            return DeadlineExceeded(f"{what} was not to be had in time", hint="wait longer")
+            return DeadlineExceeded(f"{what} was not acquired in time", hint="wait longer")
         line = lines[0]
         holders = ", ".join(line.owners.get(claim.session, "?") for claim in line.holders)
         match wanted.kind:
             case ClaimKind.BARRIER if not holders:
                 why = f"{line.waits} of {line.size} were there"
             case ClaimKind.QUEUE:
-                why = f"nobody has put anything there, {line.waits - 1} others wait"
+                why = f"the queue is empty, {line.waits - 1} others wait"
             case _:
                 why = f"{holders or 'nobody'} has it, {line.waits - 1} others wait"
         return DeadlineExceeded(
-            f"{what} was not to be had in time: {why}",
-            hint=f"wait longer, or see who is there with `fdn {wanted.kind} ls`",
+            f"{what} was not acquired in time: {why}",
+            hint=f"wait longer, or list the holders with `fdn {wanted.kind} ls`",
             holders=holders,
         )
 
@@ -474,7 +475,7 @@ def _is_forgotten(error: BaseException | None) -> bool:
 def lost(kind: ClaimKind, name: str) -> Conflict:
     """For whoever believed that he had it."""
     return Conflict(
-        f"{kind} {name!r} was lost: its lease has ended, or somebody took it away",
-        hint="somebody else may have had it meanwhile; what was written with guard= is right all the same",
+        f"{kind} {name!r} was lost: its lease has ended, or it was revoked",
+        hint="another holder may have acquired it; writes made with guard= are still safe",
         reason="lost",
     )

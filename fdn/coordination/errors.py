@@ -8,7 +8,7 @@ __all__ = ("ended", "error_of", "unknown")
 
 def ended() -> Error:
     """This node takes no part any more."""
-    return Error("this node's part in consensus has ended", hint="its log says why; start the node anew")
+    return Error("this node's part in consensus has ended", hint="see the node's log, then restart the node")
 
 
 def unknown(why: str) -> Error:
@@ -27,10 +27,10 @@ def error_of(answer: RequestResult) -> Error:
         return unknown(f"leadership ended{detail}")
     match answer.refusal:
         case Refusal.NOT_LEADER:
-            where = f"node {answer.leader} does" if answer.leader else "and nobody is known to"
+            where = f"node {answer.leader} does" if answer.leader else "and no leader is known"
             return NotLeader(f"this node does not lead, {where}", hint="ask the leader", leader=answer.leader or "")
         case Refusal.OVERLOADED:
-            return Overloaded(f"consensus has too much under way{detail}", hint="ask again in a moment")
+            return Overloaded(f"consensus has too many requests under way{detail}", hint="ask again in a moment")
         case Refusal.NO_ANSWER | Refusal.TIMED_OUT | Refusal.NOT_CAUGHT_UP:
             return NoQuorum(f"consensus: {answer.refusal.value}{detail}", hint="are the voters running, and reachable?")
         case Refusal.CHANGE_UNDER_WAY | Refusal.TRANSFERRING | Refusal.SUPERSEDED:
@@ -44,4 +44,4 @@ def error_of(answer: RequestResult) -> Error:
         case Refusal.STOPPED:
             return ended()
     reason = "refused" if answer.refusal is None else answer.refusal.value
-    return BadRequest(f"consensus: {reason}{detail}", hint="its voters are what they were")
+    return BadRequest(f"consensus: {reason}{detail}", hint="the voters are unchanged")

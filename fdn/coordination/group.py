@@ -433,7 +433,7 @@ class Group:
             )
         return NoQuorum(
             f"no majority answered within {timeout_s:g} s: {who}",
-            hint="it may yet be carried out, once they are back",
+            hint="it may yet be carried out, once the voters are back",
             maybe_carried_out=True,
         )
 

@@ -216,7 +216,7 @@ class Kv:
         if not result.succeeded:
             found = result.rows[0][0] if result.rows[0] else None
             now = "it does not exist" if found is None else f"it was changed at revision {found.modified}"
-            raise Conflict(f"{key!r} is not what was expected: {now}", hint="read it, and decide anew", row=found)
+            raise Conflict(f"{key!r} is not what was expected: {now}", hint="read the key again, then retry", row=found)
         return result.revision
 
     async def txn(
@@ -305,7 +305,9 @@ class Kv:
                 raise
             if answer is None and isinstance(late := await self._bridge.why_late(maybe=False), NoQuorum):
                 raise late from None
-            raise DeadlineExceeded(f"{key!r} was not as wanted within {limit:g} s", hint="wait longer") from None
+            raise DeadlineExceeded(
+                f"{key!r} did not reach the wanted state within {limit:g} s", hint="wait longer"
+            ) from None
 
     async def _read(
         self, wanted: Get, consistency: str, max_age: Duration | None, timeout: Duration | None
@@ -333,7 +335,7 @@ def compacted(since: int, oldest: int) -> Compacted:
     """Return the error of a watch that starts before the oldest stored change."""
     return Compacted(
         f"changes from revision {since} on are not kept any more",
-        hint=f"read what there is, and watch from there; {oldest} is the oldest",
+        hint=f"read the current keys, and watch from their revision; {oldest} is the oldest",
         oldest=oldest,
     )
 

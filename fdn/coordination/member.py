@@ -90,7 +90,7 @@ class ConsensusMember:
         self._settings = settings = consensus.settings
         self._identity = consensus.identity
         self._loop = loop
-        self._unreadable = FailureLog(loop, "%d message(s) of members are no consensus, the last of %s: %s")
+        self._unreadable = FailureLog(loop, "%d message(s) are not valid consensus messages, the last from %s: %s")
         self._rng = rng
         self._boottime = boottime
         self._me = NodeId(consensus.identity.node)
@@ -586,7 +586,7 @@ class ConsensusMember:
     def _refuse_answer(self, requester: str, answer: Answer, misfit: OversizedEnvelope) -> None:
         error = BadRequest(
             f"too much for one answer: {misfit.size} bytes of {misfit.limit}",
-            hint="read less at once, as with `limit`; what was to be changed is changed",
+            hint="read less at once, as with `limit`; any requested change was applied",
         )
         if isinstance(answer.result, TxnResult):
             error.facts = {"revision": answer.result.revision, "count": sum(answer.result.totals)}

@@ -50,7 +50,7 @@ class RaftRequests:
             return await member.ask_member(leader, name, payload, _TIMEOUT_S)
         group = member.group
         if group is None:
-            raise NotFound("this node holds no log", hint="`fdn raft peers` lists those that do")
+            raise NotFound("this node holds no log", hint="`fdn raft peers` lists the voters and learners")
         match name:
             case "fdn.raft.peers":
                 return self._peers(group.status())
@@ -129,7 +129,9 @@ class RaftRequests:
         elif remove in configuration.members:
             voters.discard(NodeId(remove))
         else:
-            raise NotFound(f"node {remove!r} does not hold the log", hint="`fdn raft peers` lists those that do")
+            raise NotFound(
+                f"node {remove!r} does not hold the log", hint="`fdn raft peers` lists the voters and learners"
+            )
         learners -= {NodeId(add), NodeId(remove)}
         witnesses = {NodeId(add)} - configuration.members if add and self._member.is_to_witness(add) else ()
         await group.change_members(voters, learners, _TIMEOUT_S, witnesses)

@@ -370,7 +370,7 @@ class Requester:
 
     def _on_session_gone(self, session: SessionRequests) -> None:
         if self._session is session:
-            _log.warning("the session of this node has ended: it was not heard for %g s", self._ttl_s)
+            _log.warning("the session of this node has ended: it was not renewed for %g s", self._ttl_s)
             self._session = None
             if self._renewal is not None:
                 self._renewal.cancel()
@@ -387,7 +387,7 @@ def error_of(failure: Failure) -> Error:
         case FailureCode.NO_SESSION:
             return Conflict(
                 f"the session of this node has ended: {failure.message}",
-                hint="what it had asked for last may have been done; read, and decide",
+                hint="the last request may have been applied; read the state before you retry",
                 maybe_carried_out=True,
             )
         case FailureCode.TOO_MUCH | FailureCode.MALFORMED:

@@ -99,7 +99,7 @@ class Responder:
 
     def _propose(self, requester: str, question: Question) -> None:
         if _EXPIRES in question.body[:_HEAD_BYTES] and _expires_sessions(question.body):
-            self._tell(requester, question, BadRequest("only the leader says whose session has ended"))
+            self._tell(requester, question, BadRequest("only the leader can expire a session"))
             return
         try:
             self._group.submit(question.body, lambda outcome: self._tell(requester, question, outcome))

@@ -70,14 +70,14 @@ class SingletonTimer:
         while True:
             try:
                 self._hold = await self._election().acquire()
-                _log.info("this node does %s for all now", self._name)
+                _log.info("this node now runs the singleton timer %s", self._name)
                 await self._hold.wait_lost()
                 hold = self._hold
                 self._end_runs()
-                _log.warning("this node does %s no more: another one may", self._name)
+                _log.warning("this node no longer runs the singleton timer %s; another node may take over", self._name)
                 await hold.release()
             except Error as error:
-                _log.info("nobody is known to do %s: %s", self._name, error)
+                _log.info("no node is known to run the singleton timer %s: %s", self._name, error)
                 self._end_runs()
                 await asyncio.sleep(_PAUSE_S)
 

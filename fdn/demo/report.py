@@ -18,7 +18,7 @@ PROMISES: Mapping[str, str] = {
     "detected": f"the killed node was dead in every view within {DETECT_MS_MAX:.0f} ms",
     "nobody_else_dead": "no other node was ever taken for dead",
     "work_went_on": "files were indexed while it was gone",
-    "rejoined": "it came back as the same node, in its next life, in every view",
+    "rejoined": "it came back as the same node, in its next generation, in every view",
     "worked_again": "it was given files again",
     "no_file_lost": "every file is in the index",
     "none_counted_twice": "the nodes' shares add up to the number of files",

@@ -133,7 +133,7 @@ class Demonstration:
         self.report.promises["formed"] = {member.name for member in members} == {n.name for n in self._cluster.nodes}
         for node in self._cluster.nodes:
             life = self._generation(node)
-            self._say(f"member {node.name} is alive: pid {node.pid}, {node.endpoint}, life {life}")
+            self._say(f"member {node.name} is alive: pid {node.pid}, {node.endpoint}, generation {life}")
 
     async def _tell_channels(self) -> None:
         for channel in Channel:
@@ -221,7 +221,7 @@ class Demonstration:
     async def _deal_again(self, killed: _Killed) -> None:
         lost = self.ledger.held_by(killed.pid)
         self.report.dealt_again = len(lost)
-        self._tell(f"dealt again: {len(lost)} files, whose entries died with process {killed.pid}")
+        self._tell(f"reassigned: {len(lost)} files, whose entries died with process {killed.pid}")
         self._queue.extend(lost)
         await self._deal()
         again = len(self.ledger.held_by(killed.node.pid))
@@ -273,7 +273,7 @@ class Demonstration:
             )
 
         try:
-            seen = await self._until_seen(is_back, f"{victim.name} back in every view, in life {generation}")
+            seen = await self._until_seen(is_back, f"{victim.name} back in every view, in generation {generation}")
             await self._until_offered(victim)
         except DeadlineExceeded as error:
             self.report.promises["rejoined"] = False
@@ -282,8 +282,8 @@ class Demonstration:
         self.report.promises["rejoined"] = True
         self.report.rejoin_ms = round((max(seen.values()) - started) * 1e3, 1)
         self._tell(
-            f"{victim.name} is back after {self.report.rejoin_ms:.0f} ms: pid {victim.pid}, the same node {victim.id}, "
-            f"life {generation}"
+            f"{victim.name} is back after {self.report.rejoin_ms:.0f} ms: pid {victim.pid}, the same node "
+            f"{victim.id}, generation {generation}"
         )
 
     async def _until_seen(
@@ -325,7 +325,7 @@ class Demonstration:
                 self._tell(f"{fact.name} is suspected: {fact.reason}")
             case MemberDead() if fact.node != self._victim.id or self._killed is None:
                 self._falsely_dead.add(fact.name)
-                self._tell(f"{fact.name} is held dead: {fact.reason}")
+                self._tell(f"{fact.name} is declared dead: {fact.reason}")
             case _:
                 pass
 

@@ -58,4 +58,4 @@ def opened(datagram: bytes, key: bytes) -> Announcement:
     try:
         return _decode(body)
     except msgspec.MsgspecError as error:
-        raise ValueError(f"no announcement that we know: {error}") from error
+        raise ValueError(f"unknown announcement format: {error}") from error

@@ -71,7 +71,7 @@ class Consul:
                 f'"{self._service}" {{ policy = "read" }}, and the same for nodes; name it with ?token_file=PATH'
             )
         if answer.status != 200:
-            raise LookFailed(f"{self._agent.base} does not tell of {self._service}: {answer}")
+            raise LookFailed(f"{self._agent.base} does not list {self._service}: {answer}")
         try:
             return _found(_decode(answer.body))
         except msgspec.MsgspecError as error:

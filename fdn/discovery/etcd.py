@@ -162,7 +162,7 @@ def _decoded(content: bytes, kind: Any) -> Any:
     try:
         return msgspec.json.decode(content, type=kind)
     except msgspec.MsgspecError as error:
-        raise LookFailed(f"the answer is not what etcd says: {error}") from error
+        raise LookFailed(f"the answer is not a valid etcd response: {error}") from error
 
 
 def _coded(text: str) -> str:
@@ -173,4 +173,4 @@ def _text(coded: str) -> str:
     try:
         return base64.b64decode(coded).decode(errors="replace")
     except ValueError as error:
-        raise LookFailed(f"the answer is not what etcd says: {error}") from error
+        raise LookFailed(f"the answer is not a valid etcd response: {error}") from error

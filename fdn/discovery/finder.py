@@ -111,7 +111,7 @@ class Finder:
             except LookFailed as error:
                 why = str(error)
             except Exception as error:  # a fault of ours, or an answer that nobody foresaw: neither may end the search
-                _log.exception("looking at %s failed", source)
+                _log.exception("discovery from %s failed", source)
                 why = f"{type(error).__name__}: {error}"
             else:
                 why = found.fault
@@ -119,7 +119,7 @@ class Finder:
                     _log.info("%s names no node: %s", source, found.notes[0], extra={"source": source})
                 self._take(source, strategy, found)
             if why and why != said:
-                _log.warning("%s: %s; what it said before stands", source, why, extra={"source": source})
+                _log.warning("%s: %s; its last result stays in use", source, why, extra={"source": source})
                 self._control.tell(DiscoveryFailed(self._loop.time(), source, why))
             elif said and not why:
                 _log.info("%s answers again", source, extra={"source": source})

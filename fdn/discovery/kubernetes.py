@@ -259,4 +259,4 @@ def _decoded(content: bytes | msgspec.Raw, kind: Any) -> Any:
     try:
         return msgspec.json.decode(content, type=kind)
     except msgspec.MsgspecError as error:
-        raise LookFailed(f"the answer is not what Kubernetes says: {error}") from error
+        raise LookFailed(f"the answer is not a valid Kubernetes response: {error}") from error

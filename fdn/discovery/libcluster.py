@@ -144,7 +144,7 @@ def _judged(options: Options, option: str, value: Any) -> tuple[OptionVerdict, s
     if isinstance(option, Repeated):
         return OptionVerdict.IGNORED, _twice(option)
     if isinstance(value, Code) and option not in options.refused:
-        return OptionVerdict.REFUSED, "it is code, and only values are read: write down what it comes to"
+        return OptionVerdict.REFUSED, "it is code, and only values are read: replace it with its value"
     if option in options.ignored:
         return OptionVerdict.IGNORED, options.ignored[option]
     if option in options.kept:
@@ -168,7 +168,7 @@ def _others(name: str, topology: Mapping[str, Any]) -> Iterator[Step]:
             yield Step(name, option, _shown(option, value), OptionVerdict.NEEDLESS, "nodes connect by themselves")
         else:
             why = (
-                "functions are not called: `node.facts()` tells who came and went"
+                "functions are not called: `node.facts()` reports membership changes"
                 if called
                 else "it means nothing here"
             )
@@ -176,7 +176,7 @@ def _others(name: str, topology: Mapping[str, Any]) -> Iterator[Step]:
 
 
 def _twice(name: str) -> str:
-    return f"{name} stands twice in the file, and only the last one counts; remove one, or rename it"
+    return f"{name} appears twice in the file, and only the last one counts; remove one, or rename it"
 
 
 def _is_topology(value: object) -> bool:

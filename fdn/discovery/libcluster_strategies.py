@@ -21,7 +21,7 @@ __all__ = ("STRATEGIES", "Options")
 _PORTS: Final = 4  # of a node
 _NO_NAMES: Final = "nodes are dialled by address, and say their names themselves"
 _ALWAYS: Final = "fdn looks for as long as a node runs"
-_TOLD: Final = "changes are told as they happen"
+_TOLD: Final = "the source pushes changes, so polling is not needed"
 _SECRET_FILE: Final = "gossip.secret"
 
 
@@ -138,7 +138,8 @@ def _gossip(options: Options) -> list[str]:
         options.secrets[_SECRET_FILE] = str(secret)
     else:
         options.missing["secret"] = (
-            "without one, anybody could have nodes dial anything: share it (?key_file=PATH), or set insecure = true"
+            "without a secret, any host can make nodes dial any address: share one (?key_file=PATH), or set insecure "
+            "= true"
         )
     return [_source("gossip", f"{group}:{port}", query)]
 

@@ -15,7 +15,7 @@ class Static:
     waits: ClassVar[bool] = True
 
     def __init__(self, source: Source, around: Surroundings) -> None:
-        self._found: Found | None = Found({source.host: "it is written down"})
+        self._found: Found | None = Found({source.host: "a configured address"})
 
     async def look(self) -> Found:
         """See `fdn.discovery.strategy.Strategy`."""

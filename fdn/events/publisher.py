@@ -398,8 +398,8 @@ class Publisher:
         except TimeoutError:
             raise DeadlineExceeded(
                 f"{what} before the deadline",
-                hint="a subscriber is slower than what is published: publish less, add members to its queue group, or "
-                "give it a policy that drops; the other nodes have got the event",
+                hint="a subscriber cannot keep up: publish less, add members to its consumer group, or give it a "
+                "policy that drops. The other nodes received the event",
                 node=node,
             ) from None
 

@@ -167,7 +167,7 @@ class Events:
             if concurrency != 1 or ordered_by is not None:
                 raise ConfigError(
                     f"concurrency={concurrency}, ordered_by={ordered_by!r} without a handler",
-                    hint="whoever iterates decides how many events are worked on at once; leave them out",
+                    hint="omit these options, or pass a handler: an iterating subscriber controls its own concurrency",
                 )
             subscription: Subscription[Any] = Subscription(pattern, decoder=decoder, **shape)
         else:

@@ -158,7 +158,7 @@ class EventTrees:
     def _on_message(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         try:
             if origin.is_client:
-                raise RemoteProtocolError("a client is nobody's neighbour")
+                raise RemoteProtocolError("a client cannot be a neighbour")
             message = plumtree.decode(envelope.body)
         except RemoteProtocolError:
             self._malformed += 1

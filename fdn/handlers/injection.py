@@ -37,7 +37,7 @@ def _made(target: type, givens: Mapping[type, object]) -> Any:
         hints = typing.get_type_hints(init)
     except (TypeError, NameError) as error:
         raise ConfigError(
-            f"{target.__name__}.__init__ cannot be read: {error}", hint="import what its annotations name"
+            f"{target.__name__}.__init__ cannot be read: {error}", hint="import the types that its annotations name"
         ) from error
     _, *parameters = inspect.signature(init).parameters.values()
     wanted = {
@@ -52,7 +52,7 @@ def _made(target: type, givens: Mapping[type, object]) -> Any:
     ]
     if missing:
         raise ConfigError(
-            f"{target.__name__} is made with {', '.join(missing)}, and nobody gives it that",
+            f"{target.__name__} needs the argument {', '.join(missing)}, which fdn cannot supply",
             hint="annotate it as fdn.Node, give it a default, or serve an instance",
         )
     return target(**wanted) if wanted else target

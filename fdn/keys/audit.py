@@ -144,7 +144,7 @@ def entries(path: Path) -> Iterator[dict[str, Any]]:
         try:
             yield dict(json.loads(line))
         except (ValueError, TypeError):
-            yield {"what": "damaged", "why": f"line {number} is no entry"}
+            yield {"what": "damaged", "why": f"line {number} is not a valid entry"}
 
 
 def check(path: Path) -> tuple[int, int, str]:

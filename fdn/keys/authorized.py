@@ -102,7 +102,7 @@ class Authorized:
             if others[0].role != entry.role:
                 raise ValueError(f"{entry.name!r} is a {others[0].role} and a {entry.role}: give one another name")
         if len(self._by_key) != len(self.entries):
-            raise ValueError("a key is there twice: everybody needs one of their own")
+            raise ValueError("a key is there twice: each node and client needs its own")
 
     @classmethod
     def parse(cls, text: str, *, strict: bool = False) -> "Authorized":

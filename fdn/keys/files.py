@@ -63,7 +63,9 @@ def read_key(path: str | Path) -> KeyFile:
             raise ValueError("the secret has 64 hexadecimal digits")
         return KeyFile(entry, bytes.fromhex(secret), path.parent)
     except ValueError as error:
-        raise ConfigError(f"{path} is no key file: {error}", hint="make one with `fdn keys issue`", key="key") from None
+        raise ConfigError(
+            f"{path} is not a key file: {error}", hint="make one with `fdn keys issue`", key="key"
+        ) from None
 
 
 def read_authorized(folder: Path) -> Authorized:
@@ -77,7 +79,7 @@ def read_authorized(folder: Path) -> Authorized:
     try:
         return Authorized.parse(text)
     except ValueError as error:
-        raise ConfigError(f"{path}: {error}", hint="`fdn keys` writes it as it has to be", key="key") from None
+        raise ConfigError(f"{path}: {error}", hint="edit the file with `fdn keys`", key="key") from None
 
 
 def write_authorized(folder: Path, authorized: Authorized, mode: int = 0o644) -> None:
@@ -140,7 +142,7 @@ class KeyFolder:
         with self._changing() as (entries, _):
             theirs = [each for each in entries if each.name == name]
             if anew and not theirs:
-                raise NotFound(f"{name!r} has no key here", hint="`fdn keys ls` shows who has one")
+                raise NotFound(f"{name!r} has no key here", hint="`fdn keys ls` lists the names with a key")
             if theirs and not anew:
                 raise Conflict(f"{name!r} has a key already", hint=f"give it another with `fdn keys rotate {name}`")
             entry = entry._replace(role=theirs[0].role) if theirs else entry
@@ -190,9 +192,7 @@ class KeyFolder:
         with self._changing() as (_, rules):
             others = [each for each in rules if each[1:] != rule[1:]]
             if forget and len(others) == len(rules):
-                raise NotFound(
-                    f"no rule speaks of `{' '.join(rule[1:])}`", hint="`fdn acl ls` shows those that there are"
-                )
+                raise NotFound(f"no rule matches `{' '.join(rule[1:])}`", hint="`fdn acl ls` lists the rules")
             rules[:] = others if forget else [*others, rule]
 
     @contextlib.contextmanager

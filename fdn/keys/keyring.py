@@ -70,7 +70,7 @@ class Keyring:
         if held is None or (held.role, held.name) != ("node", self.name) or held.ended(wall()):
             raise ConfigError(
                 f"{path} is not the key of an authorised node",
-                hint=f"`fdn keys ls` shows whose keys {own.folder / AUTHORIZED} lets in"
+                hint=f"`fdn keys ls` lists the keys that {own.folder / AUTHORIZED} authorises"
                 if self._authorized is self._kept
                 else f"the newer set in {Path(data_dir, AUTHORIZED)} lacks it; issue a new key and push it",
                 key="key",
@@ -195,12 +195,12 @@ class Keyring:
         try:
             after = self._read()
         except ConfigError as error:
-            _log.error("%s; who was authorised before stays so", error.message)
+            _log.error("%s; the previous authorised set stays in force", error.message)
             return False
         if after.revision < self._authorized.revision:
             now, old = self._authorized.revision, after.revision
             _log.error(
-                "%s has revision %d, and %d is in force: it stays so; run `fdn keys pull`",
+                "%s has revision %d, and %d is in force: the file is ignored; run `fdn keys pull`",
                 self._folder / AUTHORIZED,
                 old,
                 now,
@@ -261,7 +261,7 @@ class Keyring:
         _log.info("the authorised set has changed: %s", difference)
         self.on_changed(difference)
         if after.owner(self.public) is None:
-            _log.error("the key of this node, %s, is not authorised any more: nobody will let it in", self.name)
+            _log.error("the key of this node, %s, is not authorised any more: all peers will refuse it", self.name)
         return True
 
     def _best_of(self, name: str) -> AuthorizedKey | None:

@@ -42,11 +42,11 @@ class Permissions:
         rule = self._keyring.authorized.judge(name, act, what)
         if rule is not None and rule.effect == "allow":
             return None
-        shown, said = what[:_WHAT_MAX], "nobody of that name has a key" if rule is None else f"the rule is `{rule}`"
+        shown, said = what[:_WHAT_MAX], "this name has no key" if rule is None else f"the rule is `{rule}`"
         if rule in DEFAULTS.values():
-            hint = f"`fdn acl set allow {name} {act} '{shown}'`, and then `fdn keys push`, would let it"
+            hint = f"`fdn acl set allow {name} {act} '{shown}'`, and then `fdn keys push`, would allow it"
         else:
-            hint = f"`fdn acl ls {name}` shows what it may do"
+            hint = f"`fdn acl ls {name}` lists its permissions"
         why = f"{name!r} may not {act} {shown!r}: {said}"
         denied = Denied(why, hint=hint, rule=str(rule or ""), act=act, what=shown)
         if self._told.is_new(name, act, shown):

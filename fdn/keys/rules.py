@@ -62,13 +62,13 @@ class Rule(NamedTuple):
         effect, who, act = (unquote(word).lower() for word in words[:3])
         rule = cls(effect, who, act, unquote(words[3]) or words[3])
         if not _WHO.fullmatch(rule.who):
-            raise ValueError(f"{rule.who!r} is nobody: expected a name, @node or @client")
+            raise ValueError(f"{rule.who!r} is not a valid WHO: expected a name, @node or @client")
         if rule.act not in ACTS and rule.act != EVERYTHING:
-            raise ValueError(f"{rule.act!r} is no act: expected {', '.join(ACTS)} or {EVERYTHING}")
+            raise ValueError(f"{rule.act!r} is not a valid ACT: expected {', '.join(ACTS)} or {EVERYTHING}")
         if rule.act == EVERYTHING and rule.what != ">":
-            raise ValueError(f"{EVERYTHING} is about everything: expected > behind it, not {rule.what!r}")
+            raise ValueError(f"{EVERYTHING} covers everything: expected > after it, not {rule.what!r}")
         if len(rule.what) > _WHAT_MAX or not rule.what.isprintable() or ">" in rule._parts()[:-1]:
-            raise ValueError(f"{rule.what[:100]!r} is no pattern: > stands at the end, at most {_WHAT_MAX} characters")
+            raise ValueError(f"{rule.what[:100]!r} is not a pattern: > must come last, at most {_WHAT_MAX} characters")
         return rule
 
     def covers(self, act: str, what: str) -> bool:

@@ -89,13 +89,14 @@ class Spreading:
         try:
             wanted = Authorized.parse(str(text), strict=True)
         except ValueError as error:
-            raise BadRequest(f"this is no authorised set: {error}") from None
+            raise BadRequest(f"this is not a valid authorised set: {error}") from None
         living = self._living()
         left = sum(any(map(self._keyring.is_member, wanted.of(name))) for name in living)
         if wanted.owner(self._keyring.public) is None or 2 * left <= len(living):
             raise BadRequest(
-                f"with it {left} of {len(living)} living members, or not this one, could go on",
-                hint="authorise the new keys first, and revoke the former when nobody uses them any more",
+                f"this set would exclude this node or too many members: {left} of {len(living)} living members would "
+                "remain",
+                hint="authorise the new keys first, and revoke the old keys once they are unused",
             )
         rows = (await self._ask("fdn.kv.get", {"key": KEY}))["rows"]
         held = Authorized.parse(rows[0]["value"].decode()).revision if rows else 0
@@ -109,7 +110,7 @@ class Spreading:
         ):
             raise Conflict(
                 f"this set was made from revision {wanted.revision}, and there is a newer one",
-                hint="take it over with `fdn keys pull`, and make your change again",
+                hint="fetch it with `fdn keys pull`, and make your change again",
             )
         await self._take(made)
         return made.revision

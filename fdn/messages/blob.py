@@ -164,6 +164,7 @@ class Blob:
         homes = homes_of(get_running_loop())
         if not homes:
             raise Error(
-                "no node runs on this event loop, so nothing can fetch a blob", hint="use it where the node lives"
+                "no node runs on this event loop, so nothing can fetch a blob",
+                hint="use the blob on the node's event loop",
             )
         return next((home for home in homes if home.knows(self.reference)), homes[0])

@@ -263,7 +263,7 @@ def _needs_keywords(parameters: Mapping[str, inspect.Parameter], asides: Collect
     kinds = [parameter.kind for parameter in parameters.values() if parameter.name not in asides]
     for name in asides:
         if name is not None and parameters[name].kind is inspect.Parameter.POSITIONAL_ONLY:
-            raise TypeError(f"its parameter {name!r} cannot be given by keyword; remove the / behind it")
+            raise TypeError(f"its parameter {name!r} cannot be given by keyword; remove the / after it")
     behind = list(parameters)[len(parameters) - len(asides) :]
     return inspect.Parameter.KEYWORD_ONLY in kinds or bool(set(behind) - set(asides))
 

@@ -78,7 +78,7 @@ class RecordAcks:
             case _:
                 raise BadRequest(f"{KNOWS} takes a list", hint="[node id, [generation, counter], milliseconds]")
         if self._waiting >= _WAITING_MAX:
-            raise Overloaded(f"{_WAITING_MAX} others wait for an answer to {KNOWS}", hint="try again")
+            raise Overloaded(f"{_WAITING_MAX} other requests wait for an answer to {KNOWS}", hint="try again")
         self._waiting += 1
         try:
             async with asyncio.timeout(min(max(patience_ms, 0), _PATIENCE_MS_MAX) / 1000):

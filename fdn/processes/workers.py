@@ -221,7 +221,7 @@ class WorkerProcesses:
                 pause, deaths = _PAUSE_S, 0
             deaths += 1
             if deaths > _DEATHS_MAX:
-                self._note(f"worker {worker.name} {describe_end(status)}; {deaths} times is enough, and it is given up")
+                self._note(f"worker {worker.name} {describe_end(status)}; after {deaths} failures it is given up")
                 return
             self._note(f"worker {worker.name} {describe_end(status)}; it is started again in {pause:g} s")
             await asyncio.sleep(pause)
@@ -275,7 +275,7 @@ class WorkerProcesses:
         except TimeoutError:
             worker.send(signal.SIGKILL)
             raise DeadlineExceeded(
-                f"worker {worker.name} was not ready within {_START_S:g} s", hint="what it said is above"
+                f"worker {worker.name} was not ready within {_START_S:g} s", hint="see its output above"
             ) from None
         finally:
             worker.pumps.append(asyncio.create_task(_copy(process.stdout)))

@@ -64,7 +64,7 @@ class Answering:
     def _outlet(self, session: Session) -> Outlet:
         link = self._lane_back(session) if session.lane else self._link_back(session)
         if link is None:
-            raise Unreachable(f"node {session.peer} cannot be answered", hint="it says of no address where it listens")
+            raise Unreachable(f"node {session.peer} cannot be answered", hint="the node advertises no address")
         return LinkOutlet(link)
 
     def _link_back(self, session: Session) -> Link | None:

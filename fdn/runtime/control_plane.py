@@ -376,7 +376,7 @@ class ControlPlane:
         sender = NodeId(session.peer)
         try:
             if sender == self._identity.node:  # our word to ourselves takes no network; it would be believed
-                raise RemoteProtocolError("it says that it is this node")
+                raise RemoteProtocolError("the peer claims to be this node")
             if envelope.to == BULK:
                 self._on_piece(sender, envelope.body)
             else:
@@ -392,7 +392,7 @@ class ControlPlane:
 
     def _on_piece(self, sender: NodeId, body: msgspec.Raw) -> None:
         if not is_live(self._claims.get(sender)):  # nobody would ever tell us to forget what it sends
-            raise RemoteProtocolError(f"bulk from {sender}, which is no living member")
+            raise RemoteProtocolError(f"bulk from {sender}, which is not a living member")
         self.bulk.on_message(sender, body)
 
     def _on_bulk(self, sender: str, protocol: str, body: bytearray) -> None:

@@ -177,7 +177,7 @@ class ControlRequests:
             return
         if len(self._tasks) >= _ANSWERING_MAX or self._of_owner[session.owner] >= _ANSWERING_MAX // 2:
             full = Overloaded(
-                f"{len(self._tasks)} requests are being answered, or half as many of one", hint="try again"
+                f"{len(self._tasks)} requests are being answered, or half that number for one caller", hint="try again"
             )
             self._fail(session, envelope.id, full)
             return
@@ -261,6 +261,6 @@ def _give_up(node: str, waiting: Iterable[asyncio.Future[Any]]) -> None:
             future.set_exception(
                 DeadlineExceeded(
                     f"node {node} was lost before it answered",
-                    hint="it may have done what was asked: look before you repeat",
+                    hint="the request may have run: check the state before you retry",
                 )
             )

@@ -178,9 +178,9 @@ class DataLinks:
         member = self.view.members.get(node)
         endpoint = "" if member is None else member.endpoints.get(channel.value, "")
         if not endpoint or self.closed:
-            why = "this node is stopping" if self.closed else "it is no member"
+            why = "this node is stopping" if self.closed else "it is not a member"
             raise Unreachable(
-                f"no way to node {node} on the {channel} channel: {why}",
+                f"no route to node {node} on the {channel} channel: {why}",
                 hint="`fdn members` shows what this node sees",
             )
         return self.make(node, channel, endpoint)
@@ -204,7 +204,7 @@ class DataLinks:
         """
         if node in self._routes:
             raise Unreachable(
-                f"there is no direct way to node {node}", hint="`fdn reachability` shows which links are down"
+                f"there is no direct route to node {node}", hint="`fdn reachability` shows which links are down"
             )
         return self.link(node, channel)
 

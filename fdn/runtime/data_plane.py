@@ -281,7 +281,7 @@ class DataPlane:
             elif was is not None and member.endpoints != was.endpoints:
                 self._forget(node, f"{member.name} has moved")
             elif was is None and self.links.lead_elsewhere(node, member.endpoints):
-                self._forget(node, f"{member.name} is not where somebody said")
+                self._forget(node, f"{member.name} is not at its advertised address")
             if member.via != (() if was is None else was.via):
                 self.links.choose_way(node, member.via)
             if member.reachable and was is not None and not was.reachable:

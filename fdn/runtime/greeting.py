@@ -124,7 +124,7 @@ class Greeter:
             return Refused(
                 RefusedCode.WRONG_CLUSTER,
                 f"node {self.identity.name!r} belongs to the cluster with id {self.cluster_id}, "
-                f"{hello.identity.name!r} to the one with id {hello.cluster_id}; two that have begun do not merge",
+                f"{hello.identity.name!r} to the one with id {hello.cluster_id}; two founded clusters do not merge",
                 name=self.identity.name,
                 cluster_id=self.cluster_id,
             )

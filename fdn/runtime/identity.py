@@ -138,7 +138,7 @@ def establish(name: str, data_dir: str) -> NodeIdentity:
         if isinstance(error, OSError):
             raise ConfigError(
                 f"the identity in data_dir {data_dir!r} cannot be kept: {error.strerror or error}",
-                hint="make the directory and what is in it readable and writable for this user",
+                hint="make the directory and its files readable and writable for this user",
             ) from error
         raise
 
@@ -166,7 +166,9 @@ def visit(data_dir: str) -> NodeIdentity:
     directory = Path(data_dir)
     kept = _read(directory / _FILE)
     if kept is None:
-        raise ConfigError(f"{data_dir!r} is no data directory of a node", hint=f"one has a file {_FILE}")
+        raise ConfigError(
+            f"{data_dir!r} is not the data directory of a node", hint=f"a data directory has a file {_FILE}"
+        )
     return _identity(directory, kept, _lock(directory))
 
 

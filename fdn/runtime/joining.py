@@ -46,7 +46,7 @@ class Joining:
             case Identity():
                 if outcome.node != me:
                     self._answered.add(outcome.node)
-                    self._heard[endpoint] = f"{outcome.name} answered, and told nothing of the cluster"
+                    self._heard[endpoint] = f"{outcome.name} answered, but sent no member list"
                     return
                 self._heard[endpoint] = "that is this node itself"
                 self.names_us = True
@@ -119,7 +119,7 @@ def _refusal(endpoint: str, refused: Refused, has_key: bool) -> Error:
         case RefusedCode.DENIED if not has_key:
             return Denied(message, hint=_KEY_HINT)
         case RefusedCode.DENIED:
-            return Denied(message, hint="`fdn keys ls` shows who is authorised; both sides need the same set")
+            return Denied(message, hint="`fdn keys ls` lists the authorised keys; both sides need the same set")
         case RefusedCode.WRONG_CHANNEL:
             return ConfigError(message, hint="join the base port of a node: its coordination endpoint")
     return Unreachable(message, hint="try another node")

@@ -13,7 +13,7 @@ from fdn.transports.wire.envelope import Envelope, Kind
 __all__ = ("Lanes",)
 
 _FULL: Final = "the queue to its node was full"
-_NO_ROOM: Final = "its handlers are slower than what is sent, or the network is: slow down, or add nodes that serve it"
+_NO_ROOM: Final = "the receiver's handlers or the network cannot keep up: slow down, or add nodes that serve it"
 
 
 class Lanes:
@@ -133,7 +133,7 @@ class Lanes:
         for envelope in dropped:
             if envelope.kind == Kind.CALL:  # nobody waits for the others
                 self._on_shed(
-                    link.peer, envelope, Overloaded(f"dropped for what is more urgent: {_FULL}", hint=_NO_ROOM)
+                    link.peer, envelope, Overloaded(f"dropped for a more urgent message: {_FULL}", hint=_NO_ROOM)
                 )
         return bool(dropped)
 

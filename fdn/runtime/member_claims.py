@@ -65,7 +65,7 @@ def name_objection(hello: Hello, claims: Iterable[swim.MemberClaim]) -> Refused 
 def log_refutation(heard: swim.MemberClaim, sender: str, me: str, name_of: Callable[[str], str]) -> None:
     """Log that this node has refuted a claim about itself."""
     _log.warning(
-        "refuted: %s told us that we are %s in life %s; by the word of %s: %s",
+        "refuted: %s reported this node as %s in incarnation %s; accused by %s: %s",
         "our own clock" if sender == me else name_of(sender) or "a broadcast",
         heard.status,
         heard.incarnation,

@@ -169,7 +169,9 @@ class Overlays:
         try:
             self._driven.feed(switching.Switch(shape))
         except ValueError as error:
-            raise Conflict(str(error), hint="`fdn topology show` tells what runs, and what is being built") from error
+            raise Conflict(
+                str(error), hint="`fdn topology show` shows the current topology and any switch in progress"
+            ) from error
 
     def describe(self) -> dict[str, Any]:
         """For people: what runs, what is being built, and each link with why it is there."""

@@ -103,7 +103,7 @@ class OwnRecord:
         now = self._loop.time()
         lag, where = self.watch.lag_s(now), self._data_side.where()
         _log.warning(
-            "the user's loop has not turned for %.1f s: %s",
+            "the event loop has been blocked for %.1f s: %s",
             lag,
             where,
             extra={"lag_s": lag, "state": self.watch.state},

@@ -179,7 +179,7 @@ class RelayConnection(Outbox):
     def _check_fits(self, body_bytes: int) -> None:
         if body_bytes > self._limits.body_bytes_max - _WRAPPING_BYTES:
             raise BadRequest(
-                f"a body of {body_bytes} bytes to node {self.target} is too large for the way over "
+                f"a body of {body_bytes} bytes to node {self.target} is too large for the route over "
                 f"{', '.join(self.relays)}, which takes {self._limits.body_bytes_max - _WRAPPING_BYTES}",
                 hint="send less at once; `fdn reachability` shows which links are down",
             )
@@ -218,7 +218,7 @@ class RelayTransport:
         Raises:
             AssertionError: Always.
         """
-        raise AssertionError("what comes over relays comes in on the direct listeners")
+        raise AssertionError("relayed messages arrive on the direct listeners")
 
     def dial(
         self, channel: Channel, endpoint: str, receive: Receive, on_event: OnEvent, peer: str = ""

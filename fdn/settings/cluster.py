@@ -67,8 +67,8 @@ class LinkSettings:
     # Higher saves handshakes when all members talk to each other.
     open_max: int = within(512, 1, 100_000)
 
-    # Connections that a listener admits, per channel. Each costs a descriptor and the memory of its queues; past it a
-    # HELLO is refused as overloaded.
+    # Sessions that one plane holds. Each costs a file descriptor and the memory of its queues. At the limit the node
+    # closes the least recently used session of the peer that has the most.
     sessions_max: int = within(4096, 1, 1_000_000)
 
     # Messages that wait for a link which is not open yet. Higher carries a burst over a slow handshake; past it the
@@ -263,7 +263,7 @@ class ConsensusSettings:
             raise ConfigError(
                 f"consensus.election_timeout_s = {self.election_timeout_s:g} is less than twice "
                 f"consensus.heartbeat_interval_s = {self.heartbeat_interval_s:g}",
-                hint="one lost heartbeat must be no lost leader: raise consensus.election_timeout_s",
+                hint="one lost heartbeat must not start an election: raise consensus.election_timeout_s",
                 key="consensus.election_timeout_s",
             )
 

@@ -118,7 +118,7 @@ class CallSettings:
 
     KEY: ClassVar[str] = "calls"
 
-    # Default timeout in seconds for a call without a deadline. This setting must be finite.
+    # Seconds that a call may take unless the caller passes `timeout=`. It also applies inside a longer `fdn.deadline`.
     timeout_s: float = within(5.0, 0.001, 86400.0)
 
     # Calls of this node that may await an answer at once. Higher lets more wait, in memory; past it `call` raises

@@ -196,12 +196,12 @@ class Settings:
         if not (bind.base.is_loopback or self.key_file or self.insecure):
             raise ConfigError(
                 f'bind = "{self.bind}" can be reached from other machines, and this node has no keys',
-                hint="give it a key_file (`fdn keys issue`), bind to 127.0.0.1, or say that you accept it: --insecure",
+                hint="give it a key_file (`fdn keys issue`), bind to 127.0.0.1, or accept the risk: --insecure",
                 key="bind",
             )
         if self.audit_file and not self.key_file:
             raise ConfigError(
-                f'audit_file = "{self.audit_file}": without keys everybody is let in, and there is nothing to write',
+                f'audit_file = "{self.audit_file}": without keys every peer is accepted, and there is nothing to write',
                 hint="name a key_file too, or leave audit_file out",
                 key="audit_file",
             )
@@ -209,21 +209,21 @@ class Settings:
             address = getattr(self, key)
             if address and not (parse_listen(address).base.is_loopback or self.open_catalog or self.insecure):
                 raise ConfigError(
-                    f'{key} = "{address}" can be asked from other machines, and knows no keys',
-                    hint="take 127.0.0.1, or say that anybody may know which services there are: open_catalog = true",
+                    f'{key} = "{address}" can be reached from other machines, and checks no keys',
+                    hint="use 127.0.0.1, or make the service catalog public: open_catalog = true",
                     key=key,
                 )
         for source in map(parse_source, self.discovery.sources):
             if source.believes_anybody and not self.insecure:
                 raise ConfigError(
-                    f'discovery.sources: "{source}" would have this node dial whatever anybody on the network names',
+                    f'discovery.sources: "{source}" lets any host on the network make this node dial any address',
                     hint="share a secret (?key_file=PATH, the same on every node), or accept it: --insecure",
                     key="discovery.sources",
                 )
         if bind.base.is_wildcard and not self.advertise:
             raise ConfigError(
                 f'bind = "{self.bind}" stands for every address of this machine, which peers cannot dial',
-                hint='say where they find this node: advertise = "HOST"',
+                hint='set the address that peers dial: advertise = "HOST"',
                 key="bind",
             )
 
@@ -296,7 +296,7 @@ def _policies(services: object) -> dict[str, Policy]:
         raise ConfigError(f"services = {services!r}: expected a map of names to fdn.Policy", key="services")
     for name, policy in services.items():
         if name != "*" and not (isinstance(name, str) and _SERVICE.fullmatch(name)):
-            raise ConfigError(f'services: {name!r} is no name of a service, nor "*"', key="services")
+            raise ConfigError(f'services: {name!r} is neither a service name nor "*"', key="services")
         if not isinstance(policy, Policy):
             raise ConfigError(f"services.{name} = {policy!r}: expected an fdn.Policy", key="services")
     return dict(services)

@@ -319,7 +319,7 @@ class ProcessCluster:
 
     def _faults(self) -> FaultProxy:
         if self._proxy is None:
-            raise AssertionError("nothing stands between these nodes; start them with faults=True")
+            raise AssertionError("these nodes have no fault proxy; start them with faults=True")
         return self._proxy
 
     def _change(self, one: str, other: str, channel: str | None = None, **changes: Any) -> None:

@@ -267,8 +267,8 @@ class AntiEntropy:
         size = len(entry.key) + len(entry.value)
         if size > settings.entry_bytes_max:
             return (
-                f"an entry of {size} bytes exceeds entry_bytes_max={settings.entry_bytes_max}; "
-                "keep where it can be fetched instead"
+                f"an entry of {size} bytes exceeds entry_bytes_max={settings.entry_bytes_max}; store a reference "
+                "instead"
             )
         if not is_sane(entry.version):
             return f"version {entry.version} is out of range; its parts go from 0 to 2**63 - 1"

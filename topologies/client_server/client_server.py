@@ -156,7 +156,7 @@ class ClientServer:
         was_server = peer in self._servers
         is_server = self._settings.server_tag in after.tags
         if has_restarted or was_server != is_server:
-            self._forget(peer, "it has restarted" if has_restarted else "it has another part now")
+            self._forget(peer, "it has restarted" if has_restarted else "its role has changed")
         known = peer in self._members
         self._members[peer] = after
         if peer in self._pinned:

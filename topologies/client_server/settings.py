@@ -45,6 +45,6 @@ class ClientServerSettings:
                 raise ValueError(f"{field.name} is {value}; it must be above 0")
         if self.retry_min_s > self.retry_max_s:
             raise ValueError(
-                f"retry_min_s is {self.retry_min_s}, retry_max_s {self.retry_max_s}; the least must not be above the "
-                "most"
+                f"retry_min_s is {self.retry_min_s}, retry_max_s {self.retry_max_s}; the minimum must not exceed the "
+                "maximum"
             )

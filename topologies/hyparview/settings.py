@@ -90,6 +90,6 @@ class HyParViewSettings:
             )
         if self.retry_min_s > self.retry_max_s:
             raise ValueError(
-                f"retry_min_s is {self.retry_min_s}, retry_max_s {self.retry_max_s}; the least must not be above the "
-                "most"
+                f"retry_min_s is {self.retry_min_s}, retry_max_s {self.retry_max_s}; the minimum must not exceed the "
+                "maximum"
             )

@@ -186,7 +186,7 @@ class Plumtree:
         if len(payload) > self._settings.payload_bytes_max:
             raise ValueError(
                 f"a payload of {len(payload)} bytes exceeds payload_bytes_max={self._settings.payload_bytes_max}; "
-                "broadcast where it can be fetched"
+                "broadcast a reference instead"
             )
         self._number += 1
         id = BroadcastId(self._me, self._generation, self._number)

@@ -155,7 +155,7 @@ class _Target:
         self.since: float | None = None  # for so long another way has been better
         self.down_since: float | None = None
         self.relays_from = 0.0  # when our link to it may be part of a path again, after it was down
-        self.why = "nothing speaks against it"
+        self.why = "no problem was detected"
 
 
 class RelayRoutes:
@@ -435,7 +435,7 @@ class RelayRoutes:
             why = "its relay is gone, or does not reach it"
             self._take(node, target, _DIRECT if best is None or not down else best.relays, why, now)
         elif target.route and current is not None and current.relays != target.route:
-            self._take(node, target, current.relays, "its relay takes another way", now)
+            self._take(node, target, current.relays, "its relay takes another route", now)
         elif not target.route and best is not None and self._has_waited_for(target, best, now):
             self._take(node, target, best.relays, self._complaint(node, target), now)
         else:
@@ -464,9 +464,9 @@ class RelayRoutes:
         why = ""
         if not target.route:
             if best is not None and self._much_faster(best.rtt_s, direct_s):
-                better, why = best.relays, "the direct way is much slower"
+                better, why = best.relays, "the direct route is much slower"
         elif self._is_good(direct_s, None if current is None else current.rtt_s):
-            better, why = _DIRECT, "the direct way is good again"
+            better, why = _DIRECT, "the direct route is good again"
         elif best is not None and current is not None and self._much_faster(best.rtt_s, current.rtt_s):
             better, why = best.relays, "another relay is much faster"
         if better is None:

@@ -297,7 +297,7 @@ class Switcher:
         if lived and change.subject not in self._layers.members:
             self._take_over(now)  # not at other times: one that joins may not know the leader yet
         if self._current != self._settled.layer and self._settled.layer not in self._layers:
-            self._adopt("it can be had since a member came", now)  # there was no server yet, say
+            self._adopt("a new member has made it possible", now)  # there was no server yet, say
 
     def _on_switch(self, shape: Shape, now: float) -> None:
         if self._plan is not None or self._led is not None:
@@ -457,7 +457,7 @@ class Switcher:
         self._cut_over("it stands now", now)
         plan = self._plan
         if plan is not None and plan.give_up_at <= now:
-            self._give_up_plan(now, "nobody leads the switch any more")
+            self._give_up_plan(now, "the switch has lost its leader")
             self._tell_all(Settle(self._settled))  # whoever knows of a later decision answers
         elif plan is not None and not plan.is_told and (plan.why_not or self._layers.stands(plan.layer)):
             plan.is_told = True
@@ -495,8 +495,8 @@ class Switcher:
                 led.until = now + self._settings.timeout_s
                 self._out.append(Decide(led.layer))
             elif now >= led.until:
-                late = f"it did not stand in time at {self._names(missing)}"
-                self._decide(led, late if missing else f"it was in {pieces} pieces", now)
+                late = f"it was not ready in time at {self._names(missing)}"
+                self._decide(led, late if missing else f"it was split into {pieces} partitions", now)
         if led.decided is not None and (led.agreed.issuperset(members) or now >= led.until):
             self._end_lead(led.why_not, now)
             return

@@ -63,7 +63,7 @@ def open_shared(folder: str, name: str) -> int:
         ValueError: It is no name.
     """
     if not is_name(name):
-        raise ValueError(f"{name[:64]!r} is no name of a file in shared memory")
+        raise ValueError(f"{name[:64]!r} is not the name of a file in shared memory")
     fd = os.open(os.path.join(folder, name), os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
     try:
         found = os.fstat(fd)

@@ -82,7 +82,7 @@ def make_segment(folder: str, size: int, retire: Retire) -> Segment:
             raise
         return _mapped(fd, name, size, mmap.PROT_READ | mmap.PROT_WRITE, retire)
     except (OSError, ValueError, AttributeError) as error:  # macOS has no posix_fallocate
-        raise SegmentUnavailable(f"{size} bytes of shared memory are not to be had: {error}") from error
+        raise SegmentUnavailable(f"{size} bytes of shared memory cannot be allocated: {error}") from error
 
 
 def open_segment(folder: str, name: str) -> int:

@@ -87,7 +87,7 @@ class TransportWatch:
             try:
                 self.look()
             except Exception:  # whoever watches must not be ended by what it sees
-                logger.exception("looking at what nobody has read failed")
+                logger.exception("the check for unread data failed")
 
 
 watch: Final = TransportWatch()

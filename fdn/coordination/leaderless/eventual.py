@@ -151,7 +151,7 @@ class EventualDriver:
             self._ahead += 1
             if self._ahead & (self._ahead - 1) == 0:  # the first and each doubling
                 _log.warning(
-                    "%s sent a change from a time to come, which is not taken (%d so far): is its clock wrong?",
+                    "%s sent a change with a future timestamp, which is ignored (%d so far): is its clock wrong?",
                     sender,
                     self._ahead,
                     extra={"peer": sender},

@@ -164,6 +164,6 @@ class LeaderlessPart(Part):
     @staticmethod
     def _fail(kept: "asyncio.Future[None]", why: StorageError) -> None:
         if not kept.done():
-            hint = "start the node anew"
+            hint = "restart the node"
             kept.set_exception(Error(f"this node's disk has failed: {why}", hint=hint, maybe_carried_out=True))
             kept.exception()  # not all are waited for

@@ -154,7 +154,7 @@ class Registers:
         if replicas and known != replicas:
             raise Conflict(
                 f"registers {asked.name!r} are on {', '.join(sorted(known))}, not on {', '.join(sorted(replicas))}",
-                hint="all who use them must name the same replicas; others need another name",
+                hint="pass the same replicas on every node, or use another name for these registers",
             )
 
     # -- for whoever asks

@@ -50,7 +50,8 @@ def promise(delivery: str | None, causal: str | None, confirm: bool, options: Se
         return None
     if options.latest:
         raise BadRequest(
-            f"latest={options.latest!r} of what is to be acknowledged", hint="what is superseded never arrives"
+            f"latest={options.latest!r} cannot be combined with acknowledged delivery",
+            hint="omit latest=: a superseded message never arrives",
         )
     if causal is not None and not 0 < len(causal) <= _LABEL_CHARACTERS_MAX:
         raise BadRequest(

@@ -230,7 +230,10 @@ class Courier:
                 return
             others = tuple(each for each in self._directory.route(target).nodes if each != self._node)
             if not others:
-                raise NotFound(f"this node does not serve {target!r} any more", hint="`fdn service ls` shows who does")
+                raise NotFound(
+                    f"this node does not serve {target!r} any more",
+                    hint="`fdn service ls` lists the nodes that serve it",
+                )
             node = node_of_key(asked.key, others) if asked.key else others[0]
         self._submit(message, [((node, _DATA), target)], "")
         self._sends += 1
@@ -399,7 +402,7 @@ class Courier:
         if not copies:
             return
         if self._closed:  # while it waited for room
-            raise Unreachable("this node has stopped, and has not taken the message over", hint="make a new one")
+            raise Unreachable("this node has stopped, and has not taken the message over", hint="create a new Node")
         before = self._past.before(label, self._is_open) if label else []
         consignments = self._sender.submit(message, copies)
         if label:
@@ -424,7 +427,8 @@ class Courier:
         if refuse:
             raise Overloaded(
                 f"{held} (delivery.buffer_max, delivery.buffer_bytes_max)",
-                hint="publish less, wait (when_full='wait'), or see `fdn.node.work` for who does not acknowledge",
+                hint="publish less, wait (when_full='wait'), or see `fdn.node.work` for the nodes that do not "
+                "acknowledge",
             )
         try:
             async with asyncio.timeout_at(ends_at):
@@ -432,7 +436,7 @@ class Courier:
                     await self._wait(self._room)
         except TimeoutError:
             raise DeadlineExceeded(
-                f"{held}, and none was acknowledged in time", hint="receivers are slower than what is published"
+                f"{held}, and none was acknowledged in time", hint="the receivers cannot keep up; publish more slowly"
             ) from None
 
     async def _confirmed(self, message: Message, ends_at: float) -> None:
@@ -450,13 +454,13 @@ class Courier:
         if message.deadline_at and self._loop.time() >= message.deadline_at:
             raise DeadlineExceeded(
                 f"{message.to} was not acknowledged before its deadline by {', '.join(nodes)}",
-                hint="it is not sent to them any more; the others have it",
+                hint="delivery to these nodes has stopped; the other receivers have the message",
                 nodes=nodes,
             )
         lost = ", ".join(f"{node or 'a group'} ({reason})" for node, reason in message.unconfirmed)
         raise Unreachable(
             f"{message.to} was not acknowledged by {len(nodes)} of {message.copies}: {lost}",
-            hint="the others have it",
+            hint="the other receivers have the message",
             maybe_carried_out=True,
             nodes=nodes,
         )
@@ -465,7 +469,8 @@ class Courier:
         who = ", ".join(f"{node} ({count})" for node, count in sorted(by.items()))
         return DeadlineExceeded(
             f"not acknowledged in time by {who}",
-            hint="they are still kept, and sent again; allow more time, or see `fdn members` for a stalled node",
+            hint="the messages are still kept and retransmitted; allow more time, or see `fdn members` for a "
+            "stalled node",
             nodes=sorted(by),
         )
 

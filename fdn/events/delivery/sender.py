@@ -345,7 +345,7 @@ class Sender:
             consignment = outbound.open.get(number)
             if consignment is not None and consignment not in astray:
                 astray |= dict.fromkeys((consignment, *self._behind(consignment)))
-        effects += self._reroute(astray, "nobody there wants it")
+        effects += self._reroute(astray, "the node has no recipient for it")
         newest: Consignment | None = None
         for first, end in ((outbound.floor, last), *ack.ranges):
             for number in _within(outbound.open, first, end):

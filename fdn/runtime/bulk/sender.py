@@ -282,7 +282,7 @@ class BulkSender:
             elif answer.received > transfer.highest:
                 transfer.highest, transfer.attempts = answer.received, 0
             else:
-                self._tried_too_often(name, peer, transfer, "the peer begins it again and again")
+                self._tried_too_often(name, peer, transfer, "the peer keeps restarting the transfer")
         self._go_on(name, peer, now)
 
     def _on_refused(self, name: str, peer: _Peer, transfer: _Transfer, code: str, now: float) -> None:

@@ -122,7 +122,7 @@ class SendPace:
         if sample.starved and sample.window and self.rate:
             work_s = self.share * sample.window / self.rate
             if work_s > self._backlog_s + self.floor_s:
-                return _CUT_BACKLOG, f"what is under way is {work_s:.2f} s of the receiver's work"
+                return _CUT_BACKLOG, f"the messages in flight are {work_s:.2f} s of the receiver's work"
         return 0.0, ""
 
     def _measure(self, rtt_s: float, now: float) -> None:

@@ -73,7 +73,7 @@ class Tuner:
         self.lanes = lanes
         self.batch_bytes = BATCH_BYTES_MAX
         self.why_batch = "no traffic that would call for smaller ones"
-        self.why_lanes = "one connection has been enough" if lanes == 1 else "so many are set"
+        self.why_lanes = "one connection has been enough" if lanes == 1 else "the configured number"
         self._off = 0  # samples on end for which another batch size was right
         self._held_up = 0  # samples on end
         self._quiet = 0
@@ -126,7 +126,7 @@ class Tuner:
         if self._held_up >= PATIENCE and not self._rest and self.lanes < self._lanes_max:
             self._held_up, self._trial, self._trial_sum, self._rate_before = 0, TRIAL, 0.0, self._rate
             self.lanes += 1
-            self.why_lanes = "the network holds it up: one more is tried"
+            self.why_lanes = "the network is the bottleneck: trying one more lane"
         else:
             self._leave()
 
@@ -138,11 +138,11 @@ class Tuner:
         gained = self._trial_sum / TRIAL / self._rate_before if self._rate_before else GAIN
         if gained >= GAIN:
             self._backoff = _BACKOFF_MIN
-            self.why_lanes = f"the last one brought {100 * (gained - 1):.0f} %"
+            self.why_lanes = f"the last lane gained {100 * (gained - 1):.0f} %"
         else:
             self.lanes -= 1
             self._rest, self._backoff = self._backoff, min(_BACKOFF_MAX, 2 * self._backoff)
-            self.why_lanes = f"one more brought {100 * (gained - 1):.0f} %, which does not pay"
+            self.why_lanes = f"one more lane gained {100 * (gained - 1):.0f} %, which is too little"
 
     def _leave(self) -> bool:
         """Give up a lane that has not been needed for long."""
@@ -151,5 +151,5 @@ class Tuner:
         self._quiet = 0
         self.lanes -= 1
         self._best = self._rate
-        self.why_lanes = "less traffic than one more lane is for"
+        self.why_lanes = "too little traffic for another lane"
         return True

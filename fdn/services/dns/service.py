@@ -70,7 +70,7 @@ class DnsService(asyncio.DatagramProtocol):
                 if at.port or attempt == _ATTEMPTS - 1:
                     raise Conflict(
                         f"dns = {str(at)[6:]}: {error.strerror or error}",
-                        hint="give it another port; with a + behind it, the next free one is taken",
+                        hint="give it another port, or append + to take the next free one",
                     ) from error
             else:
                 self.address = str(dataclasses.replace(at, port=port))[6:]
@@ -147,7 +147,7 @@ class DnsService(asyncio.DatagramProtocol):
             answer = self._answers.answer(question, udp=udp, resolved=resolved)
         except Unintelligible as error:
             self.dropped += 1
-            _log.debug("dropped %d bytes that are no question of DNS: %s", len(question), error)
+            _log.debug("dropped %d bytes that are not a DNS query: %s", len(question), error)
             return b""
         self.answered += 1
         return answer

@@ -172,7 +172,7 @@ class FederationLink:
         try:
             told = msgspec.convert(answer, Summary)
         except msgspec.ValidationError as misfit:
-            raise Error(f"{crossing.endpoint} told what it exports in a form unknown here: {misfit}") from misfit
+            raise Error(f"{crossing.endpoint} listed its exports in an unknown format: {misfit}") from misfit
         if told.services is not None:
             self._digest, self._services = told.digest, told.services
         self._on_answer(crossing.endpoint, self._loop.time() - started, is_new=told.services is not None)
@@ -344,7 +344,7 @@ class FederationLink:
         return Unreachable(
             f"{what} is in cluster {self.cluster!r}, and the link {self.name} has been cut for "
             f"{self._loop.time() - state.since_s:.1f} s: {state.reason}",
-            hint="it is dialled again and again; `fdn federation ls` shows its state",
+            hint="the gateway keeps redialling the link; `fdn federation ls` shows its state",
             link=self.name,
             not_begun=True,
         )

@@ -206,7 +206,7 @@ class Federation(Part):
         try:
             await run_on(self.loop, change, _PATIENCE_S)
         except TimeoutError:
-            raise Error("the loop of this node's user code does not turn", hint="`fdn debug loop` shows why") from None
+            raise Error("this node's event loop is blocked", hint="`fdn debug loop` shows why") from None
 
 
 def _read(payload: Any) -> tuple[str, bool, dict[str, Any]]:

@@ -219,7 +219,7 @@ def may_pass(came_through: Sequence[str], link: FederationSettings, name: str, w
     if not link.transit:
         raise Denied(
             f"{what} from cluster {came_through[0]} may not go on over the link {name}",
-            hint=f"set federation.{name}.transit on its gateways to let it",
+            hint=f"set federation.{name}.transit on its gateways to allow it",
         )
 
 

@@ -118,7 +118,7 @@ class HttpService:
                 await site.stop()
             raise Conflict(
                 f"http = {str(at)[6:]}: {error.strerror or error}",
-                hint="give it another port; with a + behind it, the next free one is taken",
+                hint="give it another port, or append + to take the next free one",
             ) from error
         self._stays_here = at.is_loopback
         port = self._runner.addresses[0][1]

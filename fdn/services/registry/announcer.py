@@ -67,7 +67,7 @@ class Announcer:
         encoded = self._encode(offers)
         if len(encoded) > OFFERS_BYTES_MAX:
             raise Overloaded(
-                f"what this node offers and wants takes {len(encoded)} bytes; members accept {OFFERS_BYTES_MAX}",
+                f"this node's services and subscriptions take {len(encoded)} bytes; members accept {OFFERS_BYTES_MAX}",
                 hint="prefer few subscriptions with wide patterns, and services with few labels",
             )
         self._cancel_batch()

@@ -69,7 +69,7 @@ def registry_answers(
         try:
             return await run_on(loop, run, _PATIENCE_S)
         except TimeoutError:
-            raise Unreachable("the loop of this node's user code does not turn", hint="`fdn debug stacks`") from None
+            raise Unreachable("this node's event loop is blocked", hint="`fdn debug stacks`") from None
 
     async def register(payload: Any) -> None:
         try:
@@ -78,7 +78,9 @@ def registry_answers(
             raise BadRequest(f"fdn.node.register: {error}", hint="it takes a map with service and endpoint") from None
         if any(check.startswith("script:") for check in wanted.checks):
             # It would let whoever reaches this channel run programs here.
-            raise BadRequest("scripts are not taken from afar", hint="register the service in the node's own program")
+            raise BadRequest(
+                "script checks cannot be registered remotely", hint="register the service in the node's own program"
+            )
         await there(registry.register, **msgspec.structs.asdict(wanted))
 
     def by_name(do: Callable[[str], None]) -> Answer:

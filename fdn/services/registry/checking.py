@@ -46,7 +46,7 @@ class _Running:
         self.endpoint = endpoint
         self.verdict = CheckState(check.fall, check.rise)
         self.result: Health | None = None
-        self.note = "not looked at yet"
+        self.note = "not checked yet"
         self.looked_at = 0.0
         self.looks = 0
         self.looked = asyncio.Event()
@@ -164,8 +164,8 @@ class Checking:
         if check.scheme == "heartbeat":
             while True:
                 heard = await self._wait(one.woken, interval_s)
-                silent = Health.CRITICAL, f"no sign of life for {interval_s:g} s"
-                self._take(one, (Health.PASSING, "it says that it is well") if heard else silent)
+                silent = Health.CRITICAL, f"no heartbeat for {interval_s:g} s"
+                self._take(one, (Health.PASSING, "the service reports that it is healthy") if heard else silent)
         while True:
             self._take(one, await self._look(one))
             pause_s = interval_s * (_IN_DOUBT if one.verdict.in_doubt else 1.0)
@@ -242,9 +242,9 @@ class Checking:
 def _said(result: object) -> Result:
     """What a function or method says of its service: False is critical, a health is that, and all else is well."""
     if result is False:
-        return Health.CRITICAL, "it says that it is not well"
+        return Health.CRITICAL, "the service reports that it is unhealthy"
     if isinstance(result, str) and result in tuple(Health):
-        return Health(result), "it says so itself"
+        return Health(result), "reported by the service"
     return Health.PASSING, "it answers"
 
 

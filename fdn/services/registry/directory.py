@@ -116,7 +116,7 @@ class RegistryDirectory:
             return route
         wanted = match_of(match)
         if "@" in target:
-            raise BadRequest(f"{target!r} with match={match!r}", hint="name a node, or say what it must be like")
+            raise BadRequest(f"{target!r} with match={match!r}", hint="pass either a node or match=")
         offered = self.index.serving(target)
         nodes = _best(tuple(filter(wanted.test, offered)), wanted)
         if not nodes:
@@ -186,7 +186,9 @@ class RegistryDirectory:
         if member is None:
             raise NotFound(f"no member is named {node!r}", hint="`fdn members` lists them")
         if member.status not in _LIVING:
-            raise Unreachable(f"node {node!r} is {member.status}: {member.reason}", hint="call any other, without @")
+            raise Unreachable(
+                f"node {node!r} is {member.status}: {member.reason}", hint="omit @NODE to call another instance"
+            )
         if all(instance.node != member.node for instance in self.index.serving(target)):
             return Route(target, [member.node])  # which answers that; were it kept, there would be no end to them
         kept = f"{target}@{node}"

@@ -88,9 +88,9 @@ class Instance(msgspec.Struct, frozen=True):
 def why_not(instance: Instance) -> str:
     """Why an instance gets no calls, or only while no other is better; empty if it is one of the best."""
     if instance.external:
-        return f"it is no fdn service; it listens at {instance.endpoint}"
+        return f"it is an external service; it listens at {instance.endpoint}"
     if not instance.ready:
-        return instance.note or "it takes no new calls: its node drains, or somebody holds it"
+        return instance.note or "it takes no new calls: its node drains, or an operator has drained it"
     if instance.status != "alive":
         return f"its node is {instance.status}"
     return "" if instance.is_well else instance.note or "its checks say that it is critical"
@@ -100,7 +100,7 @@ def instance_of(member: Member, offer: Offer) -> Instance:
     """What a member's record says of one service, and membership of the member."""
     trouble = ""
     if member.state in (NodeState.STALLED, NodeState.WEDGED):
-        trouble = "its event loop stands still"
+        trouble = "its event loop is blocked"
     elif offer.beyond is not None and offer.beyond.cut:
         trouble = f"the link to cluster {offer.beyond.clusters[0]} is cut"
     return Instance(

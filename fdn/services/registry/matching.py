@@ -155,7 +155,7 @@ class _Reader:
     def _compared(self, name: str, sign: str) -> _Test:
         kind, wanted, position = self._tokens[self._at]
         if kind != "word":
-            raise self._error(f"expected a value behind {name}{sign}", position)
+            raise self._error(f"expected a value after {name}{sign}", position)
         self._at += 1
         read: _Read = _FIELDS.get(name) or (lambda instance: instance.labels.get(name))
         if sign in _ORDERS:

@@ -70,7 +70,8 @@ class OwnInstances:
         """
         if service not in self._external:
             raise NotFound(
-                f"no external service {service!r} is registered here", hint="`fdn service ls` shows who tells of it"
+                f"no external service {service!r} is registered here",
+                hint="`fdn service ls` shows the node that registered it",
             )
         del self._external[service]
 

@@ -140,7 +140,9 @@ class OwnServices:
             NotFound: This node has no such service.
         """
         if not self._declared(service) and not self._own.is_external(service):
-            raise NotFound(f"this node has no service {service!r}", hint="`fdn service ls` shows who has")
+            raise NotFound(
+                f"this node has no service {service!r}", hint="`fdn service ls` lists the nodes that have it"
+            )
         self._own.condition(service).is_held = held
         self._announce_soon()
 
@@ -182,7 +184,7 @@ class OwnServices:
         try:
             self._announce()
         except Overloaded as error:  # by a few words, since each service was accepted when it came
-            _log.warning("others do not hear how the services of this node are: %s", error)
+            _log.warning("this node cannot announce the health of its services: %s", error)
 
     def _cancel_announcing(self) -> None:
         if self._announcing is not None:

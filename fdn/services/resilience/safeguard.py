@@ -110,7 +110,7 @@ class Safeguard:
         if change is None:
             self._n_refused += 1
             raise Unreachable(
-                f"the breaker of {self.service} is open: too many calls have failed",
+                f"the circuit breaker of {self.service} is open: too many calls have failed",
                 hint=f"it is tried again within {self._breaker.refused_s(now):.1f} s; `fdn service policy` shows more",
                 breaker=self._breaker.state.value,
             )

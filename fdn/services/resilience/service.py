@@ -40,10 +40,10 @@ _SAFEGUARDS_MAX: Final = 1024
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ServiceStats:
-    """What this node knows of a service that it calls."""
+    """This node's view of a service that it calls."""
 
-    instances: Mapping[str, InstanceStats]  # by node id; of very many the 64 with most troubles and most calls
-    policies: Mapping[str, SafeguardStats]  # by what each says: that of the settings, and those of single calls
+    instances: Mapping[str, InstanceStats]  # by node id; at most 64, failing and busy instances first
+    policies: Mapping[str, SafeguardStats]  # counters for each configured or per-call policy
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -106,7 +106,7 @@ class RoundTrips:
         except Error as problem:
             error = problem.message
         except TimeoutError:
-            error = "the loop of this node's own user code does not turn"
+            error = "this node's event loop is blocked"
         return {
             "node": member.node,
             "name": member.name,

@@ -267,11 +267,13 @@ def wants(what: str, handler: Callable[..., Any], kinds: typing.Collection[type]
         hints = typing.get_type_hints(handler)
         parameters = inspect.signature(handler).parameters
     except (TypeError, NameError, ValueError) as error:
-        raise ConfigError(f"{what} cannot be read: {error}", hint="import what its annotations name") from error
+        raise ConfigError(
+            f"{what} cannot be read: {error}", hint="import the types that its annotations name"
+        ) from error
     wanted = {name: hints[name] for name in parameters if hints.get(name) in kinds}
     for name, parameter in parameters.items():
         named = parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY)
         if not named or (name not in wanted and parameter.default is parameter.empty):
             names = " or ".join(sorted(f"fdn.{kind.__name__}" for kind in kinds))
-            raise ConfigError(f"{what} takes {parameter}, and nobody gives it that", hint=f"annotate it as {names}")
+            raise ConfigError(f"{what} takes {parameter}, which fdn cannot supply", hint=f"annotate it as {names}")
     return wanted

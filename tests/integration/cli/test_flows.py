@@ -134,7 +134,7 @@ def test_a_node_whose_code_is_stuck_is_looked_into(cluster: ProcessCluster) -> N
     assert "sleep (apps.py:" in loop["where"]
     channels = cluster.command("channel", "ls", "--json")
     assert [row["answered"] for row in json.loads(channels.stdout)] == [True, True, False, False]
-    assert "does not turn" in channels.stderr
+    assert "is blocked" in channels.stderr
     assert cluster.command("service", "stats").returncode == 9
     assert cluster.command("service", "ping", "math", "--timeout", "2s").returncode == 9
     calling.kill()

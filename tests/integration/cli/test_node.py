@@ -82,7 +82,7 @@ def test_state_and_configuration_on_demand(cluster: ProcessCluster) -> None:
     eventually("the counters too", lambda: "state: counters of dispatch" in node.log)
     Path(cluster.folder, "fdn.toml").write_text("[calls]\ntimeout_s = 1\n")
     node.send_signal(signal.SIGHUP)
-    eventually("the change is reported", lambda: "from the next start on: calls.timeout_s" in node.log)
+    eventually("the change is reported", lambda: "need a restart: calls.timeout_s" in node.log)
     assert node.runs
 
 

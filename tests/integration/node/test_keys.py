@@ -226,7 +226,7 @@ def test_the_cluster_agrees_on_who_is_authorised(keys: Keys, tmp_path: Path) -> 
             async with fdn.Client(two.node.endpoint, key_file=keys.of("shop")) as shop:
                 put = {"then": [{"op": "put", "key": "fdn/authorized", "value": "x"}]}
                 for request, payload in (("fdn.keys.put", ""), ("fdn.kv.txn", put)):
-                    with pytest.raises(Denied, match="only nodes change who is authorised"):
+                    with pytest.raises(Denied, match="only nodes change the authorised keys"):
                         await shop.call(request, payload, channel="coordination")
             keys.revoke("shop")
             async with fdn.Client(two.node.endpoint, key_file=keys.of("n1")) as admin:

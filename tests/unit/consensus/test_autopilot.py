@@ -96,7 +96,7 @@ def test_a_dead_voter_is_swapped_for_a_spare_in_one_change():
     plan = scene.after(2)
     assert plan is not None
     assert (voters_of(plan), learners_of(plan)) == ("abdef", "g")
-    assert plan.reason == "dead voters go: c, for them f"
+    assert plan.reason == "removing dead voters: c, replaced by f"
 
 
 def test_who_comes_back_in_time_stays():
@@ -139,7 +139,7 @@ def test_without_a_spare_the_dead_go_until_the_fewest_are_left():
     scene.kill("e")
     plan = scene.after(6)
     assert plan is not None
-    assert (voters_of(plan), plan.reason) == ("abc", "dead voters go: d, e, and no spare is ready")
+    assert (voters_of(plan), plan.reason) == ("abc", "removing dead voters: d, e, and no learner is ready")
     scene.configuration = Configuration(names("abc"))
     scene.kill("c")
     assert scene.after(60) is None
@@ -184,7 +184,7 @@ def test_dead_spares_go_first():
     scene.kill("c")
     plan = scene.after(6)
     assert plan is not None
-    assert (voters_of(plan), learners_of(plan), plan.reason) == ("abcde", "g", "dead spares go: f")
+    assert (voters_of(plan), learners_of(plan), plan.reason) == ("abcde", "g", "removing dead learners: f")
 
 
 def test_a_witness_votes_where_it_lets_one_more_die():

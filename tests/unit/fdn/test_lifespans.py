@@ -167,7 +167,7 @@ async def test_an_error_at_the_end_is_logged_and_keeps_nobody_from_leaving(caplo
         await second.stop()
         assert done == ["enter a", "enter b", "leave b", "leave a"]
         await until(lambda: {m.name: m.status for m in first.members()}["n2"] == "left")
-    assert "a lifespan failed while it was left" in caplog.text
+    assert "a lifespan failed during shutdown" in caplog.text
 
 
 @virtual
@@ -188,7 +188,7 @@ async def test_one_that_does_not_end_is_left_behind(caplog: pytest.LogCaptureFix
         node = await world.start("n1", app, stop_timeout_s=2.0)
         await node.stop()
     assert ended == ["cancelled"]
-    assert "a lifespan was not left within stop_timeout_s=2" in caplog.text
+    assert "a lifespan did not exit within stop_timeout_s=2" in caplog.text
 
 
 @virtual

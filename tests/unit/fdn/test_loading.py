@@ -81,7 +81,7 @@ def test_apps_are_found_from_here(name: str, app: str):
         ("calc_of_this_test.inner:app", 'there is no module "calc_of_this_test.inner"'),
         ("calc_of_this_tset:app", 'there is no module "calc_of_this_tset" .*; did you mean "calc_of_this_test"'),
         ("shop_of_this_test.ap:app", 'did you mean "shop_of_this_test.app"'),
-        ("nosuchmodule:app", "it is looked for in .* and where Python looks"),
+        ("nosuchmodule:app", "fdn searches .* and sys.path"),
     ],
 )
 def test_what_is_no_app_is_said(name: str, said: str):

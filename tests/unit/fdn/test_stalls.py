@@ -64,7 +64,7 @@ async def test_a_stalled_node_is_avoided_a_wedged_one_unreachable_and_both_come_
         assert [fact.state for fact in seen if isinstance(fact, DataPlaneLagging)] == ["stalled", "wedged"]
         (recovered,) = [fact for fact in seen if isinstance(fact, DataPlaneRecovered)]
         assert recovered.lag_s > 60
-        assert caplog.text.count("the user's loop has not turned for") == 2
+        assert caplog.text.count("the event loop has been blocked for") == 2
 
 
 @virtual
@@ -76,7 +76,7 @@ async def test_whoever_serves_alone_is_asked_while_stalled_and_not_while_wedged(
         await until(lambda: member(first, "n2").state == "stalled")
         assert await first.call("who") == "n2"
         await until(lambda: member(first, "n2").state == "wedged")
-        with pytest.raises(fdn.Unreachable, match="its event loop stands still"):
+        with pytest.raises(fdn.Unreachable, match="its event loop is blocked"):
             await first.call("who")
         unwedge(second)
         await until(lambda: member(first, "n2").state == "serving")

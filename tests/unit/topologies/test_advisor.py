@@ -90,7 +90,7 @@ def test_a_static_overlay_is_left_alone():
 def test_clients_without_servers_are_advised_to_leave():
     advice = looks(Advisor(SETTINGS, 0.0), Shape.CLIENT_SERVER, 5, 60.0)
     assert advice[0][1].shape is Shape.FULL_MESH
-    assert "possible no more" in advice[0][1].why
+    assert "no longer possible" in advice[0][1].why
 
 
 def test_news_is_counted_and_forgotten():

@@ -175,9 +175,9 @@ async def test_keys_let_in_whom_zeromq_would(rig: Rig):
 
     for stranger, endpoint, why in (
         (Known(STRANGER), A, "unknown"),
-        (None, A, "one has keys"),
+        (None, A, "only one side has keys"),
         (Known(OTHER, [OTHER]), A, OTHER_KEY),
-        (Known(OTHER), B, "one has keys"),
+        (Known(OTHER), B, "only one side has keys"),
     ):
         refused = Dialled(plugged(stranger), endpoint)
         assert why in (await refused.events.kind(EventKind.DENIED)).detail

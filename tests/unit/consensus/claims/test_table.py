@@ -302,7 +302,7 @@ def test_a_size_that_was_taken_back_is_what_those_who_come_say(log: Log):
     log.do(Resize("x", 5))
     log.do(Leave(ClaimKind.SEMAPHORE, "x", 1))
     log.enter(ClaimKind.SEMAPHORE, size=2, permits=5)
-    with pytest.raises(ClaimRefused, match="waits for 5 permits"):
+    with pytest.raises(ClaimRefused, match="needs 5 permits"):
         log.do(Resize("x", 0))
 
 

@@ -48,7 +48,7 @@ def test_they_come_back_as_they_were(command: Command):
     "data", [b"", b"\xc1", b"\x90", b"\x92\xa6Nobody\x01", b"\x91\xadOpenSession/9", b"\x91" * 2000]
 )
 def test_what_is_none_is_refused(data: bytes):
-    with pytest.raises(RemoteProtocolError, match="are no command"):
+    with pytest.raises(RemoteProtocolError, match="are not a valid command"):
         decode_command(data)
 
 

@@ -160,7 +160,7 @@ def test_what_was_a_witness_never_becomes_more():
     ("voters", "learners", "witnesses", "why"),
     [
         ("abcw", "", "c", "holds data"),
-        ("abcd", "w", "", "cannot learn"),
+        ("abcd", "w", "", "cannot become a learner"),
         ("abcdw", "", "x", "without a vote"),
         ("abcdwx", "", "x", "may be one witness"),
     ],

@@ -208,7 +208,7 @@ def edit(disk: Disk, statement: str, *values: object) -> None:
         ("UPDATE log SET link = zeroblob(16) WHERE position = 5", "entry 5"),
         ("DELETE FROM log WHERE position = 4", "no entry 4"),
         ("UPDATE facts SET packed = x'80'", "do not match their checksum"),
-        ("DELETE FROM facts", "is empty, and was not"),
+        ("DELETE FROM facts", "is empty, but had data before"),
     ],
 )
 def test_damage_is_found_at_the_start(disk: Disk, statement: str, says: str):
@@ -226,7 +226,7 @@ def test_a_file_that_is_no_database(disk: Disk):
     disk.storage.close()
     for path in disk.path.glob("raft.sqlite*"):
         path.write_bytes(b"not a database" * 1000)
-    with pytest.raises(LogCorrupted, match="no database"):
+    with pytest.raises(LogCorrupted, match="not a valid database"):
         disk.reopen()
 
 
@@ -235,7 +235,7 @@ def test_a_database_that_has_vanished_is_not_a_new_member(disk: Disk):
     disk.storage.close()
     for path in disk.path.glob("raft.sqlite*"):
         path.unlink()
-    with pytest.raises(LogCorrupted, match="is missing, and was there"):
+    with pytest.raises(LogCorrupted, match="is missing, but existed before"):
         disk.reopen()
 
 

@@ -31,7 +31,7 @@ def test_what_was_saved_is_loaded_and_nothing_else(tmp_path: Path):
     path = tmp_path / "result.json"
     with pytest.raises(ConfigError, match="cannot be read"):
         load(path)
-    for text, why in (("{", "cannot be read"), ("[1]", "is no result"), ('{"a": 1}', "is no result")):
+    for text, why in (("{", "cannot be read"), ("[1]", "is not a result"), ('{"a": 1}', "is not a result")):
         path.write_text(text)
         with pytest.raises(ConfigError, match=why):
             load(path)

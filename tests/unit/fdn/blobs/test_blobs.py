@@ -114,7 +114,7 @@ async def test_a_released_blob_says_so(file):
         blob = await one.blob(file)
         blob.release()
         blob.release()
-        with pytest.raises(fdn.NotFound, match="it was released"):
+        with pytest.raises(fdn.NotFound, match="the blob was released"):
             await received(blob, two).read()
 
 
@@ -181,7 +181,7 @@ async def test_the_bounds(file):
 async def test_what_is_no_source_is_refused(source: Any):
     async with World() as world:
         (one,) = await world.cluster(1)
-        with pytest.raises(fdn.BadRequest, match="no blob can be made"):
+        with pytest.raises(fdn.BadRequest, match="cannot create a blob"):
             await one.blob(source)
         with pytest.raises(FileNotFoundError):
             await one.blob("/nowhere/at/all")

@@ -210,7 +210,7 @@ class Unknown(Protocol):
     ("protocol", "said"),
     [
         (Empty, "Empty has no public method"),
-        (Plain, r"Plain.add cannot be called from afar: it is a plain def"),
+        (Plain, r"Plain.add cannot be called remotely: it is a plain def"),
         (Attribute, "Attribute.version cannot .* it is no method"),
         (Property, "Property.version .* it is a property"),
         (Rest, r"it takes \*rest"),

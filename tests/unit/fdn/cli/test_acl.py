@@ -48,13 +48,15 @@ def test_all_that_somebody_may_do_to_something(capsys: pytest.CaptureFixture[str
 
 
 def test_mistakes_are_named(capsys: pytest.CaptureFixture[str]):
-    assert "'shop!' is nobody" in acl(capsys, "set", "allow", "shop!", "call", "a", status=2)["error"]["message"]
+    assert (
+        "'shop!' is not a valid WHO" in acl(capsys, "set", "allow", "shop!", "call", "a", status=2)["error"]["message"]
+    )
     assert acl(capsys, "set", "default", "shop", "call", "a", status=4)["error"]["code"] == "not_found"
     assert acl(capsys, "ls", "nobody", status=4)["error"]["code"] == "not_found"
     assert acl(capsys, "check", "nobody", "call", "a", status=4)["error"]["code"] == "not_found"
-    assert "shout is no act" in acl(capsys, "check", "shop", "shout", "a", status=2)["error"]["message"]
+    assert "shout is not a valid ACT" in acl(capsys, "check", "shop", "shout", "a", status=2)["error"]["message"]
     assert run(["acl", "set", "allow", "late", "call", "a"]) == 0
-    assert "nobody of the name late has a key yet" in capsys.readouterr().err
+    assert "late has no key yet" in capsys.readouterr().err
 
 
 def test_a_rule_that_can_match_nothing_is_refused_and_can_be_removed(capsys):

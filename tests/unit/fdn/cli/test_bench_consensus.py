@@ -30,7 +30,7 @@ def test_a_line_for_each_fault(monkeypatch: pytest.MonkeyPatch, capsys: pytest.C
     assert run(["bench", "failover", "--voters", "3"]) == 0
     said = capsys.readouterr()
     assert [line.split()[:2] for line in said.out.splitlines()[1:]] == [["3", "sigkill"], ["3", "drop"]]
-    assert "0.5 elections an hour" in said.err
+    assert "0.5 spurious elections per hour" in said.err
 
 
 def test_a_running_cluster_is_not_disturbed() -> None:

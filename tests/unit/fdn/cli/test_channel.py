@@ -60,7 +60,7 @@ def test_a_table_of_channels(capsys: pytest.CaptureFixture[str]) -> None:
     row = [cell.strip() for cell in data if cell.strip()]
     assert row == ["data", "tcp://h:data", "1", "3", "2KiB", "1", "0", "0", "5", "100B", "0"]
     assert [cell.strip() for cell in events if cell.strip()][2:] == ["-"] * 9
-    assert "does not turn" in err
+    assert "is blocked" in err
 
 
 def test_another_node_is_asked(two: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:

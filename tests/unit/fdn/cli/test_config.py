@@ -25,7 +25,7 @@ def test_what_has_changed_and_where(monkeypatch: pytest.MonkeyPatch, capsys: pyt
         ["cluster", "shop", "fdn.toml:1"],
         ["calls.timeout_s", "60", "fdn.toml:3"],
     ]
-    assert err == "note: FDN_NODE_NAM (did you mean FDN_NODE_NAME?) is no setting; ignored\n"
+    assert err == "note: FDN_NODE_NAM (did you mean FDN_NODE_NAME?) is not a setting; ignored\n"
 
 
 def test_what_holds_for_a_service(capsys: pytest.CaptureFixture[str]) -> None:

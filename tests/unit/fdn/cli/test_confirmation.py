@@ -18,7 +18,7 @@ def test_yes_asks_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_without_a_terminal_it_is_a_usage_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO("y\n"))
-    with pytest.raises(click.UsageError, match="say --yes"):
+    with pytest.raises(click.UsageError, match="pass --yes"):
         confirm("All will be lost.", yes=False)
 
 

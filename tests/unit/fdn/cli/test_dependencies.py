@@ -57,7 +57,7 @@ def test_circles_are_a_warning(shop: FakeCluster, capsys: pytest.CaptureFixture[
         "others": [],
     }
     assert run(["service", "deps"]) == 0
-    assert "warning: orders, stock call each other in a circle" in capsys.readouterr().err
+    assert "warning: orders, stock call each other in a cycle" in capsys.readouterr().err
     assert run(["service", "deps", "--dot"]) == 0
     assert '"orders" -> "stock" [color=red];' in capsys.readouterr().out
 

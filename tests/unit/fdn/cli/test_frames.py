@@ -45,7 +45,7 @@ def test_fields_have_names_and_offsets() -> None:
         ([5, "x", -1], 6, "id: -1: expected an integer from 0"),
         ([5, "x", 1, None], 7, "deadline_ms: nil: expected an integer from 0"),
         ([5, "x", 1, 0, [1]], 8, "meta: an array: expected nil or a map"),
-        ([5, "x", 1, 0, {"a": 1}], 8, "meta: a key is no integer"),
+        ([5, "x", 1, 0, {"a": 1}], 8, "meta: a key is not an integer"),
         ([True], 3, "kind: a boolean: expected an integer"),
         ([5, "x" * 1025], 4, "to: 1025 characters: expected at most 1024"),
         ([], 2, "an empty array: expected a kind at least"),

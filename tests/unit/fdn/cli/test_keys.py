@@ -39,7 +39,7 @@ def test_mistakes_are_named(capsys: pytest.CaptureFixture[str]):
     assert "expected ROLE NAME KEY" in keys(capsys, "issue", "N 1", status=2)["message"]
     assert keys(capsys, "rotate", "n1", status=4)["code"] == "not_found"
     assert keys(capsys, "revoke", "n1", "--yes", status=4)["code"] == "not_found"
-    assert "say --yes" in keys(capsys, "revoke", "n1", status=2)["message"]
+    assert "pass --yes" in keys(capsys, "revoke", "n1", status=2)["message"]
 
 
 def test_the_folder_is_that_of_the_settings(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch):

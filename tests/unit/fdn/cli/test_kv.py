@@ -52,7 +52,7 @@ def test_nothing_to_remove(store: FakeCluster) -> None:
 def test_a_transaction_has_to_be_one(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["kv", "txn", "{"]) == 2
     assert run(["kv", "txn", "[]"]) == 2
-    assert "no JSON object" in capsys.readouterr().err
+    assert "not a JSON object" in capsys.readouterr().err
 
 
 def test_a_watch_goes_on_at_another_node(store: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:

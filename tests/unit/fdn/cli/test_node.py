@@ -107,9 +107,9 @@ def test_a_hangup_checks_the_configuration(started: list[dict[str, Any]], capsys
     assert "unchanged" in capsys.readouterr().err
     Path("fdn.toml").write_text('cluster = "x"\n[calls]\ntimeout_s = 1\n')
     hangup()
-    assert "from the next start on: cluster, calls.timeout_s" in capsys.readouterr().err
+    assert "need a restart: cluster, calls.timeout_s" in capsys.readouterr().err
     Path("fdn.toml").write_text("clutser = 1\n")
     hangup()
     err = capsys.readouterr().err
-    assert "keeps what it has" in err
+    assert "keeps its settings" in err
     assert "did you mean cluster?" in err

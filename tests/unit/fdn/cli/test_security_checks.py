@@ -72,13 +72,13 @@ def test_an_authorised_set_that_others_can_write(doctor: Doctor):
 
 def test_a_key_that_nobody_authorised(doctor: Doctor):
     doctor.fdn("keys revoke n1 --yes")
-    doctor.finds("authorisation", "fail", "nobody lets the key of n1 in", "fdn keys pull")
+    doctor.finds("authorisation", "fail", "nodes refuse the key of n1", "fdn keys pull")
 
 
 def test_an_authorisation_that_has_ended(doctor: Doctor):
     doctor.fdn("keys revoke n1 --yes")
     doctor.fdn("keys issue n1 --days 0")
-    doctor.finds("authorisation", "fail", "that of n1 ended at 20", "fdn keys rotate n1")
+    doctor.finds("authorisation", "fail", "the authorisation of n1 ended at 20", "fdn keys rotate n1")
     doctor.fdn("keys rotate n1")
     assert doctor.says("authorisation")["verdict"] == "ok"
 
@@ -98,7 +98,9 @@ def test_the_key_of_another(doctor: Doctor):
 
 def test_secrets_of_others(doctor: Doctor):
     doctor.fdn("keys issue n2")
-    doctor.finds("secrets of others", "warn", "keys also holds those of n2", "move each to the machine of its owner")
+    doctor.finds(
+        "secrets of others", "warn", "keys also holds the secret keys of n2", "move each to the machine of its owner"
+    )
 
 
 def test_a_rotation_that_was_not_finished(doctor: Doctor):
@@ -131,7 +133,7 @@ def test_an_audit_log_that_somebody_has_changed(doctor: Doctor):
 
 def test_an_audit_log_without_keys(doctor: Doctor):
     doctor.set(FDN_AUDIT_FILE="audit.log", FDN_KEY_FILE="")
-    doctor.finds("configuration", "fail", "without keys everybody is let in", "name a key_file too")
+    doctor.finds("configuration", "fail", "without keys every peer is accepted", "name a key_file too")
 
 
 def test_a_data_folder_that_others_can_read(doctor: Doctor):
@@ -146,4 +148,4 @@ def test_a_network_without_keys(doctor: Doctor):
     doctor.set(FDN_KEY_FILE="", FDN_BIND="tcp://0.0.0.0:7400", FDN_ADVERTISE="10.0.0.5")
     doctor.finds("configuration", "fail", "0.0.0.0", "give it a key_file")
     doctor.set(FDN_INSECURE="true")
-    doctor.finds("secret key", "warn", "whoever reaches the ports of a node can do whatever", "fdn keys init")
+    doctor.finds("secret key", "warn", "any program that reaches a node's ports has all rights", "fdn keys init")

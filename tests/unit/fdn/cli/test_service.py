@@ -126,7 +126,7 @@ def test_stats(serving: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None
         ("n1", 7, ["math"]),
         ("n2", None, ["math"]),
     ]
-    assert "does not turn" in rows[1]["error"]
+    assert "is blocked" in rows[1]["error"]
     assert run(["service", "stats", "nobody"]) == 4
 
 

@@ -43,7 +43,7 @@ def test_health_without_a_node_that_does_not_answer(serving: FakeCluster, capsys
     assert run(["service", "health", "math"]) == 0
     out, err = capsys.readouterr()
     assert "n2" in out
-    assert "n2 does not tell of its checks: nobody is there" in err
+    assert "n2 does not report its checks: nobody is there" in err
 
 
 def test_register(serving: FakeCluster) -> None:

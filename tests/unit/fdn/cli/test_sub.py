@@ -41,7 +41,7 @@ def test_a_line_for_each_event(capsys: pytest.CaptureFixture[str]) -> None:
     assert out.splitlines() == ['a.b  {"x": 1}', "a.c  a:b tenant:blue  \"b'raw'\"", "a.d  null"]
     assert err.splitlines() == [
         "subscribed to a.> at n1",
-        "these do not know of it yet: n3",
+        "these members have not confirmed the subscription yet: n3",
         "3 events were missed here",
     ]
     assert asked == [("a.>", "")]

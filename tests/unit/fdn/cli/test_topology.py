@@ -73,7 +73,7 @@ def test_a_plan_shows_the_sums(two: FakeCluster, capsys: pytest.CaptureFixture[s
     out, err = capsys.readouterr()
     assert [line.split()[0] for line in out.splitlines()] == ["TOPOLOGY", "hyparview", "full-mesh"]
     assert "90 members" in err
-    assert "peers * 50 + news * copies * 30" in err
+    assert "peers * 50 + broadcasts * copies * 30" in err
     assert err.endswith("full-mesh runs; hyparview would cost less\n")
     assert run(["topology", "plan", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["recommended"] == "hyparview"

@@ -12,7 +12,7 @@ from fdn.errors import ConfigError
     ("arguments", "words"),
     [
         (["0"], "not in the range"),
-        (["--exit"], "say --demo too"),
+        (["--exit"], "pass --demo too"),
         (["1", "--demo"], "needs at least 2"),
         (["--base-port", "65530"], "not in the range"),
     ],

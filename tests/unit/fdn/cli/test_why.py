@@ -58,7 +58,7 @@ def test_of_whom_it_is_the_evidence(three: FakeCluster, capsys: pytest.CaptureFi
 def test_who_was_never_accused(three: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
     three.answers["fdn.node.why"] = lambda me, payload: []
     assert run(["why", "n3"]) == 0
-    assert "nothing was ever said against it to n1" in capsys.readouterr().err
+    assert "no suspicion of this member has reached n1" in capsys.readouterr().err
 
 
 @pytest.mark.usefixtures("three")
@@ -76,7 +76,10 @@ def test_which_instances_of_a_service_get_calls(three: FakeCluster, capsys: pyte
     assert run(["why", "orders"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert lines[1].split(maxsplit=2) == ["n1", "no", "call:ping: no answer within 1 s"]
-    assert lines[2].split(maxsplit=2)[1:] == ["no", "it takes no new calls: its node drains, or somebody holds it"]
+    assert lines[2].split(maxsplit=2)[1:] == [
+        "no",
+        "it takes no new calls: its node drains, or an operator has drained it",
+    ]
     assert lines[3].split() == ["n3", "yes", "-"]
     rows.pop(0)
     assert run(["why", "orders"]) == 0

@@ -87,5 +87,5 @@ def test_a_session_that_ends_while_we_wait(world: World):
     entering = world.run(steps.enter(None))
     answer(world, entering, "fdn.line.enter", {"claim": 8, "token": 0, "value": b""})
     answer(world, entering, "fdn.line.wait", None)
-    with pytest.raises(fdn.Conflict, match="our session ended"):
+    with pytest.raises(fdn.Conflict, match="the session ended during"):
         entering.value()

@@ -74,7 +74,7 @@ async def test_who_waits_for_the_others_to_leave_does_so_no_longer_than_he_said(
         barrier = cluster[0].barrier("x", 2, timeout=2.0)
         hold = await barrier.acquire()
         began_at = loop.time()
-        with pytest.raises(DeadlineExceeded, match="others were still there"):
+        with pytest.raises(DeadlineExceeded, match="other participants were still there"):
             await asyncio.wait_for(barrier.end(hold), 30.0)
         assert loop.time() - began_at < 3.0
         assert await (await inside).release()

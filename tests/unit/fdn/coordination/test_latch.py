@@ -29,7 +29,7 @@ async def test_a_gate_is_open_until_somebody_closes_it() -> None:
         gate = cluster[0].gate("maintenance")
         await gate.wait()
         await gate.close()
-        with pytest.raises(DeadlineExceeded, match="not as wanted"):
+        with pytest.raises(DeadlineExceeded, match="did not reach the wanted state"):
             await gate.wait(timeout=1.0)
         waits = asyncio.create_task(gate.wait())
         await asyncio.sleep(0.1)

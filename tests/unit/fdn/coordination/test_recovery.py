@@ -45,5 +45,5 @@ def test_one_of_three_is_left(tmp_path: Path) -> None:
 
 
 def test_what_is_no_data_directory(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="no data directory"), Remains([tmp_path]):
+    with pytest.raises(ConfigError, match="not the data directory"), Remains([tmp_path]):
         pass

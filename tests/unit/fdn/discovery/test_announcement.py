@@ -33,5 +33,5 @@ def test_a_friend_of_another_version_does_no_harm() -> None:
 
     for said in ([1, 2, 3], {"a": 1}, ["shop"]):
         body = msgspec.msgpack.encode(said)
-        with pytest.raises(ValueError, match="that we know"):
+        with pytest.raises(ValueError, match="unknown announcement format"):
             opened(b"fdn1" + blake3(body, key=KEY).digest() + body, KEY)

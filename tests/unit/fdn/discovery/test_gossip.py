@@ -117,7 +117,7 @@ def test_what_is_wrong_is_said_with_what_to_do(port: int, tmp_path: Path) -> Non
 
 
 def test_without_a_secret_it_stays_on_this_machine() -> None:
-    with pytest.raises(ConfigError, match=r"would have this node dial whatever anybody .*key_file=PATH"):
+    with pytest.raises(ConfigError, match=r"lets any host on the network make this node dial any .*key_file=PATH"):
         Settings(discovery=DiscoverySettings(sources=("gossip://",)))
     for source in ("gossip://?key_file=k", "gossip://?interface=127.0.0.1", "gossip://127.255.255.255"):
         Settings(discovery=DiscoverySettings(sources=(source,)))

@@ -94,7 +94,7 @@ def test_what_is_no_key_is_named(folder: KeyFolder, tmp_path: Path):
     for text in ("", f"{entry('n1', 1)}\n", f"{entry('n1', 1)} {'00' * 31}\n", f"{entry('n1', 1)} {'xy' * 32}\n"):
         (tmp_path / "bad.key").write_text(text)
         (tmp_path / "bad.key").chmod(0o600)
-        with pytest.raises(ConfigError, match="is no key file"):
+        with pytest.raises(ConfigError, match="is not a key file"):
             read_key(tmp_path / "bad.key")
     (folder.path / AUTHORIZED).write_text("node\n")
     with pytest.raises(ConfigError, match="line 1: expected"):

@@ -96,7 +96,7 @@ def test_a_broken_set_leaves_the_last_good_one_in_force(rig: Rig, caplog: pytest
     for broken in ("node\n", None):
         file.write_text(broken) if broken else file.unlink()
         assert not rig.ring.take_over()
-        assert "who was authorised before stays so" in caplog.text
+        assert "the previous authorised set stays in force" in caplog.text
         assert not rig.ring.refusal(TWO)
         caplog.clear()
     file.write_text(good.replace("node n1", "node n3"))

@@ -53,13 +53,13 @@ def test_a_rule_that_was_made_on_purpose_is_not_to_be_overruled(rig: Rig):
     rig.ring.take_over()
     denied = rig.permissions.objection("shop-1", "call", "billing.refund")
     assert denied is not None
-    assert denied.hint == "`fdn acl ls shop` shows what it may do"
+    assert denied.hint == "`fdn acl ls shop` lists its permissions"
 
 
 def test_whoever_has_no_key_may_nothing(rig: Rig):
     denied = rig.permissions.objection("gone-1", "call", "billing.charge")
     assert denied is not None
-    assert "nobody of that name has a key" in denied.message
+    assert "this name has no key" in denied.message
 
 
 @pytest.mark.parametrize(

@@ -90,13 +90,13 @@ def test_a_deny_beats_every_allow_and_the_house_has_the_last_word():
     [
         ("permit shop call a", "expected allow or deny"),
         ("allow shop call", "expected allow or deny"),
-        ("allow shop! call a", "'shop!' is nobody"),
-        ("allow @king call a", "'@king' is nobody"),
-        ("allow shop eat a", "'eat' is no act"),
-        ("allow shop all a", "expected > behind it"),
-        ("allow shop call a.>.b", "> stands at the end"),
-        ("allow shop read a\nnode x", "is no pattern"),
-        ("allow shop read " + "a" * 1025, "is no pattern"),
+        ("allow shop! call a", "'shop!' is not a valid WHO"),
+        ("allow @king call a", "'@king' is not a valid WHO"),
+        ("allow shop eat a", "'eat' is not a valid ACT"),
+        ("allow shop all a", "expected > after it"),
+        ("allow shop call a.>.b", "> must come last"),
+        ("allow shop read a\nnode x", "is not a pattern"),
+        ("allow shop read " + "a" * 1025, "is not a pattern"),
     ],
 )
 def test_a_line_that_is_none_says_why(line: str, why: str):

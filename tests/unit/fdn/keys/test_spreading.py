@@ -145,7 +145,7 @@ def test_a_set_that_would_end_the_cluster_is_refused(tmp_path: Path):
         for text in (str(Authorized([N1])), str(Authorized([N2, N3]))):
             with pytest.raises(BadRequest, match="living members"):
                 await rig.spreading.put(text)
-        with pytest.raises(BadRequest, match="no authorised set: line 1"):
+        with pytest.raises(BadRequest, match="not a valid authorised set: line 1"):
             await rig.spreading.put("nonsense")
         rig.store.is_cut_off = True
         with pytest.raises(NoQuorum):

@@ -184,7 +184,7 @@ def test_one_that_leaves_is_let_go_and_one_that_dies_too_often_given_up(monkeypa
     assert "worker a has left" in notes
     assert "worker b: the port is taken" in notes
     assert notes[-2:] == [
-        "worker b ended with status 8; 3 times is enough, and it is given up",
+        "worker b ended with status 8; after 3 failures it is given up",
         "every worker has ended",
     ]
 

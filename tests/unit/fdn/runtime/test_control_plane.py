@@ -598,7 +598,7 @@ async def test_pieces_of_strangers_and_bulk_in_bulk_are_dropped_and_counted(capl
     silent = await one.heard_from(Identity("silent-id", "silent", (1, 0), {}))  # no endpoints: never a member
     silent.connection.send_exempt(piece)
     await until(lambda: one.control.stats().malformed == 1)
-    assert "bulk from silent-id, which is no living member" in caplog.text
+    assert "bulk from silent-id, which is not a living member" in caplog.text
     assert one.control.stats().bulk.received.held == 0
     two.control.bulk.send(one.node, BULK, b"bulk in bulk")
     await until(lambda: one.control.stats().unknown_kinds == 1)

@@ -49,7 +49,7 @@ async def test_there_is_no_way_to_strangers_nor_where_none_is_told():
     rig = Rig(MemoryNetwork())
     rig.show(member(identity("deaf", EVENTS)))
     for node in ("stranger-id", "deaf-id"):
-        with pytest.raises(Unreachable, match=f"no way to node {node} on the data channel: it is no member"):
+        with pytest.raises(Unreachable, match=f"no route to node {node} on the data channel: it is not a member"):
             rig.plane.links.link(node, DATA)
     await rig.plane.close()
     with pytest.raises(Unreachable, match="this node is stopping"):

@@ -90,7 +90,7 @@ async def test_a_seed_that_tells_nothing_is_no_cluster():
     network = MemoryNetwork()
     plane = Plane(network, join_timeout_s=2.0).start()
     mute = Peer(network, COORDINATION)
-    with pytest.raises(Unreachable, match="peer answered, and told nothing of the cluster"):
+    with pytest.raises(Unreachable, match="peer answered, but sent no member list"):
         await plane.control.join([mute.endpoint])
 
 

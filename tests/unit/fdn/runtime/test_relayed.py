@@ -206,7 +206,7 @@ async def test_what_is_queued_still_leaves_with_a_goodbye():
 async def test_a_body_that_does_not_fit_is_refused_with_the_reason():
     ways = FakeWays(dataclasses.replace(Limits(), frame_bytes_max=512 * 1024))
     dialled = Dialled(ways)
-    with pytest.raises(BadRequest, match="too large for the way over b, c"):
+    with pytest.raises(BadRequest, match="too large for the route over b, c"):
         dialled.connection.send(cast(1, bytes(400_000)))
     dialled.connection.send(cast(2, bytes(300_000)))
     await spin()

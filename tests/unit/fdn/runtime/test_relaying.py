@@ -74,7 +74,7 @@ class Rig:
 
     def direct_link(self, node: str, channel: Channel) -> Any:
         if node in self.down:
-            raise Unreachable(f"there is no direct way to node {node}")
+            raise Unreachable(f"there is no direct route to node {node}")
         return FakeLink(lambda envelope: self.sent.append((node, envelope)))
 
     def is_member(self, node: str) -> bool:
@@ -195,7 +195,7 @@ async def test_what_cannot_be_passed_on_is_told_to_its_origin():
     rig.hear("a", dial())
     ((to, lost),) = rig.sent
     assert to == "a"
-    assert reason_of(lost) == "relay b: there is no direct way to node c"
+    assert reason_of(lost) == "relay b: there is no direct route to node c"
     rig.hear("d", dial(over=("d", "b")))
     to, lost = rig.sent[1]
     assert to == "d"  # back the way that it came

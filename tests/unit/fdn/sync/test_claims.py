@@ -11,7 +11,7 @@ def test_a_client_takes_a_lock(agreeing: fdn.sync.Node):
     with fdn.sync.Client(agreeing.endpoint) as client, fdn.sync.Client(agreeing.endpoint) as other:
         with client.lock("client") as lock:
             assert lock.state == "safe"
-            with pytest.raises(DeadlineExceeded, match="not to be had"):
+            with pytest.raises(DeadlineExceeded, match="not acquired"):
                 other.lock("client").acquire(timeout=0.2)
             assert not other.claim("lock", "client", waits=False).acquire()
             first = lock.token

@@ -9,7 +9,7 @@ async def test_options_of_an_event():
     async with World() as world:
         node = await world.start("n1")
         subscription = await node.subscribe("a", payload=int)
-        with pytest.raises(fdn.BadRequest, match="superseded never arrives"):
+        with pytest.raises(fdn.BadRequest, match="superseded message never arrives"):
             await node.publish("a", 1, causal="c", latest="x")
         with pytest.raises(fdn.BadRequest, match="causal='c' with delivery='at_most_once'"):
             await node.publish("a", 1, delivery="at_most_once", causal="c")

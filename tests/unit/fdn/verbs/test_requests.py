@@ -43,7 +43,7 @@ async def test_options_of_a_cast_that_do_not_fit():
         node = await world.start("n1")
         got: list[int] = []
         node.serve("take", got.append)
-        with pytest.raises(fdn.BadRequest, match="superseded never arrives"):
+        with pytest.raises(fdn.BadRequest, match="superseded message never arrives"):
             await node.cast("take", 1, delivery="at_least_once", latest="x")
         with pytest.raises(fdn.BadRequest, match="confirm=True with delivery='at_most_once'"):
             await node.cast("take", 1, delivery="at_most_once", confirm=True)

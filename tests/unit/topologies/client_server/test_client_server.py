@@ -212,7 +212,7 @@ def test_a_member_whose_tag_changes_changes_its_part():
     assert overlay.neighbours() == {S4}
     before = claim_of("n4")
     after = msgspec.structs.replace(before, tags={}, incarnation=(1, 1))
-    assert overlay.handle(MemberChanged(S4, before, after, 0.0), 0.0) == [DropLink(S4, "it has another part now")]
+    assert overlay.handle(MemberChanged(S4, before, after, 0.0), 0.0) == [DropLink(S4, "its role has changed")]
     assert overlay.neighbours() == frozenset()
 
 

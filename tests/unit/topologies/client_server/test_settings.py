@@ -9,7 +9,7 @@ from fdn.topologies.client_server.settings import ClientServerSettings
         ({"homes": 0}, "homes is 0; it must be above 0"),
         ({"refresh_s": float("inf")}, "refresh_s is inf"),
         ({"server_tag": ""}, "server_tag is empty"),
-        ({"retry_min_s": 2.0, "retry_max_s": 1.0}, "the least must not be above the most"),
+        ({"retry_min_s": 2.0, "retry_max_s": 1.0}, "the minimum must not exceed the maximum"),
     ],
 )
 def test_wrong_settings_say_what_is_wrong(wrong, said):

@@ -19,7 +19,7 @@ def test_defaults_are_the_papers():
         ({"shuffle_interval_s": float("inf")}, "shuffle_interval_s is inf"),
         ({"prwl": 7}, "prwl is 7, arwl 6"),
         ({"shuffle_passive_count": 64}, "is too long"),
-        ({"retry_min_s": 61.0}, "must not be above the most"),
+        ({"retry_min_s": 61.0}, "must not exceed the maximum"),
     ],
 )
 def test_what_makes_no_sense_is_refused(wrong, said):

@@ -109,7 +109,7 @@ def test_a_good_direct_way_is_taken_and_nobody_is_asked():
     node.run(20.0)
     assert node.routes == {}
     assert node.asked == []
-    assert node.core.explain(C) == "direct: nothing speaks against it (direct up 1.0 ms)"
+    assert node.core.explain(C) == "direct: no problem was detected (direct up 1.0 ms)"
 
 
 def test_a_link_that_is_down_is_gone_round_at_once_over_the_fastest():
@@ -165,7 +165,7 @@ def test_a_direct_way_is_left_when_it_is_much_slower_and_for_a_while():
     node.run(3.0)
     assert node.changes == []  # hold_s
     node.run(5.0)
-    assert node.changes == [(C, (B,), "the direct way is much slower")]
+    assert node.changes == [(C, (B,), "the direct route is much slower")]
 
 
 @pytest.mark.parametrize(
@@ -240,7 +240,7 @@ def test_the_direct_way_is_taken_again_when_it_has_been_good_for_a_while():
     node.run(2.0)
     assert node.routes == {C: (B,)}
     node.run(6.0)
-    assert node.changes[-1] == (C, (), "the direct way is good again")
+    assert node.changes[-1] == (C, (), "the direct route is good again")
 
 
 def test_a_way_that_comes_and_goes_is_not_followed():
@@ -419,7 +419,7 @@ def test_what_others_ask_for_makes_room_for_whom_we_talk_to():
     node.feed(Received(B, Ask(2, D, 1)))
     node.feed(InUse({E: True}))
     assert node.core.stats().in_use == 2
-    assert node.core.explain(E) == "direct: nothing speaks against it (direct down)"
+    assert node.core.explain(E) == "direct: no problem was detected (direct down)"
     assert node.core.explain(C) == "direct: not in use"
 
 

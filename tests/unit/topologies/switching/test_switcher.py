@@ -129,7 +129,7 @@ def test_an_overlay_that_does_not_stand_in_time_is_given_up():
     cluster.switch(STATIC)
     cluster.run(SETTINGS.timeout_s + 2)
     (end,) = cluster.ends()
-    assert end.why_not == "it did not stand in time at n2"
+    assert end.why_not == "it was not ready in time at n2"
     assert cluster.shapes() == {FULL_MESH}
 
 
@@ -175,7 +175,7 @@ def test_a_member_that_does_not_answer_keeps_all_from_it():
     assert cluster.shapes() == {FULL_MESH}
     cluster.run(10.0)
     (end,) = cluster.ends()
-    assert end.why_not == "it did not stand in time at n7"
+    assert end.why_not == "it was not ready in time at n7"
     assert end.late == ("n7",)
     assert cluster.shapes() == {FULL_MESH}
 

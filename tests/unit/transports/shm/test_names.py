@@ -24,7 +24,7 @@ def test_a_name_cannot_be_guessed_and_the_file_not_be_read_by_others(folder):
 @pytest.mark.parametrize("name", ["", "fdn-", "../etc/passwd", "fdn-" + "0" * 31, "fdn-" + "G" * 32, "fdn-" + "0" * 33])
 def test_only_names_are_opened(folder, name):
     assert not is_name(name)
-    with pytest.raises(ValueError, match="no name"):
+    with pytest.raises(ValueError, match="not the name"):
         open_shared(folder, name)
 
 

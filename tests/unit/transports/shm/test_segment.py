@@ -95,7 +95,7 @@ def test_what_was_not_announced_is_not_mapped(folder, retire):
     os.ftruncate(made.shared_fd, 100 * PAGE)  # holes: reading one would need a page that may not be had
     with pytest.raises(SegmentUnavailable):
         mapped(folder, made.name, PAGE, retire)
-    with pytest.raises(SegmentUnavailable, match="no name"):
+    with pytest.raises(SegmentUnavailable, match="not the name"):
         mapped(folder, "../x", 1, retire)
     with pytest.raises(SegmentUnavailable):
         mapped(folder, "fdn-" + "0" * 32, 1, retire)

@@ -84,7 +84,7 @@ def test_the_thread_goes_on_after_a_bug_and_ends_when_there_is_nothing_to_watch(
     for _ in range(2):
         assert crowded.looked.wait(60)
         crowded.looked.clear()
-    assert "looking at what nobody has read failed" in caplog.text
+    assert "the check for unread data failed" in caplog.text
     watch.discard(crowded)
     thread.join(60)
     assert not thread.is_alive()

@@ -70,7 +70,7 @@ async def test_nobody_writes_in_the_name_of_the_future(caplog: pytest.LogCapture
         for time in (2**63 - 1, 1 << 61):
             lie = VersionedEntry(entry.key, (time, 0), b"for ever")
             eventual.on_message("n2-0000000000000002", bytearray(encode(Entries((lie,)))))
-        assert "n2-0000000000000002 sent a change from a time to come" in caplog.text
+        assert "n2-0000000000000002 sent a change with a future timestamp" in caplog.text
         await cluster[0].eventual.map("m").put("a", b"changed")
         await cluster.advance(1)
         assert await cluster[1].eventual.map("m").items() == {"a": b"changed"}

@@ -230,7 +230,7 @@ def test_what_is_refused_takes_along_those_behind_it_with_its_key():
     there.sent(A)
     assert there.sender.holder("g", "x") == A
     (reroute,) = there.ack(A, 1, refused=[1])
-    assert reroute == Reroute((first, second, third), "nobody there wants it")
+    assert reroute == Reroute((first, second, third), "the node has no recipient for it")
     for consignment in reroute.consignments:
         there.sender.redirect(consignment, there.sender.holder("g", "x") or B)
     assert there.sent(B) == [(1, 1, 0), (2, 1, 1), (3, 1, 2)]

@@ -136,7 +136,7 @@ def test_a_receiver_that_always_begins_anew_is_given_up(sender):
         sender.handle(Idle("b"), 0.0)
         assert sender.handle(Heard("b", Ack(1, 0)), 0.0) == [WAIT]
     sender.handle(Idle("b"), 0.0)
-    assert sender.handle(Heard("b", Ack(1, 0)), 0.0) == [ended("the peer begins it again and again, 3 times")]
+    assert sender.handle(Heard("b", Ack(1, 0)), 0.0) == [ended("the peer keeps restarting the transfer, 3 times")]
 
 
 def test_what_is_not_acknowledged_is_sent_again_and_then_given_up(sender):

@@ -72,7 +72,7 @@ def test_a_lane_that_does_not_pay_is_given_up_and_the_next_attempts_are_rare():
     lanes = [lanes for _, lanes in Network(10e6, 10e6).run(tuner, 4000)]
     assert lanes[PATIENCE] == 2
     assert lanes[PATIENCE + TRIAL] == 1
-    assert "does not pay" in tuner.why_lanes
+    assert "is too little" in tuner.why_lanes
     assert max(lanes) == 2
     assert changes(lanes) <= 20  # ten attempts: each pause is twice as long as the one before
     assert changes(lanes[:400]) >= changes(lanes[2000:])

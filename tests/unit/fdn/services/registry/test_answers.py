@@ -55,7 +55,10 @@ async def test_what_is_refused():
             (None, "it takes a map"),
             ({"service": "db"}, "missing required field `endpoint`"),
             ({"service": "db", "endpoint": "h:1", "port": 5}, "unknown field `port`"),
-            ({"service": "db", "endpoint": "h:1", "checks": ["script:reboot"]}, "scripts are not taken from afar"),
+            (
+                {"service": "db", "endpoint": "h:1", "checks": ["script:reboot"]},
+                "script checks cannot be registered remotely",
+            ),
             ({"service": "a b", "endpoint": "h:1"}, "is not a name"),
         ):
             with pytest.raises(fdn.Error, match=why):

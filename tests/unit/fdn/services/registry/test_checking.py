@@ -181,10 +181,10 @@ async def test_what_is_shown_of_each():
         assert (first["check"], first["health"], first["note"], first["looks"]) == (
             "well",
             C,
-            "it says that it is not well",
+            "the service reports that it is unhealthy",
             1,
         )
-        assert (second["health"], second["note"], second["age_s"]) == (None, "not looked at yet", None)
+        assert (second["health"], second["note"], second["age_s"]) == (None, "not checked yet", None)
         looked.checking.forget("math")
         assert looked.checking.describe() == []
 

@@ -88,7 +88,7 @@ def test_who_is_dead_offers_nothing():
 
 
 @pytest.mark.parametrize(
-    ("state", "why"), [(NodeState.WEDGED, "its event loop stands still"), (NodeState.DRAINING, "its node drains")]
+    ("state", "why"), [(NodeState.WEDGED, "its event loop is blocked"), (NodeState.DRAINING, "its node drains")]
 )
 def test_where_nobody_takes_calls_a_later_one_may_find_somebody(state: NodeState, why: str):
     with pytest.raises(
@@ -214,7 +214,7 @@ def test_who_matches_nothing_is_told_what_there_is():
         made.route_matching("who", "tpu")
     with pytest.raises(NotFound, match="no node offers 'why'; did you mean 'who'"):
         made.route_matching("why", "gpu")
-    with pytest.raises(BadRequest, match="name a node, or say what it must be like"):
+    with pytest.raises(BadRequest, match="pass either a node or match="):
         made.route_matching("who@a", "gpu")
 
 

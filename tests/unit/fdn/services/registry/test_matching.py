@@ -74,7 +74,7 @@ def test_wishes_and_state_rank_what_matches():
         ("", "expected a name", 0),
         ("cpu & & zone=eu", "expected a name, found '&'", 6),
         ("cpu gpu", "expected & or | before 'gpu'", 4),
-        ("version>=", "expected a value behind version>=", 9),
+        ("version>=", "expected a value after version>=", 9),
         ("(cpu | gpu", "expected )", 10),
         ("cpu &  ;", "';' means nothing here", 7),
         ('zone="eu', "'\"' means nothing here", 5),

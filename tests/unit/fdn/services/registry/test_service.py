@@ -56,7 +56,7 @@ async def test_who_is_not_well_is_asked_last_and_all_know_why():
         work.well = False
         await until(lambda: second.registry.instances("math", match="health=critical"), timeout_s=3)
         (ill,) = second.registry.instances("math", match="health=critical")
-        assert (ill.node_name, ill.note) == ("n1", "call:ping: it says that it is not well")
+        assert (ill.node_name, ill.note) == ("n1", "call:ping: the service reports that it is unhealthy")
         assert second._directory.route("math.add").only == second.id
         await second.withdraw("math")
         assert await second.call("math.add", [1, 2]) == 3  # better than nobody

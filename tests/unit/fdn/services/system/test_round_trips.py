@@ -73,7 +73,7 @@ async def test_a_loop_of_our_own_that_does_not_turn():
         await asyncio.get_running_loop().create_future()
 
     rows = await RoundTrips(side, asyncio.get_running_loop(), never).answer({"nodes": ["b"], "count": 1})
-    assert [row["error"] for row in rows] == ["", ""] + ["the loop of this node's own user code does not turn"] * 2
+    assert [row["error"] for row in rows] == ["", ""] + ["this node's event loop is blocked"] * 2
 
 
 @pytest.mark.parametrize(
