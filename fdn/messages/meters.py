@@ -91,7 +91,7 @@ class Meter(HistogramMetric):
         now = self._now()
         self.observe(now - began)
         self._spans.on_failed((self, began, now - began, scope, peer, call_id, None), error)
-        if not isinstance(error, asyncio.CancelledError | GeneratorExit | Cancelled) or getattr(error, "node", ""):
+        if not isinstance(error, asyncio.CancelledError | GeneratorExit | Cancelled) or getattr(error, "node", None):
             self.count_error(type(error).__name__)
         elif scope is not None and 0 < scope.deadline_at <= now + _DEADLINE_SLACK_S:
             self.count_error("DeadlineExceeded")

@@ -109,7 +109,7 @@ async def test_members_are_selected_and_arguments_are_checked():
 async def test_members_without_a_link_to_the_asking_node_answer(topology):
     async with Cluster(topology=topology) as cluster:
         for number in range(1, 13):
-            await cluster.start(f"n{number}", tags={"role": "server" if number < 3 else "client"})
+            await cluster.start(f"n{number}", tags=["server"] if number < 3 else [])
         await cluster.settle()
         node = cluster["n12"]
         distant = [member.name for member in node.members() if not member.neighbour and not member.me]
