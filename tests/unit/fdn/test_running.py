@@ -195,7 +195,7 @@ def test_an_app_ends_with_its_terminal_unless_nohup_is_asked_for(nohup: bool) ->
 
 def test_an_app_runs_neither_on_a_loop_nor_in_a_thread() -> None:
     async def on_a_loop() -> None:
-        with pytest.raises(Error, match=r"one runs here; use `async with fdn.Node\(app\)` on it"):
+        with pytest.raises(Error, match=r"one is already running; use `async with fdn.Node\(app\)` on it"):
             App().run()
 
     asyncio.run(on_a_loop())
