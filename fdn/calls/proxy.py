@@ -101,7 +101,7 @@ def make_proxy(
     service, at, node = name.partition("@")
     valid_name(service)
     if not inspect.isclass(protocol):
-        raise ConfigError(f"{protocol!r} is no class", hint="expected a Protocol: node.proxy(Math, 'math')")
+        raise ConfigError(f"{protocol!r} is not a class", hint="expected a Protocol: node.proxy(Math, 'math')")
     methods = {
         method: _Method(f"{protocol.__name__}.{method}", function, blocking)
         for method, function in _functions_of(protocol).items()

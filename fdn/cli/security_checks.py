@@ -197,17 +197,17 @@ def _of_cluster(invocation: Invocation, settings: Settings) -> Iterator[CheckRes
 def _clocks(theirs: float, asked: float, answered: float) -> CheckResult:
     name, ahead_s = "clock of the cluster", theirs - (asked + answered) / 2
     if not asked - _SKEW_S < theirs < answered + _SKEW_S:
-        told = f"{abs(ahead_s):.0f} s {'ahead of' if ahead_s > 0 else 'behind'} ours"
+        told = f"{abs(ahead_s):.0f} s {'ahead of' if ahead_s > 0 else 'behind'} this machine"
         hint = "have both machines take the time from the network (chrony, systemd-timesyncd)"
         return CheckResult(name, Verdict.WARN, f"{told}: authorisations end at the wrong time, and logs mislead", hint)
-    return CheckResult(name, Verdict.OK, "as ours")
+    return CheckResult(name, Verdict.OK, "in step with this machine")
 
 
 def _revision(settings: Settings, text: str) -> CheckResult:
     name = "set of the cluster"
     ours, theirs = read_authorized(Path(settings.key_file).parent), Authorized.parse(text)
     if ours.lines == theirs.lines:
-        return CheckResult(name, Verdict.OK, f"the same as ours, revision {theirs.revision}")
+        return CheckResult(name, Verdict.OK, f"the same as the local set, revision {theirs.revision}")
     newer = theirs.revision > ours.revision
     hint = (
         "`fdn keys pull` fetches the cluster's set" if newer else "`fdn keys push` applies the local set to the cluster"

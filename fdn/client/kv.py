@@ -216,7 +216,7 @@ class ClientKv:
         if not done["succeeded"]:
             row = next(iter(done["rows"][0]), None)
             why = "has another value" if revision is None else f"was not changed last at revision {revision}"
-            raise Conflict(f"{key!r} {why}", hint="read it anew", row=row)
+            raise Conflict(f"{key!r} {why}", hint="read the key again", row=row)
         return done["revision"]
 
     def _txn(self, when: Any, then: Any, otherwise: Any, guard: Any, timeout: Duration | None) -> Steps[Any]:

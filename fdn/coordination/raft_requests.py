@@ -46,7 +46,7 @@ class RaftRequests:
         leader = member.leader()
         if name in _OF_THE_LEADER and leader != member.me:
             if not leader:
-                raise NoQuorum(f"nobody leads: {member.why_not() or 'an election is under way'}")
+                raise NoQuorum(f"there is no leader: {member.why_not() or 'an election is under way'}")
             return await member.ask_member(leader, name, payload, _TIMEOUT_S)
         group = member.group
         if group is None:

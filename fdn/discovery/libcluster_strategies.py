@@ -98,7 +98,7 @@ def _epmd(options: Options) -> list[str]:
         host = trim(str(node).partition("@")[2] or str(node))
         ports[host] = port = ports.get(host, DEFAULT_PORT - _PORTS) + _PORTS
         sources.append(_address(host, port))
-    options.why_not = "hosts names nobody"
+    options.why_not = "hosts names no node"
     return sources
 
 
@@ -119,7 +119,7 @@ def _gossip(options: Options) -> list[str]:
         group = "255.255.255.255"
         options.kept["broadcast_only"] = f"{group} as the address"
         del options.kept["multicast_addr"]
-        options.drop("a multicast group is no broadcast address", "multicast_addr")
+        options.drop("a multicast group is not a broadcast address", "multicast_addr")
     query = {}
     for option in ("if_addr", "multicast_if"):
         address = _ipv4(options.take(option, "interface=") or "0.0.0.0")

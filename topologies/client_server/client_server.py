@@ -164,7 +164,7 @@ class ClientServer:
         if is_server and not known:
             self._servers[peer] = None
             self._homes.add(peer, self._now)
-        self._follow(peer, "it is no neighbour")
+        self._follow(peer, "it is not a neighbour")
 
     def _forget(self, peer: NodeId, why: str) -> None:
         self._members.pop(peer, None)
@@ -217,7 +217,7 @@ class ClientServer:
             case Attached(place):
                 self._on_attached(sender, place)
             case Refused(place) | Detached(place) if self._homes.place(sender) == place:
-                self._let_down_by(sender, "it let us go")
+                self._let_down_by(sender, "the peer ended the link")
             case Detached(place) if self._draining.get(sender, (None, 0.0))[0] == place:
                 del self._draining[sender]
                 self._follow(sender, "drained")

@@ -266,7 +266,7 @@ class RelayRoutes:
         target.used = True  # until the driver says otherwise
         target.ttl = max(target.ttl, self._settings.ttl)
         target.offers.setdefault(relays[0], _Offer(relays, None))
-        self._take(node, target, relays, "it reaches us that way", now)
+        self._take(node, target, relays, "the peer uses this route to reach this node", now)
 
     def _on_undeliverable(self, node: NodeId, relays: Route, now: float) -> None:
         target = self._targets.get(node)
@@ -487,7 +487,7 @@ class RelayRoutes:
 
     def _complaint(self, node: NodeId, target: _Target) -> str:
         if self._is_cut(node):
-            return "our link to it is down"
+            return "the direct link is down"
         return "it cannot be connected to directly" if not target.connects else "it does not answer directly"
 
     def _take(self, node: NodeId, target: _Target, route: Route, why: str, now: float) -> None:

@@ -30,7 +30,7 @@ __all__ = ("ZmqConnection",)
 
 _HANDSHAKE_FAILURES = {
     int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL): "it ended the ZMTP handshake",
-    int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL): "it does not speak ZMTP as we do",
+    int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL): "the peer's ZMTP is incompatible",
 }
 _HUNG_UP = (zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL, zmq.EVENT_DISCONNECTED)
 _NEVER_MS = 2**31 - 1  # the most that the option takes

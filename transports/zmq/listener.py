@@ -149,7 +149,10 @@ class ZmqListener:
             self._floods += where != ""  # else it has gone by itself
             if where and self._floods & (self._floods - 1) == 0:  # the first and each doubling: it may dial again
                 logger.warning(
-                    "closed a connection from %s to %s: it floods us (%d so far)", where, self._endpoint, self._floods
+                    "closed a connection from %s to %s: it floods this node (%d so far)",
+                    where,
+                    self._endpoint,
+                    self._floods,
                 )
 
     def unread(self, found: Traffic) -> tuple[dict[int, int], int]:
@@ -255,7 +258,7 @@ class ZmqListener:
         if self._keys is None:
             return
         if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
-            reason = _HANDSHAKE_ERRORS.get(value, f"it does not speak ZMTP as we do (error {value:#x})")
+            reason = _HANDSHAKE_ERRORS.get(value, f"the peer's ZMTP is incompatible (error {value:#x})")
             self._keys.on_refused(self._endpoint, "", reason)
         elif event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
             self._keys.on_refused(self._endpoint, "", _NO_KEY)

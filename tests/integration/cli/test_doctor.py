@@ -26,7 +26,7 @@ def test_clocks_that_differ(capsys: pytest.CaptureFixture[str], tmp_path: Path) 
         async with fdn.Node(name="n1", wall=lambda: time.time() + 3600) as node:
             found = await doctor(capsys, "clock of the cluster", node.endpoint)
             assert found["verdict"] == "warn"
-            assert "s ahead of ours" in found["detail"]
+            assert "s ahead of this machine" in found["detail"]
             assert "chrony" in found["hint"]
 
     asyncio.run(scenario())

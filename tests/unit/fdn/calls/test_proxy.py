@@ -219,7 +219,7 @@ class Unknown(Protocol):
         (NestedItems, "its result is of type Path"),
         (TwoStreams, "two request streams"),
         (Unknown, "its annotations cannot be read"),
-        (print, "is no class"),
+        (print, "is not a class"),
     ],
 )
 def test_what_cannot_be_called_from_afar(protocol: Any, said: str):

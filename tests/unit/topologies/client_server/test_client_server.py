@@ -141,7 +141,7 @@ def test_a_place_that_the_server_gave_up_is_asked_for_again_elsewhere():
     joins(overlay, "n0")
     effects = hears(overlay, "n4", Detached(place), 1.0)
     assert overlay.neighbours() == frozenset()
-    assert effects[0] == DropLink(S4, "it let us go")
+    assert effects[0] == DropLink(S4, "the peer ended the link")
     assert [peer for peer, _ in sent(effects)] == [S0]
 
 

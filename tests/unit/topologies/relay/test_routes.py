@@ -117,8 +117,8 @@ def test_a_link_that_is_down_is_gone_round_at_once_over_the_fastest():
     node.run(5.0)
     node.feed(LinksUp(frozenset((B, D))))
     node.run(0.1)
-    assert node.changes == [(C, (B,), "our link to it is down")]
-    assert node.core.explain(C).startswith("over b: our link to it is down (direct down; b 2.0 ms; d 3.0 ms)")
+    assert node.changes == [(C, (B,), "the direct link is down")]
+    assert node.core.explain(C).startswith("over b: the direct link is down (direct down; b 2.0 ms; d 3.0 ms)")
 
 
 def test_a_direct_way_that_falls_silent_counts_as_down():
@@ -292,7 +292,7 @@ def test_another_relay_is_taken_when_it_is_much_faster_for_a_while():
 def test_who_reaches_us_over_relays_is_answered_over_them():
     node = meshed()
     node.feed(Adopt(C, (D,)))
-    assert node.changes == [(C, (D,), "it reaches us that way")]
+    assert node.changes == [(C, (D,), "the peer uses this route to reach this node")]
     node.feed(Adopt(C, (B,)))  # there is a way already
     assert node.routes == {C: (D,)}
     node.feed(InUse({C: True}))
