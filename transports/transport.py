@@ -19,6 +19,7 @@ from fdn.transports.wire.envelope import Envelope
 __all__ = (
     "ATTACHMENTS",
     "CHUNKS",
+    "DRAINS",
     "RUNS",
     "SENT",
     "SHARED_MEMORY",
@@ -39,6 +40,7 @@ SHARED_MEMORY: Final = "shared_memory"  # in a WELCOME: the listener sees the di
 CHUNKS: Final = "chunks"  # and large messages in pieces
 SENT: Final = "sent"  # and when by the sender's clock a batch has left
 RUNS: Final = "runs"  # and CASTs that are alike in one envelope
+DRAINS: Final = "drains"  # in a HELLO: the dialler drains a connection before it changes the route
 
 
 class Batch:

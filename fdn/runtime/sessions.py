@@ -6,7 +6,8 @@ session therefore goes when its peer says BYE or is declared dead, and when ther
 those that are unused for longest go, of whoever has most.
 
 A member's newer connection replaces its older ones on the same channel and lane with its first message. Otherwise, what
-TCP retransmits on an abandoned connection after a cut would arrive behind newer messages.
+TCP retransmits on an abandoned connection after a cut would arrive behind newer messages. A member without the feature
+`drains` keeps using its connections after a change of route, so those are exempt.
 """
 
 import collections
@@ -19,9 +20,10 @@ import msgspec
 from fdn.runtime.flow.transit import Transit
 from fdn.runtime.greeting import HANDSHAKE_BYTES_MAX, Greeter
 from fdn.runtime.outlets import Outlet
+from fdn.runtime.relayed import RelayedListener
 from fdn.transports.channel import Channel
 from fdn.transports.credit import GrantWindow
-from fdn.transports.transport import Batch, Listener
+from fdn.transports.transport import DRAINS, Batch, Listener
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Bye, Hello, Identity, Refused, RefusedCode, Role, Welcome
 
@@ -49,6 +51,7 @@ class Session:
         lane: Which of the peer's parallel connections on this channel it is.
         is_client: Whether it is no member.
         key: Its public key, or None without CURVE.
+        is_replaceable: Whether a newer connection of the member may end this session.
         replaces: The older sessions that end with the first message on this one.
         transit: How long its messages are on their way.
         grant: What it may send us, and what we have consumed of it.
@@ -65,6 +68,7 @@ class Session:
         "grant",
         "hello",
         "is_client",
+        "is_replaceable",
         "key",
         "lane",
         "listener",
@@ -84,6 +88,7 @@ class Session:
         self.hello = hello
         self.peer = hello.identity.node
         self.lane = hello.lane
+        self.is_replaceable = True
         self.replaces: tuple[Session, ...] = ()
         self.transit = Transit()
         self.is_client = hello.role is Role.CLIENT
@@ -229,8 +234,13 @@ class Sessions:
         if batch.envelopes and batch.envelopes[0].kind != Kind.BYE:
             older, session.replaces = session.replaces, ()
             for each in older:
-                if self._by_source.get((each.channel, each.source)) is each:
+                if each.is_replaceable and self._by_source.get((each.channel, each.source)) is each:
                     self.give_up(each, "a newer connection has replaced this one")
+
+    def _keep_all_of(self, peer: str) -> None:
+        for channel in Channel:
+            for session in self._by_peer.get((channel, peer), ()):
+                session.is_replaceable = False
 
     def _most_dispensable(self) -> Session:
         """Of those whose owner has most, the one that is unused for longest: nobody pushes the others out."""
@@ -285,6 +295,8 @@ class Sessions:
         self._by_source[channel, batch.source] = session
         self._of_owner[session.owner] += 1
         self._by_peer.setdefault((channel, session.peer), []).append(session)
+        if isinstance(listener, RelayedListener) and DRAINS not in hello.features:
+            self._keep_all_of(session.peer)
         self._admitted += 1
         listener.admit(batch.source)
         listener.send(batch.source, _reply(Kind.WELCOME, welcome))

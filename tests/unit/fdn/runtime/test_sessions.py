@@ -3,8 +3,11 @@ from typing import Any
 import msgspec
 import pytest
 
+from fdn.runtime.data_plane import DATA_FEATURES
+from fdn.runtime.relayed import RelayedListener
 from fdn.runtime.sessions import Session, Sessions
 from fdn.transports.channel import Channel
+from fdn.transports.limits import Limits
 from fdn.transports.transport import Batch
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Bye, Hello, Identity, Refused, RefusedCode, Role, Welcome
@@ -355,3 +358,20 @@ def test_a_members_newer_connection_replaces_the_older_with_its_first_message(di
     connect(b"new", **differs)
     assert (send(b"old", CAST) is None) is replaced
     assert (Kind.BYE in door.listener.kinds) is replaced
+
+
+@pytest.mark.parametrize(
+    ("routes", "features", "still_read"),
+    [
+        ("relay direct", (), [0, 1]),
+        ("direct relay direct direct", (), [0, 1, 3]),
+        ("direct relay direct", DATA_FEATURES, [2]),
+    ],
+)
+def test_a_member_that_does_not_drain_keeps_its_connections_when_it_changes_route(routes, features, still_read):
+    door = Door()
+    listeners = {"direct": door.listener, "relay": RelayedListener(Limits(), lambda source, frame: True)}
+    for number, route in enumerate(routes.split()):
+        first = batch(hello(Channel.DATA, identity=identity("n1"), features=features), CAST, source=bytes([number]))
+        door.sessions.of(Channel.DATA, listeners[route], first)
+    assert [number for number in range(4) if door.of(batch(CAST, source=bytes([number])))] == still_read
