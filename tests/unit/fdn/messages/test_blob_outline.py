@@ -3,7 +3,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fdn.blobs import outline as module
+from fdn.messages import blob_outline as module
 from fdn.messages.blob_outline import DIGEST_BYTES, Outline, OutlineHasher, digest
 
 PIECE = 8
