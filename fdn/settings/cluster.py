@@ -5,7 +5,7 @@ from typing import ClassVar, Final
 
 from fdn.errors import ConfigError
 from fdn.settings.checking import check_section
-from fdn.settings.fields import within
+from fdn.settings.fields import Seconds, duration, within
 
 __all__ = (
     "ConsensusSettings",
@@ -30,19 +30,19 @@ class LinkSettings:
 
     # Seconds before the first redial of a lost connection; doubled with each failure, with jitter. Lower finds a
     # restarted peer sooner, and sends more attempts to a peer that is down.
-    redial_min_s: float = within(0.05, 0.001, 60.0)
+    redial_min_s: Seconds = duration(0.05, 0.001, 60.0)
 
     # Longest pause between redials, in seconds. Higher sends fewer attempts to dead peers, and finds a restarted peer
     # later.
-    redial_max_s: float = within(2.0, 0.01, 600.0)
+    redial_max_s: Seconds = duration(2.0, 0.01, 600.0)
 
     # Seconds to wait for the peer's WELCOME after connecting. Higher tolerates a busier peer; lower gives up sooner on
     # a server that is not fdn.
-    handshake_timeout_s: float = within(2.0, 0.05, 60.0)
+    handshake_timeout_s: Seconds = duration(2.0, 0.05, 60.0)
 
     # Seconds that a new connection has to send a valid HELLO before the node closes it. Higher suits clients that
     # connect early, and keeps silent connections open longer.
-    introduction_timeout_s: float = within(10.0, 0.1, 3600.0)
+    introduction_timeout_s: Seconds = duration(10.0, 0.1, 3600.0)
 
     # Connections per channel that have not sent a valid HELLO yet. At the limit the node closes the oldest one. Each
     # costs a file descriptor.
@@ -61,7 +61,7 @@ class LinkSettings:
 
     # Seconds without traffic after which a `data` or `events` link closes. Higher saves the handshake of the next
     # use, and keeps the descriptors of idle peers for as long.
-    idle_close_s: float = within(60.0, 0.1, 86400.0)
+    idle_close_s: Seconds = duration(60.0, 0.1, 86400.0)
 
     # Open `data` and `events` links. Above the limit, links that were idle for 1 s close until their next message.
     # Higher saves handshakes when all members talk to each other.
@@ -101,7 +101,7 @@ class DiscoverySettings:
 
     # Polling interval in seconds, for sources that do not push changes. Lower finds new nodes sooner, and adds load to
     # the name server.
-    interval_s: float = within(5.0, 0.05, 86400.0)
+    interval_s: Seconds = duration(5.0, 0.05, 86400.0)
 
     # Consecutive answers that may omit an address before the node stops dialling it. Higher suits name servers that
     # return a subset of their records. Connected nodes stay connected.
@@ -134,7 +134,7 @@ class OverlaySettings:
 
     # HyParView: seconds between attempts to replace a distant neighbour with a nearer one; 0 disables them. Use it in
     # multi-site clusters. Each attempt costs a connection.
-    optimise_interval_s: float = within(0.0, 0.0, 86400.0)
+    optimise_interval_s: Seconds = duration(0.0, 0.0, 86400.0)
 
     # Client-server: members with this tag are servers; all others are their clients.
     server_tag: str = "server"
@@ -149,7 +149,7 @@ class OverlaySettings:
     links: tuple[str, ...] = ()
 
     # Seconds after which an unfinished topology switch is rolled back. Higher suits larger clusters.
-    switch_timeout_s: float = within(20.0, 1.0, 600.0)
+    switch_timeout_s: Seconds = duration(20.0, 1.0, 600.0)
 
     # Whether the cluster changes its overlay by itself when the advisor recommends another (`fdn topology plan`).
     automatic: bool = False
@@ -185,17 +185,17 @@ class RelaySettings:
 
     # Seconds between probes of the route to each member in use. Lower detects changes sooner; each probe costs two
     # small messages.
-    interval_s: float = within(1.0, 0.05, 60.0)
+    interval_s: Seconds = duration(1.0, 0.05, 60.0)
 
     # Factor by which a relayed route must be faster than a working direct route. Lower relays for smaller gains.
     factor: float = within(3.0, 1.0, 1000.0)
 
     # Seconds that a relayed route must save over a working direct route, in addition to `factor`. Lower also relays on
     # fast networks, where it rarely helps.
-    gain_s: float = within(0.02, 0.0001, 60.0)
+    gain_s: Seconds = duration(0.02, 0.0001, 60.0)
 
     # Seconds that another route must stay better before the node switches to it. Higher switches later and less often.
-    hold_s: float = within(2.0, 0.1, 600.0)
+    hold_s: Seconds = duration(2.0, 0.1, 600.0)
 
     # Messages that this relay queues per origin and destination. At the limit the relayed connection closes, and its
     # calls fail.
@@ -228,23 +228,23 @@ class ConsensusSettings:
 
     # Seconds that a voter must be dead before a learner replaces it. Lower also replaces voters that are only
     # restarting.
-    dead_after_s: float = within(5.0, 0.1, 86400.0)
+    dead_after_s: Seconds = duration(5.0, 0.1, 86400.0)
 
     # Seconds that a learner must be reachable and up to date before it becomes a voter.
-    stable_s: float = within(2.0, 0.0, 86400.0)
+    stable_s: Seconds = duration(2.0, 0.0, 86400.0)
 
     # Seconds between the leader's heartbeats. Lower detects a silent leader sooner, and costs messages.
-    heartbeat_interval_s: float = within(0.08, 0.001, 60.0)
+    heartbeat_interval_s: Seconds = duration(0.08, 0.001, 60.0)
 
     # Seconds without a message from the leader before an election starts. A closed connection starts one sooner. Higher
     # tolerates longer pauses of a busy machine.
-    election_timeout_s: float = within(0.25, 0.01, 600.0)
+    election_timeout_s: Seconds = duration(0.25, 0.01, 600.0)
 
     # Seconds after which the log names a lock, permit or queue item that this node has not released; 0 for never.
-    hold_warn_s: float = within(60.0, 0.0, 86400.0)
+    hold_warn_s: Seconds = duration(60.0, 0.0, 86400.0)
 
     # Seconds for which this node may be silent before its session ends, and with it its ephemeral keys.
-    session_ttl_s: float = within(15.0, 1.0, 3600.0)
+    session_ttl_s: Seconds = duration(15.0, 1.0, 3600.0)
 
     # Consensus requests that this node may have in flight. Further requests raise Overloaded.
     requests_max: int = within(65536, 1, 10_000_000)
@@ -276,10 +276,10 @@ class ReplicaSettings:
 
     # Seconds between anti-entropy rounds, which compare this node's CRDTs with another member's. Lower repairs lost
     # updates sooner; each round costs a small message.
-    compare_interval_s: float = within(2.0, 0.05, 3600.0)
+    compare_interval_s: Seconds = duration(2.0, 0.05, 3600.0)
 
     # Seconds that CRDT sets and maps keep tombstones. A member that was away for longer restores the removed entries.
-    removed_s: float = within(7 * 86400.0, 60.0, 10 * 365 * 86400.0)
+    removed_s: Seconds = duration(7 * 86400.0, 60.0, 10 * 365 * 86400.0)
 
     # Total keys, elements and counts in all CRDTs. Further ones raise Overloaded.
     parts_max: int = within(1_000_000, 1, 100_000_000)
@@ -305,11 +305,11 @@ class RegistrySettings:
 
     # Seconds between load measurements of this node's services; 0 reports no load. Lower gives load balancing fresher
     # figures, and costs more gossip.
-    load_interval_s: float = within(2.0, 0.0, 3600.0)
+    load_interval_s: Seconds = duration(2.0, 0.0, 3600.0)
 
     # Average seconds between announcements of health and load; the first few changes go out immediately. Higher batches
     # more changes, and delays them.
-    change_interval_s: float = within(0.1, 0.0, 60.0)
+    change_interval_s: Seconds = duration(0.1, 0.0, 60.0)
 
     # External (non-fdn) services that may be registered at this node.
     external_max: int = within(1024, 0, 100_000)

@@ -2,7 +2,7 @@
 
 import dataclasses
 
-from fdn.settings.fields import within
+from fdn.settings.fields import Seconds, duration, within
 
 __all__ = ("DebugSettings",)
 
@@ -18,7 +18,7 @@ class DebugSettings:
     # Whether `fdn debug trace` may read arguments and results on this node.
     values: bool = True
     # Interval at which the node updates its black box. 0 sends no black box.
-    blackbox_interval_s: float = within(2.0, 0.0, 3600.0)
+    blackbox_interval_s: Seconds = duration(2.0, 0.0, 3600.0)
     # Size of one black box, sent or held.
     blackbox_bytes_max: int = within(16_384, 2048, 60_000)
     # Number of other nodes' black boxes that the node holds.

@@ -7,7 +7,7 @@ from typing import Any, ClassVar, Final
 
 from fdn.addresses import parse_join
 from fdn.errors import ConfigError
-from fdn.settings.fields import check_field, read_field, within
+from fdn.settings.fields import Seconds, check_field, duration, read_field
 
 __all__ = ("FederationSettings", "check_link_value", "checked_links")
 
@@ -56,7 +56,7 @@ class FederationSettings:
     transit: bool = False
 
     # Seconds between checks of the link. Lower detects a failed link and new remote services sooner.
-    check_interval_s: float = within(1.0, 0.05, 3600.0)
+    check_interval_s: Seconds = duration(1.0, 0.05, 3600.0)
 
     def __post_init__(self) -> None:
         for field in dataclasses.fields(self):

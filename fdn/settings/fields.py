@@ -3,14 +3,14 @@
 import dataclasses
 import math
 import os
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
-from fdn.durations import read_seconds
+from fdn.durations import Duration, read_seconds
 from fdn.text import trim, unquote
 from fdn.text_files import user_path
 from fdn.units import format_size, parse_number, parse_size
 
-__all__ = ("check_field", "is_path", "one_of", "read_field", "within")
+__all__ = ("Seconds", "check_field", "duration", "is_path", "one_of", "read_field", "within")
 
 _KINDS: Final[dict[object, str]] = {
     float: "a number",
@@ -21,11 +21,27 @@ _KINDS: Final[dict[object, str]] = {
 }
 _T = TypeVar("_T", int, float)
 
+if TYPE_CHECKING:
+
+    class Seconds:
+        """Tells type checkers that a field accepts any duration, and holds seconds."""
+
+        def __get__(self, instance: object, owner: object) -> float: ...
+        def __set__(self, instance: object, value: Duration) -> None: ...
+
+else:
+    Seconds = float
+
 
 def within(default: _T, low: _T, high: _T) -> _T:
     """A number with its range. Typed as the number, because that is what an instance holds."""
     value: _T = dataclasses.field(default=default, metadata={"low": low, "high": high})
     return value
+
+
+def duration(default: float, low: float, high: float) -> Seconds:
+    """A duration with its range, in seconds."""
+    return cast(Seconds, within(default, low, high))
 
 
 def one_of(default: str, *others: str) -> str:

@@ -5,7 +5,7 @@ from typing import ClassVar, Final
 
 from fdn.errors import ConfigError
 from fdn.settings.checking import check_section
-from fdn.settings.fields import one_of, within
+from fdn.settings.fields import Seconds, duration, one_of, within
 
 __all__ = ("BlobSettings", "CallSettings", "DataSettings", "DeliverySettings", "EventSettings", "SharedSettings")
 
@@ -48,18 +48,18 @@ class DataSettings:
 
     # Seconds of work that may be in flight to a saturated peer. Lower keeps more messages at the sender, where they can
     # be overtaken, expire or be rerouted. A value below the pauses of the peer's handlers starves them.
-    backlog_s: float = within(0.25, 0.005, 60.0)
+    backlog_s: Seconds = duration(0.25, 0.005, 60.0)
 
     # Seconds that the event loop may be blocked before the node counts as stalled, and callers avoid it. A value below
     # a handler's usual pauses makes traffic flap.
-    stall_warn_s: float = within(0.5, 0.05, 3600.0)
+    stall_warn_s: Seconds = duration(0.5, 0.05, 3600.0)
 
     # Seconds that the event loop may be blocked before the node counts as wedged: it gets no calls and renews no
     # sessions. Lower releases its work sooner. Allow for long garbage collections and imports.
-    stall_max_s: float = within(15.0, 0.1, 86400.0)
+    stall_max_s: Seconds = duration(15.0, 0.1, 86400.0)
 
     # Seconds between heartbeats of the event loop. Lower notices a stall sooner, and wakes an idle loop more often.
-    beat_interval_s: float = within(0.25, 0.01, 60.0)
+    beat_interval_s: Seconds = duration(0.25, 0.01, 60.0)
 
     # Whether an idle node sleeps, or busy-polls its sockets for `spin_s` after each message. `spin` lowers latency, and
     # occupies one core while there is traffic.
@@ -67,7 +67,7 @@ class DataSettings:
 
     # Seconds that `latency = "spin"` polls after a message. Higher also speeds up sparser traffic, and keeps a core
     # busy longer.
-    spin_s: float = within(0.001, 0.00001, 1.0)
+    spin_s: Seconds = duration(0.001, 0.00001, 1.0)
 
     # Messages that a sending task may queue before it yields to the event loop, even while there is room. Higher
     # favours throughput of one sender, lower the latency of everything else on the loop.
@@ -119,7 +119,7 @@ class CallSettings:
     KEY: ClassVar[str] = "calls"
 
     # Seconds that a call may take unless the caller passes `timeout=`. It also applies inside a longer `fdn.deadline`.
-    timeout_s: float = within(5.0, 0.001, 86400.0)
+    timeout_s: Seconds = duration(5.0, 0.001, 86400.0)
 
     # Calls of this node that may await an answer at once. Higher lets more wait, in memory; past it `call` raises
     # Overloaded.
@@ -193,7 +193,7 @@ class EventSettings:
 
     # Seconds that `subscribe` waits for members to confirm a subscription. A member that has not confirmed by then is
     # listed as unaware.
-    subscribe_timeout_s: float = within(2.0, 0.01, 3600.0)
+    subscribe_timeout_s: Seconds = duration(2.0, 0.01, 3600.0)
 
     # In a sparse `topology`: largest number of nodes that a publisher or a new subscriber contacts directly. Events for
     # more nodes use broadcast trees, which pass through every member. Higher is faster for mid-sized audiences, and
@@ -202,7 +202,7 @@ class EventSettings:
 
     # Seconds that an event from a broadcast tree waits for its publisher's previous event. Higher loses fewer events
     # during tree repair, and delays events longer after a loss.
-    gap_s: float = within(2.0, 0.01, 60.0)
+    gap_s: Seconds = duration(2.0, 0.01, 60.0)
 
     def __post_init__(self) -> None:
         check_section(self, self.KEY)
@@ -222,10 +222,10 @@ class BlobSettings:
     window_pieces: int = within(8, 1, 256)
 
     # Seconds that one request for a piece may take before the next holder is asked.
-    piece_timeout_s: float = within(10.0, 0.01, 3600.0)
+    piece_timeout_s: Seconds = duration(10.0, 0.01, 3600.0)
 
     # Seconds without a piece after which a transfer gives up. Higher tolerates a longer network outage.
-    patience_s: float = within(60.0, 0.0, 86400.0)
+    patience_s: Seconds = duration(60.0, 0.0, 86400.0)
 
     # Blobs that this node holds at once; past it making one raises Overloaded.
     held_max: int = within(1024, 1, 1_000_000)
@@ -265,7 +265,7 @@ class DeliverySettings:
     unhandled_bytes_max: int = within(64 * _MIB, 1 * _KIB, 4 * _GIB)
 
     # Seconds that an acknowledged, unhandled message waits for a new member when its group or service has none left.
-    member_wait_s: float = within(60.0, 0.0, 86_400.0)
+    member_wait_s: Seconds = duration(60.0, 0.0, 86_400.0)
 
     # Receivers that one copy goes to, one after the other, before it is given up. This limit stops a message that
     # crashes every receiver.
@@ -277,10 +277,10 @@ class DeliverySettings:
     # Seconds before the first retransmission of an unacknowledged message, with 50% jitter. The delay grows with slow
     # acknowledgements, and doubles with each retransmission. Lower repairs a loss sooner, and sends more duplicates to
     # a busy receiver.
-    retransmit_min_s: float = within(0.25, 0.01, 60.0)
+    retransmit_min_s: Seconds = duration(0.25, 0.01, 60.0)
 
     # Longest pause between retransmissions, in seconds.
-    retransmit_max_s: float = within(5.0, 0.01, 600.0)
+    retransmit_max_s: Seconds = duration(5.0, 0.01, 600.0)
 
     # Receive window: messages accepted from one node beyond its first missing message. Higher lets more messages
     # overtake a blocked one; each costs a stored sequence number.
@@ -292,7 +292,7 @@ class DeliverySettings:
 
     # Seconds that a message with `causal=` waits for its predecessors before it is delivered anyway. Higher preserves
     # the order through longer outages.
-    held_max_s: float = within(5.0, 0.01, 3600.0)
+    held_max_s: Seconds = duration(5.0, 0.01, 3600.0)
 
     # Sender streams that the node tracks to detect retransmissions. At the limit it forgets the stream that was idle
     # longest.
@@ -345,7 +345,7 @@ class SharedSettings:
     spare_bytes_max: int = within(128 * _MIB, 0, 64 * _GIB)
 
     # Seconds between sweeps for files that killed processes left in /dev/shm. A node also sweeps when it starts.
-    sweep_interval_s: float = within(60.0, 0.1, 86400.0)
+    sweep_interval_s: Seconds = duration(60.0, 0.1, 86400.0)
 
     def __post_init__(self) -> None:
         check_section(self, self.KEY)

@@ -19,7 +19,7 @@ from fdn.settings.cluster import (
     ReplicaSettings,
 )
 from fdn.settings.federation import FederationSettings, checked_links
-from fdn.settings.fields import one_of, within
+from fdn.settings.fields import Seconds, duration, one_of, within
 from fdn.settings.messages import (
     BlobSettings,
     CallSettings,
@@ -97,7 +97,7 @@ class Settings:
     join: tuple[str, ...] = ()
 
     # Seconds that a start may take to reach one of `join`. Higher lets whole clusters start in any order.
-    join_timeout_s: float = within(10.0, 0.1, 86400.0)
+    join_timeout_s: Seconds = duration(10.0, 0.1, 86400.0)
 
     # Number of nodes, each with this value, that must meet before consensus starts. Address lists in `join`, names with
     # several addresses and discovery need it. With 0, the node that joins no other node founds consensus on its first
@@ -138,10 +138,10 @@ class Settings:
     preset: str = one_of("", "local", "lan", "wan")
 
     # Seconds that a leaving node has to finish its work in progress. Higher loses less work, and stops later.
-    drain_timeout_s: float = within(10.0, 0.0, 86400.0)
+    drain_timeout_s: Seconds = duration(10.0, 0.0, 86400.0)
 
     # Seconds that a node has to stop after draining. It then closes its sockets regardless.
-    stop_timeout_s: float = within(5.0, 0.1, 3600.0)
+    stop_timeout_s: Seconds = duration(5.0, 0.1, 3600.0)
 
     # This node's role in the cluster.
     role: str = one_of("member")

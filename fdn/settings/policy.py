@@ -10,7 +10,7 @@ import dataclasses
 from typing import ClassVar
 
 from fdn.errors import ConfigError
-from fdn.settings.fields import check_field, one_of, read_field, within
+from fdn.settings.fields import Seconds, check_field, duration, one_of, read_field, within
 
 __all__ = ("BALANCES", "Policy")
 
@@ -39,14 +39,14 @@ class Policy:
 
     # Seconds over which a new instance ramps up from 10% to 100% of its share. Raise it for services that warm up
     # slowly.
-    slow_start_s: float = within(0.0, 0.0, 3600.0)
+    slow_start_s: Seconds = duration(0.0, 0.0, 3600.0)
 
     # Outlier ejection: consecutive failures after which an instance is ejected, if another instance answers; 0 disables
     # ejection. The `eject_*` settings apply to all calls to the service, and override the policy of a single call.
     eject_after: int = within(5, 0, 1_000_000)
 
     # Seconds that an instance stays ejected. Each repeated ejection adds this duration, up to ten times the value.
-    eject_s: float = within(5.0, 0.001, 86400.0)
+    eject_s: Seconds = duration(5.0, 0.001, 86400.0)
 
     # Largest share of the instances that may be ejected at once. Further failing instances stay in use.
     eject_share_max: float = within(0.5, 0.0, 1.0)
@@ -57,7 +57,7 @@ class Policy:
 
     # Backoff in seconds before the second retry; the first retry is immediate. The backoff doubles up to 1 s, and
     # jitter shortens it.
-    retry_pause_s: float = within(0.02, 0.0, 60.0)
+    retry_pause_s: Seconds = duration(0.02, 0.0, 60.0)
 
     # Retry budget, as a share of the calls in the last 10 s, plus one retry per second. It bounds the extra load on a
     # failing service.
@@ -65,11 +65,11 @@ class Policy:
 
     # Timeout of one attempt, in seconds; 0 allows all time until the deadline. A value below the method's duration
     # makes every call fail.
-    try_timeout_s: float = within(0.0, 0.0, 86400.0)
+    try_timeout_s: Seconds = duration(0.0, 0.0, 86400.0)
 
     # Hedging: seconds without an answer after which an idempotent call also goes to a second instance. The first answer
     # wins, and the slower call is cancelled. 0 disables this trigger.
-    hedge_after_s: float = within(0.0, 0.0, 3600.0)
+    hedge_after_s: Seconds = duration(0.0, 0.0, 3600.0)
 
     # Hedge a call once it exceeds this percentile of recent latency, but not before `hedge_after_s`. 95 shortens the
     # tail for 5% more calls. 0 disables this trigger.
@@ -84,7 +84,7 @@ class Policy:
     rate_max: int = within(0, 0, 1_000_000_000)
 
     # Length of the window for `rate_max`, in seconds.
-    rate_window_s: float = within(1.0, 0.001, 86400.0)
+    rate_window_s: Seconds = duration(1.0, 0.001, 86400.0)
 
     # The rate limiting algorithm. "bucket" is a token bucket that allows bursts of `rate_max` calls. "window" is a
     # sliding window that estimates the previous window from its average.
@@ -102,7 +102,7 @@ class Policy:
     breaker_calls_min: int = within(20, 1, 1_000_000)
 
     # Seconds until an open circuit breaker becomes half-open and allows single trial calls.
-    breaker_open_s: float = within(2.0, 0.001, 86400.0)
+    breaker_open_s: Seconds = duration(2.0, 0.001, 86400.0)
 
     def __post_init__(self) -> None:
         for field in dataclasses.fields(self):

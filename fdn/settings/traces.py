@@ -2,7 +2,7 @@
 
 import dataclasses
 
-from fdn.settings.fields import within
+from fdn.settings.fields import Seconds, duration, within
 
 __all__ = ("TraceSettings",)
 
@@ -16,7 +16,7 @@ class TraceSettings:
     # Number of recent spans in the node's ring.
     spans_max: int = within(16_384, 0, 1_000_000)
     # A call is slow if it takes longer than both this duration and its method's p99.
-    slow_min_s: float = within(0.01, 0.0, 86_400.0)
+    slow_min_s: Seconds = duration(0.01, 0.0, 86_400.0)
     # Traces kept for each method and cause, and fetched in one minute. 0 keeps no traces.
     kept_per_method: int = within(16, 0, 10_000)
     # Memory for all traces that the node keeps.

@@ -17,3 +17,8 @@ async def types_of_what_a_node_gives(node: fdn.Node) -> None:
     assert_type(await node.call("a.b"), Any)
     assert_type(node.stream("a.b", returns=int), fdn.Stream[int])
     assert_type(node.stream("a.b"), fdn.Stream[Any])
+
+
+def durations_in_settings() -> None:
+    assert_type(fdn.Policy(try_timeout_s="250ms").try_timeout_s, float)
+    assert_type(fdn.Settings(join_timeout_s="5s", drain_timeout_s=3).join_timeout_s, float)
