@@ -122,6 +122,8 @@ class ClientServices:
         self._under_way_max = settings.calls.client_service_calls_max
         self._served: dict[str, _Served] = {}
         self._by_number: dict[tuple[Session, int], str] = {}
+        self._unannounced: list[tuple[Session, int]] = []  # names that arrive together share one announcement
+        self._has_withdrawn = False  # since the last announcement of withdrawals
         self._tasks: set[asyncio.Task[None]] = set()
 
     def on_subscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
@@ -136,7 +138,8 @@ class ClientServices:
         except (ValueError, RecursionError) as error:
             self._fail(origin, envelope.id, BadRequest(f"SUBSCRIBE cannot be read: {error}"))
         else:
-            self._start(self._tell(origin, envelope.id))
+            self._unannounced.append((origin, envelope.id))
+            self._start(self._tell_new())
 
     def on_unsubscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """A client serves this no longer."""
@@ -211,13 +214,18 @@ class ClientServices:
         self._served[name] = served
         return served
 
-    async def _tell(self, session: Session, number: int) -> None:
-        try:
-            await self._announce(self._announce_s)
-        except Error as error:
-            self._remove(session, number)
-            self._fail(session, number, error)
-        else:
+    async def _tell_new(self) -> None:
+        """Announce and confirm the new names. While the record is too large, refuse the newest name."""
+        added, self._unannounced = self._unannounced, []
+        while added:
+            try:
+                await self._announce(self._announce_s)
+                break
+            except Error as error:
+                session, number = added.pop()
+                self._remove(session, number)
+                self._fail(session, number, error)
+        for session, number in added:
             session.answer(Envelope(Kind.REPLY, "", number))
 
     def _remove(self, session: Session, number: int) -> None:
@@ -235,12 +243,15 @@ class ClientServices:
             return
         served.wake_all()  # they find that there is nobody
         del self._served[name]
+        self._has_withdrawn = True
         # At once, so that the next who serves the name finds it free; what is under way ends behind that.
         self._start(self._withdraw(name, self._dispatcher.remove(name)))
 
     async def _withdraw(self, name: str, ending: Coroutine[Any, Any, None]) -> None:
         try:
-            await self._announce(0.0)
+            if self._has_withdrawn:
+                self._has_withdrawn = False
+                await self._announce(0.0)
         except Error as error:
             _log.warning("%s, which a client served, could not be withdrawn: %s", name, error)
         finally:  # also when this node stops just then

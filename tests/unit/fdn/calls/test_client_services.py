@@ -427,6 +427,19 @@ async def test_what_cannot_be_served_is_refused_and_harms_nothing():
 
 
 @virtual
+async def test_names_that_arrive_together_share_one_announcement():
+    async with World() as world:
+        first, second = await cluster(world)
+        client = await serving(world, first)
+        compose, composed = first._announcer._compose, []
+        first._announcer._compose = lambda: composed.append(None) or compose()
+        answers = await asyncio.gather(*(client.serve(f"job{number}", number, None) for number in range(2, 42)))
+        assert {answer.kind for answer in answers} == {Kind.REPLY}
+        assert len(second.offers()[first.id]) == 41
+        assert len(composed) <= 3
+
+
+@virtual
 async def test_one_client_cannot_take_all_names():
     async with World() as world:
         node = await world.start("n1", events=EventSettings(client_subscriptions_max=2))
