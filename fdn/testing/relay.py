@@ -6,6 +6,7 @@ the sender feels it as it would on a network. Whole ZeroMQ messages may be dropp
 
 import asyncio
 import collections
+import contextlib
 import dataclasses
 import random
 import socket
@@ -317,7 +318,8 @@ class _Pipe:
             self._relay.close()
         else:
             if not sink.is_closing():
-                sink.write_eof()
+                with contextlib.suppress(OSError):  # the peer has reset the connection; the next read reports it
+                    sink.write_eof()
             self._relay.check_end()
 
     def _hold(self, data: bytes) -> None:
