@@ -7,6 +7,7 @@ at a terminal gets it spread over lines.
 import contextlib
 import json
 import os
+import shlex
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -123,10 +124,18 @@ def call(
                 ) as results:
                     for result in results:
                         write_value(invocation, result, raw or as_bytes)
-            except Error:
+            except Error as error:
                 if sent is not None and sent.error is not None:
                     raise sent.error from None
+                _advise_quotes(error, [body or "", *fields])
                 raise
+
+
+def _advise_quotes(error: Error, words: Sequence[str]) -> None:
+    """Explain how to send a field such as zip=12345 as text, if the handler has asked for text."""
+    for name, _, value in (word.partition("=") for word in words if is_field(word)):
+        if "Expected `str" in error.message and error.message.endswith(f"`$.{name}`"):
+            error.hint = f"to send text, write {name}={shlex.quote(json.dumps(value))}"
 
 
 class _Kept:

@@ -35,6 +35,10 @@ ALIASES: Final = _each(
         "describe service": "service info",
         "stats": "service stats",
         "health": "service health",
+        "log, node logs, service logs": "logs",
+        "metric": "metrics",
+        "traces": "trace ls",
+        "trace get": "trace show",
         "locks": "lock ls",
         "queues": "queue ls",
         "contexts, config get-contexts": "context ls",
@@ -60,10 +64,14 @@ ADVICE: Final = _each(
         "start, serve, server, cluster": "`fdn run MODULE:APP` serves an app; `fdn up 3` starts a local cluster",
         "events, event, tail, monitor": f"{_EVENTS}; `fdn pub SUBJECT BODY` publishes one",
         "watch": f"`fdn members --watch` follows the members; {_WATCH_KEYS}; {_EVENTS}",
-        "log": "`fdn logs` prints the nodes' log lines; `fdn audit tail` shows refused access",
         "profile, flamegraph, pprof": "`fdn debug profile --all` writes a flame graph of the cluster",
-        "top, dashboard, ui": "`fdn service stats` counts calls; `fdn channel ls --watch` shows live traffic",
-        "trace, traces": "`fdn trace show ID` shows a trace; `fdn debug trace METHOD` prints live calls",
+        "top, dashboard, ui": (
+            "`fdn service stats` shows call rates and durations; `fdn metrics ls` lists the metrics; "
+            "`fdn channel ls --watch` shows live traffic"
+        ),
+        "metrics": "`fdn metrics query NAME` shows one metric",
+        "slowlog": "`fdn trace slow` lists the slowest calls",
+        "trace": "`fdn trace show ID` shows a trace; `fdn debug trace METHOD` prints live calls",
         "exec": "`fdn request TARGET BODY` calls a service; `fdn lock run NAME -- COMMAND` runs a command under a lock",
         "get nodes, get node, get pods, get members": "`fdn members` lists the nodes; `fdn kv get KEY` reads a key",
         "get services, get svc": "`fdn service ls` lists the services; `fdn kv get KEY` reads a key",
@@ -116,7 +124,8 @@ def find_command(ctx: click.Context, words: Sequence[str]) -> tuple[list[str], c
                 advice = ADVICE.get(known) or _nearest(word, names, path)
                 if path and known in ADVICE:
                     advice = f"{advice}; {_nearest(word, names, path)}"
-                raise click.UsageError(f'there is no command "{" ".join([*path, rest[0]])}"; {advice}', ctx)
+                unknown = max(" ".join([*path, rest[0]]), known, key=len)
+                raise click.UsageError(f'there is no command "{unknown}"; {advice}', ctx)
             word = synonyms[0]
         command = command.get_command(ctx, word) or command
         path, rest = [*path, word], rest[1:]

@@ -62,6 +62,7 @@ __all__ = ("ConsensusMember",)
 _log = logging.getLogger("fdn.coordination.seat")
 _LEASE_BEATS: Final = 2  # so that it holds until the next heartbeat is answered, however late that is
 _GOODBYE_S: Final = 0.5
+_UNUSED: Final = "it has not begun: consensus starts at its first use, such as `fdn kv put KEY VALUE`"
 _VOLATILE: Final = "; if they have ended without a data_dir, stop all nodes and start them again"
 
 
@@ -342,7 +343,10 @@ class ConsensusMember:
             elif not self.leader():
                 causes.insert(0, f"none of the voters {everybody} leads")
             return "; ".join(causes)
-        return problem_of(self._consensus.members.get(self._me), STORAGE) or self._consensus.founding.decide().reason
+        decision = self._consensus.founding.decide()
+        is_wanted = self._is_wanted or self._settings.expect or self._opening is not None
+        reason = _UNUSED if (decision.voters or decision.founder) and not is_wanted else decision.reason
+        return problem_of(self._consensus.members.get(self._me), STORAGE) or reason
 
     def _known_voters(self) -> Sequence[str]:
         if self._is_stopped() and self._voters:

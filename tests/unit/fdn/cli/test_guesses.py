@@ -16,7 +16,9 @@ SOURCES = {
         leader > raft peers; services > service ls; services list > service ls; node ls > members; kv set a 1 > kv put;
         kv rm a > kv del; kv -w ? kv watch; kv ls -w ? kv watch; members -w > members; members rm n1 ? leave;
         members set a b ? config show; queue push q 1 > queue put; lock list > lock ls; help ? members;
-        help kv set ? kv put; subscribe ? sub; metrics list > metrics ls""",
+        help kv set ? kv put; subscribe ? sub; metrics list > metrics ls; metric ls > metrics ls;
+        metrics x ? metrics query; top ? metrics ls; log -f > logs; service logs x > logs; traces > trace ls;
+        traces slow > trace slow; trace get ab > trace show""",
     "nats": """
         pub x hello > pub; req x 1 > request; server list > members; server ping > rtt; server info > info;
         micro ls > service ls; micro stats x > service stats; kv keys > kv ls; context select a > context use;
@@ -34,7 +36,7 @@ SOURCES = {
     "redis-cli": """
         get a > kv get; SET a -1 > kv put; del a > kv del; keys * ? kv ls; scan 0 ? kv ls; PING > rtt; INFO > info;
         psubscribe a.* > sub; cluster nodes > members; config get name > config explain; lpush q 1 ? queue put;
-        blpop q 0 ? queue run; incr a ? kv txn; shutdown ? leave""",
+        blpop q 0 ? queue run; incr a ? kv txn; shutdown ? leave; slowlog get ? trace slow""",
 }
 GUESSES = [re.split(r" ([>?]) ", each.strip()) for text in SOURCES.values() for each in text.split(";")]
 

@@ -1,5 +1,6 @@
 """What `fdn raft` asks, answered by nodes on a virtual clock."""
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -24,6 +25,10 @@ async def test_a_group_is_looked_after() -> None:
         assert (await ask(two, "status"))["role"] == "none"
         with pytest.raises(NoQuorum, match="it has not begun"):
             await ask(two, "peers")
+        await asyncio.sleep(30)  # virtual time: the wait for survivors of an earlier group ends
+        for node in (one, two):
+            with pytest.raises(NoQuorum, match="starts at its first use"):
+                await ask(node, "peers")
         await two.kv.put("k", "v")
         await until(lambda: roles(one) == ["leader", "voter", "voter"], "three vote")
 
