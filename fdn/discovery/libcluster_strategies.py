@@ -21,7 +21,7 @@ __all__ = ("STRATEGIES", "Options")
 _PORTS: Final = 4  # of a node
 _NO_NAMES: Final = "nodes are dialled by address, and say their names themselves"
 _ALWAYS: Final = "fdn looks for as long as a node runs"
-_TOLD: Final = "the source pushes changes, so polling is not needed"
+_TOLD: Final = "changes are told as they happen"
 _SECRET_FILE: Final = "gossip.secret"
 
 

@@ -62,40 +62,10 @@ def test_entry_is_readable_by_an_old_python():
     ast.parse((ROOT / "tools" / "__main__.py").read_text(encoding="utf-8"), feature_version=(3, 6))
 
 
-def test_standard_library_only():
-    # All are imported before .venv exists; what makes pages, plays scenarios and soaks is not, its verb imports
-    # it.
-    names = (
-        "api_reference",
-        "cuts",
-        "fuzz",
-        "half_loss",
-        "hostile",
-        "large_snapshot",
-        "lines_real",
-        "mesh",
-        "mesh_app",
-        "overlays",
-        "power_cuts",
-        "propagation",
-        "raft_real",
-        "reference",
-        "sim",
-        "soak",
-        "topologies",
-        "victim",
-        "witness",
-    )
-    inside = {ROOT / "tools" / f"{name}.py" for name in names}
-    for path in sorted({*(ROOT / "tools").glob("*.py")} - inside):
-        tree = ast.parse(path.read_text(encoding="utf-8"))
-        imported = {
-            name.split(".")[0]
-            for node in ast.walk(tree)
-            if isinstance(node, ast.Import | ast.ImportFrom)
-            for name in ([node.module or ""] if isinstance(node, ast.ImportFrom) else [it.name for it in node.names])
-        }
-        assert imported <= {*sys.stdlib_module_names, "tools"}, path
+def test_the_door_needs_only_the_standard_library():
+    code = "import sys, tools.door; print(*{name.partition('.')[0] for name in sys.modules})"
+    loaded = subprocess.check_output([sys.executable, "-S", "-c", code], cwd=ROOT, text=True, timeout=50)
+    assert {*loaded.split()} - sys.stdlib_module_names == {"__main__", "tools"}
 
 
 @pytest.mark.parametrize(

@@ -124,6 +124,7 @@ PLANS = {
     "barrier ls": Plan(),
     "queue put": Plan(("jobs", "one")),
     "queue run": Plan(("jobs", *PRINTS), before=(("queue", "put", "jobs", "two"),)),
+    "queue retry": Plan(("jobs",)),
     "queue ls": Plan(),
     "channel ls": Plan(missing=("--node", "nobody")),
     "channel ls --watch": Plan(interrupted=130),
