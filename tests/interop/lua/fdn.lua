@@ -1,223 +1,282 @@
--- An fdn client for LuaJIT, following docs/spec/0001-wire.md: one thread, no windows for streams.
---
---   local client = require("fdn").connect({ endpoints = { "tcp://127.0.0.1:7400" } })
---   print(client:call({ to = "math.add", body = { a = 2, b = 3 } }))
---   client:close()
---
--- Errors are tables with `code` and `message`.
-local mp, zmq, Link = require("msgpack"), require("zmq"), require("link")
-local K = Link.kinds
-local TIMEOUT_MS, PAUSE_MIN_MS, PAUSE_MAX_MS = 5000, 50, 2000
-local Client = { kinds = K }
+-- An fdn client for LuaJIT, written from docs/spec/0001-wire.md. Section numbers refer to that document.
+-- Callbacks run inside `poll`. An error is a table with `code` and `message` (section 4.3).
+local Link = require("link")
+local mp = require("msgpack")
+local zmq = require("zmq")
 
-local function ignore() end
+local CALL_TIMEOUT_MS, PAUSE_MIN_MS, PAUSE_MAX_MS, LINGER_MS, MESSAGES_PER_POLL = 30000, 50, 2000, 1000, 256
+local META_MISSED = 17
 
-local function raise_errors(kind, body)
-  if kind == K.ERROR then error(body) end
-end
+local M = { null = mp.null, bin = mp.bin, array = mp.array, map = mp.map }
+local Client = {}
+Client.__index = Client
+
+local Error = { __tostring = function(self) return ("%s: %s"):format(self.code, self.message) end }
+local function failure(code, message) return setmetatable({ code = code, message = message }, Error) end
+local function notify(callback, ...) if callback then callback(...) end end
 
 local function random_hex(octets)
   local source = assert(io.open("/dev/urandom", "rb"))
-  local digits = source:read(octets):gsub(".", function(octet) return ("%02x"):format(octet:byte()) end)
+  local digits = ("%02x"):rep(octets):format(source:read(octets):byte(1, octets))
   source:close()
   return digits
 end
 
-local function next_id(self)
-  self.last_id = self.last_id + 1
-  return self.last_id
-end
+-- Connections --------------------------------------------------------------------------------------------------------
 
-local function dial(self, channel, endpoint)
-  local options = channel == "coordination" and { rcvhwm = 0, heartbeat_ivl = 1000, heartbeat_timeout = 5000 } or {}
-  if self.keys then
-    options.curve_publickey, options.curve_secretkey, options.curve_serverkey = self.keys.public, self.keys.secret, self.node_key
+local function link_of(self, channel)
+  if self.links[channel] then return self.links[channel] end
+  local target, keys = self.targets[self.target], self.options.keys
+  local first = channel == "coordination"
+  local options = first and { rcvhwm = 0, heartbeat_ivl = 1000, heartbeat_timeout = 5000 } or {}
+  if keys then
+    options.curve_serverkey, options.curve_publickey, options.curve_secretkey = target.key, keys.public, keys.secret
   end
-  self.links[channel] = Link.open(zmq.dial(self.context, endpoint, options), {
-    versions = mp.array({ 1, 1 }), cluster = self.cluster, channel = channel, epoch = next_id(self), role = "client",
-    identity = self.identity, features = mp.array({ "attachments" }),
+  self.epoch = self.epoch + 1
+  local endpoint = first and target.endpoint or (self.node.endpoints or {})[channel]
+  self.links[channel] = Link.open(zmq.dial(self.context, tostring(endpoint), options), {
+    versions = { 1, 1 }, cluster = self.options.cluster or "fdn", role = "client", identity = { node = self.id },
+    channel = channel, epoch = self.epoch, features = { "attachments" },
   })
   return self.links[channel]
 end
 
--- Send a CALL or SUBSCRIBE, and keep it until it is answered.
-local function ask(self, request)
-  self:link(request.channel):send(request)
-  self.pending[request.id] = request
-  return request.id
+local function send(self, envelope) link_of(self, envelope.channel):send(envelope) end
+
+local function finish(self, call, problem, result)
+  self.calls[call.id], call.over = nil, true
+  notify(call.on_done, problem, result)
 end
 
-local function lose(self, reason)
-  local pending = self.pending
-  for _, link in pairs(self.links) do link.socket:close() end
-  self.links, self.pending, self.node = {}, {}, nil
-  self.on_lost(reason)
-  for _, request in pairs(pending) do
-    if request.kind == K.CALL then request.on_answer(K.ERROR, { code = "unreachable", message = reason }) end
-  end
-end
-
-local function find_node(self)
-  local failure = { code = "config", message = "no endpoint was given" }
-  for _, endpoint in ipairs(self.endpoints) do
-    for _, key in ipairs(self.keys and self.keys.nodes or { false }) do
-      self.node_key = key
-      local welcome, result = pcall(dial, self, "coordination", endpoint)
-      if welcome then
-        self.node = result.identity
-        for _, subscription in pairs(self.subscriptions) do ask(self, subscription) end
-        self.pause_ms = PAUSE_MIN_MS
-        return self.on_connected(self.node)
-      end
-      if not result.retry then error(result) end
-      failure = result
-    end
-  end
-  error(failure)
-end
-
-local function redial(self)
-  local found, failure = pcall(find_node, self)
-  if found then return end
-  if self.node then lose(self, failure.message) end
-  self.redial_at = zmq.now_ms() + self.pause_ms * (0.5 + tonumber(random_hex(1), 16) / 510)
-  self.pause_ms = math.min(2 * self.pause_ms, PAUSE_MAX_MS)
-  if not failure.retry then error(failure) end
-end
-
-local function handle(self, link, envelope)
-  local kind, id, body = envelope.kind, envelope.id, envelope.body
-  local request, subscription = self.pending[id], self.subscriptions[id]
-  if kind == K.CALL or kind == K.CAST then
-    local succeeded, result = pcall(self.services[envelope.to], body)
-    if not succeeded and type(result) ~= "table" then result = { code = "remote", message = tostring(result) } end
-    if not succeeded then result.retryable = false end
-    if kind == K.CALL and self.links.data == link then
-      link:send({ kind = succeeded and K.REPLY or K.ERROR, id = id, body = result })
-    end
-  elseif kind == K.EVENT and subscription then
-    subscription.on_event(envelope.to, body)
-  elseif kind == K.CREDIT and envelope.to == "" then
-    link:grant(unpack(body))
-  elseif kind == K.BYE then
-    lose(self, "the node said BYE")
-  elseif kind == K.ERROR and subscription then
-    self.pending[id], self.subscriptions[id] = nil, nil
-    subscription.on_answer(kind, body)
-  elseif kind == K.ERROR and id == 0 then
-    io.stderr:write("fdn: ", body.message, "\n")
-  elseif request and (kind == K.REPLY or kind == K.ERROR or kind == K.ITEM or kind == K.END) then
-    if kind ~= K.ITEM then self.pending[id] = nil end
-    request.on_answer(kind == K.END and body ~= mp.null and K.ERROR or kind, body)
-  end
-end
-
-local function read(self, channel, link)
-  local ended = link.socket:ended()
-  for envelope in link.receive, link do
-    handle(self, link, envelope)
-    if self.links[channel] ~= link then return end
-  end
-  if ended then lose(self, "the connection has ended") end
-end
-
-local function register(self, request, on_answer)
-  request.kind, request.id, request.on_answer = K.SUBSCRIBE, next_id(self), on_answer or raise_errors
-  self.subscriptions[ask(self, request)] = request
-end
-
--- Options: `endpoints`, `cluster`, `name`, `on_connected`, `on_lost`, and `keys`.
--- `keys` holds `public`, `secret` and the list `nodes`, with 32 octets for each key.
-function Client.connect(options)
-  local name = options.name or "lua"
-  local self = setmetatable({
-    endpoints = options.endpoints, cluster = options.cluster or "fdn", keys = options.keys,
-    on_connected = options.on_connected or ignore, on_lost = options.on_lost or ignore,
-    identity = { node = name .. "-" .. random_hex(8), name = name }, last_id = tonumber("0x" .. random_hex(6)),
-    context = zmq.context(), links = {}, pending = {}, subscriptions = {}, services = {}, redial_at = 0,
-  }, { __index = Client })
-  local found, failure = pcall(find_node, self)
-  if found then return self end
-  self:close()
-  error(failure)
-end
-
--- Return the link of a channel. The first use dials it.
-function Client:link(channel)
-  if not self.node then redial(self) end
-  if not self.node then error({ code = "unreachable", message = "no node answers", retryable = true }) end
-  return self.links[channel] or dial(self, channel, self.node.endpoints[channel])
-end
-
--- Start a call (`to`, `body`, `channel`, `timeout_ms`) and return its id.
--- `on_answer(kind, body)` receives each ITEM, and then one REPLY, END or ERROR.
-function Client:begin(call, on_answer)
-  return ask(self, {
-    kind = K.CALL, to = call.to, id = next_id(self), body = call.body, channel = call.channel or "data",
-    deadline = zmq.now_ms() + (call.timeout_ms or TIMEOUT_MS), on_answer = on_answer,
-  })
-end
-
--- Make a call and return its reply.
-function Client:call(call)
-  local kind, body
-  local id = self:begin(call, function(...) if not kind then kind, body = ... end end)
-  while not kind do self:poll() end
-  raise_errors(kind, body)
-  if kind == K.REPLY then return body end
-  self:cancel(id)
-  error({ code = "bad_request", message = call.to .. " answers with a stream: use begin()" })
-end
-
-function Client:cancel(id, code)
-  local request = self.pending[id]
-  if not request then return end
-  self.pending[id], request.deadline = nil, 0 -- a CALL that still waits for credit never leaves
-  self:link(request.channel):send({ kind = K.CANCEL, id = id })
-  request.on_answer(K.ERROR, { code = code or "cancelled", message = "gave up the call to " .. request.to })
-end
-
-function Client:publish(subject, body) self:link("events"):send({ kind = K.EVENT, to = subject, body = body }) end
-
--- `on_event(subject, body)` receives the events. `queue` and `on_answer` are optional.
-function Client:subscribe(pattern, queue, on_event, on_answer)
-  register(self, { channel = "events", to = pattern, body = { queue = queue }, on_event = on_event }, on_answer)
-end
-
--- `handler(body)` returns the reply, or raises.
-function Client:serve(name, handler, on_answer)
-  self.services[name] = handler
-  register(self, { channel = "data", to = name }, on_answer)
-end
-
--- Wait for input or a deadline, and run the callbacks. Return whether the optional `fd` is readable.
-function Client:poll(fd)
-  if not self.node and zmq.now_ms() >= self.redial_at then redial(self) end
-  local sockets, expired, wake_at = {}, {}, self.node and zmq.now_ms() + TIMEOUT_MS or self.redial_at
+local function disconnect(self, problem, goodbye)
   for _, link in pairs(self.links) do
-    table.insert(sockets, link.socket)
-    if link.inbox[1] then wake_at = 0 end
+    if goodbye then link:send({ kind = "BYE", body = { reason = problem.message } }) end
+    link.dealer:close(goodbye and link.identity and LINGER_MS or 0)
   end
-  for _, request in pairs(self.pending) do wake_at = math.min(wake_at, request.deadline or wake_at) end
-  local readable = zmq.wait(sockets, wake_at - zmq.now_ms(), fd)
+  local calls = self.calls
+  self.links, self.calls, self.node, self.draining = {}, {}, nil, false
+  for _, call in pairs(calls) do finish(self, call, problem) end
+end
+
+-- Leave the node, and schedule the next attempt unless the problem is final (section 9.3).
+local function move_on(self, problem, final)
+  local was_ready = self.node
+  disconnect(self, problem, self.draining)
+  self.target, self.failures, self.dial_at = self.target % #self.targets + 1, self.failures + 1, 0
+  if self.failures % #self.targets == 0 then
+    local pause_ms = math.min(PAUSE_MAX_MS, PAUSE_MIN_MS * 2 ^ (self.failures / #self.targets - 1))
+    self.dial_at = zmq.now_ms() + pause_ms * (1 - tonumber(random_hex(1), 16) / 512)
+    final = final or not self.was_connected
+  end
+  if final then self.failed, self.dial_at = problem, math.huge end
+  if was_ready or (final and self.was_connected) then notify(self.options.on_lost, problem) end
+end
+
+-- Incoming envelopes, by kind ----------------------------------------------------------------------------------------
+
+local on = {}
+
+function on.WELCOME(self, _, link)
+  if link.channel ~= "coordination" then return end
+  self.node, self.failures, self.was_connected = link.identity, 0, true
+  for _, subscription in pairs(self.subscriptions) do send(self, subscription) end
+  notify(self.options.on_connected, self.node)
+end
+
+function on.REFUSED(self, envelope)
+  move_on(self, failure(envelope.body.code, envelope.body.reason), envelope.body.retry ~= true)
+end
+
+function on.BYE(self) move_on(self, failure("unreachable", "the node said BYE")) end
+
+function on.CORE(self, envelope) self.draining = self.draining or envelope.to == "fdn.draining" end
+
+function on.REPLY(self, envelope)
+  local call, subscription = self.calls[envelope.id], self.subscriptions[envelope.id]
+  if call then
+    notify(call.on_item, envelope.body)
+    if not call.over then finish(self, call, nil, envelope.body) end
+  elseif subscription and not subscription.confirmed then
+    subscription.confirmed = true
+    notify(subscription.on_done, nil, envelope.body)
+  end
+end
+
+function on.ERROR(self, envelope)
+  local problem = setmetatable(envelope.body, Error)
+  local request = self.calls[envelope.id] or self.subscriptions[envelope.id]
+  self.subscriptions[envelope.id] = nil
+  if request then finish(self, request, problem) end
+  if envelope.id == 0 or (request and not request.on_done) then io.stderr:write("fdn: ", tostring(problem), "\n") end
+end
+
+function on.ITEM(self, envelope)
+  local call = envelope.to == "" and self.calls[envelope.id]
+  if not call then return end
+  if call.on_item then return call.on_item(envelope.body) end
+  self:cancel(call, failure("bad_request", call.to .. " returns a stream: pass on_item"))
+end
+
+function on.END(self, envelope)
+  local call = envelope.to == "" and self.calls[envelope.id]
+  if call then finish(self, call, mp.is_map(envelope.body) and setmetatable(envelope.body, Error) or nil, mp.null) end
+end
+
+function on.EVENT(self, envelope)
+  local subscription = self.subscriptions[envelope.id]
+  if subscription then subscription.handler(envelope.body, envelope.to, envelope.meta[META_MISSED] or 0) end
+end
+
+function on.CALL(self, envelope, link)
+  local answer = { kind = "ERROR", body = failure("not_found", "this client does not serve " .. envelope.to) }
+  for _, service in pairs(self.subscriptions) do
+    if service.channel == "data" and service.to == envelope.to then
+      local ok, result = pcall(function() return mp.encode(service.handler(envelope.body)) end)
+      answer = ok and { kind = "REPLY", encoded = result } or { kind = "ERROR", body = failure("remote", tostring(result)) }
+      break
+    end
+  end
+  answer.id = envelope.id
+  if envelope.kind == "CALL" and self.links[link.channel] == link then link:send(answer) end
+end
+on.CAST = on.CALL
+
+local function read(self, link)
+  local ended = link.dealer:ended() -- Check first, so that the last messages of an ended connection are read.
+  for _ = 1, MESSAGES_PER_POLL do
+    local envelopes = link:receive()
+    if not envelopes then
+      if ended == "denied" then return move_on(self, failure(ended, "the client's key is not authorised"), true) end
+      if not ended and zmq.now_ms() < link.welcome_by then return end
+      return move_on(self, failure("unreachable", "no connection to " .. self.targets[self.target].endpoint))
+    end
+    for _, envelope in ipairs(envelopes) do
+      notify(on[envelope.kind], self, envelope, link)
+      if self.links[link.channel] ~= link then return end
+    end
+  end
+end
+
+-- The API ------------------------------------------------------------------------------------------------------------
+
+-- Handle input and timers, waiting at most `timeout_ms`. Return whether the optional descriptor `fd` is readable.
+function Client:poll(timeout_ms, fd)
+  local dealers, wake_at = {}, math.min(self.dial_at, zmq.now_ms() + (timeout_ms or 1000))
+  for _, link in pairs(self.links) do
+    dealers[#dealers + 1], wake_at = link.dealer, math.min(wake_at, link.dealer.failure and 0 or link.welcome_by)
+  end
+  for _, call in pairs(self.calls) do wake_at = math.min(wake_at, call.deadline) end
+  local readable = zmq.wait(dealers, wake_at - zmq.now_ms(), fd)
   for _, channel in ipairs({ "data", "events", "coordination" }) do
-    if self.links[channel] then read(self, channel, self.links[channel]) end
+    if self.links[channel] then read(self, self.links[channel]) end
   end
-  for id, request in pairs(self.pending) do
-    if request.deadline and request.deadline <= zmq.now_ms() then table.insert(expired, id) end
+  local now, expired = zmq.now_ms(), {}
+  for _, call in pairs(self.calls) do
+    if call.deadline <= now then expired[#expired + 1] = call end
   end
-  for _, id in ipairs(expired) do self:cancel(id, "deadline_exceeded") end
+  for _, call in ipairs(expired) do self:cancel(call, failure("deadline_exceeded", call.to .. " did not answer in time")) end
+  if self.draining and not next(self.calls) then move_on(self, failure("unreachable", "the node is draining")) end
+  if self.dial_at <= now then
+    self.dial_at = math.huge
+    link_of(self, "coordination")
+  end
   return readable
 end
 
-function Client:close()
-  for _, link in pairs(self.links) do
-    link.socket:set({ linger = 1000 })
-    link:send({ kind = K.BYE, body = { reason = "done" } })
-    link.socket:close()
+local function await_node(self, deadline)
+  while not self.node or self.draining do
+    if self.failed then error(self.failed) end
+    if zmq.now_ms() >= deadline then error(failure("unreachable", "no node answered in time")) end
+    self:poll(math.min(1000, deadline - zmq.now_ms()))
   end
-  if self.context then zmq.terminate(self.context) end
-  self.links, self.pending, self.context = {}, {}, nil
 end
 
-return Client
+local function start(self, requests, envelope)
+  await_node(self, envelope.deadline or zmq.now_ms() + CALL_TIMEOUT_MS)
+  self.last_id = self.last_id + 1
+  envelope.id = self.last_id
+  send(self, envelope)
+  self[requests][envelope.id] = envelope
+  return envelope
+end
+
+-- Start a call, which ends with `on_done(error, result)`.
+-- `request` has `to`, and optionally `body`, `channel`, `timeout_ms` and, for a streamed reply, `on_item(item)`.
+function Client:begin(request, on_done)
+  return start(self, "calls", {
+    kind = "CALL", channel = request.channel or "data", to = request.to, body = request.body,
+    deadline = zmq.now_ms() + (request.timeout_ms or CALL_TIMEOUT_MS), on_item = request.on_item, on_done = on_done,
+  })
+end
+
+-- Make a call with the `request` of `begin`. Return its result, or raise its error.
+function Client:call(request)
+  local problem, result
+  local call = self:begin(request, function(...) problem, result = ... end)
+  while not call.over do self:poll() end
+  if problem then error(problem) end
+  return result
+end
+
+function Client:cancel(call, problem)
+  if not self.calls[call.id] then return end
+  if call.sent then send(self, { kind = "CANCEL", channel = call.channel, id = call.id }) end
+  finish(self, call, problem or failure("cancelled", "the caller cancelled " .. call.to))
+end
+
+-- Publish an event at most once. Block while the connection lacks credit.
+function Client:publish(subject, body)
+  local event = { kind = "EVENT", channel = "events", to = subject, body = body }
+  await_node(self, zmq.now_ms() + CALL_TIMEOUT_MS)
+  send(self, event)
+  local link = self.links.events
+  while not event.sent do
+    if self.links.events ~= link then error(failure("unreachable", "the connection ended before the event was sent")) end
+    self:poll()
+  end
+end
+
+-- Call `handler(body, subject, missed)` for each event. `request` has the pattern `to`, and optionally `queue`.
+-- `on_done(error, unconfirmed_members)` reports the node's answer, and a later error that ends the subscription.
+function Client:subscribe(request, handler, on_done)
+  return start(self, "subscriptions", {
+    kind = "SUBSCRIBE", channel = "events", to = request.to, body = { queue = request.queue },
+    handler = handler, on_done = on_done,
+  })
+end
+
+-- Answer each call of `name` with `handler(body)`. `on_done(error)` reports the node's answer.
+function Client:serve(name, handler, on_done)
+  return start(self, "subscriptions", { kind = "SUBSCRIBE", channel = "data", to = name, handler = handler, on_done = on_done })
+end
+
+function Client:close()
+  if not self.context then return end
+  self.failed, self.dial_at = failure("cancelled", "the client is closed"), math.huge
+  disconnect(self, self.failed, true)
+  zmq.terminate(self.context)
+  self.context = nil
+end
+
+-- Connect to the first of `options.endpoints` that answers, or raise an error. Further options are `cluster`, `name`,
+-- `on_connected(identity)`, `on_lost(error)` and `keys`: `public`, `secret` and the list `nodes`, of 32 octets each.
+function M.connect(options)
+  local targets = {}
+  for _, endpoint in ipairs(options.endpoints) do
+    for _, key in ipairs(options.keys and options.keys.nodes or { false }) do
+      targets[#targets + 1] = { endpoint = endpoint, key = key }
+    end
+  end
+  assert(targets[1], "pass at least one endpoint and, with keys, at least one node key")
+  local self = setmetatable({
+    options = options, context = zmq.context(), id = (options.name or "lua") .. "-" .. random_hex(8),
+    targets = targets, target = 1, failures = 0, dial_at = 0, epoch = 0, last_id = tonumber(random_hex(3), 16),
+    links = {}, calls = {}, subscriptions = {},
+  }, Client)
+  local connected, problem = pcall(await_node, self, math.huge)
+  if connected then return self end
+  if self.failed then self:close() end
+  error(problem)
+end
+
+return M

@@ -1,87 +1,85 @@
--- Runs the commands on standard input and reports their results: see ../README.md.
-package.path = arg[0]:gsub("peer%.lua$", "?.lua")
-local ffi, mp, fdn = require("ffi"), require("msgpack"), require("fdn")
+-- Drives the Lua client for the conformance script. Each input and output line is a MessagePack map in hexadecimal.
+package.path = arg[0]:gsub("[^/]*$", "?.lua;", 1) .. package.path
+local ffi = require("ffi")
+local fdn = require("fdn")
+local mp = require("msgpack")
+
 ffi.cdef("long read(int, void *, size_t);")
-local K, commands, calls, client = fdn.kinds, {}, {}, nil
-local HEX, OCTET = {}, {}
-for number = 0, 255 do
-  local digits, octet = ("%02x"):format(number), string.char(number)
-  HEX[octet], OCTET[digits] = digits, octet
-end
+
+local STDIN, CHUNK_BYTES = 0, 65536
+local commands, calls, client = {}, {}, nil
 
 local function say(line)
-  io.stdout:write(mp.encode(line):gsub(".", HEX), "\n")
-  io.stdout:flush()
+  io.write(mp.encode(line):gsub(".", function(octet) return ("%02x"):format(octet:byte()) end), "\n")
+  io.flush()
 end
 
-local function answer(command)
-  return function(kind, body)
-    local key = kind == K.ITEM and "item" or kind == K.ERROR and "error" or "ok"
-    say({ re = command.id, [key] = kind == K.END and "end" or body })
-  end
-end
+local function described(identity) return { node = identity.node, name = identity.name } end
 
-local function done(command) say({ re = command.id, ok = mp.null }) end
-local function named(node) return { node = node.node, name = node.name } end
-
-function commands.connect(command)
+function commands.connect(command, done)
   if client then client:close() end
-  client = nil
   local keys = command.keys
   if keys then
-    command.keys = { public = keys.public.data, secret = keys.secret.data, nodes = {} }
-    for key in keys.nodes.data:gmatch(("."):rep(32)) do table.insert(command.keys.nodes, key) end
+    command.keys = { public = keys.public.octets, secret = keys.secret.octets, nodes = {} }
+    for key in keys.nodes.octets:gmatch(("."):rep(32)) do table.insert(command.keys.nodes, key) end
   end
-  function command.on_connected(node) say({ connected = named(node) }) end
-  function command.on_lost(reason) say({ lost = reason }) end
+  function command.on_connected(identity) say({ connected = described(identity) }) end
+  function command.on_lost(problem) say({ lost = problem.message }) end
   client = fdn.connect(command)
-  say({ re = command.id, ok = named(client.node) })
+  done(nil, described(client.node))
 end
 
-function commands.call(command) calls[command.id] = client:begin(command, answer(command)) end
-function commands.serve(command) client:serve(command.to, function(body) return body end, answer(command)) end
-commands.stream, commands.nothing = commands.call, done
+function commands.call(command, done) calls[command.id] = client:begin(command, done) end
 
-function commands.subscribe(command)
-  local function on_event(subject, body) say({ re = command.id, event = body, to = subject }) end
-  client:subscribe(command.to, command.queue, on_event, answer(command))
+function commands.stream(command, done)
+  function command.on_item(item) say({ re = command.id, item = item }) end
+  commands.call(command, done)
 end
 
-function commands.cancel(command)
+function commands.cancel(command, done)
   client:cancel(calls[command.of])
-  done(command)
+  done()
 end
 
-function commands.publish(command)
+function commands.publish(command, done)
   client:publish(command.to, command.body)
-  done(command)
+  done()
 end
 
-function commands.bye(command)
+function commands.subscribe(command, done)
+  client:subscribe(command, function(body, subject) say({ re = command.id, event = body, subject = subject }) end, done)
+end
+
+function commands.serve(command, done) client:serve(command.to, function(body) return body end, done) end
+
+function commands.nothing(_, done) done() end
+
+function commands.bye(_, done)
   client:close()
-  done(command)
+  done()
   os.exit(0)
 end
 
 local function run(line)
-  local command = mp.decode((line:gsub("..", OCTET)))
-  local succeeded, failure = pcall(commands[command["do"]], command)
-  if succeeded then return end
-  assert(type(failure) == "table", failure)
-  say({ re = command.id, error = failure })
+  local command = mp.decode((line:gsub("..", function(digits) return string.char(tonumber(digits, 16)) end)))
+  local function done(problem, result)
+    if result == nil then result = mp.null end
+    say(problem and { re = command.id, error = problem } or { re = command.id, ok = result })
+  end
+  local ok, problem = pcall(commands[command["do"]], command, done)
+  if not ok then done(type(problem) == "table" and problem or { code = "error", message = problem }) end
 end
 
-local buffer, input = ffi.new("char[65536]"), ""
+local chunk, input = ffi.new("char[?]", CHUNK_BYTES), ""
 while true do
-  local polled, readable = pcall(function() return not client or client:poll(0) end)
-  if not polled then
-    assert(type(readable) == "table", readable)
-    say({ lost = readable.message })
-  elseif readable then
-    local size = ffi.C.read(0, buffer, ffi.sizeof(buffer))
-    if size <= 0 then os.exit(0) end
-    local lines, rest = (input .. ffi.string(buffer, size)):match("^(.*\n)(.*)$")
-    input = rest or input .. ffi.string(buffer, size)
-    for line in (lines or ""):gmatch("%x+") do run(line) end
+  if not client or client:poll(1000, STDIN) then
+    local size = ffi.C.read(STDIN, chunk, CHUNK_BYTES)
+    if size <= 0 then break end
+    input = input .. ffi.string(chunk, size)
+    for newline in function() return input:find("\n", 1, true) end do
+      run(input:sub(1, newline - 1))
+      input = input:sub(newline + 1)
+    end
   end
 end
+if client then client:close() end
