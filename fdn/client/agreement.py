@@ -1,13 +1,14 @@
-"""What the cluster agrees on, and what it keeps without agreeing, for both clients."""
+"""The coordination verbs of both clients: key-value store, locks, quorum registers and CRDTs."""
 
 import contextlib
 import functools
 import os
 import time
 from collections.abc import Callable, Collection
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
 from fdn.client.driver import Driver
+from fdn.client.verb_types import returns_object, returns_result
 from fdn.client.verbs import node_timeout_s, resolved
 from fdn.coordination.failed_items import TRIES
 from fdn.durations import TTL_S_MAX, Duration, to_seconds
@@ -19,6 +20,14 @@ if TYPE_CHECKING:
     from fdn.client.claims import ClaimSteps
     from fdn.client.kv import ClientKv
     from fdn.client.verbs import Steps
+    from fdn.coordination.barrier import Barrier
+    from fdn.coordination.counter import Counter, Sequence
+    from fdn.coordination.election import Election
+    from fdn.coordination.latch import Gate, Latch
+    from fdn.coordination.lock import RwLock
+    from fdn.coordination.queue import Queue
+    from fdn.coordination.semaphore import Semaphore
+    from fdn.runtime.view import Member
 
 __all__ = ("AgreeingDriver",)
 
@@ -28,7 +37,7 @@ _TTL_S: Final = 15.0
 
 
 class AgreeingDriver(Driver, Generic[_Claim]):
-    """A `Driver` with the verbs of agreement. What `fdn.Client` awaits blocks with `fdn.sync.Client`."""
+    """A `Driver` with the coordination verbs. They need `await` on `fdn.Client`, and block on `fdn.sync.Client`."""
 
     _BLOCKS = False
 
@@ -39,13 +48,13 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         def call(
             self, target: str, payload: Any = None, *, timeout: Duration | None = None, channel: str = "data"
         ) -> Any:
-            """The clients' own."""
+            """Call a service. Each client implements this method."""
 
     def _held(self, steps: "ClaimSteps", timeout: Duration | None) -> _Claim:
-        """What is held, in the client's way."""
+        """Wrap the steps in this client's claim class."""
         raise NotImplementedError
 
-    def _in_our_way(self, thing: Any, *, serial: bool = False) -> Any:
+    def _in_our_way(self, thing: _T, *, serial: bool = False) -> _T:
         """Adapt a coroutine, an async iterator or an object with coroutines to this client's way of waiting."""
         return thing
 
@@ -90,6 +99,7 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         """
         return self._held(self._claim_steps(kind, name, ttl, fields), timeout)
 
+    @returns_object
     def rwlock(
         self,
         name: str,
@@ -98,7 +108,7 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         timeout: Duration | None = None,
         delay: Duration = 0.0,
         prefer_writers: bool = False,
-    ) -> Any:
+    ) -> "RwLock":
         """Return a read-write lock. See `fdn.Node.rwlock`."""
         from fdn.coordination.lock import RwLock
 
@@ -106,81 +116,95 @@ class AgreeingDriver(Driver, Generic[_Claim]):
             RwLock(self._claim_service, name, ttl=ttl, timeout=timeout, delay=delay, prefer_writers=prefer_writers)
         )
 
+    @returns_object
     def semaphore(
         self, name: str, permits: int, *, take: int = 1, ttl: Duration | None = None, timeout: Duration | None = None
-    ) -> Any:
+    ) -> "Semaphore":
         """Return a cluster-wide semaphore. See `fdn.Node.semaphore`."""
         from fdn.coordination.semaphore import Semaphore
 
         return self._in_our_way(Semaphore(self._claim_service, name, permits, take=take, ttl=ttl, timeout=timeout))
 
+    @returns_object
     def election(
         self, name: str, *, value: bytes | str = b"", ttl: Duration | None = None, timeout: Duration | None = None
-    ) -> Any:
+    ) -> "Election":
         """Return a leader election. On a client, `observe` polls every 250 ms. See `fdn.Node.election`."""
         from fdn.coordination.election import Election
 
         return self._in_our_way(Election(self._claim_service, name, value=value, ttl=ttl, timeout=timeout))
 
+    @returns_object
     def barrier(
         self, name: str, parties: int, *, party: str = "", ttl: Duration | None = None, timeout: Duration | None = None
-    ) -> Any:
+    ) -> "Barrier":
         """Return a reusable barrier. See `fdn.Node.barrier`."""
         from fdn.coordination.barrier import Barrier
 
         return self._in_our_way(Barrier(self._claim_service, name, parties, party=party, ttl=ttl, timeout=timeout))
 
+    @returns_object
     def queue(
         self, name: str, *, ttl: Duration | None = None, timeout: Duration | None = None, tries: int = TRIES
-    ) -> Any:
+    ) -> "Queue":
         """Return a durable job queue. See `fdn.Node.queue`."""
         from fdn.coordination.queue import Queue
 
         return self._in_our_way(Queue(self._claim_service, name, ttl=ttl, timeout=timeout, tries=tries))
 
-    def counter(self, name: str) -> Any:
+    @returns_object
+    def counter(self, name: str) -> "Counter":
         """Return an atomic counter. See `fdn.Node.counter`."""
         from fdn.coordination.counter import Counter
 
         return self._in_our_way(Counter(self._awaited_kv, name))
 
-    def sequence(self, name: str, *, block: int = 100) -> Any:
+    @returns_object
+    def sequence(self, name: str, *, block: int = 100) -> "Sequence":
         """Return a generator of unique numbers. See `fdn.Node.sequence`."""
         from fdn.coordination.counter import Sequence
 
         return self._in_our_way(Sequence(self._awaited_kv, name, block), serial=True)
 
-    def latch(self, name: str, count: int) -> Any:
+    @returns_object
+    def latch(self, name: str, count: int) -> "Latch":
         """Return a countdown latch. See `fdn.Node.latch`."""
         from fdn.coordination.latch import Latch
 
         return self._in_our_way(Latch(self._awaited_kv, name, count))
 
-    def gate(self, name: str) -> Any:
+    @returns_object
+    def gate(self, name: str) -> "Gate":
         """Return a gate that blocks waiters while it is closed. See `fdn.Node.gate`."""
         from fdn.coordination.latch import Gate
 
         return self._in_our_way(Gate(self._awaited_kv, name))
 
-    def once(self, name: str, work: Callable[[], Any], *, ttl: Duration | None = None, timeout: Duration = 60.0) -> Any:
+    @returns_result
+    def once(
+        self, name: str, work: Callable[[], Any], *, ttl: Duration | None = None, timeout: Duration = 60.0
+    ) -> bytes:
         """Run `work` once in the cluster, and return its stored result. See `fdn.Node.once`."""
         from fdn.coordination.lock import RwLock
         from fdn.coordination.run_once import once
 
         lock = RwLock(self._claim_service, f"fdn.once/{name}", ttl=ttl, timeout=timeout).exclusive()
-        return self._in_our_way(once(self._awaited_kv, lock, name, lambda: resolved(work())))
+        return cast("bytes", self._in_our_way(once(self._awaited_kv, lock, name, lambda: resolved(work()))))
 
-    def members(self) -> Any:
+    @returns_result
+    def members(self) -> "tuple[Member, ...]":
         """Ask the connected node for all members that it remembers. Return `fdn.Member` objects, sorted by name."""
-        return self._in_our_way(self._members())
+        return cast("tuple[Member, ...]", self._in_our_way(self._members()))
 
-    def reachable(self) -> Any:
+    @returns_result
+    def reachable(self) -> "tuple[Member, ...]":
         """Ask the connected node for the members that it can reach."""
-        return self._in_our_way(self._members("reachable"))
+        return cast("tuple[Member, ...]", self._in_our_way(self._members("reachable")))
 
-    def neighbours(self) -> Any:
+    @returns_result
+    def neighbours(self) -> "tuple[Member, ...]":
         """Ask the connected node for the members to which it has direct links."""
-        return self._in_our_way(self._members("neighbour"))
+        return cast("tuple[Member, ...]", self._in_our_way(self._members("neighbour")))
 
     def proxy(
         self,

@@ -3,6 +3,7 @@
 from typing import Any, assert_type
 
 import fdn
+import fdn.sync
 
 
 async def types_of_subscriptions(node: fdn.Node) -> None:
@@ -22,3 +23,20 @@ async def types_of_what_a_node_gives(node: fdn.Node) -> None:
 def durations_in_settings() -> None:
     assert_type(fdn.Policy(try_timeout_s="250ms").try_timeout_s, float)
     assert_type(fdn.Settings(join_timeout_s="5s", drain_timeout_s=3).join_timeout_s, float)
+
+
+async def types_of_client_verbs(client: fdn.Client, blocking: fdn.sync.Client) -> None:
+    assert_type(client.rwlock("a"), fdn.RwLock)
+    assert_type(client.semaphore("a", 2), fdn.Semaphore)
+    assert_type(client.election("a"), fdn.Election)
+    assert_type(client.barrier("a", 2), fdn.Barrier)
+    assert_type(client.queue("a"), fdn.Queue)
+    assert_type(client.counter("a"), fdn.Counter)
+    assert_type(client.sequence("a"), fdn.Sequence)
+    assert_type(client.latch("a", 2), fdn.Latch)
+    assert_type(client.gate("a"), fdn.Gate)
+    assert_type(await client.once("a", bytes), bytes)
+    assert_type(await client.members(), tuple[fdn.Member, ...])
+    assert_type(blocking.members(), tuple[fdn.Member, ...])
+    with blocking.semaphore("a", 2):
+        blocking.semaphore("a", "two")  # type: ignore[arg-type]
