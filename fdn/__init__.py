@@ -62,6 +62,7 @@ if TYPE_CHECKING:
     from fdn.messages.interceptors import Incoming, Interceptor, Outgoing
     from fdn.messages.observers import Observer
     from fdn.messages.spans import keep_trace
+    from fdn.metrics.api import Metrics
     from fdn.node import Node
     from fdn.runtime.ask_all import ClusterAnswers, MissingAnswer
     from fdn.runtime.facts import Fact
@@ -69,6 +70,7 @@ if TYPE_CHECKING:
     from fdn.services.registry.check import Check
     from fdn.services.registry.instance import Health, Instance
     from fdn.services.registry.service import Registry
+    from fdn.services.system.topology import Topology
     from fdn.settings.node import Settings
     from fdn.settings.policy import Policy
     from fdn.tracing import Span, carry, current_span, trace
@@ -126,6 +128,7 @@ __all__ = (
     "LeaseState",
     "Lock",
     "Member",
+    "Metrics",
     "MissingAnswer",
     "NoQuorum",
     "Node",
@@ -152,6 +155,7 @@ __all__ = (
     "Span",
     "Stream",
     "Subscription",
+    "Topology",
     "TxnResult",
     "Unreachable",
     "VersionMismatch",
@@ -211,6 +215,7 @@ _HOMES: Final = {
     "LeaseState": "fdn.coordination.lease",
     "Lock": "fdn.coordination.lock",
     "Member": "fdn.runtime.view",
+    "Metrics": "fdn.metrics.api",
     "MissingAnswer": "fdn.runtime.ask_all",
     "Node": "fdn.node",
     "NodeStats": "fdn.verbs.members",
@@ -232,6 +237,7 @@ _HOMES: Final = {
     "Span": "fdn.tracing",
     "Stream": "fdn.calls.streams",
     "Subscription": "fdn.events.subscriptions",
+    "Topology": "fdn.services.system.topology",
     "TxnResult": "fdn.consensus.machine.commands",
     "carry": "fdn.tracing",
     "current_span": "fdn.tracing",
