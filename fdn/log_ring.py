@@ -8,6 +8,7 @@ import collections
 import contextlib
 import itertools
 import logging
+import os
 from typing import Final
 
 import msgspec
@@ -53,6 +54,7 @@ class LogRing:
         self.lines = collections.deque(self.lines, lines_max)
         if held:
             return
+        os.register_at_fork(after_in_child=self._forget)
         call_handlers = logging.Logger.callHandlers
 
         def call_and_record(logger: logging.Logger, record: logging.LogRecord) -> None:
@@ -61,6 +63,10 @@ class LogRing:
                 self._record(record)
 
         logging.Logger.callHandlers = call_and_record  # type: ignore[method-assign, assignment]
+
+    def _forget(self) -> None:
+        """Drop the parent's lines, which a forked child would report as its own."""
+        self.lines.clear()
 
     def _record(self, record: logging.LogRecord) -> None:
         message, scope = clipped(record.getMessage(), _CHARACTERS_MAX), scope_var.get()

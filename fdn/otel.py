@@ -44,7 +44,7 @@ def span_context(scope: Scope, span_id: bytes, *, is_remote: bool = False) -> tr
 def join_contexts() -> None:
     """Wrap the runtime context, once in a process, and adopt the span that is current."""
     runtime: Any = getattr(context, "_RUNTIME_CONTEXT", None)
-    if runtime is None:
+    if not all(hasattr(runtime, name) for name in ("get_current", "attach", "detach", "__dict__")):
         logging.getLogger(__name__).warning("this version of OpenTelemetry cannot share its context with fdn")
         return
     inner_get, inner_attach, inner_detach = runtime.get_current, runtime.attach, runtime.detach

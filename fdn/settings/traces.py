@@ -25,5 +25,7 @@ class TraceSettings:
     trace_spans_max: int = within(1000, 10, 100_000)
     # Number of error groups. The group that was seen longest ago is dropped first.
     error_groups_max: int = within(256, 1, 10_000)
+    # Number of further members that a symptom in a large cluster asks for the spans of casts and events.
+    receivers_max: int = within(32, 0, 10_000)
     # Join the traces of the OpenTelemetry SDK, if the program has imported it.
     opentelemetry: bool = True

@@ -16,6 +16,7 @@ from fdn.log_ring import LOG_RING, clipped
 from fdn.runtime.folded_stacks import FoldedStack, folded_stacks
 from fdn.runtime.gathering import ClusterQuery, gather
 from fdn.runtime.part import Part
+from fdn.runtime.redaction import redacted, redacted_source
 from fdn.runtime.request_fields import read
 from fdn.services.debug.profile import sample
 from fdn.services.debug.tap import CallTap
@@ -185,7 +186,7 @@ class DebugPart(Part):
 
     async def _logs(self, name: str, query: _LogsQuery) -> Any:
         if query.local:
-            return self._own_logs(query)
+            return await self._own_logs(query)
         answers, coverage = await gather(self, name, query, tuple[str, int, int, dict[int, _LogRow]])
         cursor, lost, rows = dict(query.cursor), {}, dict[tuple[str, int], _LogRow]()
         for process, last, skipped, found in answers.values():  # the nodes of one process share a ring
@@ -195,7 +196,7 @@ class DebugPart(Part):
         lines = sorted(rows.values(), key=lambda row: row.at)[excess:]
         return {"lines": lines, "cursor": cursor, "skipped": excess + sum(lost.values()), **coverage}
 
-    def _own_logs(self, query: _LogsQuery) -> tuple[str, int, int, dict[int, _LogRow]]:
+    async def _own_logs(self, query: _LogsQuery) -> tuple[str, int, int, dict[int, _LogRow]]:
         process, dispatcher, node = f"{_INTERPRETER}-{os.getpid()}", self.kernel.dispatcher, self.kernel.identity.name
         services = {id(it.callees): it.name for it in map(dispatcher.service, dispatcher.callees()) if it}
         after = query.cursor.get(process, 0)
@@ -208,12 +209,17 @@ class DebugPart(Part):
                 level = logging.getLevelName(line.level).lower()
                 rows.append((line.number, _LogRow(line.at, node, service, level, line.logger, line.message, trace_id)))
         excess = max(0, len(rows) - query.limit)
-        return process, last, last - after - len(lines) + excess, dict(rows[excess:])
+        found = await offload(_redacted_rows, rows[excess:]) if rows[excess:] else {}
+        return process, last, last - after - len(lines) + excess, found
+
+
+def _redacted_rows(rows: list[tuple[int, _LogRow]]) -> dict[int, _LogRow]:
+    return {number: msgspec.structs.replace(row, message=redacted(row.message)) for number, row in rows}
 
 
 def _stacks_with_code(loop: asyncio.AbstractEventLoop, control_thread: int) -> list[FoldedStack]:
     stacks = folded_stacks(loop, _TASKS_MAX, control_thread)[:_STACKS_MAX]
     for stack in stacks:
-        codes = (clipped(linecache.getline(it.file, it.line).strip(), 200) for it in stack.frames)
+        codes = (redacted_source(clipped(linecache.getline(it.file, it.line).strip(), 200)) for it in stack.frames)
         stack.frames = [msgspec.structs.replace(it, code=code) for it, code in zip(stack.frames, codes, strict=True)]
     return stacks

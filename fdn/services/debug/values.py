@@ -18,10 +18,10 @@ import msgspec
 
 from fdn.errors import BadRequest
 from fdn.log_ring import clipped
+from fdn.runtime.redaction import REDACTED
 
-__all__ = ("REDACTED", "CallCondition", "shown")
+__all__ = ("CallCondition", "shown")
 
-REDACTED: Final = "[redacted]"
 _SECRET_WORDS: Final = (
     r"passw|passphrase|pwd|secret|token|credential|cookie|session|authoriz|signature|(api|access|private).?key"
     r"|card.?n|credit.?card|(?<![a-z])(pass|auth|key|pin|otp|jwt|card|cvv|cvc|ssn|iban|dsn)(?![a-z])"
@@ -66,12 +66,14 @@ def shown(value: Any, name: str = "", budget: Iterator[int] | None = None) -> An
         return value
     if (fields := _fields(value)) is not None:
         first = itertools.islice(fields.items(), _ITEMS_MAX)
-        copy = {str(shown(key)): shown(item, str(key), budget) for key, item in first}
+        copy = {
+            str(shown(key)): REDACTED if _holds_secret(fields, str(key)) else shown(it, "", budget) for key, it in first
+        }
         return copy | ({"...": f"{len(fields) - _ITEMS_MAX} more"} if len(fields) > _ITEMS_MAX else {})
     if isinstance(value, list | tuple | set | frozenset):
         items = [shown(item, "", budget) for item in itertools.islice(value, _ITEMS_MAX)]
-        if len(items) == 2 and isinstance(items[0], str) and _is_secret_name(items[0]):  # a header as a pair
-            items[1] = REDACTED
+        # A header as a pair, or an option of a command line.
+        items[1:] = [REDACTED if _is_label_of_secret(before) else item for before, item in itertools.pairwise(items)]
         return items + ([f"... {len(value) - _ITEMS_MAX} more"] if len(value) > _ITEMS_MAX else [])
     return f"<{len(value)} bytes>" if isinstance(value, bytes | bytearray) else f"<{type(value).__name__}>"
 
@@ -112,6 +114,16 @@ def _is_secret_name(name: str) -> bool:
     return _SECRET_NAME.search(re.sub("(?<=[a-z])(?=[A-Z])", "_", name[:200])) is not None
 
 
+def _is_label_of_secret(value: Any) -> bool:
+    return isinstance(value, str) and _is_secret_name(value)
+
+
+def _holds_secret(fields: Mapping[Any, Any], name: str) -> bool:
+    """Return whether a field has a secret's name, or is the value in `{"name": "password", "value": ...}`."""
+    labels = ("name", "key", "Name", "Key") if name in ("value", "Value") else ()
+    return _is_secret_name(name) or any(_is_label_of_secret(fields.get(label)) for label in labels)
+
+
 def _constant(text: str) -> Any:
     if text[0] in "'\"":
         return text[1:-1]
@@ -126,7 +138,8 @@ def _compared(arguments: Mapping[str, Any], path: list[str], sign: str, constant
     if len(arguments) == 1 and path[0] not in arguments:  # a field of the only argument
         path = [*arguments, *path]
     for name in path:
-        value = _ABSENT if _is_secret_name(name) else (_fields(value) or {}).get(name, _ABSENT)
+        fields = _fields(value) or {}
+        value = _ABSENT if _holds_secret(fields, name) else fields.get(name, _ABSENT)
     plain = float(value) if isinstance(value, decimal.Decimal) else shown(value)
     if value is _ABSENT or plain == REDACTED:
         return None
@@ -141,6 +154,9 @@ def _fields(value: Any) -> Mapping[Any, Any] | None:
         return value
     if isinstance(value, msgspec.Struct):
         return msgspec.structs.asdict(value)
-    if dataclasses.is_dataclass(value):
-        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value) if field.repr}
+    declared = (
+        dataclasses.fields(value) if dataclasses.is_dataclass(value) else getattr(type(value), "__attrs_attrs__", None)
+    )
+    if declared is not None:  # a field with its own `repr` function usually masks a secret
+        return {field.name: getattr(value, field.name, None) for field in declared if field.repr is True}
     return value._asdict() if isinstance(value, tuple) and hasattr(value, "_asdict") else None

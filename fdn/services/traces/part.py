@@ -4,25 +4,28 @@ import asyncio
 import collections
 import contextlib
 import dataclasses
+import logging
 import re
 from collections.abc import Collection, Iterable
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final, Literal, NamedTuple
 
 import msgspec
 
 from fdn.context import new_trace
-from fdn.errors import BadRequest, NotFound
+from fdn.errors import BadRequest, NotFound, Unreachable
 from fdn.messages.spans import Symptom
 from fdn.runtime.gathering import ClusterQuery, gather
 from fdn.runtime.part import Part
 from fdn.runtime.request_fields import read
+from fdn.services.traces.receivers import possible_receivers
 from fdn.services.traces.search import RingSearch
 from fdn.services.traces.store import TraceStore, TraceSummary
 from fdn.services.traces.tree import SpanRecord, assemble
 
 __all__ = ("TraceStats", "TracesPart")
 
-_ASK_ALL_MAX: Final = 16  # in a larger cluster, a symptom asks only the nodes that the spans name
+_log = logging.getLogger(__name__)
+_ASK_ALL_MAX: Final = 16  # in a larger cluster, a symptom asks only the nodes that the spans lead to
 _BATCH_MAX: Final = 128  # symptoms in one fetch
 _REPEATS_MAX: Final = 4096
 _REPEATS_S: Final = (1.0, 8.0, 60.0)  # spans that were still running at one fetch are found by a later one
@@ -44,6 +47,13 @@ class TraceStats:
 class _SpansQuery(ClusterQuery):
     keys: list[bytes | int]  # trace ids and call ids
     kept: bool = False
+    receivers: bool = False
+    behind: str = ""  # the member whose records are wanted, when the asked node is its relay
+
+
+class _SpansAnswer(NamedTuple):
+    records: list[SpanRecord]
+    receivers: list[str]  # members that may have received the node's casts and events
 
 
 class _GetQuery(ClusterQuery):
@@ -134,7 +144,10 @@ class TracesPart(Part):
             while self._repeats and self._repeats[0][0] <= loop.time() + _PAUSE_S and len(batch) < _BATCH_MAX:
                 batch.append(self._repeats.pop(0)[1:])
             self._caught_up.clear()
-            await self._keep(batch)
+            try:
+                await self._keep(batch)
+            except Exception:
+                _log.exception("the traces of %d symptoms were not kept", len(batch))
             self._caught_up.set()
             self._repeats.sort(key=lambda repeat: repeat[0])
             del self._repeats[_REPEATS_MAX:]
@@ -171,7 +184,10 @@ class TracesPart(Part):
         self, keys: set[bytes | int], nodes: set[str], query: ClusterQuery, *, kept: bool
     ) -> tuple[dict[str, set[SpanRecord]], dict[str, Any]]:
         """Ask `nodes`, and then the nodes that their records name. Returns records by trace id, and who answered."""
-        members = {member.name for member in self.kernel.control.last_view.members.values()}
+        view = self.kernel.control.last_view
+        members = {member.name for member in view.members.values()}
+        is_partial = any(member.reachable and member.name not in nodes for member in view.members.values())
+        nodes, nodes_max = set(nodes), len(nodes) + self._settings.receivers_max * (is_partial and not query.nodes)
         wanted = {node: set(keys) for node in nodes & members}
         asked: dict[str, set[bytes | int]] = collections.defaultdict(set)
         traces: dict[str, set[SpanRecord]] = collections.defaultdict(set)
@@ -180,11 +196,13 @@ class TracesPart(Part):
             due = {node: new for node, each in wanted.items() if node not in missing and (new := each - asked[node])}
             if not due:
                 break
-            step = _SpansQuery(list(set().union(*due.values())), kept, nodes=sorted(due), timeout_s=query.timeout_s)
-            answers, coverage = await gather(self, "fdn.trace.spans", step, list[SpanRecord])
-            missing |= coverage["missing"]
-            for node, records in answers.items():
+            step = _SpansQuery(list(set().union(*due.values())), kept, timeout_s=query.timeout_s)
+            step.receivers = len(nodes) < nodes_max
+            answers, unanswered = await self._ask_for_spans(step, sorted(due))
+            missing |= unanswered
+            for node, (records, receivers) in answers.items():
                 asked[node].update(step.keys)
+                nodes.update([name for name in receivers if name not in nodes][: nodes_max - len(nodes)])
                 for record in records:
                     if re.fullmatch("([0-9a-f]{32})?", record.trace_id):
                         traces[record.trace_id].add(record)
@@ -199,6 +217,19 @@ class TracesPart(Part):
             found.update([callers[root.call_id] for root in _roots(found) if root.call_id in callers])
         return traces, {"answered": sorted(asked.keys() - missing.keys()), "missing": missing}
 
+    async def _ask_for_spans(self, query: _SpansQuery, nodes: list[str]) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Ask each member directly, or through the relay of its route. Returns the answers and the missing members."""
+        members = self.kernel.control.last_view.members.values()
+        relays = {it.name: it.via[0] for it in members if len(it.via) == 1 and it.name in nodes}
+        steps = [msgspec.structs.replace(query, nodes=[node for node in nodes if node not in relays])]
+        steps += [msgspec.structs.replace(query, nodes=[relay], behind=node) for node, relay in relays.items()]
+        results = await asyncio.gather(*(gather(self, "fdn.trace.spans", step, _SpansAnswer) for step in steps))
+        answers, missing = dict[str, Any](), dict[str, Any]()
+        for step, (found, coverage) in zip(steps, results, strict=True):
+            answers |= {step.behind or node: records for node, records in found.items()}
+            missing |= {step.behind or node: why for node, why in coverage["missing"].items()}
+        return answers, missing
+
     def _bounded(self, records: Iterable[SpanRecord]) -> list[SpanRecord]:
         """The longest spans stay: they include their own ancestors."""
         distinct = {(it.node, it.activity, it.span_id, it.call_id, it.target, it.seconds): it for it in records}
@@ -207,12 +238,22 @@ class TracesPart(Part):
 
     # -- requests
 
-    async def _spans(self, query: _SpansQuery) -> list[SpanRecord]:
+    async def _spans(self, query: _SpansQuery) -> _SpansAnswer:
+        if query.behind:
+            onward = msgspec.structs.replace(query, nodes=[query.behind], behind="", timeout_s=query.timeout_s * 0.8)
+            answers, coverage = await gather(self, "fdn.trace.spans", onward, _SpansAnswer)
+            if not answers:
+                raise Unreachable(f"the relay got no spans{_unanswered(coverage)}")
+            return _SpansAnswer(*answers.popitem()[1])
         records = await self._search.find([key for key in query.keys if key])
         if query.kept:
             ids = {key.hex() for key in query.keys if isinstance(key, bytes)}
             records += {record for kept in self._store if kept.summary.trace_id in ids for record in kept.records}
-        return records[: max(_RECORDS_MAX, 2 * self._settings.trace_spans_max)]
+        receivers = []
+        if records and query.receivers:
+            casts, events = (list(self.kernel.recorder.tables[it].meters) for it in ("cast.out", "event.out"))
+            receivers = possible_receivers(self.kernel.control.last_view, casts, events)
+        return _SpansAnswer(records[: max(_RECORDS_MAX, 2 * self._settings.trace_spans_max)], receivers)
 
     async def _get(self, query: _GetQuery) -> dict[str, Any]:
         given = re.fullmatch(r"(?:00-)?([0-9a-f]{4,32})(?:-[0-9a-f]{16}-[0-9a-f]{2})?", query.trace_id.strip().lower())

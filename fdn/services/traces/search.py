@@ -11,6 +11,7 @@ import msgspec
 from fdn.context import Scope
 from fdn.log_ring import clipped
 from fdn.messages.spans import RingEntry, SpanFailure, trace_id_of
+from fdn.runtime.redaction import redacted, redacted_source
 from fdn.services.traces.tree import SpanRecord
 from fdn.transports.offload import offload
 
@@ -73,11 +74,11 @@ class RingSearch:
         return records
 
     async def with_code(self, failure: SpanFailure) -> SpanFailure:
-        """Add the line of source to a failure of this node."""
+        """Add the line of source to a failure of this node, and redact credentials."""
         place = failure.file, failure.line
         if failure.file and place not in self._code:
-            self._code[place] = clipped((await offload(linecache.getline, *place)).strip(), 200)
-        return msgspec.structs.replace(failure, code=self._code.get(place, ""))
+            self._code[place] = redacted_source(clipped((await offload(linecache.getline, *place)).strip(), 200))
+        return msgspec.structs.replace(failure, message=redacted(failure.message), code=self._code.get(place, ""))
 
 
 def _matching(entries: list[RingEntry], wanted: set[bytes | int]) -> dict[bytes | int, list[RingEntry]]:

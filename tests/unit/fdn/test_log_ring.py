@@ -1,4 +1,6 @@
 import logging
+import subprocess
+import sys
 
 import fdn
 from fdn.log_ring import LogRing
@@ -17,3 +19,20 @@ def test_the_ring_is_bounded_and_holds_what_filters_have_left(monkeypatch):
     assert [it.message for it in ring.lines] == ["? ***", "x" * 1997 + "..."]
     assert ring.lines[0].trace_id.hex() == span.trace_id
     assert logging.root.handlers == before
+
+
+FORK = """
+import logging, os
+from fdn.log_ring import LOG_RING
+
+LOG_RING.hold(5)
+logging.warning("of the parent")
+if os.fork():
+    os.wait()
+print(len(LOG_RING.lines))
+"""
+
+
+def test_a_forked_child_starts_without_lines():
+    done = subprocess.run([sys.executable, "-c", FORK], capture_output=True, text=True, timeout=100, check=True)
+    assert done.stdout.split() == ["0", "1"]

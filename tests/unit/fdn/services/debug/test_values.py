@@ -1,5 +1,6 @@
 import dataclasses
 
+import attrs
 import pytest
 
 import fdn
@@ -21,12 +22,14 @@ class Order:
         {"a": [{"userPin": "hunter2"}]},
         [("Authorization", "hunter2")],
         "Bearer hunter2",
+        ["mysql", "--password", "hunter2"],
+        {"name": "DB_PASSWORD", "value": "hunter2"},
         '{"password": "hunter2"}',
         b"hunter2",
         KeyError("hunter2"),
         [[["x" * 1000] * 1000] * 1000] * 1000,
     ],
-    ids=range(8),
+    ids=range(10),
 )
 def test_values_are_short_and_without_secrets(value):
     assert "hunter2" not in str(shown(value))
@@ -53,3 +56,10 @@ def test_conditions(text, holds):
 def test_refused_conditions(text):
     with pytest.raises(fdn.BadRequest):
         CallCondition(text)
+
+
+def test_attrs_classes_have_fields_and_labelled_secrets_cannot_be_compared():
+    order = attrs.make_class("Order", {"amount": attrs.field(), "code": attrs.field(repr=lambda _: "*")})(120, "x")
+    assert shown(order) == {"amount": 120}
+    assert CallCondition("amount > 100").holds({"order": order})
+    assert CallCondition("value > 'a'").holds({"name": "password", "value": "hunter2"}) is None

@@ -4,7 +4,8 @@ import pytest
 
 import fdn
 from fdn.testing import Cluster, virtual
-from tests.unit.fdn.services.traces.shop import ON, ask, started
+from tests.unit.fdn.harness import World, until
+from tests.unit.fdn.services.traces.shop import ON, ask, back, started
 
 
 @pytest.mark.parametrize("ask_all_max", [16, 0])
@@ -79,3 +80,31 @@ async def test_a_call_that_dies_with_its_node_has_a_trace():
         (row,) = (await ask(n1, "trace.ls", only="errors", target="pay"))["traces"]
         (hop,) = (await ask(n1, "trace.get", trace_id=row["trace_id"]))["spans"]
         assert (hop["node"], hop["recorded"], hop["error"]["type"]) == ("n3", False, "Unreachable")
+
+
+@virtual
+async def test_spans_come_through_the_relay_of_a_broken_link():
+    async with World() as world:
+        n1, _, n3 = await world.cluster(3, back)
+        await n1.call("pay@n3", [0, ""])
+        world.cut(n1, n3)
+        await until(lambda: any(member.via for member in n1.members()))
+        with fdn.trace() as span:
+            await n1.call("pay@n3", [0, ""])
+        trace = await ask(n1, "trace.get", trace_id=span.trace_id)
+        assert [(it["caller"], it["node"], it["recorded"]) for it in trace["spans"]] == [("n1", "n3", True)]
+        assert not trace["missing"]
+
+
+@virtual
+async def test_a_failed_fetch_is_logged_and_later_traces_are_kept(monkeypatch, caplog):
+    async with Cluster(**ON) as cluster:
+        n1, *_ = await started(cluster)
+        with monkeypatch.context() as patch:
+            patch.setattr("fdn.services.traces.part.gather", None)
+            await n1.call("order", 0.001)
+            await cluster.advance(1)
+        assert "were not kept" in caplog.text
+        trace_id = await n1.call("order", 0.001)
+        await cluster.advance(1)
+        assert [it["trace_id"] for it in (await ask(n1, "trace.ls"))["traces"]] == [trace_id]

@@ -14,4 +14,4 @@ async def test_concurrent_searches_share_one_pass():
         with mock.patch.object(search, "_matching", wraps=search._matching) as passes:
             found = await asyncio.gather(*(ask(n2, "trace.spans", keys=[bytes.fromhex(it)]) for it in ids))
         assert passes.call_count == 1
-        assert [[record[0] for record in records] for records in found] == [[it, it] for it in ids]
+        assert [[record[0] for record in records] for records, _ in found] == [[it, it] for it in ids]
