@@ -4,6 +4,7 @@
 """
 
 import asyncio
+import contextvars
 import dataclasses
 import functools
 import logging
@@ -118,11 +119,9 @@ class Assembly:
     ) -> None:
         self.settings = settings
         self._interceptors = interceptors
-        if "opentelemetry.sdk.trace" in sys.modules and settings.section("traces").opentelemetry:
-            from fdn.services.traces.otel_spans import OtelObserver
-
-            observer = combined([OtelObserver()] if observer is None else [OtelObserver(), observer])
         self._observer = observer
+        self._has_seen_otel = False
+        self._join_opentelemetry()
         self._inline = inline
         self._make_transport = make_transport or self._zmq_transport
         self._access: Access | None = None
@@ -166,6 +165,7 @@ class Assembly:
     async def _assemble(self, kept: NodeIdentity, stop_soon: Callable[[], None]) -> None:
         """Build the kernel from the bottom up. On the control plane's loop, `stop_soon` is called for `fdn leave`."""
         settings = self.settings
+        contextvars.Context().run(self._join_opentelemetry)  # the node's tasks must not adopt the current span
         identity = Identity(kept.node, kept.name, (kept.generation, 0))
         agreed = fingerprint(
             {"cluster": settings.cluster, "pace": settings.pace, "body_bytes_max": settings.data.body_bytes_max}
@@ -267,6 +267,19 @@ class Assembly:
             follow = functools.partial(self._access.follow, self._control, self._consensus, self._host.loop, changed)
             end = await self._host.call(follow)
             self._closers.append(lambda: self._host.call(end))
+
+    def _join_opentelemetry(self) -> None:
+        """Add the bridge's observer once, if the program has imported the SDK."""
+        if self._has_seen_otel or "opentelemetry.sdk.trace" not in sys.modules:
+            return
+        self._has_seen_otel = True
+        if self.settings.section("traces").opentelemetry:
+            try:
+                from fdn.services.traces.otel_spans import OtelObserver
+            except ImportError as error:
+                _log.warning("this version of OpenTelemetry gets no spans from fdn: %s", error)
+            else:
+                self._observer = combined([it for it in (OtelObserver(), self._observer) if it is not None])
 
     def _span_ring(self) -> SpanRing:
         traces = self.settings.section("traces")

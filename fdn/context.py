@@ -70,7 +70,8 @@ class Scope(msgspec.Struct, frozen=True):  # made for every call: a frozen datac
         flags: The W3C trace flags.
         tracestate: The W3C `tracestate` header, or empty.
         call_id: The id of the message that is being handled, or 0.
-        timeout_ms: The time that the message had left on arrival. With `deadline_at`, it gives the time of arrival.
+        timeout_ms: The time that the message had left on arrival.
+        timeout_at: Loop time at which `timeout_ms` ends. It outlasts the reply, and gives a trace the time of arrival.
     """
 
     trace_id: bytes = b""
@@ -83,6 +84,7 @@ class Scope(msgspec.Struct, frozen=True):  # made for every call: a frozen datac
     tracestate: str = ""
     call_id: int = 0
     timeout_ms: int = 0
+    timeout_at: float = 0.0
 
 
 scope_var: contextvars.ContextVar[Scope | None] = contextvars.ContextVar("fdn_scope", default=None)
@@ -237,9 +239,11 @@ def received_scope(
     if trace_id:
         state = unpack_tracestate(meta[_TRACESTATE]) if _TRACESTATE in meta else ""
         flags = meta[_TRACE][2] & 0xFF
-        return Scope(trace_id, new_span(), deadline_at, baggage, 0.0, parent_id, flags, state, call_id, timeout_ms)
+        return Scope(
+            trace_id, new_span(), deadline_at, baggage, 0.0, parent_id, flags, state, call_id, timeout_ms, deadline_at
+        )
     if starts_trace:
-        return Scope(new_trace(), new_span(), deadline_at, baggage, 0.0, b"", 0, "", call_id, timeout_ms)
+        return Scope(new_trace(), new_span(), deadline_at, baggage, 0.0, b"", 0, "", call_id, timeout_ms, deadline_at)
     return Scope(b"", b"", deadline_at, baggage)
 
 

@@ -66,6 +66,18 @@ def scope_of(envelope: Envelope, deadline_at: float) -> Scope:
     meta = envelope.meta
     if not meta:
         if envelope.kind == _CALL:
-            return Scope(new_trace(), new_span(), deadline_at, None, 0.0, b"", 0, "", envelope.id, envelope.deadline_ms)
+            return Scope(
+                new_trace(),
+                new_span(),
+                deadline_at,
+                None,
+                0.0,
+                b"",
+                0,
+                "",
+                envelope.id,
+                envelope.deadline_ms,
+                deadline_at,
+            )
         return Scope(b"", b"", deadline_at) if deadline_at else _NO_CONTEXT
     return received_scope(meta, deadline_at, envelope.kind == _CALL, envelope.id, envelope.deadline_ms)
