@@ -17,7 +17,7 @@ class Barrier(Claimable):
     ```python
     barrier = node.barrier("phase", 3, party="worker-1")
     await barrier.wait()              # until three are there
-    async with barrier as meeting:    # the same, and nobody leaves the block before all are done
+    async with barrier as meeting:    # also waits for all participants at the end of the block
         ...
     ```
 

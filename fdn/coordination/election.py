@@ -38,7 +38,7 @@ class Election(Claimable):
 
     ```python
     async with node.election("scheduler", value="tcp://127.0.0.1:8000") as leadership:
-        async for state in leadership.states():  # safe, jeopardy, expired: then somebody else may lead
+        async for state in leadership.states():  # safe, jeopardy, expired: another candidate may then lead
             ...
     async for leader in node.election("scheduler").observe():
         ...

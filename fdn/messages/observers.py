@@ -59,7 +59,7 @@ class Observer:
         """Called when the answer has arrived, the message has been queued for sending, or the handler has ended.
 
         Args:
-            token: What `begin` returned; None if `begin` raised.
+            token: The result of `begin`; None if `begin` raised.
             peer: The id of the other side. Empty for outgoing casts and events, and when no node was chosen.
             error: The failure or cancellation; None on success.
         """

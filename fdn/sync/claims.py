@@ -2,7 +2,7 @@
 
 import threading
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Self, cast
 
 from fdn.client.held import BaseClaim
 from fdn.durations import Duration, to_seconds
@@ -22,8 +22,7 @@ class ClientClaim(BaseClaim):
     """
 
     def __enter__(self) -> "ClientClaim":
-        claim: ClientClaim = self._client._in_our_way(self._enter(threading.get_ident()))
-        return claim
+        return cast("ClientClaim", self._client._in_our_way(self._enter(threading.get_ident())))
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
@@ -42,13 +41,11 @@ class ClientClaim(BaseClaim):
 
     def try_acquire(self) -> "ClientClaim | None":
         """Take the lock without waiting, or return None. Use the result in `with`, or release it."""
-        claim: ClientClaim | None = self._client._in_our_way(self._try_acquire())
-        return claim
+        return cast("ClientClaim | None", self._client._in_our_way(self._try_acquire()))
 
     def look(self) -> "LineShown | None":
         """Return the holders and waiters, or None if the lock is unused."""
-        shown: LineShown | None = self._client._in_our_way(self._look())
-        return shown
+        return cast("LineShown | None", self._client._in_our_way(self._look()))
 
     def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Return True as soon as the lock is lost or released, or False after `timeout`."""
