@@ -26,4 +26,5 @@ def possible_receivers(view: View, methods: Collection[str], subjects: Collectio
             servers[service.name].append(member.name)
     groups = [servers[method] + servers[method.rpartition(".")[0]] for method in methods]
     groups += map(subscribers.matching, subjects)
-    return list(dict.fromkeys(itertools.chain.from_iterable(sorted(groups, key=len))))
+    groups.sort(key=len)
+    return list(dict.fromkeys(itertools.chain.from_iterable(groups)))
