@@ -35,6 +35,8 @@ __all__ = (
     "deadline",
     "end_deadline",
     "forwarded_scope",
+    "get_callees",
+    "get_scope",
     "headers",
     "inherited_meta",
     "loop_time",
@@ -42,6 +44,7 @@ __all__ = (
     "new_trace",
     "received_scope",
     "scope_var",
+    "set_scope",
     "unpack_headers",
     "unpack_trace",
     "unpack_tracestate",
@@ -70,8 +73,7 @@ class Scope(msgspec.Struct, frozen=True):  # made for every call: a frozen datac
         flags: The W3C trace flags.
         tracestate: The W3C `tracestate` header, or empty.
         call_id: The id of the message that is being handled, or 0.
-        timeout_ms: The time that the message had left on arrival.
-        timeout_at: Loop time at which `timeout_ms` ends. It outlasts the reply, and gives a trace the time of arrival.
+        arrived_at: Loop time at which a message with a deadline entered the mailbox, or None.
     """
 
     trace_id: bytes = b""
@@ -83,8 +85,7 @@ class Scope(msgspec.Struct, frozen=True):  # made for every call: a frozen datac
     flags: int = 0
     tracestate: str = ""
     call_id: int = 0
-    timeout_ms: int = 0
-    timeout_at: float = 0.0
+    arrived_at: float | None = None
 
 
 scope_var: contextvars.ContextVar[Scope | None] = contextvars.ContextVar("fdn_scope", default=None)
@@ -92,6 +93,10 @@ scope_var: contextvars.ContextVar[Scope | None] = contextvars.ContextVar("fdn_sc
 callees_var: contextvars.ContextVar[set[str] | None] = contextvars.ContextVar("fdn_callees", default=None)
 # The event loop's clock, for threads. Only a loop in virtual time sets it.
 clock_var: contextvars.ContextVar[Callable[[], float]] = contextvars.ContextVar("fdn_clock", default=time.monotonic)
+# For hot paths: CPython 3.11 makes a bound method for each call of a method on an imported name.
+get_scope: Final = scope_var.get
+set_scope: Final = scope_var.set
+get_callees: Final = callees_var.get
 
 
 def loop_time() -> float:
@@ -227,7 +232,11 @@ def inherited_meta(scope: Scope) -> dict[int, Any] | None:
 
 
 def received_scope(
-    meta: Mapping[int, Any], deadline_at: float, starts_trace: bool = False, call_id: int = 0, timeout_ms: int = 0
+    meta: Mapping[int, Any],
+    deadline_at: float,
+    starts_trace: bool = False,
+    call_id: int = 0,
+    arrived_at: float | None = None,
 ) -> Scope:
     """Return the scope of a message's handler: a new span whose parent is the sender's.
 
@@ -239,11 +248,9 @@ def received_scope(
     if trace_id:
         state = unpack_tracestate(meta[_TRACESTATE]) if _TRACESTATE in meta else ""
         flags = meta[_TRACE][2] & 0xFF
-        return Scope(
-            trace_id, new_span(), deadline_at, baggage, 0.0, parent_id, flags, state, call_id, timeout_ms, deadline_at
-        )
+        return Scope(trace_id, new_span(), deadline_at, baggage, 0.0, parent_id, flags, state, call_id, arrived_at)
     if starts_trace:
-        return Scope(new_trace(), new_span(), deadline_at, baggage, 0.0, b"", 0, "", call_id, timeout_ms, deadline_at)
+        return Scope(new_trace(), new_span(), deadline_at, baggage, 0.0, b"", 0, "", call_id, arrived_at)
     return Scope(b"", b"", deadline_at, baggage)
 
 

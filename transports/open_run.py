@@ -6,9 +6,9 @@ third of a microsecond is what a whole cast may cost.
 
 from typing import Any, Final
 
-__all__ = ("CLOSED_RUN", "OpenRun")
+__all__ = ("BODY_HEADER_BYTES", "CLOSED_RUN", "OpenRun")
 
-_HEADER_BYTES: Final = 5  # of a body, at most
+BODY_HEADER_BYTES: Final = 5  # of a body, at most
 
 
 class OpenRun:
@@ -34,7 +34,7 @@ class OpenRun:
 
     def add(self, body: Any) -> bool:
         """Take one more, if there is room."""
-        room = self.room - _HEADER_BYTES if body is None else self.room - len(body) - _HEADER_BYTES
+        room = self.room - BODY_HEADER_BYTES if body is None else self.room - len(body) - BODY_HEADER_BYTES
         if room <= 0 or len(self.bodies) >= self.messages_max:
             return False
         self.room = room

@@ -21,9 +21,12 @@ A batch is encoded when it leaves and not before: only then is it known how much
 import abc
 import asyncio
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
+
+import msgspec
 
 from fdn.transports.bulk import Bulk, Transfer, is_bulk, order_key
 from fdn.transports.credit import SendWindow
@@ -66,18 +69,15 @@ _SHARE_LEAST = 32
 _MOMENT_S = 0.001  # after which a message is the first again, though nothing came in
 
 
-class _Queued:
+class _Queued(msgspec.Struct, eq=False):  # made for every lone message: a plain class costs three times as much
     """Envelopes that will leave as one batch."""
 
-    __slots__ = ("attachments", "envelopes", "joined", "runs", "size", "timed")
-
-    def __init__(self) -> None:
-        self.envelopes: list[Envelope] = []
-        self.runs: list[Envelope] = []  # those of them that may hold several messages
-        self.size = 0  # estimated bytes
-        self.attachments: Sequence[Buffer] = ()  # of the one envelope, if it has any
-        self.joined = False  # whether it holds payloads that are larger than a batch usually is
-        self.timed: list[tuple[Envelope, float, OnExpired | None]] = []
+    envelopes: list[Envelope] = []
+    runs: list[Envelope] = []  # the envelopes that may hold several messages
+    size: int = 0  # estimated bytes
+    attachments: Sequence[Buffer] = ()  # of the one envelope, if it has any
+    joined: bool = False  # whether it holds payloads that are larger than a batch usually is
+    timed: list[tuple[Envelope, float, OnExpired | None]] = []
 
     @property
     def messages(self) -> int:
@@ -102,10 +102,13 @@ class Outbox(abc.ABC):
         "_batch_bytes_max",
         "_batch_messages_max",
         "_bulk",
+        "_bytes_queued",
         "_deferred",
         "_ended",
         "_exempt",
         "_lender",
+        "_limits",
+        "_messages_queued",
         "_open",
         "_pass_ends",
         "_run",
@@ -248,13 +251,12 @@ class Outbox(abc.ABC):
             if self._put_bulk(envelope, is_answer=True):
                 return
             envelope, attachments, size = self._fit(envelope, size)
-        elif self._writable and not self._pass_ends and not self._exempt and self._turn() and not self._follows():
-            alone = _Queued()
-            alone.envelopes.append(envelope)
-            self._depart(alone, needs_credit=False)
+        elif not self._pass_ends and self._writable and not self._exempt and self._turn() and not self._follows():
+            self._depart(_Queued([envelope]), needs_credit=False)
             self._sent_before = self._messages_sent
             return
-        if self._bytes_queued >= self._limits.exempt_bytes_max:
+        limits = self._limits
+        if self._bytes_queued >= limits.exempt_bytes_max:
             self._drop_exempt(envelope)
             return
         batch = self._exempt[-1] if self._exempt else None
@@ -269,7 +271,10 @@ class Outbox(abc.ABC):
         batch.size += size
         if attachments:  # it is alone, because of its size
             batch.attachments = attachments
-        self._count(1, size)
+        self._messages_queued += 1  # `_count`, inlined for every reply
+        self._bytes_queued += size
+        if self._messages_queued >= limits.outbox_messages_max or self._bytes_queued >= limits.outbox_bytes_max:
+            self.full = True
         if self._writable and (not self._pass_ends or len(batch.envelopes) >= self._share):
             self._begin_pass(True)
 
@@ -714,7 +719,8 @@ class Outbox(abc.ABC):
 
     def _take_open(self) -> _Queued:
         """The open batch, to which nothing is added any more."""
-        self._end_run()
+        if self._run is not CLOSED_RUN:
+            self._end_run()
         batch, self._open = self._open, _Queued()
         return batch
 
@@ -883,10 +889,10 @@ class Outbox(abc.ABC):
         expired: dict[int, tuple[Envelope, OnExpired | None]] = {}
         for envelope, deadline_at, on_expired in batch.timed:
             left = deadline_at - now
-            if left <= 0:
+            if left <= 0.0:
                 expired[id(envelope)] = envelope, on_expired
             else:
-                envelope.deadline_ms = int(left * 1000) or 1  # 0 would mean the receiver's default
+                envelope.deadline_ms = math.floor(left * 1000.0) or 1  # 0 would mean the receiver's default
         if not expired:
             return batch.envelopes
         self._expired += len(expired)

@@ -11,6 +11,8 @@ import enum
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final, Protocol
 
+import msgspec
+
 from fdn.transports.channel import Channel
 from fdn.transports.open_run import OpenRun
 from fdn.transports.shm.handles import Lender
@@ -43,8 +45,8 @@ RUNS: Final = "runs"  # and CASTs that are alike in one envelope
 DRAINS: Final = "drains"  # in a HELLO: the dialler drains a connection before it changes the route
 
 
-class Batch:
-    """One received ZeroMQ message, decoded. Made once per message, so a plain class with slots.
+class Batch(msgspec.Struct, eq=False):
+    """One received ZeroMQ message, decoded.
 
     Attributes:
         source: The routing id that the ROUTER gave the connection; empty on a dialled connection.
@@ -56,25 +58,13 @@ class Batch:
         key: The peer's public key (32 bytes), or None without CURVE.
     """
 
-    __slots__ = ("attachments", "envelopes", "has_handles", "in_runs", "key", "size", "source")
-
-    def __init__(
-        self,
-        source: bytes,
-        envelopes: list[Envelope],
-        size: int,
-        attachments: Sequence[memoryview],
-        key: bytes | None,
-        has_handles: bool = False,
-        in_runs: int = 0,
-    ) -> None:
-        self.source = source
-        self.envelopes = envelopes
-        self.size = size
-        self.attachments = attachments
-        self.has_handles = has_handles
-        self.in_runs = in_runs
-        self.key = key
+    source: bytes
+    envelopes: list[Envelope]
+    size: int
+    attachments: Sequence[memoryview]
+    key: bytes | None
+    has_handles: bool = False
+    in_runs: int = 0
 
 
 Receive = Callable[[Batch], None]

@@ -17,7 +17,7 @@ from fdn.calls.connector import Connector, LaneSender, Way
 from fdn.calls.loopback import DirectOutlet
 from fdn.calls.pending_calls import PendingCalls
 from fdn.calls.retry import Retries, Retry
-from fdn.context import Scope, callees_var, inherited_meta, scope_var
+from fdn.context import Scope, get_callees, get_scope, inherited_meta
 from fdn.errors import BadRequest, DeadlineExceeded, Error, may_have_run, retry_needs_s
 from fdn.handlers.callees import note_callee
 from fdn.handlers.dispatch import PING, Dispatcher
@@ -29,11 +29,12 @@ from fdn.messages.settled import settled
 from fdn.runtime.data_links import DataLinks
 from fdn.runtime.outlets import LinkOutlet, does_not_fit_frame
 from fdn.runtime.pausing import pause
+from fdn.runtime.plane_limits import data_limits
 from fdn.runtime.send_options import SendOptions, node_of_key
 from fdn.settings import Settings
 from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope
-from fdn.transports.open_run import CLOSED_RUN
+from fdn.transports.open_run import BODY_HEADER_BYTES, CLOSED_RUN
 from fdn.transports.parcel import Parcel
 from fdn.transports.transport import Connection
 from fdn.transports.wire.envelope import Envelope, Kind
@@ -100,6 +101,7 @@ class Caller(PendingCalls):
         self._retries = Retries(Retry(settings.calls.retries), loop.time())
         self._body_bytes_max = settings.data.body_bytes_max
         self._large_bytes = min(settings.data.chunk_bytes, self._body_bytes_max)
+        self._chunk_bytes = data_limits(settings).chunk_bytes
         self._sends_per_pass_max = settings.data.sends_per_pass_max
         self._turn_at = self._sends_per_pass_max  # the number of casts at which the loop has its turn
         self._sent = settled(None, loop)
@@ -132,9 +134,14 @@ class Caller(PendingCalls):
                 body = encode(payload)
             except BadRequest as unsendable:
                 return self._refuse_cast(target, unsendable)
-        scope = scope_var.get()
-        if route is self._run_route and scope is None and self._run.add(body):
-            return self._sent  # the hot path
+        scope = get_scope()
+        if route is self._run_route and scope is None:
+            run = self._run  # the hot path: `OpenRun.add`, inlined
+            room = run.room - BODY_HEADER_BYTES if body is None else run.room - len(body) - BODY_HEADER_BYTES
+            if room > 0 and len(run.bodies) < run.messages_max:
+                run.room = room
+                run.bodies.append(body)
+                return self._sent
         node = route.only or route.next()
         if body is not None and len(body) > self._large_bytes:
             if len(body) > self._body_bytes_max:
@@ -181,7 +188,7 @@ class Caller(PendingCalls):
         note_callee(target)
         route = self.route(target, options)
         body = self.checked_body(target, payload)
-        scope = scope_var.get()
+        scope = get_scope()
         deadline_at = 0.0 if scope is None else scope.deadline_at
         meta = None if scope is None else inherited_meta(scope)
         envelope = Envelope(_CAST, route.to, 0, 0, options.add_to(meta), body)
@@ -225,20 +232,22 @@ class Caller(PendingCalls):
                 token = observer.begin("call.out", target, None)
             except Exception:
                 token = report_fault(observer)
-        call_id = 0
-        meters, scope, started = self._call_meters, scope_var.get(), self._now()
+        call_id, now = 0, self._now
+        meters, scope, started = self._call_meters, get_scope(), now()
         try:
             deadline_at = started + (self._timeout_s if timeout_s is None else timeout_s)
-            if scope is not None and 0 < scope.deadline_at < deadline_at:
+            if scope is not None and 0.0 < scope.deadline_at < deadline_at:
                 deadline_at = scope.deadline_at
-            body = payload
-            if type(payload) is not bytes or len(payload) > self._large_bytes:
-                body = self.checked_body(target, payload)
+            body = (
+                payload
+                if type(payload) is bytes and len(payload) <= self._large_bytes
+                else self.checked_body(target, payload)
+            )
             if deadline_at <= started:
                 self._n_late += 1
                 raise DeadlineExceeded(f"the deadline had passed before {target} was called", hint="nothing was sent")
             self._n_calls += 1
-            if (callees := callees_var.get()) is not None and target not in callees:
+            if (callees := get_callees()) is not None and target not in callees:
                 note_callee(target)
             tried: list[str] = []
             while True:
@@ -256,7 +265,9 @@ class Caller(PendingCalls):
                         node, connection = await self._connector.reach(route, node, tried, deadline_at)
                         if attempt is not None:
                             attempt.node = node
-                    elif connection.full or connection.bulk_full:
+                    elif connection.full or (
+                        body is not None and len(body) > self._chunk_bytes and connection.bulk_full
+                    ):
                         await self._connector.wait_room(connection, node, deadline_at, body)
                     sender: Connection | LaneSender | None = connection
                     if options is not None:
@@ -421,10 +432,10 @@ class Caller(PendingCalls):
             route, body = self._directory.route(target), self.checked_body(target, payload)
         except Error as error:
             await self._refuse_cast(target, error)
-        await self._cast_late(route, route.next(), body, scope_var.get())
+        await self._cast_late(route, route.next(), body, get_scope())
 
     async def _refuse_cast(self, target: str, error: Error) -> None:
-        self._cast_meters[target].failed(self._now(), scope_var.get(), "", error)
+        self._cast_meters[target].failed(self._now(), get_scope(), "", error)
         raise error
 
     async def _cast_late(self, route: Route, node: str, body: Any, scope: Scope | None) -> None:

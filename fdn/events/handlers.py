@@ -78,7 +78,19 @@ class HandledSubscription(Subscription[Any]):
     """
 
     # The hot attributes: CPython reaches all attributes more slowly once an instance's dict has 30.
-    __slots__ = ("_fast_decode", "_function", "_meters", "_now", "_observer", "_order", "_unfinished")
+    __slots__ = (
+        "_fast_decode",
+        "_function",
+        "_idle_waiters",
+        "_meters",
+        "_missed",
+        "_now",
+        "_observer",
+        "_order",
+        "_turns",
+        "_unfinished",
+        "_workers",
+    )
 
     def __init__(
         self,
@@ -207,8 +219,9 @@ class HandledSubscription(Subscription[Any]):
             return
         meter, scope = self._meters.known.get(envelope.to) or self._meters[envelope.to], None
         began = None if meter.untimed < meter.untimed_max else self._now()
+        fast_decode = self._fast_decode
         try:
-            if self._fast_decode is None or envelope.meta is not None or delivery.deadline_at:
+            if fast_decode is None or envelope.meta is not None or delivery.deadline_at:
                 began, scope = began or self._now(), scope_of(envelope, delivery.deadline_at)
                 _copy_context().run(self._run_in_scope, delivery, scope)
                 meter.done(began, scope, delivery.origin)
@@ -216,18 +229,10 @@ class HandledSubscription(Subscription[Any]):
                 return
             if self._observer is not None:
                 run = _copy_context().run
-                run(
-                    run_observed,
-                    self._observer,
-                    "event.in",
-                    envelope,
-                    delivery.origin,
-                    self._function,
-                    self._fast_decode,
-                )
+                run(run_observed, self._observer, "event.in", envelope, delivery.origin, self._function, fast_decode)
             else:
                 try:
-                    argument = self._fast_decode(envelope.body)
+                    argument = fast_decode(envelope.body)
                 except MISFITS as misfit:
                     raise does_not_fit(misfit) from misfit
                 _copy_context().run(self._function, argument)
@@ -274,7 +279,8 @@ class HandledSubscription(Subscription[Any]):
             delivery = turn.delivery
         coroutine: Coroutine[Any, Any, Any] | None = None
         if delivery is not None:
-            envelope, turn.began = delivery.envelope, self._now()
+            now, function, fast_decode = self._now, self._function, self._fast_decode
+            envelope, turn.began = delivery.envelope, now()
             if self._observer is not None:
                 turn.envelope, turn.peer = envelope, delivery.origin
             try:
@@ -282,11 +288,11 @@ class HandledSubscription(Subscription[Any]):
                     pass  # another member has it
                 elif delivery.deadline_at and self._loop.time() >= delivery.deadline_at:
                     self.expired += 1
-                elif self._fast_decode is not None and envelope.meta is None and not delivery.deadline_at:
+                elif fast_decode is not None and envelope.meta is None and not delivery.deadline_at:
                     if turn.arguments is None:
-                        coroutine = self._function(self._fast_decode(envelope.body))
+                        coroutine = function(fast_decode(envelope.body))
                     else:
-                        coroutine = self._function(*turn.arguments)
+                        coroutine = function(*turn.arguments)
                 else:
                     turn.deadline_at = delivery.deadline_at
                     scope = turn.scope = scope_of(envelope, delivery.deadline_at)

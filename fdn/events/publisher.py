@@ -6,7 +6,7 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, Final
 
-from fdn.context import inherited_meta, scope_var
+from fdn.context import get_scope, inherited_meta
 from fdn.errors import BadRequest, DeadlineExceeded, Error, Unreachable, may_have_run
 from fdn.events.interests import Interests, QueueGroup, SubjectRoute
 from fdn.events.local_subscriptions import LocalSubscriptions
@@ -81,6 +81,7 @@ class Publisher:
         self._sends_per_pass_max = settings.data.sends_per_pass_max
         self._turn_at = self._sends_per_pass_max  # the number of events at which the loop has its turn
         self._sent_to: dict[int, Settled[int]] = {}  # the answers of events that had nothing to wait for
+        self._sent_to_one = settled(1, loop)
         self._direct_max_of_few = settings.events.direct_max
         self._direct_max = sys.maxsize  # nodes; events for more of them go along the trees
         self._links: dict[str, Link] = {}
@@ -115,7 +116,7 @@ class Publisher:
             if len(body) > self._body_bytes_max:
                 return self._refuse(subject, self._too_large(subject, len(body)))
             return self.publish_with(subject, body, None)
-        scope = scope_var.get()
+        scope = get_scope()
         meta: dict[int, Any] | None = None
         deadline_at = 0.0
         if scope is not None:
@@ -127,16 +128,15 @@ class Publisher:
         if connection is not None and not connection.full:
             connection.send(Envelope(_EVENT, subject, 0, 0, meta, body), deadline_at)
             self.sent += 1
-            sent = 1
+            sent, done = 1, self._sent_to_one
         else:
             event = Envelope(_EVENT, subject, 0, 0, meta, body)
             if not self._send_at_once(route, event, deadline_at):
                 return self._publish_late(route, event, deadline_at)
             sent = len(route.nodes)
+            done = self._sent_to.get(sent) or self._sent_to.setdefault(sent, settled(sent, self._loop))
         (self._meters.known.get(subject) or self._meters[subject]).untimed += 1
-        if published < self._turn_at:
-            return self._sent_to.get(sent) or self._sent_to.setdefault(sent, settled(sent, self._loop))
-        return self._after_a_turn(sent)
+        return done if published < self._turn_at else self._after_a_turn(sent)
 
     async def _publish_with(self, subject: str, payload: Any, options: SendOptions | None) -> int:
         """`publish` with a key, a priority or a name, over one of the lanes to each node.
@@ -150,7 +150,7 @@ class Publisher:
         body = encode(payload)
         if body is not None and len(body) > self._body_bytes_max:
             raise self._too_large(subject, len(body))
-        scope = scope_var.get()
+        scope = get_scope()
         meta = None if scope is None else inherited_meta(scope)
         deadline_at = 0.0 if scope is None else scope.deadline_at
         self.published += 1
@@ -216,13 +216,13 @@ class Publisher:
         try:
             sent = await self._send_to_all(route, event, deadline_at)
         except BaseException as error:
-            meter.failed(began, scope_var.get(), "", error)
+            meter.failed(began, get_scope(), "", error)
             raise
-        meter.done(began, scope_var.get(), "")
+        meter.done(began, get_scope(), "")
         return sent if self.published < self._turn_at else await self._after_a_turn(sent)
 
     async def _refuse(self, subject: str, error: Error) -> int:
-        self._meters[subject].failed(self._now(), scope_var.get(), "", error)
+        self._meters[subject].failed(self._now(), get_scope(), "", error)
         raise error
 
     async def _after_a_turn(self, sent: int) -> int:

@@ -137,8 +137,8 @@ class EventQueue:
         self.size = total = self.size + size
         if count >= self._events_max or total >= self._bytes_max:
             self.full = True
-        if self.on_more is not None:
-            self.on_more()
+        if (on_more := self.on_more) is not None:
+            on_more()
 
     def take(self) -> Delivery | Gap | None:
         """The next in order; None if there is none."""

@@ -233,7 +233,8 @@ class Events:
         if not targets:
             self._n_unwanted += 1
         for subscription in targets:
-            subscription.deliver(delivery, ticket)
+            deliver = subscription.deliver  # CPython calls a local faster than a function that is an attribute
+            deliver(delivery, ticket)
 
     def _on_spread(self, publisher: str, event: Spread) -> None:
         """An event came along a tree. They all come, whether or not they are wanted here."""
@@ -272,7 +273,8 @@ class Events:
             receipt.open = len(targets)
         delivery = Delivery(envelope, peer, deadline_at, receipt)
         for subscription in targets:
-            subscription.deliver(delivery, ticket)
+            deliver = subscription.deliver  # CPython calls a local faster than a function that is an attribute
+            deliver(delivery, ticket)
         return Outcome.ACCEPTED
 
     # -- the end

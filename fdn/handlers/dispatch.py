@@ -9,7 +9,7 @@ import dataclasses
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Protocol
 
-from fdn.context import end_deadline
+from fdn.context import Scope, end_deadline, new_span, new_trace
 from fdn.errors import (
     BadRequest,
     ConfigError,
@@ -77,7 +77,7 @@ class Dispatcher(QueuedJobs):
         results: What becomes of what handlers return or raise.
     """
 
-    __slots__ = ("_accepting", "_methods")
+    __slots__ = ("_accepting", "_methods", "_run_inline")
 
     def __init__(
         self,
@@ -99,6 +99,7 @@ class Dispatcher(QueuedJobs):
         results = Results(node, body_bytes_max, loop, self._methods)
         runner = Runner(node_name, results, interceptors, loop, observer, node_id=node)
         super().__init__(node_name, default_timeout_s, stream_window, loop, recorder, results, runner, observer)
+        self._run_inline = runner.run_inline
         self._intercepts = bool(interceptors)
         self._accepting = True
         self.object_to: Callable[[str], Error | None] | None = None  # why this node may not serve a name
@@ -189,13 +190,16 @@ class Dispatcher(QueuedJobs):
             self._n_calls += 1
         else:
             method.counts.calls += 1
+            if method.inline and envelope.meta is None and self._accepting:  # the hot path
+                self._call_inline(method, origin, envelope)
+                return
         if method is None and envelope.to == PING:
             origin.answer(Envelope(_REPLY, "", envelope.id))
         elif origin.is_client and self.for_clients is not None:
             self.for_clients.forward(origin, envelope, ticket)
         elif method is None or not self._accepting:
             self._answer_error(origin, envelope.id, self._no_method(envelope.to))
-        elif method.inline and (envelope.meta is None or not announces_items(envelope)):
+        elif method.inline and not announces_items(envelope):
             self._call_inline(method, origin, envelope)
         else:
             self._enqueue(method, origin, envelope, ticket)
@@ -416,10 +420,15 @@ class Dispatcher(QueuedJobs):
     # -- running
 
     def _call_inline(self, method: Method, origin: Origin, envelope: Envelope) -> None:
-        meters, began, peer = self._call_meters, self._now(), origin.peer
-        scope = scope_of(envelope, began + (envelope.deadline_ms / 1000 or self._default_timeout_s))
+        now, fresh_context, answer = self._now, method.fresh_context, origin.answer
+        meters, began, peer = self._call_meters, now(), origin.peer
+        deadline_at = began + (envelope.deadline_ms / 1000 or self._default_timeout_s)
+        if envelope.meta is None:
+            scope = Scope(new_trace(), new_span(), deadline_at, None, 0.0, b"", 0, "", envelope.id)
+        else:
+            scope = scope_of(envelope, deadline_at)
         try:
-            body = method.fresh_context().run(self._runner.run_inline, method, peer, envelope, scope, "call.in")
+            body = fresh_context().run(self._run_inline, method, peer, envelope, scope, "call.in")
         except BaseException as error:
             if meters is not None:
                 meters[method.target].failed(began, scope, peer, error)
@@ -429,14 +438,14 @@ class Dispatcher(QueuedJobs):
             return
         if meters is not None:
             (meters.known.get(method.target) or meters[method.target]).done(began, scope, peer)
-        origin.answer(Envelope(_REPLY, "", envelope.id, 0, None, body))
+        answer(Envelope(_REPLY, "", envelope.id, 0, None, body))
         end_deadline(scope)
 
     def _cast_inline(self, method: Method, origin: Origin, envelope: Envelope) -> None:
         meter, began = self._cast_meters.known.get(method.target) or self._cast_meters[method.target], self._now()
         scope = scope_of(envelope, began + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0)
         try:
-            method.fresh_context().run(self._runner.run_inline, method, origin.peer, envelope, scope, "cast.in")
+            method.fresh_context().run(self._run_inline, method, origin.peer, envelope, scope, "cast.in")
             meter.done(began, scope, origin.peer)
         except BaseException as error:
             meter.failed(began, scope, origin.peer, error)

@@ -64,20 +64,9 @@ def scope_of(envelope: Envelope, deadline_at: float) -> Scope:
     A CALL that belongs to no trace begins one.
     """
     meta = envelope.meta
+    arrived_at = deadline_at - envelope.deadline_ms / 1000 if envelope.deadline_ms else None
     if not meta:
         if envelope.kind == _CALL:
-            return Scope(
-                new_trace(),
-                new_span(),
-                deadline_at,
-                None,
-                0.0,
-                b"",
-                0,
-                "",
-                envelope.id,
-                envelope.deadline_ms,
-                deadline_at,
-            )
+            return Scope(new_trace(), new_span(), deadline_at, None, 0.0, b"", 0, "", envelope.id, arrived_at)
         return Scope(b"", b"", deadline_at) if deadline_at else _NO_CONTEXT
-    return received_scope(meta, deadline_at, envelope.kind == _CALL, envelope.id, envelope.deadline_ms)
+    return received_scope(meta, deadline_at, envelope.kind == _CALL, envelope.id, arrived_at)

@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
-from fdn.context import end_deadline, scope_var
+from fdn.context import end_deadline, set_scope
 from fdn.errors import (
     BadRequest,
     Cancelled,
@@ -124,7 +124,7 @@ class QueuedJobs:
         if envelope.kind == _CALL:
             deadline_at = self._now() + (envelope.deadline_ms / 1000 or self._default_timeout_s)
             job = CallJob(method, origin, envelope, ticket, deadline_at)
-            if method.has_streams or method.relay is not None or announces_items(envelope):
+            if method.has_streams or method.relay is not None or (envelope.meta and announces_items(envelope)):
                 misuse = self._give_streams(job)
                 if misuse is not None:
                     self._answer_error(origin, envelope.id, misuse)
@@ -181,13 +181,13 @@ class QueuedJobs:
         """The coroutine that does the job, to be run in the context that this is called in; None if the job is void."""
         job.ticket.release()
         method, envelope = job.method, job.envelope
-        fast_decode = method.fast_decode
-        job.began = self._now()
+        fast_decode, function, now = method.fast_decode, method.function, self._now
+        job.began = now()
         if self.observer is not None:
             job.peer = job.origin.peer
         if fast_decode is not None and not job.deadline_at and envelope.meta is None:
             try:
-                cast: Coroutine[Any, Any, Any] = method.function(fast_decode(envelope.body))
+                cast: Coroutine[Any, Any, Any] = function(fast_decode(envelope.body))
                 return cast
             except BaseException as error:
                 return _raise(does_not_fit(error) if isinstance(error, MISFITS) else error)
@@ -197,7 +197,7 @@ class QueuedJobs:
         if job.deadline_at:
             left_s = job.deadline_at - job.began
             # Of those that wait in a long queue the first is always nearly too late: what is begun must come in time.
-            if left_s <= 0 or (left_s < _BEGIN_S and method.workers is not None and method.workers.queued > _LONG):
+            if left_s <= 0.0 or (left_s < _BEGIN_S and method.workers is not None and method.workers.queued > _LONG):
                 self._n_expired += 1
                 job.method.counts.expired += 1
                 if job.receipt is not None:
@@ -207,11 +207,11 @@ class QueuedJobs:
                 self._finish(job)  # the caller's own timer has told it already, or will
                 return None
         scope = job.scope = scope_of(envelope, job.deadline_at)
-        scope_var.set(scope)
+        set_scope(scope)
         # What takes streams or a relay has no fast decoder.
         if fast_decode is not None and type(envelope.body) is not Parcel:
             try:
-                call: Coroutine[Any, Any, Any] = method.function(fast_decode(envelope.body))
+                call: Coroutine[Any, Any, Any] = function(fast_decode(envelope.body))
                 return call
             except BaseException as error:
                 return _raise(does_not_fit(error) if isinstance(error, MISFITS) else error)
@@ -223,7 +223,7 @@ class QueuedJobs:
     def _end(self, job: Job, result: Any, error: BaseException | None, expired: bool) -> None:
         if job.receipt is not None:
             job.receipt.end(error)
-        is_call = job.is_call
+        is_call = type(job) is CallJob
         meters = self._call_meters if is_call else self._cast_meters
         if meters is not None:
             meter = meters.known.get(job.method.target) or meters[job.method.target]

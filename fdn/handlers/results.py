@@ -8,6 +8,7 @@ from fdn.errors import BadRequest, Error, Overloaded, to_wire
 from fdn.handlers.services import Method
 from fdn.messages.payloads import encode
 from fdn.messages.reporting import FailureLog
+from fdn.transports.parcel import ATTACHED_BYTES_MIN
 
 __all__ = ("Results",)
 
@@ -31,6 +32,7 @@ class Results:
         self.failed = 0
         self._node = node
         self._body_bytes_max = body_bytes_max
+        self._plain_bytes = min(body_bytes_max, ATTACHED_BYTES_MIN)  # shorter bytes are their own body
         self._log = FailureLog(loop, "%d cast(s) failed, the last to %s: %s")
 
     def body_of(self, result: Any) -> Any:
@@ -39,6 +41,8 @@ class Results:
         Raises:
             BadRequest: The result cannot be sent, or is too large.
         """
+        if type(result) is bytes and len(result) < self._plain_bytes:
+            return result
         body = encode(result)
         if body is not None and len(body) > self._body_bytes_max:
             raise BadRequest(

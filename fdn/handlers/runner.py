@@ -6,7 +6,7 @@ import contextvars
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any
 
-from fdn.context import Context, Scope, scope_var
+from fdn.context import Context, Scope, set_scope
 from fdn.errors import may_have_run
 from fdn.exits import ends_task
 from fdn.handlers.jobs import STREAMED, CallJob, Job
@@ -81,20 +81,21 @@ class Runner:
 
     def run_inline(self, method: Method, peer: str, envelope: Envelope, scope: Scope, activity: Activity) -> Any:
         """Run a plain handler in the current context, which must be a fresh one. Returns the body of a call's reply."""
-        scope_var.set(scope)
-        observer, body = self._observer, envelope.body
+        set_scope(scope)
+        observer, body, fast_decode = self._observer, envelope.body, method.fast_decode
         if observer is not None:
             try:
                 token = observer.begin(activity, envelope.to, envelope)
             except Exception:
                 token = report_fault(observer)
         try:
-            if method.fast_decode is not None and type(body) is not Parcel:
+            if fast_decode is not None and type(body) is not Parcel:
                 try:
-                    argument = method.fast_decode(body)
+                    argument = fast_decode(body)
                 except MISFITS as misfit:
                     raise does_not_fit(misfit) from misfit
-                result = method.function(argument)
+                function = method.function
+                result = function(argument)
             else:
                 single, name = method.signature.single, method.signature.context_name
                 arguments = method.signature.arguments(body) if single is None else (decode(body, single),)

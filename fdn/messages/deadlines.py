@@ -11,13 +11,14 @@ number of deadlines that are held.
 
 import asyncio
 import heapq
+import math
 from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
 __all__ = ("TICK_S", "Deadlines")
 
 T = TypeVar("T")
-_TICKS_PER_S: Final = 256  # a power of two: multiplying by it is exact
+_TICKS_PER_S: Final = 256.0  # a power of two: multiplying by it is exact
 TICK_S: Final = 1 / _TICKS_PER_S
 _SWEEP_AT: Final = 1024  # buckets; fewer are not worth a look
 
@@ -54,7 +55,7 @@ class Deadlines(Generic[T]):
         Returns:
             Where it is held: discard it from there to forget its deadline.
         """
-        key = int(at * _TICKS_PER_S)
+        key = math.floor(at * _TICKS_PER_S)  # half the cost of `int`
         bucket = self._buckets.get(key)
         if bucket is None:
             bucket = self._new_bucket(key)

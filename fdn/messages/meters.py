@@ -31,6 +31,7 @@ _TARGET_CHARACTERS_MAX: Final = 255
 _DEADLINE_SLACK_S: Final = 0.01  # a caller's CANCEL can arrive just before the receiver's copy of the deadline
 _FLOOD_WINDOW_S: Final = 0.05
 _FLOOD_MESSAGES: Final = 1000  # within one window
+_FLOOD_GAP_S: Final = _FLOOD_WINDOW_S / _FLOOD_MESSAGES
 _FLOOD_UNTIMED: Final = 63  # messages between two timed ones
 
 
@@ -104,14 +105,18 @@ class Meter(HistogramMetric):
 
     def sample(self, began: float) -> None:
         """Record a plain handler's run outside any trace. In a flood, let the next messages go untimed."""
-        now = self._now()
-        self.observe(now - began)
-        self._streak += 1 + self._is_flood * _FLOOD_UNTIMED
-        is_calm = now - self._streak_at > _FLOOD_WINDOW_S or now - began > _FLOOD_WINDOW_S / _FLOOD_MESSAGES
+        clock = self._now
+        now = clock()
+        seconds = now - began
+        self._pending.append(seconds)
+        self._streak += 1 + _FLOOD_UNTIMED if self._is_flood else 1
+        is_calm = now - self._streak_at > _FLOOD_WINDOW_S or seconds > _FLOOD_GAP_S
         if is_calm or self._streak >= _FLOOD_MESSAGES:
             self._is_flood, self._streak, self._streak_at = not is_calm, 0, now
+        if len(self._pending) >= self._batch:
+            self._fold()
         if self._is_flood:
-            self._sample_s, self.untimed_max = now - began, self.untimed + _FLOOD_UNTIMED
+            self._sample_s, self.untimed_max = seconds, self.untimed + _FLOOD_UNTIMED
 
     def ran(self, seconds: float, messages: int) -> None:
         """Record messages that took `seconds` together."""

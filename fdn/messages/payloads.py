@@ -53,11 +53,11 @@ def encode(value: object) -> Any:
     Raises:
         BadRequest: The value holds something that MessagePack does not know.
     """
-    if value is None or type(value) is msgspec.Raw or type(value) is Parcel:
-        return value
     if type(value) is bytes:
         return value if len(value) < ATTACHED_BYTES_MIN else Parcel.of_buffer(value)
     kind = type(value)
+    if value is None or kind is msgspec.Raw or kind is Parcel:
+        return value
     if kind in _bulky:
         return _encode_parts(value)
     try:

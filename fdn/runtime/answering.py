@@ -52,7 +52,7 @@ class Answering:
                 lambda _: self._close(session),
             )
         else:
-            session.answer = lambda envelope: self._answer(session, envelope)
+            session.answer = self._answerer(session)
             if session.lane:
                 session.answer = lambda envelope: self._answer_over_lane(session, envelope)
             session.outlet = lambda: self._outlet(session)
@@ -90,17 +90,18 @@ class Answering:
         if link is None or not link.send_exempt(envelope):
             self.unanswerable += 1
 
-    def _answer(self, session: Session, envelope: Envelope) -> None:
-        """Answer a node on our own link to it, which this may open."""
-        link = self._links.first.get((session.peer, session.channel)) or self._link_back(session)
-        if link is None:
-            self.unanswerable += 1
-            return
-        connection = link.connection
-        if connection is not None:
-            connection.send_exempt(envelope)
-        elif not link.send_exempt(envelope):
-            self.unanswerable += 1
+    def _answerer(self, session: Session) -> Callable[[Envelope], None]:
+        """Return the function that answers a node on our own link to it, and opens that link if necessary."""
+        links, key = self._links.first, (session.peer, session.channel)
+
+        def answer(envelope: Envelope) -> None:
+            link = links.get(key) or self._link_back(session)
+            if link is not None and (connection := link.connection) is not None:
+                connection.send_exempt(envelope)
+            elif link is None or not link.send_exempt(envelope):
+                self.unanswerable += 1
+
+        return answer
 
     def _answer_client(self, session: Session, envelope: Envelope) -> None:
         try:

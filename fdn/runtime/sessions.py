@@ -36,6 +36,7 @@ _PER_PEER_MAX = 4  # sessions of one peer on one lane of one channel
 _OWED_MAX = 1024  # goodbyes that could not be sent and are remembered
 _HELLO_WEIGHT = 1000  # messages that a further HELLO on a connection, or a refused one, counts as: it costs as much
 
+_HELLO = int(Kind.HELLO)  # an enum's member is slow to look up
 _BYTES_WEIGH = 2048  # of a stranger's batch, as much as a message: 1 KiB on the wire may be 1 MiB here
 
 
@@ -159,7 +160,7 @@ class Sessions:
     def of(self, channel: Channel, listener: Listener, batch: Batch) -> Session | None:
         """The session a batch belongs to, opened if the batch begins with a good HELLO; None means: drop it."""
         envelopes = batch.envelopes
-        if envelopes[0].kind == Kind.HELLO:
+        if envelopes[0].kind == _HELLO:
             return self._introduce(channel, listener, batch)
         key = (channel, batch.source)
         session = self._by_source.get(key)

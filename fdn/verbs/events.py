@@ -89,7 +89,8 @@ class EventVerbs(Assembly):
             if headers := options.pop("headers", None):
                 return with_headers(headers, self._publish_as, subject, payload, **options)
             return self._publish_as(subject, payload, **options)
-        return self._publish(subject, payload)
+        publish = self._publish  # CPython calls a local faster than a function that is an attribute
+        return publish(subject, payload)
 
     async def flush(self, timeout: Duration | None = None) -> int:
         """Wait until every message sent with `delivery=` is acknowledged or abandoned.

@@ -95,7 +95,8 @@ class RequestVerbs(Assembly):
             if headers := options.pop("headers", None):
                 return with_headers(headers, self._cast_as, target, payload, **options)
             return self._cast_as(target, payload, **options)
-        return self._cast(target, payload)
+        cast = self._cast  # CPython calls a local faster than a function that is an attribute
+        return cast(target, payload)
 
     def call(
         self,
@@ -159,7 +160,8 @@ class RequestVerbs(Assembly):
             return self._call_with_items(target, payload, decoder, timeout, items, options)
         if policy is not None:
             return self._send_call(target, payload, timeout, decoder, tries, options, policy)
-        return self._call(target, payload, timeout, decoder, tries, options)  # not awaited here: one coroutine less
+        call = self._call
+        return call(target, payload, timeout, decoder, tries, options)  # not awaited here: one coroutine less
 
     def stream(
         self,

@@ -65,7 +65,7 @@ class RingSearch:
             scope, queued_s = given or _NO_SCOPE, 0.0
             if meter.activity.endswith(".in"):
                 call_id = scope.call_id
-                if scope.timeout_ms and 0 < (waited_s := began - scope.timeout_at + scope.timeout_ms / 1000) < 86_400:
+                if scope.arrived_at is not None and 0 < (waited_s := began - scope.arrived_at) < 86_400:
                     queued_s = waited_s
             ids = scope.trace_id.hex(), scope.span_id.hex(), scope.parent_id.hex()
             names = meter.activity, clipped(meter.target, 300), name, members[peer].name if peer in members else peer
