@@ -129,7 +129,7 @@ class SpanRing:
         """Record a span that ended with `error`, and count the error in its group."""
         meter, began, seconds, scope, peer, call_id, _ = entry
         is_handler = meter.activity.endswith(".in")
-        is_remote = isinstance(error, Error) and bool(error.node)
+        is_remote = isinstance(error, Error) and bool(getattr(error, "node", ""))  # a subclass may skip `__init__`
         if not call_id and not trace_id_of(entry):
             scope = Scope(new_trace(), new_span())
         failure = _failure_of(error, is_handler)
