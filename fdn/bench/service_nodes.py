@@ -78,7 +78,9 @@ async def _calls(
 
     async def request() -> None:
         answered_by[await call()] += 1
-        slices[int((loop.time() - began_at) / SLICE_S)] += 1
+        index = int((loop.time() - began_at) / SLICE_S)
+        slices.extend([0] * (index + 1 - len(slices)))  # a stalled process ends its calls later than planned
+        slices[index] += 1
 
     offered = await offer(request, poisson(rate, seconds, random.Random(seed)))
     return {

@@ -1,4 +1,9 @@
+import asyncio
+import types
+
 from fdn.bench.balance import cluster
+from fdn.bench.service_nodes import SLICE_S, _calls
+from fdn.testing import virtual
 
 
 def test_instances_take_as_long_as_they_are_told() -> None:
@@ -10,3 +15,13 @@ def test_instances_take_as_long_as_they_are_told() -> None:
         assert instances[0].ask("work", 120.0, work_s=0.2)["begun"] == quick["answered_by"]["instance-1"]
         spared = caller.ask("calls", 120.0, policy={"balance": "peak-ewma"}, **asked)
         assert spared["answered_by"].get("instance-1", 0) < spared["answered_by"]["instance-2"] / 2
+
+
+@virtual
+async def test_replies_after_a_stall_are_counted():
+    async def call(*arguments, **options):
+        asyncio.get_running_loop().stand_still(10.0)
+        return "instance-1"
+
+    result = await _calls(types.SimpleNamespace(call=call), "calls", {}, rate=20.0, seconds=0.5, deadline_s=0.4, seed=1)
+    assert sum(result["slices"][round(10.0 / SLICE_S) :]) == result["outcomes"]["answered"] > 0
