@@ -1,18 +1,26 @@
 """Our own suite uses what users get: the fixture `cluster`, from `fdn.testing`."""
 
+import fcntl
 import gc
 import os
 import shutil
+import sys
 from pathlib import Path
 
 import hypothesis
 import pytest
 
+from tests.startup import STARTUP
 from tools import components
 
 os.environ["PATH"] += (
     f":{components.own_path(Path(__file__).parents[1])}"  # etcd, say, if it was unpacked for the tests
 )
+# Processes that tests start get the cache in startup/, and no threads that spin while idle.
+sys.path.append(STARTUP)  # ProcessCluster passes sys.path on
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), STARTUP)))
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+os.environ.setdefault("ERL_AFLAGS", "+sbwt none +sbwtdcpu none +sbwtdio none")
 # The same examples each time, and none is too slow: `--hypothesis-profile=default` looks for new ones.
 hypothesis.settings.load_profile("ci")
 pytest_plugins = ["fdn.testing.plugin", "tests.hosts.table", "tests.interop.table"]
@@ -31,7 +39,23 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         item.add_marker(pytest.mark.xdist_group("hosts" if path.parts[0] == "hosts" else str(path)))
 
 
+def pytest_collectstart() -> None:
+    gc.disable()  # nearly all that is collected lives until the run ends
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    """One worker at a time imports a file: the first rewrites its assertions, and the others read the cached result."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
+
+
 def pytest_collection_finish() -> None:
+    gc.enable()
+    gc.collect()
     gc.freeze()  # or each full garbage collection walks all collected tests, and stalls the nodes under test
 
 

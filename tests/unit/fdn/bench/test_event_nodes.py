@@ -1,24 +1,22 @@
-import pytest
-
 from fdn.bench.event_nodes import FORMS, EventTally
 from fdn.bench.worker import BenchProcess
 from tests.unit.fdn.harness import virtual
 
 
-@pytest.mark.parametrize("form", FORMS)
-def test_each_event_is_counted_in_each_subscription(form: str) -> None:
+def test_each_event_is_counted_in_each_subscription() -> None:
     with (
         BenchProcess("event-publisher", endpoint="tcp://127.0.0.1:0") as publisher,
         BenchProcess("event-subscriber", endpoint="tcp://127.0.0.1:0", join=publisher.ready["endpoint"]) as subscriber,
     ):
-        for count in (1, 3):
-            assert subscriber.ask("subscribe", 120.0, form=form, count=count) == {"unaware": 0}
-            published = publisher.ask("publish", 120.0, size=10, seconds=30.0, count=500)
-            assert published["sent"] == 500
-            tally = subscriber.ask("tally", 120.0, expected=500 * count)
-            assert tally["received"] == 500 * count
-            assert tally["ended_at"] > published["started_at"]
-            assert subscriber.ask("unsubscribe", 120.0) == {}
+        for form in FORMS:
+            for count in (1, 3):
+                assert subscriber.ask("subscribe", 120.0, form=form, count=count) == {"unaware": 0}
+                published = publisher.ask("publish", 120.0, size=10, seconds=30.0, count=500)
+                assert published["sent"] == 500
+                tally = subscriber.ask("tally", 120.0, expected=500 * count)
+                assert tally["received"] == 500 * count
+                assert tally["ended_at"] > published["started_at"]
+                assert subscriber.ask("unsubscribe", 120.0) == {}
 
 
 @virtual

@@ -1,5 +1,4 @@
 import numpy as np
-import pytest
 
 from fdn.bench.shared_nodes import fill, read
 from fdn.bench.worker import BenchProcess
@@ -12,14 +11,14 @@ def test_every_byte_is_written_and_read() -> None:
     assert read(buffer) == 10 * int(np.frombuffer(bytes([1] * 8), np.uint64)[0])
 
 
-@pytest.mark.parametrize("again", [True, False])
-def test_what_is_passed_is_read(again: bool) -> None:
+def test_what_is_passed_is_read() -> None:
     with (
         BenchProcess("shared-receiver", endpoint="tcp://127.0.0.1:0") as receiver,
         BenchProcess("shared-sender", endpoint="tcp://127.0.0.1:0", join=receiver.ready["endpoint"]) as sender,
     ):
-        result = sender.ask("pass", 120.0, size=131_072, count=12, again=again)
-        assert (result["sent"], result["received"]) == (12, 12)
-        assert 0 <= result["as_handles"] <= 12  # frames, where there is no shared memory
-        handles = sender.ask("handles", 120.0, size=131_072, count=5)
-        assert handles["calls"] == 5
+        for again in [True, False]:
+            result = sender.ask("pass", 120.0, size=131_072, count=12, again=again)
+            assert (result["sent"], result["received"]) == (12, 12)
+            assert 0 <= result["as_handles"] <= 12  # frames, where there is no shared memory
+            handles = sender.ask("handles", 120.0, size=131_072, count=5)
+            assert handles["calls"] == 5

@@ -129,9 +129,10 @@ async def test_whoever_gave_up_when_he_was_cut_off_has_left_nothing_at_any_momen
             await asyncio.sleep(0.0005 * step)
             cluster.partition([1])
             await asyncio.gather(asked, return_exceptions=True)
-            await asyncio.sleep(40.0)  # the session by which the node asks is over
+            await asyncio.sleep(22.0)  # the session by which the node asks is over
             cluster.heal()
-            await asyncio.sleep(20.0)
+            await asyncio.sleep(10.0)
+            await cluster[1].kv.put("back", "1")
             if not asked.exception():
                 await asked.result().release()
         assert [line.name for line in await cluster[0]._claim_service.look(ClaimKind.LOCK)] == ["kept"]

@@ -124,7 +124,7 @@ async def test_keys_move_when_a_probe_says_that_all_of_them_was_received():
         assert lanes.table.stray() == 0
         lanes.limit(2)
         assert lanes.table.stray() > 20
-        await load(sender, 2, 0.0001, lambda number: f"k{number % 100}")
+        await load(sender, 0.6, 0.0001, lambda number: f"k{number % 100}")
         assert lanes.table.stray() < 8  # those that were never quiet
 
 

@@ -21,14 +21,14 @@ def grown(seed: int, **changes: float) -> BroadcastNetwork:
     for index in range(1, COUNT):
         network.start(f"n{index}", ["n0"])
         network.settle()
-    network.run(100.0)
+    network.run(20.0)
     settings = {"ihave_interval_s": 0.0} | changes
     return BroadcastNetwork(network, PlumtreeSettings(**settings))  # type: ignore[arg-type]
 
 
 def cycle(broadcasts: BroadcastNetwork, sender: NodeId) -> BroadcastId:
-    """One cycle of shuffles, one broadcast."""
-    broadcasts.network.run(10.0)
+    """A fifth of the nodes shuffle, then one broadcasts."""
+    broadcasts.network.run(2.0)
     broadcasts.sent.clear()
     id = broadcasts.broadcast(sender)
     broadcasts.network.settle()

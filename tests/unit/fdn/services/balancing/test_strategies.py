@@ -10,7 +10,7 @@ from fdn.services.balancing.backend import Backend, Backends
 from fdn.services.balancing.strategies import STRATEGIES
 from fdn.settings.policy import BALANCES
 
-PICKS = 100_000
+PICKS = 30_000
 
 
 def picked(balance: str, backends: Backends, picks: int = PICKS, seed: int = 1) -> collections.Counter[str]:

@@ -192,7 +192,7 @@ async def test_cron_goes_by_the_wall_clock():
     wall = Wall(1_000_000.0)  # 13:46:40
     runs: list[float] = []
     timers = make(lambda: runs.append(wall()), Cron("*/5 * * * *"), wall)
-    await until(lambda: len(runs) == 2, timeout_s=1000.0)
+    await asyncio.sleep(501.0)
     assert [round(run, 3) for run in runs] == [1_000_200.0, 1_000_500.0]
     await timers.close()
 
