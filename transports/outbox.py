@@ -26,8 +26,6 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
-import msgspec
-
 from fdn.transports.bulk import Bulk, Transfer, is_bulk, order_key
 from fdn.transports.credit import SendWindow
 from fdn.transports.errors import LocalProtocolError, OversizedEnvelope
@@ -69,15 +67,18 @@ _SHARE_LEAST = 32
 _MOMENT_S = 0.001  # after which a message is the first again, though nothing came in
 
 
-class _Queued(msgspec.Struct, eq=False):  # made for every lone message: a plain class costs three times as much
+class _Queued:
     """Envelopes that will leave as one batch."""
 
-    envelopes: list[Envelope] = []
-    runs: list[Envelope] = []  # the envelopes that may hold several messages
-    size: int = 0  # estimated bytes
-    attachments: Sequence[Buffer] = ()  # of the one envelope, if it has any
-    joined: bool = False  # whether it holds payloads that are larger than a batch usually is
-    timed: list[tuple[Envelope, float, OnExpired | None]] = []
+    __slots__ = ("attachments", "envelopes", "joined", "runs", "size", "timed")
+
+    def __init__(self) -> None:
+        self.envelopes: list[Envelope] = []
+        self.runs: list[Envelope] = []  # those of them that may hold several messages
+        self.size = 0  # estimated bytes
+        self.attachments: Sequence[Buffer] = ()  # of the one envelope, if it has any
+        self.joined = False  # whether it holds payloads that are larger than a batch usually is
+        self.timed: list[tuple[Envelope, float, OnExpired | None]] = []
 
     @property
     def messages(self) -> int:
@@ -252,7 +253,9 @@ class Outbox(abc.ABC):
                 return
             envelope, attachments, size = self._fit(envelope, size)
         elif not self._pass_ends and self._writable and not self._exempt and self._turn() and not self._follows():
-            self._depart(_Queued([envelope]), needs_credit=False)
+            alone = _Queued()
+            alone.envelopes.append(envelope)
+            self._depart(alone, needs_credit=False)
             self._sent_before = self._messages_sent
             return
         limits = self._limits

@@ -6,6 +6,7 @@ sends CANCEL.
 """
 
 import asyncio
+import itertools
 import logging
 import random
 from typing import Any, Final
@@ -28,7 +29,7 @@ from fdn.transports.wire.envelope import Envelope, Kind
 __all__ = ("PendingCalls",)
 
 _log = logging.getLogger("fdn.messaging.calls")
-_ID_MASK = 0xFFFF_FFFF_FFFF_FFFF
+_set_result: Final = asyncio.Future.set_result  # CPython 3.11 does not cache the methods of a future
 _CALL: Final = int(Kind.CALL)
 # What a call waits for: the node that was asked, the future of the answer, the target, and where its deadline is held.
 _Pending = tuple[str, "asyncio.Future[Body]", str, set[int]]
@@ -38,7 +39,7 @@ class PendingCalls:
     """The base of `Caller`, which documents the attributes. A base class adds no look-up to the hot path."""
 
     # The hot attributes: CPython reaches all attributes more slowly once an instance's dict has 30.
-    __slots__ = ("__dict__", "_deadlines", "_links", "_next_id", "_pending")
+    __slots__ = ("__dict__", "_deadlines", "_ids", "_links", "_pending")
 
     def __init__(
         self,
@@ -55,7 +56,7 @@ class PendingCalls:
         self._in_flight_max = settings.calls.in_flight_max
         self._pending: dict[int, _Pending] = {}
         self._deadlines: Deadlines[int] = Deadlines(self._on_deadline, loop)
-        self._next_id = rng.getrandbits(64)
+        self._ids = itertools.count((rng.getrandbits(64) >> 2) + 1)  # 62 bits: the count stays a machine word
         self._links = connector.links  # the hot path looks here first
         self.here = Loopback(node, dispatcher, self, loop)
         self.streams: OpenCalls
@@ -63,9 +64,7 @@ class PendingCalls:
 
     def next_id(self) -> int:
         """An id that no open call has."""
-        call_id = self._next_id or 1
-        self._next_id = (call_id + 1) & _ID_MASK
-        return call_id
+        return next(self._ids)
 
     def fail_peer(self, node: str, reason: str) -> None:
         """Calls in flight to `node` cannot be answered any more."""
@@ -97,9 +96,10 @@ class PendingCalls:
             return
         del self._pending[call_id]
         pending[3].discard(call_id)
-        future = pending[1]
-        if not future.done():
-            future.set_result(envelope.body)
+        try:  # cheaper than asking `done`
+            _set_result(pending[1], envelope.body)
+        except asyncio.InvalidStateError:
+            pass  # the caller was cancelled
 
     def on_error(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """An ERROR came in."""
@@ -152,8 +152,7 @@ class PendingCalls:
                 f"{len(self._pending)} calls of this node await an answer (calls.in_flight_max)",
                 hint="make fewer at once, or raise calls.in_flight_max",
             )
-        call_id = self._next_id or 1
-        self._next_id = (call_id + 1) & _ID_MASK
+        call_id = next(self._ids)
         future: asyncio.Future[Body] = asyncio.Future(loop=self._loop)
         self._pending[call_id] = node, future, to, self._deadlines.add(call_id, deadline_at)
         envelope = Envelope(_CALL, to, call_id, 0, meta, body)

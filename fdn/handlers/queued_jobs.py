@@ -122,7 +122,8 @@ class QueuedJobs:
         assert method.workers is not None
         job: Job
         if envelope.kind == _CALL:
-            deadline_at = self._now() + (envelope.deadline_ms / 1000 or self._default_timeout_s)
+            now = self._now
+            deadline_at = now() + (envelope.deadline_ms / 1000 or self._default_timeout_s)
             job = CallJob(method, origin, envelope, ticket, deadline_at)
             if method.has_streams or method.relay is not None or (envelope.meta and announces_items(envelope)):
                 misuse = self._give_streams(job)
@@ -130,7 +131,7 @@ class QueuedJobs:
                     self._answer_error(origin, envelope.id, misuse)
                     return
             elif envelope.deadline_ms > _OPEN_ENDED_MS and (reply_ms := reply_ms_of(envelope.meta)):
-                job.deadline_at = min(deadline_at, self._now() + reply_ms / 1000)
+                job.deadline_at = min(deadline_at, now() + reply_ms / 1000)
             if self._calls.setdefault((origin.peer, envelope.id), job) is not job:
                 under_way = BadRequest(f"call {envelope.id} is under way", hint="give each call an id of its own")
                 self._answer_error(origin, envelope.id, under_way)
@@ -245,7 +246,8 @@ class QueuedJobs:
                     self.recorder.tables["call.in"][job.method.target].count_error(type(unsendable).__name__)
                     self._answer_error(job.origin, job.envelope.id, unsendable)
                 else:
-                    job.origin.answer(Envelope(_REPLY, "", job.envelope.id, 0, None, body))
+                    answer = job.origin.answer
+                    answer(Envelope(_REPLY, "", job.envelope.id, 0, None, body))
                     end_deadline(job.scope)
         elif expired:
             self._n_expired += 1
@@ -272,7 +274,10 @@ class QueuedJobs:
             self._calls.pop((job.origin.peer, job.envelope.id), None)
             if job.incoming is not None:  # a task that the handler has left behind must not wait for ever
                 job.incoming.end(Cancelled(f"{job.envelope.to} has been answered"), at_once=True)
-        self._finish_one()
+        if self._unfinished > 1:
+            self._unfinished -= 1
+        else:
+            self._finish_one()
 
     def _finish_one(self) -> None:
         self._unfinished -= 1

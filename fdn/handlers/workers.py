@@ -22,7 +22,7 @@ import operator
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
 from typing import Any, Protocol
 
-from fdn.context import scope_var
+from fdn.context import get_scope, scope_var, set_scope
 from fdn.exits import from_signal
 from fdn.handlers.callees import callees_var
 from fdn.messages import observers
@@ -291,7 +291,7 @@ class Workers:
 
         The hot path: nothing here is made, entered or raised for a job that does not need it.
         """
-        jobs, begin, end, context, scope = self._jobs, self._begin, self._end, series.context, scope_var.get
+        jobs, begin, end, context, scope = self._jobs, self._begin, self._end, series.context, get_scope
         left, observer = series.left, self._observer
         while jobs and left:
             job: Any = jobs[0]
@@ -341,7 +341,7 @@ class Workers:
                 except Exception:  # values need not be comparable: one was set, at any rate
                     break
             if scope() is not None:
-                scope_var.set(None)
+                set_scope(None)
         series.left = left
         return None
 

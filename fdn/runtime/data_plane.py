@@ -101,12 +101,15 @@ class NoTicket:
         pass
 
 
-class _BatchTicket(msgspec.Struct, eq=False):
-    _plane: "DataPlane"
-    _session: Session
-    _messages: int
-    _bytes: int
-    held: int = 1  # the plane's own hold, until the batch is dispatched
+class _BatchTicket:
+    __slots__ = ("_bytes", "_messages", "_plane", "_session", "held")
+
+    def __init__(self, plane: "DataPlane", session: Session, messages: int, size: int) -> None:
+        self._plane = plane
+        self._session = session
+        self._messages = messages
+        self._bytes = size
+        self.held = 1  # the plane's own hold, until the batch is dispatched
 
     def release(self) -> None:
         self.held -= 1

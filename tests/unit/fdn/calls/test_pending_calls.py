@@ -124,3 +124,17 @@ async def test_a_member_that_answers_garbage_harms_one_call():
                 await call
         assert first._data.stats().handler_faults == 0
         assert await first.call("math.who@n1") == "n1"
+
+
+@virtual
+async def test_a_reply_that_meets_a_cancellation_is_dropped_quietly():
+    async with World() as world:
+        caller = (await world.start("n1", app(r=Recorder())))._caller
+        call = asyncio.create_task(world.nodes[0].call("r.wait", 1.0))
+        await until(lambda: caller._pending)
+        (call_id,) = caller._pending
+        call.cancel()
+        caller.here.answer(Envelope(Kind.REPLY, "", call_id))
+        with pytest.raises(asyncio.CancelledError):
+            await call
+        assert (caller.stats().in_flight, caller.stats().stray_answers) == (0, 0)
