@@ -261,7 +261,7 @@ def _send(node: LocalNode, number: signal.Signals) -> None:
     if node.runs:
         assert node.process is not None
         with contextlib.suppress(ProcessLookupError):  # it ended, and the loop has not heard yet
-            node.process.send_signal(number)
+            os.kill(node.process.pid, number)  # send_signal may reap the child, and asyncio then reports 255
 
 
 def _environment(env: Mapping[str, str]) -> dict[str, str]:

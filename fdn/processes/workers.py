@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import dataclasses
 import json
+import os
 import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -110,7 +111,7 @@ class Worker:
         if self.runs:
             assert self.process is not None
             with contextlib.suppress(ProcessLookupError):  # it ended, and the loop has not heard yet
-                self.process.send_signal(number)
+                os.kill(self.process.pid, number)  # send_signal may reap the child, and asyncio then reports 255
 
 
 class WorkerProcesses:

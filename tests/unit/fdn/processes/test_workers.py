@@ -264,7 +264,7 @@ def test_the_second_ends_them_at_once():
         await heard.until(lambda: heard.rows)
         os.kill(os.getpid(), signal.SIGTERM)
         await heard.noted("drain")
-        os.kill(os.getpid(), signal.SIGTERM)
+        os.kill(os.getpid(), signal.SIGINT)
 
     assert run_supervised(order("a"), then)[0] == INTERRUPTED
 
