@@ -34,7 +34,7 @@ class DrainStage(msgspec.Struct, frozen=True):
     """The result of one stage of a drain.
 
     Attributes:
-        name: The stage's name, such as `calls` or `events`.
+        name: `members`, `timers`, `calls`, `clients`, `events`, `deliveries`, `sends`, or the name of another part.
         before: The number of unfinished items at the start of the stage.
         left: The number of unfinished items at the end of the stage.
         seconds: The duration of the stage.

@@ -156,9 +156,11 @@ class BlockingAgreement:
 
     def once(self, name: str, work: Callable[[], bytes | str], **options: Any) -> bytes:
         """Blocking form of `fdn.Node.once`. `work` is a plain function, and runs on a worker thread."""
-        import asyncio
+        from contextvars import copy_context
 
-        return self._do(lambda: self._node.once(name, lambda: asyncio.to_thread(work), **options))
+        from fdn.transports.offload import offload
+
+        return self._do(lambda: self._node.once(name, lambda: offload(copy_context().run, work), **options))
 
     def quorum(self, name: str, replicas: Collection[str], **options: Any) -> Any:
         """Blocking form of `fdn.Node.quorum`: `node.quorum("carts", ["n1", "n2", "n3"]).read("4711")`."""

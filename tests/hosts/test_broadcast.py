@@ -15,7 +15,7 @@ from fdn.discovery.strategy import Surroundings
 from fdn.sources import parse_source
 async def main():
     source = parse_source("gossip://255.255.255.255?interface=10.77.0.1")
-    one, two = (Gossip(source, Surroundings("fdn", f"tcp://{name}:1", random.Random())) for name in "ab")
+    one, two = (MulticastDiscovery(source, Surroundings("fdn", f"tcp://{name}:1", random.Random())) for name in "ab")
     await one.look()
     while "tcp://a:1" not in (await two.look()).nodes:
         pass

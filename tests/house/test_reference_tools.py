@@ -73,7 +73,7 @@ def test_every_method_and_field_has_a_described_entry(sections):
         ("fdn.sync.Node", "semaphore(name, permits, *, take=1"),
         ("fdn.Retry", "| `pause_s` | `float` | `0.02` |"),
         ("fdn.Lock", "- `timeout`:"),
-        ("fdn.services.system.topology.Topology", "set(name, timeout=60.0)"),
+        ("fdn.Topology", "set(name, timeout=60.0)"),
     ],
 )
 def test_entries_show_signatures_and_defaults(sections, name, text):

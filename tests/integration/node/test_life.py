@@ -12,6 +12,7 @@ import pytest
 
 import fdn
 import fdn.sync
+from fdn.transports.zmq.watch import watch
 from tests.integration.ports import free_base
 
 HARD_TIMEOUT_S = 120.0
@@ -209,6 +210,8 @@ def test_a_client_learns_that_its_node_stops():
 
 def left() -> tuple[int, set[str]]:
     gc.collect()
+    if (watcher := watch.thread) is not None:
+        watcher.join(10)  # it ends at its next look, if no transport is left
     threads = {thread.name for thread in threading.enumerate()}
     return psutil.Process().num_fds(), threads
 

@@ -309,10 +309,10 @@ def nodes_run(thread: threading.Thread) -> bool:
 
 
 def test_a_start_that_fails_leaves_nothing():
-    before = threading.active_count()
+    before = set(threading.enumerate())
     with pytest.raises(fdn.Unreachable):
         fdn.sync.Node(join=["tcp://127.0.0.1:1"], join_timeout_s=0.2).start()
-    assert threading.active_count() == before
+    assert set(threading.enumerate()) <= before
 
 
 def test_ctrl_c_interrupts_a_wait(nodes: Nodes):

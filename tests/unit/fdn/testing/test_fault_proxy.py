@@ -115,7 +115,7 @@ def test_large_messages_pass_whole(proxy: FaultProxy, pair: Pair) -> None:
 
 
 def test_nothing_is_left(tmp_path: Path) -> None:
-    before = threading.active_count()
+    before = set(threading.enumerate())
     proxy = FaultProxy()
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     pair = Pair(context, proxy, "tcp://127.0.0.1:0")
@@ -124,4 +124,4 @@ def test_nothing_is_left(tmp_path: Path) -> None:
     proxy.close()
     assert monitor.poll(SOON_MS)
     context.destroy(0)
-    assert threading.active_count() == before
+    assert set(threading.enumerate()) <= before
