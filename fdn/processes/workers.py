@@ -129,6 +129,8 @@ class WorkerProcesses:
         Raises:
             Error: As the worker that could not start said it.
         """
+        for worker in self.workers:
+            worker.ready = {}
         await self._start(self.workers[0])  # the others need somebody to join
         starts = [asyncio.create_task(self._start(worker)) for worker in self.workers[1:]]
         try:
@@ -237,7 +239,7 @@ class WorkerProcesses:
 
     async def _report_ends(self) -> None:
         """With `--reload`: say of each worker that it has ended by itself."""
-        waiting = {asyncio.create_task(worker.ended()): worker for worker in self.workers if worker.runs}
+        waiting = {asyncio.create_task(worker.ended()): worker for worker in self.workers if worker.ready}
         try:
             while waiting:
                 done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)

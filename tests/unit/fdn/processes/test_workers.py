@@ -235,6 +235,19 @@ def test_a_change_replaces_them(tmp_path: Path):
     assert any("SyntaxError" in note for note in notes)
 
 
+def test_reload_reports_a_worker_that_died_right_after_its_start(tmp_path: Path):
+    behave("a", "die")
+
+    async def test(some: WorkerProcesses, heard: Heard) -> None:
+        await some.start()
+        await some.workers[0].ended()
+        reload = asyncio.create_task(some.reload(SourceWatch([tmp_path]), heard.voice))
+        await heard.noted("worker a ended")
+        reload.cancel()
+
+    assert with_workers(order("a"), test).notes == ["worker a ended with status 3; waiting for the next change"]
+
+
 def run_supervised(wanted: WorkerOptions, then: Callable[[Heard], Any]) -> tuple[int, Heard]:
     async def run() -> tuple[int, Heard]:
         heard = Heard()
