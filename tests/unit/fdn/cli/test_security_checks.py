@@ -4,10 +4,13 @@ import json
 import time
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from fdn.cli import security_checks
 from fdn.cli.root import run
+from fdn.errors import Denied, Unreachable
 from fdn.keys.audit import AuditLog
 
 
@@ -149,3 +152,30 @@ def test_a_network_without_keys(doctor: Doctor):
     doctor.finds("configuration", "fail", "0.0.0.0", "give it a key_file")
     doctor.set(FDN_INSECURE="true")
     doctor.finds("secret key", "warn", "any program that reaches a node's ports has all rights", "fdn keys init")
+
+
+@pytest.mark.parametrize(
+    ("answers", "wanted"),
+    [
+        ([{}], []),
+        ([{"time": 104.0}], ["OK"]),
+        ([{"time": 106.0}], ["WARN"]),
+        ([{}, mock.Mock(lines=["a"], revision=1)], ["OK"]),
+        ([{}, mock.Mock(lines=["b"], revision=2)], ["WARN"]),
+        ([Denied("no")], ["FAIL"]),
+        ([Denied("no", act="admin")], []),
+        ([Unreachable("no", hint="check the key")], ["FAIL"]),
+        ([Unreachable("no", hint="start a node")], []),
+    ],
+)
+def test_verdicts_on_the_answers_of_a_cluster(answers, wanted):
+    with mock.patch.multiple(
+        security_checks,
+        connected=mock.MagicMock(),
+        ask=mock.Mock(side_effect=answers),
+        time=mock.Mock(time=lambda: 100.0),
+        read_authorized=lambda folder: mock.Mock(lines=["a"], revision=1),
+        Authorized=mock.Mock(parse=lambda parsed: parsed),
+    ):
+        results = security_checks._of_cluster(None, mock.Mock(key_file="n1.key" if answers[1:] else ""))
+        assert [result.verdict.name for result in results] == wanted

@@ -1,12 +1,13 @@
 """What a client asks of the store, on a virtual network and clock."""
 
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from fdn.client.codec import Kind
 from fdn.client.kv import ClientKv
-from fdn.errors import BadRequest, Conflict, DeadlineExceeded, to_wire
+from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, to_wire
 from tests.unit.fdn.client.virtual import Running, World
 
 ROW = {"key": "k", "value": b"v", "modified": 9}
@@ -101,3 +102,37 @@ def test_a_session_that_the_cluster_does_not_know_any_more_is_used_no_more(store
 
 def test_an_unlimited_timeout_is_sent_as_the_most_that_older_nodes_accept(store: Store):
     assert store.answer(store.kv.get("k", timeout=float("inf")), "fdn.kv.get", {"rows": []})["timeout_s"] == 3600
+
+
+def scripted_kv(*answers):
+    """Return a blocking store whose requests get `answers`. Its watches outlast only time-outs."""
+    answer = mock.Mock(side_effect=answers)
+
+    def call(*args, **options):
+        yield from ()
+        return answer()
+
+    def do(steps):
+        with pytest.raises(StopIteration) as stop:
+            steps.send(None)
+        return stop.value.value
+
+    verbs = mock.Mock(call=call, timeout_s=1.0, pause_watch=lambda seconds: (step for step in ()))
+    verbs.outlasts = lambda error: isinstance(error, DeadlineExceeded)
+    return ClientKv(do, verbs, lambda: 0.0)
+
+
+@pytest.mark.parametrize(
+    ("use", "answers", "message"),
+    [
+        (lambda kv: kv.cas("k", "v"), [], "either revision="),
+        (lambda kv: kv.put("k", "v"), [1, BadRequest("bad key")], "bad key"),
+        (lambda kv: kv.txn([{"key": "k"}]), [1, Conflict("fenced")], "fenced"),
+        (lambda kv: kv.wait("k", bool, timeout=0).send(None), [], "did not reach"),
+        (lambda kv: anext(kv.watch(since=2)).send(None), [{"compacted": 77}], "7[78]"),
+        (lambda kv: anext(kv.watch()).send(None), [{"revision": 1}, DeadlineExceeded("x"), BadRequest("bad")], "bad"),
+    ],
+)
+def test_errors_reach_the_caller(use, answers, message):
+    with pytest.raises(Error, match=message):
+        use(scripted_kv(*answers))

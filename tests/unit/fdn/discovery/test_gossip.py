@@ -3,6 +3,7 @@
 import asyncio
 import socket
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -14,6 +15,7 @@ from fdn.discovery.strategy import LookFailed, Surroundings
 from fdn.errors import ConfigError
 from fdn.settings import DiscoverySettings, Settings
 from fdn.sources import parse_source
+from fdn.testing import virtual
 from tests.unit.fdn.discovery.around import AROUND
 
 GROUP = "239.192.74.99"
@@ -136,3 +138,23 @@ def test_nodes_find_each_other(port: int) -> None:
                 await asyncio.sleep(0.01)
 
     asyncio.run(main())
+
+
+@virtual
+async def test_look_counts_strangers_and_reports_send_failures():
+    discovery = MulticastDiscovery(mock.Mock(stays_here=True), AROUND)
+    discovery._key = secret_key(b"")
+    transport = discovery._transport = mock.Mock()
+    for port, sender in [(7100, "127.0.0.1"), (7100, "127.0.0.1"), (7200, "192.0.2.1")]:
+        said = Announcement(AROUND.cluster, f"tcp://127.0.0.9:{port}", False)
+        discovery.datagram_received(sealed(said, discovery._key), (sender, 1))
+    discovery.error_received(ConnectionRefusedError())
+    found = repr(await discovery.look())
+    assert ":7100" in found
+    assert ":7200" not in found
+    assert "1 datagrams of others" in found
+    discovery.error_received(OSError(101, "no route"))
+    with pytest.raises(LookFailed, match="no route"):
+        await discovery.look()
+    discovery._say(asks=True)
+    assert transport.mock_calls == [mock.call.close()]

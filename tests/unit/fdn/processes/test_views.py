@@ -1,8 +1,10 @@
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from fdn.errors import Unreachable
+from fdn.processes import views
 from fdn.processes.views import Eye, changes, is_whole
 
 
@@ -54,3 +56,13 @@ def test_an_eye_on_nobody_says_so_and_may_look_again():
         with pytest.raises(Unreachable):
             eye.look()
     eye.close()
+
+
+@pytest.mark.parametrize(("last", "wanted"), [("alive", (5.0, "")), ("dead", (0.0, "n1 dead"))])
+def test_polling_ends_with_the_time_or_the_last_view(last, wanted):
+    eye, stop = mock.Mock(), mock.Mock()
+    eye.look.side_effect = [Unreachable("gone"), [{"name": "n1", "status": last}]]
+    stop.is_set.side_effect = [False, False, True]
+    with mock.patch.multiple(views, Eye=lambda *args: eye, time=mock.Mock(monotonic=lambda: 5.0)):
+        assert views._poll("", "c", lambda rows: rows[0]["status"] == "alive", 9.0, stop, "") == wanted
+    eye.close.assert_called_once()

@@ -2,11 +2,13 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from unittest import mock
 
 import pytest
 
 import fdn
 from fdn.errors import Denied, NotFound, RemoteError, Unreachable
+from fdn.services.federation.gate import WayBack
 from fdn.testing import until, virtual
 from tests.unit.fdn.services.federation.bridges import World
 
@@ -84,3 +86,21 @@ async def test_when_nobody_is_connected_any_more_the_link_is_cut(monkeypatch: py
         await until(lambda: west._parts.get("federation")._links["east"].state.state == "cut", "it is noticed")
         with pytest.raises(Unreachable, match="no gateway of cluster 'east' has a connection to this one"):
             await west.call("east.math.add", [2, 3])
+
+
+@virtual
+async def test_way_back_tells_link_failures_from_remote_errors():
+    here = mock.Mock(loop=asyncio.get_running_loop(), is_member=lambda node: False)
+    way, remote = WayBack("west", here), NotFound("no such order")
+    remote.node = "w1"
+
+    async def abandoned(*args):
+        await way.abandon(Unreachable("closed"))
+        await asyncio.Event().wait()
+
+    cases = (remote, NotFound), (NotFound("gate"), Unreachable), (TimeoutError, TimeoutError), (abandoned, Unreachable)
+    for effect, wanted in cases:
+        here.caller.call = mock.AsyncMock(side_effect=effect)
+        with pytest.raises(wanted) as raised:
+            await way.ask("a.b", None, 1.0, {})
+    assert raised.value.facts["maybe_carried_out"]

@@ -1,7 +1,16 @@
 """The SDK runs in a process of its own: importing it changes every later node of a process."""
 
+import contextvars
 import subprocess
 import sys
+from unittest import mock
+
+import pytest
+from opentelemetry.sdk.trace import TracerProvider, sampling
+
+from fdn.context import Scope, scope_var
+from fdn.errors import Unreachable
+from fdn.services.traces import otel_spans
 
 PROGRAM = """
 import fdn, fdn.testing
@@ -78,3 +87,27 @@ main()
 def test_the_programs_spans_form_one_tree_and_its_sampler_decides_once():
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=100, check=False)
     assert (done.returncode, done.stderr) == (0, "")
+
+
+@pytest.mark.parametrize(
+    ("activity", "flags", "sampler", "error", "wanted"),
+    [
+        ("call.in", 0, sampling.ALWAYS_ON, None, ["SERVER UNSET"]),
+        ("call.in", 0, sampling.ALWAYS_OFF, None, []),
+        ("call.in", 1, None, None, []),
+        ("cast.in", 1, sampling.ALWAYS_OFF, ValueError(), ["CONSUMER ERROR"]),
+        ("cast.out", 1, sampling.ALWAYS_ON, None, []),
+        ("call.out", 1, sampling.ALWAYS_ON, None, []),
+        ("call.out", 1, sampling.ALWAYS_ON, Unreachable("gone"), ["CLIENT ERROR"]),
+    ],
+)
+def test_which_spans_are_exported(monkeypatch, activity, flags, sampler, error, wanted):
+    processor = mock.Mock()
+    provider = sampler and mock.Mock(TracerProvider, sampler=sampler, _active_span_processor=processor)
+    monkeypatch.setattr(otel_spans, "join_contexts", lambda: None)
+    monkeypatch.setattr(otel_spans.trace, "get_tracer_provider", lambda: provider)
+    observer, context = otel_spans.OtelObserver(), contextvars.Context()
+    context.run(scope_var.set, Scope(b"t" * 16, b"s" * 8, flags=flags))
+    observer.end(context.run(observer.begin, activity, "a.b", None), "n2", error)
+    spans = [call.args[0] for call in processor.on_end.call_args_list]
+    assert [f"{span.kind.name} {span.status.status_code.name}" for span in spans] == wanted
