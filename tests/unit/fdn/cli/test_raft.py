@@ -1,8 +1,10 @@
 import json
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from fdn.cli import raft as raft_commands
 from fdn.cli.root import run
 from tests.unit.fdn.cli.fakes import FakeCluster
 
@@ -57,3 +59,39 @@ def test_who_is_removed_is_told_to_stay_out(group: FakeCluster, capsys: pytest.C
     assert run(["raft", "remove", "n2", "--yes", "--json"]) == 0
     assert json.loads(capsys.readouterr().out) == {"voters": ["n1"], "learners": []}
     assert ("n2", "fdn.raft.aside", True) in group.asked
+
+
+@pytest.mark.parametrize(("status", "requests"), [("alive", ["fdn.raft.aside"]), ("dead", [])])
+def test_only_a_living_member_is_asked_to_step_aside(status, requests):
+    names = "connected", "members_of", "find_member", "member_client", "ask", "_change"
+    with mock.patch.multiple(raft_commands, **dict.fromkeys(names, mock.DEFAULT)) as fakes:
+        fakes["find_member"].return_value = {"name": "n2", "node": "n2@1", "status": status}
+        fakes["_change"].return_value = []
+        assert run(["raft", "remove", "n2", "--yes"]) == 0
+    assert [call.args[1] for call in fakes["ask"].call_args_list] == requests
+    assert fakes["_change"].call_args.kwargs == {"remove": "n2@1"}
+
+
+def test_verify_gives_up_while_indexes_differ(capsys):
+    with mock.patch.multiple(
+        raft_commands,
+        connected=mock.MagicMock(),
+        members_of=mock.Mock(),
+        ask=lambda *args: [{"node": 1}, {"node": 2}],
+        find_member=lambda members, node: {"status": "alive", "index": node},
+        _digest=lambda client, holder: holder,
+        _PAUSE_S=0,
+    ):
+        assert run(["raft", "verify"]) != 0
+    assert "never at the same index" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("has_log", "flag", "code", "runs"), [(False, "--yes", 9, 0), (True, "--dry-run", 0, 0), (True, "--yes", 0, 1)]
+)
+def test_recovery_needs_a_log_and_no_dry_run(tmp_path, has_log, flag, code, runs):
+    remains = mock.Mock(best=mock.Mock() if has_log else None, why_none="no log", survey=list)
+    with mock.patch.multiple("fdn.coordination.recovery", Remains=mock.DEFAULT, recover_from=mock.DEFAULT) as fakes:
+        fakes["Remains"].return_value.__enter__.return_value = remains
+        assert run(["raft", "recover", str(tmp_path), flag]) == code
+    assert fakes["recover_from"].call_count == runs

@@ -1,12 +1,15 @@
 import asyncio
+import contextlib
 import gc
 from typing import Any
+from unittest import mock
 
 import pytest
 
 import fdn
 from fdn.client.inbox import ClientEvent
-from fdn.client.streams import ClientStream
+from fdn.client.streams import ClientStream, _run_handler
+from fdn.testing import virtual
 from tests.unit.fdn.client.asking import hears, run
 from tests.unit.fdn.client.fake_node import (
     CANCEL,
@@ -107,3 +110,12 @@ def test_a_handler_of_events(node: FakeNode, caplog: pytest.LogCaptureFixture):
             assert "has ended" in caplog.text
 
     run(main)
+
+
+@pytest.mark.parametrize("retries", [1, 2, 3])
+@virtual
+async def test_a_handler_is_rerun_until_it_succeeds_or_retries_end(retries):
+    handler = mock.Mock(side_effect=[KeyError("first"), KeyError("second"), None])
+    with pytest.raises(KeyError, match="second") if retries == 1 else contextlib.nullcontext():
+        await _run_handler(handler, mock.Mock(), retries)
+    assert handler.call_count == min(retries + 1, 3)

@@ -1,8 +1,11 @@
 import asyncio
+from unittest import mock
+
+import pytest
 
 import fdn
 from fdn.messages.meters import Meter
-from fdn.messages.spans import SpanRing
+from fdn.messages.spans import SpanRing, _failure_of
 
 
 def made(per_method):
@@ -33,3 +36,10 @@ def test_groups_are_bounded_and_a_cancellation_is_no_error():
         meter.failed(100, None, "", error)
     assert [(it.failure.type, it.count) for it in ring.groups.values()] == [("KeyError", 2), ("TypeError", 1)]
     assert fdn.keep_trace() is None
+
+
+@pytest.mark.parametrize(("outer", "line"), [("/shop/a.py", 1), ("/site-packages/a.py", 2)])
+def test_a_library_frame_is_blamed_only_without_an_application_frame(outer, line):
+    frames = [mock.Mock(f_code=mock.Mock(co_filename=file)) for file in (outer, "/site-packages/b.py")]
+    with mock.patch("fdn.messages.spans.traceback", walk_tb=lambda tb: zip(frames, (1, 2), strict=True)):
+        assert _failure_of(ValueError(), True).line == line

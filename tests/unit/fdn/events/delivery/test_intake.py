@@ -2,7 +2,11 @@
 
 import asyncio
 from typing import Any
+from unittest import mock
 
+import pytest
+
+from fdn.events.delivery.intake import DeliveryIntake
 from fdn.settings import DeliverySettings
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
@@ -112,3 +116,15 @@ async def test_an_event_that_asks_for_no_ack_is_as_ever():
         assert await first.publish("a", 2, key="k") == 1
         assert await payloads(subscription, 2) == [1, 2]
         assert (await stats(first)).sender.messages == 0
+
+
+@pytest.mark.parametrize("has_receipt", [False, True])
+@pytest.mark.parametrize(("deadline_at", "outcome", "expired"), [(5.0, "ACCEPTED", 1), (6.0, "REFUSED", 0)])
+def test_expired_and_denied_messages_reach_no_handler(has_receipt, deadline_at, outcome, expired):
+    receipt = mock.Mock()
+    intake = mock.Mock(expired=0, _loop=mock.Mock(time=lambda: 5.0), object_to=lambda *args: "denied")
+    intake._receipt.return_value = receipt if has_receipt else None
+    assert DeliveryIntake._take(intake, mock.Mock(deadline_at=deadline_at)).name == outcome
+    assert intake.expired == expired
+    assert receipt.handled.call_count == expired * has_receipt
+    assert intake._events.mock_calls == intake._dispatcher.mock_calls == []

@@ -1,7 +1,11 @@
 """What is sent again, and over which connection, between whole nodes on the in-memory twin."""
 
 import asyncio
+from unittest import mock
 
+import pytest
+
+from fdn.events.delivery.pump import DeliveryPump
 from fdn.transports.channel import Channel
 from tests.unit.fdn.events.delivery.lossy import Line, payloads, stats
 from tests.unit.fdn.harness import World, virtual
@@ -50,3 +54,12 @@ async def test_a_cut_and_a_new_connection():
             await first.publish("a", number, delivery="at_least_once")
         assert await first.flush(60) == 0
         assert sorted(await payloads(subscription, 7)) == list(range(7))
+
+
+@pytest.mark.parametrize(("now", "sends", "timers"), [(11.0, 1, []), (11.5, 0, [12.5])])
+def test_a_late_timer_postpones_the_retransmission(now, sends, timers):
+    way, timer = ("n2", 0), mock.Mock(when=lambda: 10.0)
+    pump = mock.Mock(_timers={way: timer}, _loop=mock.Mock(time=lambda: now), _blocked_s=2.0)
+    DeliveryPump._on_timer(pump, way)
+    assert pump.send.call_count == sends
+    assert [call.args[1] for call in pump._set_timer.call_args_list] == timers
