@@ -23,6 +23,7 @@ import math
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from fdn._dataclass import dataclass
 from fdn.consensus.identity import NodeId
 from fdn.consensus.raft.configuration import Configuration
 from fdn.consensus.raft.interface import RaftRole, RaftStatus
@@ -32,7 +33,7 @@ __all__ = ("Autopilot", "AutopilotSettings", "Candidate", "MembershipPlan")
 _LOOKS_APART_MAX_S: Final = 3.0
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class AutopilotSettings:
     """How many, and how soon.
 
@@ -67,7 +68,7 @@ class AutopilotSettings:
             )
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Candidate:
     """A member of the cluster that may hold the log.
 
@@ -84,7 +85,7 @@ class Candidate:
     is_volatile: bool = False
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class MembershipPlan:
     """A change of members to ask Raft for, and why. `witnesses` are those of the new voters that shall hold no data."""
 

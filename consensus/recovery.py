@@ -9,9 +9,9 @@ never committed: a write whose outcome its client never learned may turn out to 
 new cluster id, so that no member of the old one that comes back is taken for one of the new.
 """
 
-import dataclasses
 from collections.abc import Iterable
 
+from fdn._dataclass import dataclass
 from fdn.consensus.errors import RecoveryRefused
 from fdn.consensus.identity import LogIndex, NodeId, Term
 from fdn.consensus.raft.configuration import Configuration
@@ -21,7 +21,7 @@ from fdn.consensus.raft.log import Log
 __all__ = ("Survivor", "choose", "survey")
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Survivor:
     """What one of them holds.
 

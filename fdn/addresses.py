@@ -6,6 +6,7 @@ A node has one port per channel, counted from a base port (`fdn.transports.endpo
 import dataclasses
 from typing import Final
 
+from fdn._dataclass import dataclass
 from fdn.text import full_address
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
@@ -16,7 +17,7 @@ __all__ = ("Bind", "parse_advertise", "parse_bind", "parse_join", "parse_listen"
 _BASE_PORT_MAX: Final = 65535 - max(channel.port_offset for channel in Channel)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Bind:
     """Where to listen.
 

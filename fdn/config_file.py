@@ -18,6 +18,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from fdn._dataclass import dataclass
 from fdn.environments import ENVIRONMENTS
 from fdn.errors import ConfigError
 from fdn.parts import resolve
@@ -62,7 +63,7 @@ _WORDS: Final = {
 }
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Loaded:
     """Settings, and the story of their making.
 
@@ -79,7 +80,7 @@ class Loaded:
     files: Sequence[Path] = ()
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class _Found:
     """One value as it was written.
 

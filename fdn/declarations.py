@@ -1,10 +1,10 @@
 """The contents of an app, as data. A node reads them; `fdn.app` adds the decorators and `run`."""
 
-import dataclasses
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
+from fdn._dataclass import dataclass
 from fdn.events.handlers import OrderedBy
 from fdn.messages.interceptors import Interceptor
 from fdn.messages.observers import Observer
@@ -15,7 +15,7 @@ from fdn.services.registry.description import Description
 __all__ = ("AppContents", "Declared", "DeclaredSubscription", "DeclaredTimer")
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Declared:
     """A service as an app declares it; None takes the node's setting."""
 
@@ -31,7 +31,7 @@ class Declared:
     retries: int = 0
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class DeclaredSubscription:
     """A subscription as an app declares it; None takes the node's setting."""
 
@@ -45,7 +45,7 @@ class DeclaredSubscription:
     retries: int = 0
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class DeclaredTimer:
     """A timer as an app declares it."""
 

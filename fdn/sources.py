@@ -20,6 +20,7 @@ import urllib.parse
 from collections.abc import Callable, Mapping
 from typing import Final
 
+from fdn._dataclass import dataclass
 from fdn.addresses import parse_join
 from fdn.text import unquote
 from fdn.text_files import user_path
@@ -38,7 +39,7 @@ _NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]*")
 _NAME_CHARACTERS_MAX: Final = 253
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Source:
     """One source, taken apart.
 
@@ -112,7 +113,7 @@ def parse_source(text: str) -> Source:
     return source
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class _Form:
     """What a kind of source looks like."""
 

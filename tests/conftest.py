@@ -4,21 +4,17 @@ import fcntl
 import gc
 import os
 import shutil
-import sys
 from pathlib import Path
 
 import hypothesis
 import pytest
 
-from tests.startup import STARTUP
 from tools import components
 
 os.environ["PATH"] += (
     f":{components.own_path(Path(__file__).parents[1])}"  # etcd, say, if it was unpacked for the tests
 )
-# Processes that tests start get the cache in startup/, and no threads that spin while idle.
-sys.path.append(STARTUP)  # ProcessCluster passes sys.path on
-os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), STARTUP)))
+# Processes that tests start get no threads that spin while idle.
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 os.environ.setdefault("ERL_AFLAGS", "+sbwt none +sbwtdcpu none +sbwtdio none")
 # The same examples each time, and none is too slow: `--hypothesis-profile=default` looks for new ones.

@@ -1,15 +1,15 @@
 """The links that an overlay holds: each is asked for once, however many reasons there are for it."""
 
-import dataclasses
 from collections.abc import Mapping
 
+from fdn._dataclass import dataclass
 from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import Connect, DropLink, OverlayEffect
 
 __all__ = ("HeldLinks",)
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class _Link:
     endpoints: Mapping[str, str]
     is_up: bool = False

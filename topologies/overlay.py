@@ -14,12 +14,12 @@ The driver's duties, in order:
    to it before still arrives, what comes afterwards goes elsewhere.
 """
 
-import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 
 import msgspec
 
+from fdn._dataclass import dataclass
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.interface import MemberChanged, Tick
 
@@ -45,7 +45,7 @@ class OverlayMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):
 # -- inputs
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class LinkUp:
     """The link to this peer has opened: what is sent now arrives, or the link is lost."""
 
@@ -53,7 +53,7 @@ class LinkUp:
     took_s: float = 0.0  # from the dial to the answer, a few round trips; 0: not known
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class LinkDown:
     """The link to this peer was lost, or could not be made."""
 
@@ -61,7 +61,7 @@ class LinkDown:
     why: str = ""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class OverlayReceived:
     """A message came in."""
 
@@ -69,7 +69,7 @@ class OverlayReceived:
     message: OverlayMessage
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Pinned:
     """Direct links are kept to these, and to no others for this reason.
 
@@ -85,7 +85,7 @@ OverlayInput = MemberChanged | LinkUp | LinkDown | OverlayReceived | Pinned | Ti
 # -- effects
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Connect:
     """Hold a link to this peer at these endpoints (channel name to endpoint)."""
 
@@ -93,7 +93,7 @@ class Connect:
     endpoints: Mapping[str, str]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class DropLink:
     """Give up the link to this peer, and what is queued on it."""
 
@@ -101,7 +101,7 @@ class DropLink:
     reason: str
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class OverlaySend:
     """Say this to a peer. The endpoints are for when there is no link; empty where only membership knows them."""
 

@@ -6,13 +6,13 @@ Two keep this contract: `fdn.transports.zmq.ZmqTransport` and its in-memory twin
 Everything here belongs to one event loop and one thread; nothing may be called from another.
 """
 
-import dataclasses
 import enum
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final, Protocol
 
 import msgspec
 
+from fdn._dataclass import dataclass
 from fdn.transports.channel import Channel
 from fdn.transports.open_run import OpenRun
 from fdn.transports.shm.handles import Lender
@@ -81,7 +81,7 @@ class EventKind(enum.Enum):
     CLOSED = "closed"  # an established connection ended: closed, reset, or heartbeats missed
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class ConnectionEvent:
     """A socket monitor's word on a dialled connection: evidence for the failure detector."""
 
@@ -93,7 +93,7 @@ class ConnectionEvent:
 OnEvent = Callable[[ConnectionEvent], None]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class ConnectionStats:
     """Counters of one dialled connection since it was made."""
 
@@ -121,7 +121,7 @@ class ConnectionStats:
     superseded: int = 0  # queued messages replaced by a newer message of the same name
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class ListenerStats:
     """Counters of one listener since it was bound."""
 

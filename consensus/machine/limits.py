@@ -2,10 +2,12 @@
 
 import dataclasses
 
+from fdn._dataclass import dataclass
+
 __all__ = ("MachineLimits",)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class MachineLimits:
     """What a command may not exceed; beyond each, it fails with `Failure` and changes nothing.
 

@@ -1,12 +1,12 @@
 """The state machine: one committed command after the other, the same on every node."""
 
-import dataclasses
 import itertools
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 import msgspec
 
+from fdn._dataclass import dataclass
 from fdn.consensus.claims import ClaimQueue, ClaimRefused, ClaimTable, Enter, OnLine
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex
@@ -52,7 +52,7 @@ _rows = msgspec.msgpack.Decoder(KeyValue)
 _lines = msgspec.msgpack.Decoder(ClaimQueue)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class MachineState:
     """What a snapshot holds."""
 

@@ -16,8 +16,8 @@ is worth, and answers wait for the newest write, not for the one that happens to
 """
 
 import collections
-import dataclasses
 
+from fdn._dataclass import dataclass
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.raft.interface import Send
 from fdn.consensus.raft.messages import AppendEntriesReply, HeartbeatReply, RequestVote
@@ -25,7 +25,7 @@ from fdn.consensus.raft.messages import AppendEntriesReply, HeartbeatReply, Requ
 __all__ = ("Durability",)
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class _Write:
     token: int
     upto: LogIndex  # the log is on the disk to here once this is done

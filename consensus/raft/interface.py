@@ -1,10 +1,10 @@
 """What goes into the Raft core and what comes out of it."""
 
-import dataclasses
 import enum
 from collections.abc import Mapping
 from typing import Final
 
+from fdn._dataclass import dataclass
 from fdn.consensus.identity import LogIndex, NodeId, Term
 from fdn.consensus.raft.configuration import Configuration
 from fdn.consensus.raft.messages import Entry, Message, Snapshot
@@ -114,7 +114,7 @@ class ProgressState(enum.Enum):
     SNAPSHOT = "snapshot"  # none: it receives a snapshot
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Durable:
     """What the disk holds at the start.
 
@@ -135,7 +135,7 @@ class Durable:
 # -- inputs
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Received:
     """A message came in. `sender` is who the connection's handshake said it is."""
 
@@ -143,7 +143,7 @@ class Received:
     message: Message
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Proposal:
     """A command for the state machine. `request` is the driver's number for it."""
 
@@ -151,14 +151,14 @@ class Proposal:
     data: bytes
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Propose:
     """Put these into the log, in this order. Give all that came in one pass at once: they share a write."""
 
     proposals: tuple[Proposal, ...]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Read:
     """From when on may the state machine be read, so that all that was answered before is seen?"""
 
@@ -166,7 +166,7 @@ class Read:
     lease: bool = False  # a lease will do, if there is one
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class ChangeMembers:
     """Make these the voters and these the learners.
 
@@ -179,7 +179,7 @@ class ChangeMembers:
     witnesses: frozenset[NodeId] = frozenset()
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class TransferLeadership:
     """Hand over to a voter; to the one furthest along if none is named."""
 
@@ -187,28 +187,28 @@ class TransferLeadership:
     target: NodeId | None = None
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Persisted:
     """The write with this token and all before it are on the disk."""
 
     token: int
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Restored:
     """The state machine holds the snapshot of the `Restore` with this index. Later writes may be done long before."""
 
     index: LogIndex
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class PersistFailed:
     """A write failed. Nothing is known of the disk any more."""
 
     reason: str
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class ConnectionLost:
     """The connection to a peer ended, or a failure detector gave it up."""
 
@@ -216,7 +216,7 @@ class ConnectionLost:
     detail: str = ""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class SnapshotTaken:
     """The snapshot asked for by `TakeSnapshot` is on the disk."""
 
@@ -225,19 +225,19 @@ class SnapshotTaken:
     digest: bytes
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class SnapshotWanted:
     """Somebody wants a snapshot now, whatever the settings say: `TakeSnapshot` follows, if there is anything new."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class SnapshotFailed:
     """It could not be taken."""
 
     index: LogIndex
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class ChunkRead:
     """The piece asked for by `ReadChunk`; None if that snapshot is not there any more."""
 
@@ -247,12 +247,12 @@ class ChunkRead:
     data: bytes | None
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class ClockJumped:
     """The clocks disagree about how much time passed: no lease that was counted with them holds."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Tick:
     """`next_deadline` has come."""
 
@@ -278,7 +278,7 @@ Input = (
 # -- effects
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Send:
     """Send to `peer` if there is a way to it; may be lost."""
 
@@ -286,7 +286,7 @@ class Send:
     message: Message
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Persist:
     """Write term, vote and entries to the disk, at once or not at all, then give `Persisted(token)`.
 
@@ -299,7 +299,7 @@ class Persist:
     entries: tuple[Entry, ...]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Apply:
     """These are committed, and on our disk. `requests` are the proposals of this node among them, to be answered."""
 
@@ -307,7 +307,7 @@ class Apply:
     requests: Mapping[LogIndex, int]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class RequestResult:
     """What became of a request other than a proposal that was applied.
 
@@ -322,7 +322,7 @@ class RequestResult:
     detail: str = ""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Changed:
     """Our role, term or leader is another one."""
 
@@ -335,7 +335,7 @@ class Changed:
     detail: str = ""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class TakeSnapshot:
     """Take a snapshot of the state machine as it is after the last `Apply`, then give `SnapshotTaken`.
 
@@ -347,14 +347,14 @@ class TakeSnapshot:
     configuration: Configuration
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Compact:
     """`snapshot` is the one to restart from. Entries up to its index may be deleted, in the same write or later."""
 
     snapshot: Snapshot
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class ReadChunk:
     """Read a piece of a snapshot of ours, then give `ChunkRead`."""
 
@@ -364,7 +364,7 @@ class ReadChunk:
     length: int
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class StoreChunk:
     """Write a piece of a snapshot that we receive, then give `Persisted(token)`; it need not survive a crash.
 
@@ -377,7 +377,7 @@ class StoreChunk:
     data: bytes
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Restore:
     """The snapshot received is whole. Make it the one to restart from, with an empty log, and give `Persisted(token)`.
 
@@ -395,7 +395,7 @@ Effect = Send | Persist | Apply | RequestResult | Changed | TakeSnapshot | Compa
 # -- what can be asked of it
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class PeerStatus:
     """One follower as its leader sees it."""
 
@@ -406,7 +406,7 @@ class PeerStatus:
     contact_age_s: float  # since it was last heard
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class RaftStatus:
     """Where a node stands."""
 

@@ -5,10 +5,10 @@ A leader appends, counts and commits entries of its own term only; earlier ones 
 that its clients do not wait for nothing (section 6.2).
 """
 
-import dataclasses
 import math
 from collections.abc import Collection
 
+from fdn._dataclass import dataclass
 from fdn.consensus.identity import LogIndex, NodeId, Term
 from fdn.consensus.raft import configuration
 from fdn.consensus.raft.configuration import Configuration
@@ -44,7 +44,7 @@ from fdn.consensus.raft.state import State
 __all__ = ("Leadership", "Resignation")
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Resignation:
     """Why a leader must step down."""
 
@@ -52,7 +52,7 @@ class Resignation:
     detail: str
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class _Transfer:
     request: int
     target: NodeId

@@ -11,8 +11,7 @@ Only the request and the catching up live here, and die with the leader. A new l
 log and goes on at step 3 by itself; newcomers that were still learning stay learners.
 """
 
-import dataclasses
-
+from fdn._dataclass import dataclass
 from fdn.consensus.identity import LogIndex, NodeId
 from fdn.consensus.raft.configuration import Configuration, flaw
 from fdn.consensus.raft.interface import ChangeMembers
@@ -20,7 +19,7 @@ from fdn.consensus.raft.interface import ChangeMembers
 __all__ = ("MemberChange", "flaw_of_change")
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class _Round:
     upto: LogIndex
     began_at: float

@@ -15,17 +15,17 @@ A follower asks the leader for an index, one question at a time for all reads th
 """
 
 import collections
-import dataclasses
 import math
 import random
 
+from fdn._dataclass import dataclass
 from fdn.consensus.identity import LogIndex, NodeId
 from fdn.consensus.raft.settings import RaftSettings
 
 __all__ = ("ForwardedReads", "LeaderReads", "PendingRead", "Rounds")
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class PendingRead:
     """Who waits: a request of this node, or the question of another."""
 

@@ -3,10 +3,12 @@
 import dataclasses
 import math
 
+from fdn._dataclass import dataclass
+
 __all__ = ("RaftSettings",)
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RaftSettings:
     """How a group elects, replicates and compacts. All members should agree, save on `priority`.
 

@@ -6,16 +6,15 @@ a time; reading and writing are the driver's, so neither a slow disk nor a large
 Dissertation chapter 5.
 """
 
-import dataclasses
-
 import blake3
 
+from fdn._dataclass import dataclass
 from fdn.consensus.raft.messages import Snapshot
 
 __all__ = ("SnapshotReceiver", "SnapshotTransfer")
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class SnapshotTransfer:
     """One snapshot to one follower.
 

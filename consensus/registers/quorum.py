@@ -1,11 +1,11 @@
 """How many replicas must answer: N, R and W of Gifford, "Weighted Voting for Replicated Data" (SOSP 1979)."""
 
-import dataclasses
+from fdn._dataclass import dataclass
 
 __all__ = ("Quorum",)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Quorum:
     """Who holds a register, and how many of them an operation waits for.
 

@@ -1,9 +1,9 @@
 """What a storage does. All of it waits for the disk, so it runs on a thread of its own; one caller at a time."""
 
-import dataclasses
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol
 
+from fdn._dataclass import dataclass
 from fdn.consensus.identity import LogIndex, Term
 from fdn.consensus.raft.configuration import Configuration
 from fdn.consensus.raft.interface import Compact, Durable, Persist, Restore, StoreChunk
@@ -14,7 +14,7 @@ __all__ = ("Opened", "Storage", "Write")
 Write = Persist | StoreChunk | Restore | Compact
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Opened:
     """What was found at the start.
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import dataclasses
 import inspect
 import os
 import random
@@ -12,6 +11,7 @@ from typing import Any
 
 import blake3
 
+from fdn._dataclass import dataclass
 from fdn.blobs.content import Content, FileContent, MemoryContent, Spool
 from fdn.blobs.fetching import Ask, BlobFetch, Fetcher, FetchStats
 from fdn.blobs.holdings import BlobService, Holdings, HoldingStats
@@ -37,7 +37,7 @@ BlobSource = (
 _LONE = (str, os.PathLike)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class BlobsStats:
     """Blob counters since the start, and current sizes."""
 

@@ -8,13 +8,13 @@ it.
 
 import asyncio
 import collections
-import dataclasses
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
 from typing import Any, Final
 
 import msgspec
 
+from fdn._dataclass import dataclass
 from fdn.blobs.holdings import OUTLINE_PIECES_MAX, BlobRead, OutlineOf, Stat
 from fdn.context import scope_var
 from fdn.errors import BadRequest, Conflict, Corrupt, Denied, Error, NotFound
@@ -39,7 +39,7 @@ _LOOK_EVERY_S: Final = 1.0
 _LOOK_S_MAX: Final = 2.0  # for their answers
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class FetchStats:
     """Counters since the start."""
 

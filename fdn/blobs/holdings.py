@@ -4,11 +4,11 @@ A blob is held from when it is made until it is released as often as it was made
 reading is counted: whoever releases a blob that others still fetch cuts them off, and they say so.
 """
 
-import dataclasses
 from typing import Any, Final
 
 import msgspec
 
+from fdn._dataclass import dataclass
 from fdn.blobs.content import Content
 from fdn.blobs.threads import Threads
 from fdn.errors import BadRequest, NotFound, Overloaded
@@ -56,7 +56,7 @@ class BlobRead(msgspec.Struct, frozen=True):
     length: int
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class HoldingStats:
     """Counters and current sizes of the blobs that this node holds."""
 

@@ -5,13 +5,13 @@ A call that may have run is made again only if its caller gave a `Retry`.
 """
 
 import asyncio
-import dataclasses
 import random
 from collections.abc import Awaitable, Sequence
 from typing import Any, Final
 
 import msgspec
 
+from fdn._dataclass import dataclass
 from fdn.calls.attempts import OpenAttempts
 from fdn.calls.connector import Connector, LaneSender, Way
 from fdn.calls.loopback import DirectOutlet
@@ -45,7 +45,7 @@ __all__ = ("Caller", "CallerStats")
 _CAST: Final = int(Kind.CAST)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class CallerStats:
     """Counters since the start."""
 

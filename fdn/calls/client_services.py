@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn._dataclass import dataclass
 from fdn.calls.client_probe import ClientProbe
 from fdn.calls.relay import relay
 from fdn.calls.stream_calls import OpenCall, StreamCaller
@@ -52,7 +53,7 @@ class Serving(msgspec.Struct, frozen=True):
 _serving_decoder = msgspec.msgpack.Decoder(Serving | None)
 
 
-@dataclasses.dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False)
 class _Provider:
     """One client that serves one name.
 

@@ -1,11 +1,11 @@
 """When a call that failed may be made again, elsewhere, within the same deadline."""
 
-import dataclasses
 import functools
 import random
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from fdn._dataclass import dataclass
 from fdn.calls.retry_budget import RETRY_SHARE_MAX, RetryBudget
 from fdn.durations import Duration, to_seconds
 from fdn.errors import ConfigError, Error, Overloaded
@@ -30,7 +30,7 @@ def _with_retries_alias(cls: Any) -> Any:
 
 
 @_with_retries_alias
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Retry:
     """Retry settings for a call that fails with a transient error: `fdn.Retry(retries=3)`.
 

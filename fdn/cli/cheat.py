@@ -1,11 +1,11 @@
 """`fdn cheat`: short worked examples, by topic."""
 
-import dataclasses
 from collections.abc import Mapping
 from typing import Final
 
 import click
 
+from fdn._dataclass import dataclass
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options
 from fdn.errors import NotFound
@@ -13,7 +13,7 @@ from fdn.errors import NotFound
 __all__ = ("TOPICS", "Recipe", "command")
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Recipe:
     """One example: what it is for, and the line to type."""
 

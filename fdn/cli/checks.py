@@ -1,6 +1,5 @@
 """What `fdn doctor` looks at: each check answers one question about this machine, and never raises."""
 
-import dataclasses
 import enum
 import importlib
 import importlib.metadata
@@ -14,6 +13,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
+from fdn._dataclass import dataclass
 from fdn.cli.options import DEFAULT_TARGET, Invocation
 from fdn.config_file import load
 from fdn.errors import Error
@@ -39,7 +39,7 @@ class Verdict(enum.StrEnum):
     FAIL = "fail"
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class CheckResult:
     """One answer.
 

@@ -7,7 +7,6 @@
 """
 
 import contextlib
-import dataclasses
 import json
 import os
 import re
@@ -16,6 +15,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
+from fdn._dataclass import dataclass
 from fdn.config_file import read_toml
 from fdn.errors import ConfigError, Conflict, NotFound
 
@@ -24,7 +24,7 @@ __all__ = ("ClusterContext", "ContextStore", "user_folder")
 _NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,63}")
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterContext:
     """What a context says.
 

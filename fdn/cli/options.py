@@ -14,6 +14,7 @@ from typing import Any, Final, TypeVar
 
 import click
 
+from fdn._dataclass import dataclass
 from fdn.cli.contexts import ContextStore
 from fdn.cli.output import Column, Output, Printer, note
 from fdn.config_file import Loaded, load
@@ -50,7 +51,7 @@ def duration(text: str) -> float:
         raise click.BadParameter(str(error)) from None
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class Invocation:
     """One run of the command: what the shared options say, and what follows from them.
 

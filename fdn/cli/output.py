@@ -4,7 +4,6 @@ Everything else (progress, notes, errors) goes to standard error, so that a pipe
 """
 
 import codecs
-import dataclasses
 import enum
 import io
 import json
@@ -14,6 +13,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, TextIO
 
 import click
+
+from fdn._dataclass import dataclass
 
 __all__ = ("Column", "Output", "Printer", "escape_unencodable", "jsonable", "note", "printable")
 
@@ -27,7 +28,7 @@ class Output(enum.StrEnum):
     NDJSON = "ndjson"  # one object a line: for streams, and for tools that read lines
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Column:
     """One column of a table.
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from fdn._dataclass import dataclass
 from fdn.cli.options import DEFAULT_TARGET, Invocation
 from fdn.cli.output import note
 from fdn.config_file import Loaded
@@ -26,7 +27,7 @@ __all__ = ("NodeOptions", "node_options", "serve")
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class NodeOptions:
     """The options of a node as they were given.
 

@@ -10,6 +10,8 @@ import dataclasses
 import enum
 from typing import Final
 
+from fdn._dataclass import dataclass
+
 __all__ = ("Lease", "LeaseState")
 
 _DRIFT_MAX: Final = 0.01  # by how much two clocks may differ in speed
@@ -30,7 +32,7 @@ class LeaseState(enum.StrEnum):
     EXPIRED = "expired"
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Lease:
     """See the module. A value: what changes it returns the next one.
 

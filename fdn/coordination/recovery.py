@@ -3,12 +3,12 @@
 See `fdn.consensus.recovery` for what is lost, and what may turn out to have been done.
 """
 
-import dataclasses
 import time
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+from fdn._dataclass import dataclass
 from fdn.consensus.errors import RecoveryRefused
 from fdn.consensus.identity import LogIndex, NodeId, Term
 from fdn.consensus.raft import Configuration, Snapshot
@@ -21,7 +21,7 @@ from fdn.runtime.identity import ACKNOWLEDGED_FILE, LOG_FOLDER, NodeIdentity, vi
 __all__ = ("Remains", "Remnant", "recover_from")
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Remnant:
     """One data directory that holds a log."""
 

@@ -6,13 +6,14 @@ source that does not know what another one does. Nothing here ends a connection:
 more, and whether the node behind it lives is for the failure detector to say.
 """
 
-import dataclasses
 from collections.abc import Collection
+
+from fdn._dataclass import dataclass
 
 __all__ = ("Desired", "Difference")
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Difference:
     """What an answer has changed for its source; false if nothing."""
 

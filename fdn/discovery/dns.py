@@ -6,7 +6,6 @@ A name that does not exist is an empty result. A failing resolver is an error.
 
 import asyncio
 import contextlib
-import dataclasses
 import io
 from pathlib import Path
 from typing import Any, ClassVar, Final
@@ -16,6 +15,7 @@ import dns.exception
 import dns.inet
 import dns.resolver
 
+from fdn._dataclass import dataclass
 from fdn.discovery.strategy import Found, LookFailed, Surroundings
 from fdn.sources import DEFAULT_PORT, Source
 from fdn.transports.endpoint import Endpoint
@@ -93,7 +93,7 @@ class Services:
         return [int(wanted)] if wanted else sorted(listed)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class _Host:
     """The addresses of one name, each with its record type."""
 

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from fdn._dataclass import dataclass
 from fdn.discovery.elixir import Atom, Code, Repeated, keep_repeated, read_values
 from fdn.discovery.libcluster_strategies import STRATEGIES, Options
 from fdn.errors import ConfigError
@@ -36,7 +37,7 @@ class OptionVerdict(enum.StrEnum):
     IGNORED = "ignored"
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Step:
     """One option of one topology, and why it became what it did."""
 
@@ -47,7 +48,7 @@ class Step:
     why: str
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Migration:
     """What a file of topologies becomes.
 

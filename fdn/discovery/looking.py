@@ -1,10 +1,10 @@
 """Look once, for somebody who wants to see what a node would find."""
 
 import asyncio
-import dataclasses
 import random
 from collections.abc import Sequence
 
+from fdn._dataclass import dataclass
 from fdn.discovery.strategies import make_strategy
 from fdn.discovery.strategy import Found, LookFailed, Strategy, Surroundings
 from fdn.sources import Source
@@ -12,7 +12,7 @@ from fdn.sources import Source
 __all__ = ("Look", "look_once")
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Look:
     """What one source has answered, or why it has not."""
 

@@ -4,15 +4,16 @@ A strategy decides nothing. That an error is no empty cluster, that an address w
 how soon to look again is the same for all (`desired.py`, `finder.py`).
 """
 
-import dataclasses
 import random
 from collections.abc import Mapping
 from typing import ClassVar, Protocol
 
+from fdn._dataclass import dataclass
+
 __all__ = ("Found", "LookFailed", "Strategy", "Surroundings")
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Found:
     """Everything that one look found.
 
@@ -33,7 +34,7 @@ class LookFailed(Exception):
     """Nothing can be said of who is there. The text says why, and what to do if anything can be done."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Surroundings:
     """What a strategy may know of who looks.
 

@@ -11,6 +11,8 @@ import math
 from collections import OrderedDict
 from typing import Final, Generic, TypeVar
 
+from fdn._dataclass import dataclass
+
 __all__ = ("EventSequence",)
 
 _PUBLISHERS_MAX: Final = 16384  # remembered; as many as Plumtree tells apart
@@ -19,7 +21,7 @@ _BEGINNING: Final = 16  # a first event with a higher number has not overtaken a
 T = TypeVar("T")
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class _Publisher(Generic[T]):
     generation: int
     next: int = 1

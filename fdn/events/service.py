@@ -10,13 +10,13 @@ Nobody is told of an event that could not be delivered. What holds a publisher u
 """
 
 import asyncio
-import dataclasses
 import inspect
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, Protocol
 
 import msgspec
 
+from fdn._dataclass import dataclass
 from fdn.context import DEADLINE_S_MAX, scope_var
 from fdn.errors import ConfigError, Error, Overloaded
 from fdn.events.handlers import HandledSubscription, OrderedBy
@@ -54,7 +54,7 @@ class ClientEvents(Protocol):
     def publish(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None: ...
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class EventsStats:
     """Counters since the start."""
 

@@ -5,12 +5,12 @@ whose loop stands passes nothing on; those behind it hear from their other neigh
 """
 
 import asyncio
-import dataclasses
 from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
 
+from fdn._dataclass import dataclass
 from fdn.errors import Unreachable
 from fdn.events.sequence import EventSequence
 from fdn.runtime.data_plane import DataPlane, Origin, Ticket
@@ -47,7 +47,7 @@ class Spread(msgspec.Struct, frozen=True, array_like=True):
     body: msgspec.Raw
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class EventTreesStats:
     """Counters since the start."""
 

@@ -2,10 +2,12 @@
 
 import dataclasses
 
+from fdn._dataclass import dataclass
+
 __all__ = ("DispatchStats", "ServiceCounts")
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class ServiceCounts:
     """Counters of one service since this node began to serve it."""
 
@@ -19,7 +21,7 @@ class ServiceCounts:
     running: int = 0  # calls accepted and not answered yet
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class DispatchStats:
     """Counters since the start."""
 

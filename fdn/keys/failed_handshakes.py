@@ -6,9 +6,9 @@ only if no node has proved its key around that time.
 """
 
 import collections
-import dataclasses
 from typing import Final
 
+from fdn._dataclass import dataclass
 from fdn.transports.keys import OTHER_KEY
 
 __all__ = ("FailedHandshakes",)
@@ -17,7 +17,7 @@ _HELD_TICKS: Final = 4
 _HELD_MAX: Final = 1024  # further failures repeat these: there are only a few listeners and reasons
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class _Admission:
     tick: int
     explained: int = 0

@@ -8,11 +8,12 @@ BLAKE3's tree would do without the list, but its inner nodes are not to be had f
 docs/spec/0001-wire.md, section 11.
 """
 
-import dataclasses
 from collections.abc import Callable
 from typing import Final
 
 import blake3
+
+from fdn._dataclass import dataclass
 
 __all__ = ("DIGEST_BYTES", "PIECES_MAX", "PIECE_BYTES_MAX", "PIECE_BYTES_MIN", "Outline", "OutlineHasher", "digest")
 
@@ -30,7 +31,7 @@ def digest(data: Buffer) -> bytes:
     return hashed
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Outline:
     """The digests of one blob.
 

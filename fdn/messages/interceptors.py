@@ -4,17 +4,17 @@ An interceptor may wait, change a message or refuse it, so it turns the inline p
 Code that only watches belongs in `fdn.messages.observers`.
 """
 
-import dataclasses
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
+from fdn._dataclass import dataclass
 from fdn.context import Context
 from fdn.runtime.send_options import SendOptions
 
 __all__ = ("Dispatch", "Incoming", "Interceptor", "Outgoing", "Send", "compose_dispatch", "compose_send")
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class Outgoing:
     """A call, cast or event about to be sent. An interceptor may change it.
 
@@ -38,7 +38,7 @@ class Outgoing:
     options: SendOptions | None = None
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class Incoming:
     """A call, cast or event about to be handled. An interceptor may change its arguments.
 

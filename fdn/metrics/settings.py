@@ -1,14 +1,14 @@
 """The `metrics` section of the settings."""
 
-import dataclasses
 from typing import ClassVar
 
+from fdn._dataclass import dataclass
 from fdn.settings.fields import within
 
 __all__ = ("MetricsSettings",)
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class MetricsSettings:
     """`metrics`: what a node measures, and how much of it the node keeps."""
 

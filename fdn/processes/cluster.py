@@ -6,7 +6,6 @@ drains them; and on a leash, so that none outlives the parent, however that ends
 
 import asyncio
 import contextlib
-import dataclasses
 import json
 import os
 import signal
@@ -14,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from fdn._dataclass import dataclass
 from fdn.errors import ConfigError, Conflict, DeadlineExceeded, Error, from_wire
 from fdn.processes import leash
 from fdn.transports.channel import Channel
@@ -29,7 +29,7 @@ _LOG_TAIL_BYTES: Final = 64 * 1024
 _READY_BYTES_MAX: Final = 64 * 1024
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class ClusterPlan:
     """What to start.
 

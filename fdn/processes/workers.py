@@ -7,7 +7,6 @@ started again, after a pause that doubles; with `--reload` it waits for the next
 
 import asyncio
 import contextlib
-import dataclasses
 import json
 import os
 import signal
@@ -16,6 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from fdn._dataclass import dataclass
 from fdn.errors import DeadlineExceeded, Error, from_wire
 from fdn.processes import leash
 from fdn.processes.cluster import describe_end
@@ -35,7 +35,7 @@ _LAST_WORDS_S: Final = 1.0  # a process of its own that it left behind may hold 
 _LINE_BYTES_MAX: Final = 1024 * 1024
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class WorkerPlan:
     """One worker: its node's name, and the arguments of `fdn` that run it, but for whom it joins."""
 
@@ -43,7 +43,7 @@ class WorkerPlan:
     arguments: tuple[str, ...]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class WorkerOptions:
     """What is wanted.
 
@@ -62,7 +62,7 @@ class WorkerOptions:
     watch: Sequence[Path] | None = None
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class WorkerReporter:
     """Who is told what: all workers that run, once and after each reload; and a line for the person at the terminal."""
 

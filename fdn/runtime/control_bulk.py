@@ -5,13 +5,13 @@ acknowledged. `coordination` never carries any.
 """
 
 import asyncio
-import dataclasses
 import logging
 from collections.abc import Callable
 from typing import Final, assert_never
 
 import msgspec
 
+from fdn._dataclass import dataclass
 from fdn.runtime.bulk import (
     Ack,
     BulkReceiver,
@@ -46,7 +46,7 @@ OnEnded = Callable[[str], None]
 """Called with why a transfer failed; with an empty string when the peer has the message."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class BulkStats:
     """Incoming and outgoing bulk transfers."""
 

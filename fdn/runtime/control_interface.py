@@ -1,11 +1,11 @@
 """What the control plane expects of those around it: the data plane, and layers like consensus; and what it counts."""
 
-import dataclasses
 from collections.abc import Callable, Mapping
 from typing import Protocol
 
 import msgspec
 
+from fdn._dataclass import dataclass
 from fdn.runtime import facts
 from fdn.runtime.control_bulk import BulkStats
 from fdn.runtime.sessions import SessionsStats
@@ -30,7 +30,7 @@ class DataPlaneSide(Protocol):
         """Which code holds the user's loop right now, for people."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class ControlPlaneStats:
     """Counters since the start."""
 

@@ -5,7 +5,6 @@ leaves on its `links`. It learns of the cluster only from the control plane's im
 """
 
 import asyncio
-import dataclasses
 import logging
 import random
 from collections.abc import Callable, Mapping
@@ -13,6 +12,7 @@ from typing import Protocol
 
 import msgspec
 
+from fdn._dataclass import dataclass
 from fdn.errors import Overloaded, may_have_run, to_wire
 from fdn.runtime.answering import Answering
 from fdn.runtime.bulk_intake import BULK, BulkIntake, read_bulk_credit
@@ -138,7 +138,7 @@ _NO_TICKET = NoTicket()
 Handler = Callable[[Origin, Envelope, Ticket], None]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class DataPlaneStats:
     """Counters since the start, and the state of each link now."""
 

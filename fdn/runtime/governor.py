@@ -8,13 +8,13 @@ probe was received.
 """
 
 import asyncio
-import dataclasses
 import math
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 import msgspec
 
+from fdn._dataclass import dataclass
 from fdn.runtime.facts import Fact, LinkCongested, LinkRelieved
 from fdn.runtime.flow.pace import PaceSample, SendPace
 from fdn.runtime.flow.tuner import BATCH_BYTES_MAX, Tuner, TunerSample
@@ -43,7 +43,7 @@ _probe_decoder: Final = msgspec.msgpack.Decoder(tuple[int, int, int])
 _answer_decoder: Final = msgspec.msgpack.Decoder(tuple[int, int, int, int, int])
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class FlowStats:
     """The congestion control state of one link."""
 

@@ -15,6 +15,7 @@ import socket
 from pathlib import Path
 from typing import Any
 
+from fdn._dataclass import dataclass
 from fdn.errors import ConfigError, Conflict
 
 __all__ = (
@@ -35,7 +36,7 @@ _FILE = "identity.json"
 _LOCK = "lock"
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class NodeIdentity:
     """A node's identity for the time that it runs.
 

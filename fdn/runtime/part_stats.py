@@ -1,11 +1,11 @@
 """Counters that `node.stats()` reports as zeros while their part is not loaded."""
 
-import dataclasses
+from fdn._dataclass import dataclass
 
 __all__ = ("OutsideStats", "TimersStats")
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class TimersStats:
     """Counters of the node's timers since the start."""
 
@@ -16,7 +16,7 @@ class TimersStats:
     skipped: int = 0  # runs that fell due during the previous run, or while the machine slept
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class OutsideStats:
     """Counters of the node's HTTP and DNS listeners since the start."""
 

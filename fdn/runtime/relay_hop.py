@@ -2,9 +2,9 @@
 
 import asyncio
 import collections
-import dataclasses
 from collections.abc import Callable
 
+from fdn._dataclass import dataclass
 from fdn.errors import Unreachable
 from fdn.runtime.link import Link
 from fdn.transports.wire.envelope import Envelope
@@ -15,7 +15,7 @@ OnUnsent = Callable[[str], None]
 """Called with the reason when an envelope could not be passed on."""
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class _Waiting:
     envelope: Envelope
     size: int

@@ -8,12 +8,12 @@ A path names no node twice and each node sends to the next one only: nothing can
 
 import asyncio
 import collections
-import dataclasses
 from collections.abc import Callable
 from typing import Any, Protocol
 
 import msgspec
 
+from fdn._dataclass import dataclass
 from fdn.runtime.link import Link
 from fdn.runtime.relay_hop import Hop
 from fdn.runtime.relayed import (
@@ -70,7 +70,7 @@ class RelayingPlane(Protocol):
     def on_relayed_batch(self, channel: Channel, listener: Listener, batch: Batch) -> None: ...
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class RelayingStats:
     """Open relayed connections, and counters since the start."""
 
@@ -82,7 +82,7 @@ class RelayingStats:
     malformed: int  # invalid relay messages
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class _Inbound:
     """A connection that somebody has dialled to us over relays."""
 

@@ -11,12 +11,12 @@ TCP retransmits on an abandoned connection after a cut would arrive behind newer
 """
 
 import collections
-import dataclasses
 import logging
 from collections.abc import Callable
 
 import msgspec
 
+from fdn._dataclass import dataclass
 from fdn.runtime.flow.transit import Transit
 from fdn.runtime.greeting import HANDSHAKE_BYTES_MAX, Greeter
 from fdn.runtime.outlets import Outlet
@@ -113,7 +113,7 @@ def _no_answer_under_way(call_id: int) -> None:
     """Answers to clients leave at once, whole."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class SessionsStats:
     """Counters since the start."""
 

@@ -1,8 +1,8 @@
 """How nodes find one another, hold together and agree: `links`, `discovery`, `overlay`, `consensus` and more."""
 
-import dataclasses
 from typing import ClassVar, Final
 
+from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
 from fdn.settings.checking import check_section
 from fdn.settings.fields import Seconds, duration, within
@@ -22,7 +22,7 @@ _MIB: Final = 1024 * _KIB
 _GIB: Final = 1024 * _MIB
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class LinkSettings:
     """`links`: connections to peers, one per peer and channel."""
 
@@ -85,7 +85,7 @@ class LinkSettings:
             )
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DiscoverySettings:
     """`discovery`: looking for the other nodes of the cluster, for as long as this one runs."""
 
@@ -119,7 +119,7 @@ class DiscoverySettings:
         return bool(self.sources or self.libcluster_topologies)
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class OverlaySettings:
     """`overlay`: the links between members when `topology` is not "full-mesh"."""
 
@@ -167,7 +167,7 @@ class OverlaySettings:
         return tuple((one, other) for one, _, other in (link.partition(":") for link in self.links))
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RelaySettings:
     """`relay`: routing through other members when the direct route is down or much slower."""
 
@@ -208,7 +208,7 @@ class RelaySettings:
         check_section(self, self.KEY)
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ConsensusSettings:
     """`consensus`: the Raft group. It starts on first use, and costs nothing before."""
 
@@ -268,7 +268,7 @@ class ConsensusSettings:
             )
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaSettings:
     """`replicas`: quorum registers (`node.quorum`) and CRDTs (`node.eventual`). They start on first use."""
 
@@ -297,7 +297,7 @@ class ReplicaSettings:
         check_section(self, self.KEY)
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RegistrySettings:
     """`registry`: announcements and health checks of this node's services."""
 

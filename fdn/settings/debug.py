@@ -1,13 +1,12 @@
 """The `debug` section of the settings."""
 
-import dataclasses
-
+from fdn._dataclass import dataclass
 from fdn.settings.fields import Seconds, duration, within
 
 __all__ = ("DebugSettings",)
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclass(frozen=True)
 class DebugSettings:
     """`debug`: the log ring, live calls and the black box."""
 

@@ -5,6 +5,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, ClassVar, Final
 
+from fdn._dataclass import dataclass
 from fdn.addresses import parse_join
 from fdn.errors import ConfigError
 from fdn.settings.fields import Seconds, check_field, duration, read_field
@@ -18,7 +19,7 @@ _PATTERN: Final = re.compile(r"(([^\s.*>]+|\*)\.)*([^\s.*>]+|\*|>)")
 _PATTERNS: Final = ("exports", "imports", "events")
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class FederationSettings:
     """`federation.NAME`: a link to another cluster, which is called NAME here. A node that has one is a gateway.
 

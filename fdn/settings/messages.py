@@ -1,8 +1,8 @@
 """What messages may take and how they are treated: `data`, `calls`, `events`, `delivery`, `blobs`, `shared`."""
 
-import dataclasses
 from typing import ClassVar, Final
 
+from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
 from fdn.settings.checking import check_section
 from fdn.settings.fields import Seconds, duration, one_of, within
@@ -14,7 +14,7 @@ _MIB: Final = 1024 * _KIB
 _GIB: Final = 1024 * _MIB
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DataSettings:
     """`data`: the plane on the user's event loop, which carries calls, casts and events."""
 
@@ -112,7 +112,7 @@ class DataSettings:
                 )
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class CallSettings:
     """`calls`: requests that wait for an answer, and the services that answer."""
 
@@ -163,7 +163,7 @@ class CallSettings:
         check_section(self, self.KEY)
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class EventSettings:
     """`events`: publish and subscribe."""
 
@@ -208,7 +208,7 @@ class EventSettings:
         check_section(self, self.KEY)
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class BlobSettings:
     """`blobs`: large objects that are held here and fetched in pieces."""
 
@@ -244,7 +244,7 @@ class BlobSettings:
         check_section(self, self.KEY)
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DeliverySettings:
     """`delivery`: acknowledged delivery. At-most-once messages, the default, do not use it."""
 
@@ -323,7 +323,7 @@ class DeliverySettings:
             )
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class SharedSettings:
     """`shared`: memory that the nodes of one host share, through /dev/shm."""
 

@@ -5,6 +5,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, ClassVar, Final
 
+from fdn._dataclass import dataclass
 from fdn.addresses import Bind, parse_advertise, parse_bind, parse_join, parse_listen
 from fdn.errors import ConfigError
 from fdn.parts import PARTS, resolve
@@ -42,7 +43,7 @@ TABLES: Final[Mapping[str, type[Policy] | type[FederationSettings]]] = {
 }
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class FactSettings:
     """`facts`: the stream of what changed (members, links, leader) that programs may follow."""
 
@@ -55,7 +56,7 @@ class FactSettings:
         check_section(self, self.KEY)
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class LogSettings:
     """`log`: what `fdn node run` writes to standard error. The library itself only logs through `logging`."""
 
@@ -71,7 +72,7 @@ class LogSettings:
         check_section(self, self.KEY)
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
     """Every setting of one node."""
 

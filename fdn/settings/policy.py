@@ -9,6 +9,7 @@ whether there is a further try. A call has one deadline, which holds for all of 
 import dataclasses
 from typing import ClassVar
 
+from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
 from fdn.settings.fields import Seconds, check_field, duration, one_of, read_field, within
 
@@ -17,7 +18,7 @@ __all__ = ("BALANCES", "Policy")
 BALANCES = ("round-robin", "random", "least-loaded", "p2c", "peak-ewma", "hash")
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Policy:
     """`services.NAME`: this node's policy for calls to one service. `[services."*"]` covers all other services.
 

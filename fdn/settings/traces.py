@@ -1,13 +1,12 @@
 """The `traces` section of the settings."""
 
-import dataclasses
-
+from fdn._dataclass import dataclass
 from fdn.settings.fields import Seconds, duration, within
 
 __all__ = ("TraceSettings",)
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclass(frozen=True)
 class TraceSettings:
     """`traces`: the ring of recent spans, and the traces that are kept after a symptom."""
 

@@ -1,7 +1,6 @@
 """One real node as a process: started on a leash, watched through its log, killed, paused, and started again."""
 
 import contextlib
-import dataclasses
 import json
 import re
 import select
@@ -13,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from fdn._dataclass import dataclass
 from fdn.durations import Duration, to_seconds
 from fdn.errors import Error
 from fdn.processes import leash
@@ -56,7 +56,7 @@ def first_line(process: "subprocess.Popen[str]", timeout_s: Duration = _READY_S)
     return process.stdout.readline() if readable else ""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class LaunchPlan:
     """How a node is started, every time.
 

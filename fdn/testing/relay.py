@@ -7,7 +7,6 @@ the sender feels it as it would on a network. Whole ZeroMQ messages may be dropp
 import asyncio
 import collections
 import contextlib
-import dataclasses
 import random
 import socket
 import struct
@@ -16,6 +15,7 @@ from typing import Any, Final, Protocol, cast
 
 import msgspec
 
+from fdn._dataclass import dataclass
 from fdn.testing.zmtp import PieceKind, ZmtpSegment, ZmtpStream, frames_of
 from fdn.transports.errors import RemoteProtocolError
 from fdn.transports.wire.batch import decode_batch
@@ -32,7 +32,7 @@ _OVERTAKEN_S_MAX: Final = 0.05  # for the message behind it to come
 _RESET_ON_CLOSE: Final = struct.pack("ii", 1, 0)  # SO_LINGER
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Fault:
     """The faults on one channel from one node to another.
 
@@ -57,7 +57,7 @@ class Fault:
     reordering: float = 0.0
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class Traffic:
     """The counters of one channel from one node to another.
 

@@ -5,10 +5,11 @@ changed: the bytes of all pieces, joined, are the bytes that came in. ZMTP 3.0 a
 of anything else only that it is something else is said.
 """
 
-import dataclasses
 import enum
 from collections.abc import Sequence
 from typing import Final
+
+from fdn._dataclass import dataclass
 
 __all__ = ("PieceKind", "ZmtpSegment", "ZmtpStream", "frames_of")
 
@@ -28,7 +29,7 @@ class PieceKind(enum.Enum):
     OPAQUE = "opaque"  # not ZMTP 3, or not understood: everything from there on
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class ZmtpSegment:
     """Some bytes of the stream that belong together.
 

@@ -5,6 +5,7 @@ import functools
 from collections.abc import AsyncIterator, Mapping
 from typing import TYPE_CHECKING, Any
 
+from fdn._dataclass import dataclass
 from fdn.assembly import Assembly
 from fdn.blobs.blobs import BlobsStats
 from fdn.calls.caller import CallerStats
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
 __all__ = ("MemberVerbs", "NodeStats")
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class NodeStats:
     """One frozen snapshot of every component's counters."""
 

@@ -14,7 +14,6 @@ import pytest
 
 from tests.docs.snippets import ROOT
 from tests.integration.ports import free_base
-from tests.startup import STARTUP
 
 PORTS = 32  # the documents count from 7400
 
@@ -29,7 +28,7 @@ class Stage:
         self._drains: list[threading.Thread] = []
         kept = {name: value for name, value in os.environ.items() if not name.startswith(("FDN_", "PYTHON"))}
         self._env = kept | {
-            "PYTHONPATH": f"{ROOT}:{folder}:{STARTUP}",
+            "PYTHONPATH": f"{ROOT}:{folder}",
             "PYTHONUNBUFFERED": "1",
             "PYTEST_PLUGINS": "fdn.testing.plugin",  # as it is where fdn is installed
             "XDG_CONFIG_HOME": str(folder / "config"),

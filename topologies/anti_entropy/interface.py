@@ -1,7 +1,6 @@
 """What goes into the anti-entropy core and what comes out of it."""
 
-import dataclasses
-
+from fdn._dataclass import dataclass
 from fdn.topologies.anti_entropy.messages import Message, VersionedEntry
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.interface import Tick
@@ -22,35 +21,35 @@ __all__ = (
 # -- inputs
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class LearnEntry:
     """We know of this entry, by whatever way. An older version than the one held changes nothing."""
 
     entry: VersionedEntry
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Drop:
     """Forget a key. Whoever still holds it brings it back: a deletion is an entry too, until all have it."""
 
     key: bytes
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Peers:
     """With these replicas are compared from now on."""
 
     peers: frozenset[NodeId]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Sync:
     """Begin a round with this peer now: at first contact, or when it has something that did not reach us."""
 
     peer: NodeId
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class AntiEntropyReceived:
     """A message came in. `sender` is who the connection's handshake said it is."""
 
@@ -63,7 +62,7 @@ AntiEntropyInput = LearnEntry | Drop | Peers | Sync | AntiEntropyReceived | Tick
 # -- effects
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class AntiEntropySend:
     """Send to `peer`, in bulk: it may wait behind everything else, and may be lost."""
 
@@ -71,7 +70,7 @@ class AntiEntropySend:
     message: Message
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class EntryChanged:
     """An entry that we did not have, or a later version of one, came from a peer."""
 
@@ -82,7 +81,7 @@ class EntryChanged:
 AntiEntropyEffect = AntiEntropySend | EntryChanged
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class AntiEntropyStats:
     """Sizes now, and counters since the start."""
 

@@ -1,9 +1,9 @@
 """Which clients are at a server. Their number is bounded, and who is not heard of for long is let go."""
 
-import dataclasses
 import math
 from collections.abc import Iterator
 
+from fdn._dataclass import dataclass
 from fdn.topologies.client_server.settings import ClientServerSettings
 from fdn.topologies.identity import NodeId
 
@@ -12,7 +12,7 @@ __all__ = ("AttachedClients",)
 _SILENCES_MAX = 3  # in refresh intervals
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class _Attachment:
     place: int
     until: float

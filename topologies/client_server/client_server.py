@@ -15,12 +15,12 @@ out when the client renews it.
 The driver's duties are those of every overlay (`fdn.topologies.overlay`).
 """
 
-import dataclasses
 import math
 import random
 from collections.abc import Mapping
 from typing import assert_never
 
+from fdn._dataclass import dataclass
 from fdn.topologies.client_server.attached import AttachedClients
 from fdn.topologies.client_server.homes import Homes
 from fdn.topologies.client_server.messages import Attach, Attached, Detach, Detached, Refused, is_sane
@@ -45,7 +45,7 @@ __all__ = ("ClientServer", "ClientServerStats")
 _LIVE = (Status.ALIVE, Status.SUSPECT)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class ClientServerStats:
     """Sizes now, and counters since the start."""
 

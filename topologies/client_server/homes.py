@@ -5,11 +5,11 @@ spread evenly without anybody counting them, each knows where to go when its ser
 server takes an equal share from every other while nobody else moves.
 """
 
-import dataclasses
 import hashlib
 import math
 import random
 
+from fdn._dataclass import dataclass
 from fdn.topologies.client_server.settings import ClientServerSettings
 from fdn.topologies.identity import NodeId
 
@@ -21,14 +21,14 @@ def preference(client: NodeId, server: NodeId) -> int:
     return int.from_bytes(hashlib.blake2b(f"{client}\0{server}".encode(), digest_size=8).digest(), "big")
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class _Stay:
     place: int
     due: float  # to give up asking, or to renew
     is_in: bool = False
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class _Avoided:
     until: float
     pause_s: float

@@ -33,13 +33,13 @@ Where we depart from the paper, and why:
 The driver's duties are those of every overlay (`fdn.topologies.overlay`).
 """
 
-import dataclasses
 import enum
 import math
 import random
 from collections.abc import Mapping
 from typing import assert_never
 
+from fdn._dataclass import dataclass
 from fdn.topologies.held_links import HeldLinks
 from fdn.topologies.hyparview.distances import Distances
 from fdn.topologies.hyparview.interface import HyParViewStats
@@ -91,14 +91,14 @@ class _Why(enum.Enum):
     NEARER = enum.auto()  # as TRADE, if its link opens sooner than that of a neighbour did
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class _Neighbor:
     peer: Peer
     mine: int  # our number of this neighbourship, which the peer's messages name
     theirs: int
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class _Request:
     peer: Peer
     mine: int
@@ -108,7 +108,7 @@ class _Request:
     is_high: bool = False
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class _Draining:
     mine: int
     theirs: int

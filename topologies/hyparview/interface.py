@@ -1,11 +1,11 @@
 """What HyParView tells of itself; its inputs and effects are those of every overlay (`fdn.topologies.overlay`)."""
 
-import dataclasses
+from fdn._dataclass import dataclass
 
 __all__ = ("HyParViewStats",)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class HyParViewStats:
     """Sizes now, and counters since the start."""
 

@@ -3,6 +3,7 @@
 import dataclasses
 import math
 
+from fdn._dataclass import dataclass
 from fdn.topologies.hyparview.messages import PEERS_MAX
 
 __all__ = ("HyParViewSettings",)
@@ -10,7 +11,7 @@ __all__ = ("HyParViewSettings",)
 _MAY_BE_NEVER = ("mix_interval_s", "optimise_interval_s")
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class HyParViewSettings:
     """How a node keeps its views. All nodes of a cluster should agree.
 

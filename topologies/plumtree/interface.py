@@ -1,7 +1,6 @@
 """What goes into the Plumtree core and what comes out of it."""
 
-import dataclasses
-
+from fdn._dataclass import dataclass
 from fdn.topologies.identity import NodeId
 from fdn.topologies.plumtree.messages import BroadcastId, Message
 from fdn.topologies.swim.interface import Tick
@@ -23,14 +22,14 @@ __all__ = (
 # -- inputs
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Broadcast:
     """Send this to everybody."""
 
     payload: bytes
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class PlumtreeReceived:
     """A message came in. `sender` is who the connection's handshake said it is."""
 
@@ -38,21 +37,21 @@ class PlumtreeReceived:
     message: Message
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class NeighborUp:
     """The overlay has a new neighbour."""
 
     peer: NodeId
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class NeighborDown:
     """A peer is no neighbour any more."""
 
     peer: NodeId
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Learned:
     """This message, and what it says, came by another way (anti-entropy): do not ask for it, do not deliver it."""
 
@@ -64,7 +63,7 @@ PlumtreeInput = Broadcast | PlumtreeReceived | NeighborUp | NeighborDown | Learn
 # -- effects
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class PlumtreeSend:
     """Send to `peer` over the link that the overlay holds; may be lost."""
 
@@ -72,7 +71,7 @@ class PlumtreeSend:
     message: Message
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Delivered:
     """A broadcast is here, our own included; once for each. Messages of one root may overtake one another."""
 
@@ -81,7 +80,7 @@ class Delivered:
     round: int  # hops that it took; 0 for our own
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Missed:
     """A broadcast exists that the tree did not bring, and none of these who announced it sent it when asked.
 
@@ -95,7 +94,7 @@ class Missed:
 PlumtreeEffect = PlumtreeSend | Delivered | Missed
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class PlumtreeStats:
     """Sizes now, and counters since the start."""
 

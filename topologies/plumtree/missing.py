@@ -1,16 +1,16 @@
 """Messages that were announced and have not come: whom to ask, and when. Plumtree section 3.5."""
 
-import dataclasses
 import heapq
 import math
 
+from fdn._dataclass import dataclass
 from fdn.topologies.identity import NodeId
 from fdn.topologies.plumtree.messages import BroadcastId, HeldBroadcast
 
 __all__ = ("Missing",)
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class _Wanted:
     due: float
     announcements: dict[NodeId, HeldBroadcast]  # in the order in which they came

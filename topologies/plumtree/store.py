@@ -1,15 +1,15 @@
 """Messages kept for those who ask for them, and the way on which each came."""
 
-import dataclasses
 from collections import OrderedDict
 
+from fdn._dataclass import dataclass
 from fdn.topologies.identity import NodeId
 from fdn.topologies.plumtree.messages import BroadcastId
 
 __all__ = ("BroadcastCache", "Stored")
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class Stored:
     """One message."""
 

@@ -12,11 +12,11 @@ The driver's duties, in order:
 5. Call `handle(Tick(), now)` when `next_deadline()` has come; ask for it again after every input.
 """
 
-import dataclasses
 import random
 from collections.abc import Mapping
 from typing import Final, assert_never
 
+from fdn._dataclass import dataclass
 from fdn.topologies.identity import NodeId
 from fdn.topologies.relay.measure import Direct
 from fdn.topologies.relay.messages import RELAYS_MAX, Ask, Echo, Path, Probe, RelayMessage
@@ -48,7 +48,7 @@ _PATIENCE_ROUND_TRIPS: Final = 10  # of a path, for which the direct route must 
 # -- inputs
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class LinksUp:
     """Links to exactly these are open now, and they speak relaying.
 
@@ -60,14 +60,14 @@ class LinksUp:
     down: frozenset[NodeId] | None = None  # None: all others
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class InUse:
     """Messages are sent to exactly these; false where a direct connection for them cannot be had."""
 
     targets: Mapping[NodeId, bool]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Adopt:
     """A member has reached us over these relays (in the order in which we would use them)."""
 
@@ -75,7 +75,7 @@ class Adopt:
     relays: Route
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Undeliverable:
     """These relays do not pass on to `target`."""
 
@@ -83,14 +83,14 @@ class Undeliverable:
     relays: Route
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class PeerGone:
     """It is dead, has left, or is forgotten."""
 
     peer: NodeId
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Received:
     """A message came in from a living member."""
 
@@ -103,7 +103,7 @@ RelayInput = LinksUp | InUse | Adopt | Undeliverable | PeerGone | Received | Tic
 # -- effects
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class RelaySend:
     """Send to `peer`, directly, if there is a way; may be lost."""
 
@@ -111,7 +111,7 @@ class RelaySend:
     message: RelayMessage
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class RouteChanged:
     """Messages to `target` take this way from now on."""
 
@@ -124,7 +124,7 @@ class RouteChanged:
 RelayEffect = RelaySend | RouteChanged
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class RelayStats:
     """Current routes, and counters since the start."""
 
@@ -135,7 +135,7 @@ class RelayStats:
     ignored: int  # answers that were unsolicited or gave no route
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class _Offer:
     relays: Route
     rtt_s: float | None  # the worst recent round trips of its links, added up; None: not measured yet

@@ -1,8 +1,8 @@
 """What goes into the SWIM core and what comes out of it."""
 
-import dataclasses
 import enum
 
+from fdn._dataclass import dataclass
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.messages import MemberClaim, Message
 
@@ -36,7 +36,7 @@ class EvidenceKind(enum.Enum):
 # -- inputs
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Received:
     """A message came in. `sender` is who the connection's handshake said it is."""
 
@@ -44,14 +44,14 @@ class Received:
     message: Message
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Met:
     """A handshake told us that this peer is alive: `claim` is ALIVE, with the identity from HELLO or WELCOME."""
 
     claim: MemberClaim
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Evidence:
     """A connection to `peer` told us something."""
 
@@ -60,19 +60,19 @@ class Evidence:
     detail: str = ""  # for people: ends up in the reason of a suspicion
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class LeaveCluster:
     """We are about to leave for good."""
 
     reason: str = ""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Tick:
     """`next_deadline` has come."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Neighbours:
     """Under an overlay in which not everybody is linked to everybody: to whom we are. None: to everybody again.
 
@@ -82,14 +82,14 @@ class Neighbours:
     peers: frozenset[NodeId] | None
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Told:
     """These came by a broadcast that everybody gets: they are believed like others, and not gossiped on."""
 
     claims: tuple[MemberClaim, ...]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Late:
     """This node itself ran so late just now: it was stopped, or has too little processor time."""
 
@@ -101,7 +101,7 @@ Input = Received | Met | Evidence | LeaveCluster | Tick | Neighbours | Told | La
 # -- effects
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Send:
     """Send to `peer` if there is a way to it; may be lost."""
 
@@ -109,7 +109,7 @@ class Send:
     message: Message
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class MemberChanged:
     """What we believe of another member changed. Accuser and reason are in `after`.
 
@@ -122,7 +122,7 @@ class MemberChanged:
     at: float
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Refuted:
     """We were said to be worse than alive, or another life of ours is believed in: `me` outranks `heard`.
 
@@ -138,7 +138,7 @@ class Refuted:
 Effect = Send | MemberChanged | Refuted
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class SwimStats:
     """Counters since the start, and three sizes."""
 

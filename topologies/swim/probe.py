@@ -19,6 +19,7 @@ import dataclasses
 import math
 import random
 
+from fdn._dataclass import dataclass
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.awareness import Awareness
 from fdn.topologies.swim.settings import SwimSettings
@@ -31,7 +32,7 @@ _PATIENCE_INTERVALS = 3.0  # at most, for one who answers late
 _RTT_GAIN = 1 / 8  # RFC 6298
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class PingPeer:
     """Send a Ping with this `seq`."""
 
@@ -39,7 +40,7 @@ class PingPeer:
     seq: int
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class AskHelpers:
     """Send each helper a PingReq with this `seq`."""
 
@@ -48,7 +49,7 @@ class AskHelpers:
     helpers: tuple[NodeId, ...]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class ProbeFailed:
     """Neither the peer nor a helper answered in time."""
 
@@ -57,7 +58,7 @@ class ProbeFailed:
     helpers: tuple[NodeId, ...]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class TellRequester:
     """Send a Nack: the one whom we pinged for `requester` has not answered yet."""
 
@@ -68,7 +69,7 @@ class TellRequester:
 ProbeEvent = PingPeer | AskHelpers | ProbeFailed | TellRequester
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class ForwardAck:
     """The Ack that came is for `requester`, who knows it as `seq`."""
 
@@ -79,7 +80,7 @@ class ForwardAck:
     expires: float
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class _Probe:
     peer: NodeId
     started: float

@@ -3,12 +3,13 @@
 import dataclasses
 import math
 
+from fdn._dataclass import dataclass
 from fdn.topologies.swim.messages import CLAIMS_MAX
 
 __all__ = ("SwimSettings",)
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class SwimSettings:
     """How a node watches the others. All nodes of a cluster should agree.
 

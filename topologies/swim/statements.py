@@ -5,15 +5,14 @@ that a verdict can be traced to who had reason for it. Bounded: the last few abo
 than are remembered.
 """
 
-import dataclasses
-
+from fdn._dataclass import dataclass
 from fdn.topologies.identity import Incarnation, NodeId
 from fdn.topologies.swim.messages import MemberClaim, Status
 
 __all__ = ("Statement", "Statements")
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Statement:
     """One thing that was said, and believed."""
 

@@ -1,10 +1,10 @@
 """Overlays side by side, which share links: a link is closed when none of them wants it any more."""
 
 import collections
-import dataclasses
 import math
 from collections.abc import Iterable, Mapping
 
+from fdn._dataclass import dataclass
 from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import (
     Connect,
@@ -29,7 +29,7 @@ _LIVE = (Status.ALIVE, Status.SUSPECT)
 _Effects = list[OverlayEffect | OverlaySend]
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class _Link:
     endpoints: Mapping[str, str]
     holders: set[Layer]

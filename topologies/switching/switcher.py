@@ -36,6 +36,7 @@ import math
 from collections.abc import Callable, Collection, Iterable
 from typing import assert_never
 
+from fdn._dataclass import dataclass
 from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import (
     LinkDown,
@@ -83,14 +84,14 @@ _EPOCH_LEAP_MAX = 2**40
 _CONFIRM_ROUNDS = 5  # in which a decision is repeated to those who have not confirmed it; then they hear by others
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Switch:
     """An input: change the cluster's overlay. Only for the node that `coordinator` names."""
 
     shape: Shape
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Switched:
     """An effect: `neighbours()` comes from another overlay from now on."""
 
@@ -99,7 +100,7 @@ class Switched:
     why: str
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class SwitchEnded:
     """An effect, at the node that led: what was decided, and what became of it."""
 
@@ -109,14 +110,14 @@ class SwitchEnded:
     took_s: float
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Decide:
     """An effect, at the node that leads: this one stands everywhere; may all cut over?"""
 
     layer: Layer
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Decided:
     """An input: the answer to `Decide`."""
 
@@ -129,7 +130,7 @@ SwitcherInput = OverlayInput | Switch | Decided
 SwitcherEffect = OverlayEffect | OverlaySend | Decide | Switched | SwitchEnded
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class SwitcherStats:
     """Counters since the start."""
 
@@ -139,7 +140,7 @@ class SwitcherStats:
     ignored: int  # messages that were invalid or for a former overlay
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class _Plan:
     """What is being built here."""
 
@@ -151,7 +152,7 @@ class _Plan:
     is_told: bool = False  # whether the lead knows how we stand
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class _Led:
     """What we lead."""
 

@@ -13,13 +13,13 @@ Making a segment may happen on any thread, and the end of one is wherever its la
 one thread.
 """
 
-import dataclasses
 import os
 import sys
 import threading
 import weakref
 from typing import Final
 
+from fdn._dataclass import dataclass
 from fdn.transports.errors import SegmentUnavailable
 from fdn.transports.shm.mappings import Mappings
 from fdn.transports.shm.names import FOLDER, is_name, open_shared, sweep
@@ -31,7 +31,7 @@ _PAGE: Final = 4096
 _WASTE: Final = 2  # a spare may be so many times larger than what is wanted
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class PoolStats:
     """Current use of shared memory, and counters since the start."""
 

@@ -10,16 +10,16 @@ Any other node may merely be cut off from an existing group, so it never founds.
 this module under crashes, freezes and partitions.
 """
 
-import dataclasses
 from collections.abc import Collection, Mapping
 
+from fdn._dataclass import dataclass
 from fdn.runtime.view import Member
 from fdn.settings import Settings
 
 __all__ = ("FoundingDecision", "FoundingRule", "obstacle_to_founding")
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class FoundingDecision:
     """The next step towards a group.
 

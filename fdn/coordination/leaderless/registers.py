@@ -2,13 +2,13 @@
 
 import asyncio
 import contextlib
-import dataclasses
 import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Annotated, Any, Final
 
 import msgspec
 
+from fdn._dataclass import dataclass
 from fdn.consensus.registers import Ask, Copies, CopiesFull, Load, Operation, Quorum, Register, StoreCopy
 from fdn.consensus.storage import Copy, Forget
 from fdn.coordination.leaderless.eventual import Keep
@@ -59,7 +59,7 @@ class _Store(_Load, forbid_unknown_fields=True, kw_only=True):
     owner: str = ""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class RegisterNetwork:
     """What is needed of the cluster.
 

@@ -8,13 +8,13 @@ and `Forgotten` on the disk, if there is one, and to hand all of it in as `Resto
 `ForgetRemoved` now and then, so that what was removed long ago makes room.
 """
 
-import dataclasses
 import heapq
 import random
 from typing import Final
 
 import msgspec
 
+from fdn._dataclass import dataclass
 from fdn.coordination.leaderless.clock import HybridClock
 from fdn.coordination.leaderless.objects import CrdtKind, ObjectUpdate, StoredPart, changed, gone_since_ms, shown
 from fdn.topologies.anti_entropy import (
@@ -36,7 +36,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 _decoder: Final = msgspec.msgpack.Decoder(tuple[CrdtKind, str, str, str])
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Make:
     """Change something here. `wall_ms` is the time of the machine, since 1970."""
 
@@ -44,21 +44,21 @@ class Make:
     wall_ms: int
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class RestoreEntry:
     """An entry that was on the disk."""
 
     entry: VersionedEntry
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class ForgetRemoved:
     """Forget what was removed before this time, in milliseconds since 1970."""
 
     before_ms: int
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Forgotten:
     """An entry is gone here."""
 

@@ -6,12 +6,12 @@ acknowledged. `Redelivery` then keeps it until it is handled. This node's own su
 
 import asyncio
 import contextlib
-import dataclasses
 import logging
 import random
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from fdn._dataclass import dataclass
 from fdn.context import inherited_meta, scope_var
 from fdn.errors import BadRequest, DeadlineExceeded, NotFound, Overloaded, Unreachable
 from fdn.events.delivery.backoff import Backoff
@@ -66,7 +66,7 @@ _HAND_OVER_S: Final = 1.0  # for the ACKs of the messages that a draining node p
 _LIVING: Final = ("alive", "suspect")
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class CourierStats:
     """Counters of acknowledged delivery since the start."""
 

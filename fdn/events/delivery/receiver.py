@@ -14,12 +14,12 @@ again. Beyond the last it is handed over all the same, and counted: order is giv
 """
 
 import collections
-import dataclasses
 import heapq
 import itertools
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
+from fdn._dataclass import dataclass
 from fdn.events.delivery.frames import ACK_RANGES_MAX, DeliveryAck, Dependency, MessageId, Tag
 from fdn.events.delivery.window import DedupWindow, SettledNumbers
 from fdn.messages.outcome import Outcome
@@ -63,7 +63,7 @@ class Arrival:
         self.waits_for: set[_Number] = set()
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class ReceiverStats:
     """Counters since the start."""
 

@@ -5,13 +5,13 @@ A copy loses its receiver when that node dies, restarts, leaves, refuses the cop
 
 import asyncio
 import collections
-import dataclasses
 import functools
 import logging
 import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
+from fdn._dataclass import dataclass
 from fdn.events.delivery.backoff import Backoff
 from fdn.events.delivery.consignment import CHANNELS, Consignment, Message, Way, way_to
 from fdn.events.delivery.frames import DeliveryAck, pack_query, read_message_id
@@ -35,7 +35,7 @@ _END_TO_END: Final = frozenset(
 )
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class RedeliveryStats:
     """Copies of messages between their ACK and their HANDLED."""
 

@@ -15,13 +15,13 @@ of it waits here.
 """
 
 import collections
-import dataclasses
 import heapq
 import itertools
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
+from fdn._dataclass import dataclass
 from fdn.events.delivery.backoff import Backoff
 from fdn.events.delivery.consignment import CHANNELS, Consignment, Message, Way
 from fdn.events.delivery.frames import DeliveryAck, Tag
@@ -72,7 +72,7 @@ class Transmission(NamedTuple):
     tag: Tag
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class SenderStats:
     """Counters since the start."""
 

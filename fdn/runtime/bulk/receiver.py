@@ -8,11 +8,11 @@ when `next_deadline()` has come; send the answers, and hand up what is delivered
 """
 
 import collections
-import dataclasses
 from typing import Final
 
 from blake3 import blake3
 
+from fdn._dataclass import dataclass
 from fdn.runtime.bulk.messages import DIGEST_BYTES, Ack, Piece, Refuse, RefuseCode
 from fdn.runtime.bulk.settings import BulkSettings
 from fdn.topologies.errors import RemoteProtocolError
@@ -22,7 +22,7 @@ __all__ = ("BulkReceiver", "BulkReceiverStats", "Reassembled")
 _DONE_MAX: Final = 64  # of one peer: ids of transfers that are complete, so that a repeated last piece is known
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Reassembled:
     """A whole message has come. `body` belongs to the receiver of this from now on."""
 
@@ -31,7 +31,7 @@ class Reassembled:
     body: bytearray
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class BulkReceiverStats:
     """Counters and current sizes of incoming bulk transfers."""
 

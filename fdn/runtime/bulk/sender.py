@@ -14,11 +14,11 @@ The driver's duties, in order:
 """
 
 import collections
-import dataclasses
 from typing import assert_never
 
 from blake3 import blake3
 
+from fdn._dataclass import dataclass
 from fdn.runtime.bulk.messages import Ack, Piece, Refuse, RefuseCode
 from fdn.runtime.bulk.settings import BulkSettings
 from fdn.topologies.errors import RemoteProtocolError
@@ -42,7 +42,7 @@ __all__ = (
 # -- inputs
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Submit:
     """Send this message of `protocol`. `transfer` names it; no two to one peer may have the same."""
 
@@ -52,14 +52,14 @@ class Submit:
     body: bytes
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Idle:
     """Nothing waits to leave on the connection to this peer."""
 
     peer: str
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Heard:
     """A peer has answered."""
 
@@ -67,21 +67,21 @@ class Heard:
     answer: Ack | Refuse
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class PeerUp:
     """A connection to this peer has opened."""
 
     peer: str
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class PeerGone:
     """It is dead, has left, or is forgotten."""
 
     peer: str
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Tick:
     """Time has passed."""
 
@@ -91,14 +91,14 @@ BulkInput = Submit | Idle | Heard | PeerUp | PeerGone | Tick
 # -- effects
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class WaitIdle:
     """Give `Idle` when nothing else waits to leave to this peer."""
 
     peer: str
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class BulkSend:
     """Send this now; it may be lost."""
 
@@ -106,7 +106,7 @@ class BulkSend:
     piece: Piece
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Ended:
     """A transfer is over. `reason` is empty if the peer has the message; else it may have it or not."""
 
@@ -119,7 +119,7 @@ class Ended:
 BulkEffect = WaitIdle | BulkSend | Ended
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class BulkSenderStats:
     """Counters and current sizes of outgoing bulk transfers."""
 

@@ -3,13 +3,15 @@
 import dataclasses
 import math
 
+from fdn._dataclass import dataclass
+
 __all__ = ("BulkSettings",)
 
 _KIB = 1024
 _MIB = 1024 * _KIB
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class BulkSettings:
     """How one node sends and takes in bulk. The two sides need not agree, but for `piece_bytes`, which is the wire's.
 

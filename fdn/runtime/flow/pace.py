@@ -13,8 +13,9 @@ After Jacobson, "Congestion avoidance and control" (1988), and for the floor, BB
 others, 2016). The driver hands in samples and applies `share`; it has no other duty.
 """
 
-import dataclasses
 from typing import Final
+
+from fdn._dataclass import dataclass
 
 __all__ = ("SHARE_MIN", "PaceSample", "SendPace")
 
@@ -32,7 +33,7 @@ _FLOOR_SPANS: Final = 10
 _RATE_WEIGHT: Final = 0.3
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class PaceSample:
     """What was seen of one link since the last sample.
 

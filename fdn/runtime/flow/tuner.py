@@ -10,9 +10,10 @@ again, and the next attempt waits twice as long as the one before: so it ends wi
 swing. A lane that is not needed goes after `QUIET` samples without any hold-up at less than half the best rate seen.
 """
 
-import dataclasses
 import math
 from typing import Final
+
+from fdn._dataclass import dataclass
 
 __all__ = (
     "BATCH_BYTES_MAX",
@@ -37,7 +38,7 @@ _BACKOFF_MIN: Final = 20  # samples between an attempt that failed and the next;
 _BACKOFF_MAX: Final = 1280
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class TunerSample:
     """What was seen of all lanes to one peer since the last sample.
 

@@ -9,6 +9,7 @@ import random
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
+from fdn._dataclass import dataclass
 from fdn.runtime.send_options import Key
 from fdn.services.balancing.backend import Backend, Backends
 from fdn.services.balancing.keys import backend_of_key
@@ -21,7 +22,7 @@ __all__ = ("SHOWN_MAX", "Choice", "InstanceStats", "Pool", "Traits")
 SHOWN_MAX: Final = 64  # instances of one service, in counters
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Traits:
     """What is known of an instance without asking it."""
 
@@ -29,7 +30,7 @@ class Traits:
     tags: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class InstanceStats:
     """One instance, as this node sees it."""
 

@@ -5,7 +5,6 @@ datacenter. What is known of a node is the check `serfHealth`, what an owner say
 service that takes no new work is in maintenance. Pure.
 """
 
-import dataclasses
 import re
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -13,6 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn._dataclass import dataclass
 from fdn.services.catalog import Catalog, CatalogEntry
 from fdn.services.registry.instance import Health
 
@@ -35,7 +35,7 @@ class ConsulRefusal(Exception):
         self.status = status
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class ConsulQuery:
     """What was asked; both may be called again and again, and tell what is so by then.
 

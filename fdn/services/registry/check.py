@@ -1,6 +1,5 @@
 """Checks, as users declare them: what to look at, how often, and how many results it takes to be believed."""
 
-import dataclasses
 import math
 import os.path
 import shlex
@@ -8,6 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeAlias
 from urllib.parse import urlsplit
 
+from fdn._dataclass import dataclass
 from fdn.durations import to_seconds
 from fdn.errors import ConfigError
 
@@ -19,7 +19,7 @@ _INTERVAL_S_MIN: Final = 0.01
 _CHECKS_MAX: Final = 16  # of one service
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclass(frozen=True)
 class Check:
     """A health check of a service.
 

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Final
 from urllib.parse import urlsplit
 
+from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
 from fdn.text import unprintable
 
@@ -17,7 +18,7 @@ _VALUE_CHARACTERS_MAX: Final = 256
 _WEIGHT_MAX: Final = 1000
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Description:
     """Labels, weight and endpoint of one service of this node.
 

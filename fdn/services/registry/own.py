@@ -5,6 +5,7 @@ from collections.abc import Iterable
 
 import msgspec
 
+from fdn._dataclass import dataclass
 from fdn.errors import NotFound
 from fdn.messages.offers import Offer, Offers
 from fdn.services.registry.description import Description
@@ -14,7 +15,7 @@ from fdn.services.registry.standing import ServiceStanding
 __all__ = ("Condition", "OwnInstances")
 
 
-@dataclasses.dataclass(slots=True)
+@dataclass(slots=True)
 class Condition:
     """How one instance of ours is, beside what was declared of it.
 

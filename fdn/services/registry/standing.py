@@ -1,13 +1,12 @@
 """What the checks of one service amount to. Pure."""
 
-import dataclasses
-
+from fdn._dataclass import dataclass
 from fdn.services.registry.instance import Health
 
 __all__ = ("ServiceStanding",)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class ServiceStanding:
     """See the module.
 

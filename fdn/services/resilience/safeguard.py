@@ -1,8 +1,8 @@
 """What one policy knows of one service: how much of what it allows is used, and how the calls fared."""
 
-import dataclasses
 from collections.abc import Callable
 
+from fdn._dataclass import dataclass
 from fdn.calls.retry_budget import RetryBudget
 from fdn.errors import Overloaded, Unreachable
 from fdn.services.resilience.breaker import Breaker, BreakerState
@@ -13,7 +13,7 @@ from fdn.settings.policy import Policy
 __all__ = ("Safeguard", "SafeguardStats")
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class SafeguardStats:
     """Counters since the start."""
 

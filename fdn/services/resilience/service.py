@@ -6,13 +6,13 @@ on as they are. The layers have one order, which `fdn.settings.policy` names.
 
 import asyncio
 import contextlib
-import dataclasses
 import functools
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final
 
 import msgspec
 
+from fdn._dataclass import dataclass
 from fdn.calls.caller import Caller
 from fdn.calls.retry import Retry, was_not_begun
 from fdn.context import scope_var
@@ -38,7 +38,7 @@ _MATCHES_MAX: Final = 64  # of one target
 _SAFEGUARDS_MAX: Final = 1024
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class ServiceStats:
     """This node's view of a service that it calls."""
 
@@ -46,7 +46,7 @@ class ServiceStats:
     policies: Mapping[str, SafeguardStats]  # counters for each configured or per-call policy
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class ServicesStats:
     """Services that this node calls by a policy."""
 

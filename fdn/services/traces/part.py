@@ -3,7 +3,6 @@
 import asyncio
 import collections
 import contextlib
-import dataclasses
 import logging
 import re
 from collections.abc import Collection, Iterable
@@ -11,6 +10,7 @@ from typing import Annotated, Any, Final, Literal, NamedTuple
 
 import msgspec
 
+from fdn._dataclass import dataclass
 from fdn.context import new_trace
 from fdn.errors import BadRequest, NotFound, Unreachable
 from fdn.messages.spans import Symptom
@@ -34,7 +34,7 @@ _STEPS_MAX: Final = 32  # from node to node
 _RECORDS_MAX: Final = 4000  # in one answer, unless one trace may have more
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class TraceStats:
     """The state of tracing on one node."""
 
