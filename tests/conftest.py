@@ -4,6 +4,7 @@ import fcntl
 import gc
 import os
 import shutil
+import sys
 from pathlib import Path
 
 import hypothesis
@@ -50,6 +51,8 @@ def pytest_make_collect_report(collector):
 
 
 def pytest_collection_finish() -> None:
+    # A test file imports the SDK. Nodes that saw it would all get an observer, and leave their default path untested.
+    sys.modules.pop("opentelemetry.sdk.trace", None)
     gc.enable()
     gc.collect()
     gc.freeze()  # or each full garbage collection walks all collected tests, and stalls the nodes under test

@@ -1,7 +1,7 @@
 """`fdn leave`: a node finishes its work, says goodbye, and ends."""
 
 import contextlib
-import time
+from time import monotonic, sleep
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -51,7 +51,7 @@ def command(invocation: Invocation, /, yes: bool, dry_run: bool, node: str | Non
             return
         confirm(f"Node {leaver['name']} ({leaver['endpoints'].get('coordination', '?')}) will leave, and end.", yes)
         _ask_to_leave(client, leaver)
-        result["status"] = _await_end(client, members, leaver, time.monotonic() + invocation.timeout_s)
+        result["status"] = _await_end(client, members, leaver, monotonic() + invocation.timeout_s)
     if result["status"] != "left":
         note(f"node {leaver['name']} still drains")
     invocation.emit(result)
@@ -74,19 +74,19 @@ def _await_end(client: "Client", members: list[dict[str, Any]], leaver: dict[str
     if staying:
         with member_client(client, staying[0]) as witness:
             return _await_left(witness, leaver["node"], give_up_at)
-    while time.monotonic() < give_up_at:
+    while monotonic() < give_up_at:
         try:
             ask(client, "fdn.node.ping")
         except (Unreachable, DeadlineExceeded):
             return "left"
-        time.sleep(_INTERVAL_S)
+        sleep(_INTERVAL_S)
     return "draining"
 
 
 def _await_left(witness: "Client", node: str, give_up_at: float) -> str:
-    while time.monotonic() < give_up_at:
+    while monotonic() < give_up_at:
         found = [member for member in members_of(witness) if member["node"] == node]
         if not found or found[0]["status"] in ("left", "dead"):
             return "left"
-        time.sleep(_INTERVAL_S)
+        sleep(_INTERVAL_S)
     return "draining"

@@ -1,9 +1,9 @@
 """`--watch`: show a list again whenever it has changed, and go on with another node when the one that told is gone."""
 
 import sys
-import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
+from time import sleep
 from typing import Any, Final, NoReturn
 
 import click
@@ -57,7 +57,7 @@ def watch_rows(
                         gone = [{**row, "gone": True} for of, row in shown.items() if of not in rows]
                         _show(invocation, [*rows.values()], [*changed, *gone], columns)
                     shown, first = lasting, False
-                    time.sleep(_INTERVAL_S)
+                    sleep(_INTERVAL_S)
         except (Unreachable, DeadlineExceeded) as error:
             if first:
                 raise

@@ -1,4 +1,4 @@
-import time
+import types
 
 import pytest
 
@@ -7,7 +7,7 @@ from fdn.keys.repetitions import OF_ONE_MAX, Repetitions
 
 def test_the_same_is_new_once_a_minute(monkeypatch: pytest.MonkeyPatch):
     now = 1000.0
-    monkeypatch.setattr(time, "monotonic", lambda: now)
+    monkeypatch.setattr("fdn.keys.repetitions.time", types.SimpleNamespace(monotonic=lambda: now))
     said = Repetitions()
     assert said.is_new("n1", "a")
     assert not said.is_new("n1", "a")
