@@ -11,6 +11,7 @@ from fdn.errors import BadRequest, DeadlineExceeded, Error, Unreachable, may_hav
 from fdn.events.interests import Interests, QueueGroup, SubjectRoute
 from fdn.events.local_subscriptions import LocalSubscriptions
 from fdn.events.queue import Delivery
+from fdn.events.savings import TrafficSavings
 from fdn.events.subscriptions import Subscription
 from fdn.events.trees import EventTrees
 from fdn.handlers.workers import loop_pass
@@ -52,6 +53,7 @@ class Publisher:
         published: Events since the start.
         sent: Envelopes to other nodes; an event that nobody wants is not sent.
         unreachable: Nodes that wanted an event and could not be reached.
+        savings: Compares the envelopes with those of a broadcast.
     """
 
     def __init__(
@@ -87,6 +89,7 @@ class Publisher:
         self._links: dict[str, Link] = {}
         self._failing: dict[str, Link] = {}  # those that could not be opened the last time
         self.published = self.sent = self.unreachable = 0
+        self.savings = TrafficSavings()
 
     def publish(self, subject: str, payload: Any = None) -> Awaitable[int]:
         """Send to every node that wants the subject. At most once; events of one task arrive in order.
@@ -202,6 +205,8 @@ class Publisher:
 
     def on_view(self, view: View) -> None:
         """The cluster has changed."""
+        others = sum(not each.me and each.status in ("alive", "suspect") for each in view.members.values())
+        self.savings.on_members(others, self.published)
         self._direct_max = self._direct_max_of_few if view.few_links else sys.maxsize
         for links in (self._links, self._failing):
             for node in [node for node in links if node not in view.members]:
@@ -254,6 +259,7 @@ class Publisher:
         """First to those that can take it now, then to the rest, all at once: nobody's delay is another's."""
         reached: set[str] = set()
         if len(route.nodes) > self._direct_max and await self._trees.spread(event, deadline_at):
+            self.savings.on_spread()
             reached.update(route.nodes)
             route = SubjectRoute((self._node,) if self._node in reached else (), route.groups)
         later: list[_Errand] = []

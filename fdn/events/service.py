@@ -70,6 +70,13 @@ class EventsStats:
     pending: int  # events queued in subscriptions
     subscriptions: int
     trees: EventTreesStats
+    broadcast: int = 0  # envelopes that sending each event to every other member would have taken
+    saved: int = 0  # of `broadcast`, the envelopes that no subscription wanted
+
+    @property
+    def saved_ratio(self) -> float:
+        """The share of event traffic that routing by interest has saved."""
+        return self.saved / max(1, self.broadcast)
 
 
 class Events:
@@ -306,7 +313,11 @@ class Events:
 
     def stats(self) -> EventsStats:
         dropped, failed, expired = self._here.counts()
+        publisher = self.publisher
+        broadcast, saved = publisher.savings.totals(publisher.published, publisher.sent + publisher.unreachable)
         return EventsStats(
+            broadcast=broadcast,
+            saved=saved,
             published=self.publisher.published,
             sent=self.publisher.sent,
             unreachable=self.publisher.unreachable,

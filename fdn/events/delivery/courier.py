@@ -195,6 +195,7 @@ class Courier:
             else:
                 copies.append(((node, _EVENTS), group.name))
         self._submit(message, copies, asked.label)
+        self._events.publisher.savings.on_other_event(len(copies))
         self._sends += 1
         if self._sends >= self._sends_per_pass_max:
             self._sends = 0
