@@ -24,6 +24,7 @@ MODULES: Final = {
     "fdn.coordination.duty": "fdn.coordination.singleton_timer",
     "fdn.coordination.fitting": "fdn.coordination.splitting",
     "fdn.coordination.judging": "fdn.coordination.permissions",
+    "fdn.coordination.leaderless.clock": "fdn.runtime.hybrid_clock",
     "fdn.coordination.line_requests": "fdn.coordination.claim_requests",
     "fdn.coordination.line_waits": "fdn.coordination.claim_waits",
     "fdn.coordination.once": "fdn.coordination.run_once",

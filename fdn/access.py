@@ -38,6 +38,7 @@ class Access:
         loop: The user's.
         publish: Takes facts, on that loop.
         wall: Seconds since 1970.
+        on_keys: Gets a description of each change of the authorised set.
 
     Attributes:
         keyring: The node's keys, and the authorised set.
@@ -53,6 +54,7 @@ class Access:
         loop: asyncio.AbstractEventLoop,
         publish: Callable[[Fact], None],
         wall: Callable[[], float],
+        on_keys: Callable[[str], None] = lambda difference: None,
     ) -> None:
         path, name = settings.key_file, settings.name
         self._loop = loop
@@ -65,11 +67,14 @@ class Access:
                 key="key_file",
             )
         self._audit = AuditLog(settings.audit_file, self.keyring.name, wall) if settings.audit_file else None
-        self.permissions = Permissions(self.keyring, self._note)
+        self.permissions = Permissions(self.keyring, self.audit)
         self._told = Repetitions()
-        self.keyring.on_changed = lambda difference: self._note(
-            "authorised set in force", self.keyring.name, difference, always=True
-        )
+
+        def on_changed(difference: str) -> None:
+            self.audit("authorised set in force", self.keyring.name, difference, always=True)
+            on_keys(difference)
+
+        self.keyring.on_changed = on_changed
 
     def vouch(self, key: bytes | None, node: str, role: Role, called: str) -> str:
         """Why a peer may not be who it says; empty if it may. From the loop of either plane."""
@@ -77,7 +82,7 @@ class Access:
         owner = self.keyring.authorized.owner(key) if key else None  # the id is anybody's choice
         if why and self._told.is_new(owner.name if owner else "", why):
             _log.warning("refused peer %s: %s", node[:100], why, extra={"peer": node[:100]})
-            self._note("peer denied", node, why)
+            self.audit("peer denied", node, why)
         return why
 
     def guard(self, node: str) -> AccessGuard:
@@ -142,14 +147,14 @@ class Access:
         changes = reserved(request, payload)
         if changes and not self.keyring.may_change(session.key):
             why = f"the key of {session.peer} is a client's: only nodes change the authorised keys"
-            self._note("request denied", session.peer, f"{request}: {why}")
+            self.audit("request denied", session.peer, f"{request}: {why}")
             return Denied(why)
         denied = self.permissions.objection_to(session.peer, request, payload)
         if changes and denied is None:
-            self._note("authorised set changed", session.peer, request, always=True)
+            self.audit("authorised set changed", session.peer, request, always=True)
         if request in AUDITED and denied is None:
             acts = ", ".join(" ".join(act) for act in acts_of(request, payload))
-            self._note("request allowed", session.peer, f"{request}: {acts}", always=True)
+            self.audit("request allowed", session.peer, f"{request}: {acts}", always=True)
         return denied
 
     def _object_to_answer(self, session: Session, request: str, payload: Any) -> Denied | None:
@@ -160,14 +165,14 @@ class Access:
             return Denied(why)
         return self.permissions.objection_to(session.peer, request, payload)
 
-    def _note(self, what: str, who: str, why: str, *, always: bool = False) -> None:
+    def audit(self, what: str, who: str, why: str, *, always: bool = False) -> None:
         """For the audit log, from any thread."""
         if self._audit is not None:
             self._audit.write(what, who, why, always=always)
 
     def _on_stranger(self, who: str, reason: str) -> None:
         """From the loop of either plane."""
-        self._note("connection refused", who, reason)
+        self.audit("connection refused", who, reason)
         fact = HandshakeRefused(self._loop.time(), who, RefusedCode.DENIED, reason, inbound=True)
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._publish, fact)

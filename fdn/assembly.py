@@ -53,6 +53,7 @@ from fdn.runtime.facts import FactStream
 from fdn.runtime.fork import ForkGuard
 from fdn.runtime.greeting import Greeter, fingerprint
 from fdn.runtime.identity import NodeIdentity
+from fdn.runtime.journal import Journal
 from fdn.runtime.part_host import PartHost
 from fdn.runtime.plane_limits import control_limits, data_limits
 from fdn.runtime.plane_thread import InlinePlane, PlaneHost, PlaneThread
@@ -64,13 +65,16 @@ from fdn.services.balancing.service import Balancing
 from fdn.services.registry.announcer import Announcer
 from fdn.services.registry.answers import registry_answers
 from fdn.services.registry.directory import RegistryDirectory
+from fdn.services.registry.index import Change
 from fdn.services.registry.own_services import OwnServices
 from fdn.services.registry.service import Registry
 from fdn.services.resilience.service import Resilience
+from fdn.services.system.change_recorder import ChangeRecorder
 from fdn.services.system.diagnostics import diagnostics
 from fdn.services.system.introspection import answers
 from fdn.services.system.topology import topology_answers
 from fdn.settings import Settings
+from fdn.settings.journal import JournalSettings
 from fdn.transports.channel import Channel
 from fdn.transports.keys import Keys
 from fdn.transports.limits import Limits
@@ -133,7 +137,9 @@ class Assembly:
         self._guard = ForkGuard("this node")
         self._state = "new"
         self._thread = 0  # which runs our loop; not the loop itself, for which asyncio would ask the system each time
-        self._facts = FactStream(settings.facts.queue_max)
+        self._journal = Journal(settings.parts.get("journal", JournalSettings()).entries_per_kind, wall)
+        self._changes = ChangeRecorder(self._journal, lambda: self._loop.time())
+        self._facts = FactStream(settings.facts.queue_max, self._changes.on_fact)
         self._view = EMPTY_VIEW
         self._directory = RegistryDirectory()
         self._registry: Registry | None = None  # before the start
@@ -145,7 +151,7 @@ class Assembly:
             compose_one=lambda service: self._own_services.compose_one(service),
             interests=lambda: self._events.interests(),
             send=self._send_offers,
-            apply_here=lambda *change: self._balancing.on_changes(self._directory.put_unpublished(self.id, *change)),
+            apply_here=lambda *change: self._on_instances(self._directory.put_unpublished(self.id, *change)),
         )
         self._parts = PartHost(PARTS)
         self._closers: list[Callable[[], Awaitable[object]]] = []  # in the order of opening
@@ -215,6 +221,7 @@ class Assembly:
 
         self._closers.append(lambda: self._host.run(close_control()))
         self._control = await self._host.call(make_control)
+        self._control.requests.hooks = self._changes.request_hooks()
         self._record_acks = RecordAcks(self._control, self._host.loop, self._caught_up, settings.events.direct_max)
         self._control.requests.answers = answers(
             self._control, settings, __version__, lambda: self._endpoints, stop_soon, self._wall
@@ -300,7 +307,7 @@ class Assembly:
             return self.settings.name
         from fdn.access import Access
 
-        self._access = Access(self.settings, self._loop, self._facts.publish, self._wall)
+        self._access = Access(self.settings, self._loop, self._facts.publish, self._wall, self._changes.on_keys)
         self._closers.append(self._access.close)
         return self._access.keyring.name
 
@@ -463,6 +470,8 @@ class Assembly:
                 boottime=self._loop.time if self._inline else _boottime,
                 started_at=self._loop.time(),
                 recorder=self._recorder,
+                journal=self._journal,
+                audit=None if self._access is None else self._access.audit,
                 loop_lag=self._loop_lag,
                 load=parts.load,
                 control=self._control,
@@ -549,12 +558,16 @@ class Assembly:
             view = msgspec.structs.replace(view, offers={**view.offers, self.id: self._announcer.encoded})
         self._view = view
         self._balancing.on_view(view)
-        self._balancing.on_changes(self._directory.on_view(view))
+        self._on_instances(self._directory.on_view(view))
         self._resilience.on_view(view)
         self._data.on_view(view)
         self._events.on_view(view)
         self._courier.on_view(view)
         self._parts.on_data_view(view)
+
+    def _on_instances(self, changes: list[Change]) -> None:
+        self._balancing.on_changes(changes)
+        self._changes.on_instances(changes, self._view)
 
     def _on_beat(self) -> None:
         self._host.post(self._control.on_beat)

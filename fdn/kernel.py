@@ -17,6 +17,7 @@ from fdn.metrics.histogram import HistogramMetric
 from fdn.runtime.control_plane import ControlPlane
 from fdn.runtime.facts import Fact
 from fdn.runtime.identity import NodeIdentity
+from fdn.runtime.journal import Journal
 from fdn.runtime.plane_thread import PlaneHost
 from fdn.runtime.view import View
 from fdn.services.registry.directory import RegistryDirectory
@@ -38,6 +39,8 @@ class Kernel(msgspec.Struct, frozen=True, kw_only=True):
     boottime: Callable[[], float]  # monotonic seconds that include the time in which the machine slept
     started_at: float  # loop time
     recorder: Recorder
+    journal: Journal
+    audit: Callable[..., None] | None  # `AuditLog.write`; None for a node without keys
     loop_lag: HistogramMetric  # of the user's loop
     load: Callable[[str], Awaitable[Any]]  # returns another part by name, started
 

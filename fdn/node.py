@@ -167,6 +167,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
             self._endpoints = advertised(bound, self.settings)
             self._closers.append(AddressWatch((*bound.values(), *self._endpoints.values()), self._loop).close)
             await self._open()
+            self._changes.on_joined(self.name, self.settings, self._apps)
             await self._begin_work()
         except BaseException as error:
             if isinstance(error, Error) and (site := raise_site(error)) not in error.message:

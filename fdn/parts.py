@@ -75,6 +75,16 @@ ADMIN: Final = Permission("admin")
 # Parts close in reverse order. List a part after the parts that it uses.
 PARTS: Final = [
     PartOf(
+        "journal",
+        "fdn.services.journal.part:JournalPart",
+        plane="control",
+        needed=lambda kernel: kernel.settings.data_dir and kernel.host.loop is not kernel.loop,
+        settings=("fdn.settings.journal:JournalSettings",),
+        commands={"journal": ("fdn.cli.journal", "List what changed in the cluster, with cause and actor.")},
+        requests={"fdn.journal.read": ADMIN},
+        exports=("fdn.services.journal.merging",),
+    ),
+    PartOf(
         "consensus",
         "fdn.coordination.part:ConsensusPart",
         plane="control",

@@ -52,6 +52,7 @@ class ControlRequests:
 
     Attributes:
         answers: What is answered, by name.
+        hooks: Callbacks by request, which get the caller's id before the request is answered.
         is_closed: Whether `close` was called.
         object_to: Why a session may not ask this with that payload, None if it may. Without it everybody may.
         object_to_answer: Why it may not be told the answer, for which it may have waited for long.
@@ -69,6 +70,7 @@ class ControlRequests:
         self._of_owner: collections.Counter[bytes | str] = collections.Counter()  # of those, by `Session.owner`
         self.is_closed = False
         self.answers: dict[str, Answer] = {}
+        self.hooks: dict[str, Callable[[str], None]] = {}
         self.object_to: Callable[[Session, str, Any], Denied | None] | None = None
         self.object_to_answer: Callable[[Session, str, Any], Denied | None] = lambda session, request, payload: None
 
@@ -196,6 +198,8 @@ class ControlRequests:
         if self.object_to is not None and (denied := self.object_to(session, envelope.to, payload)):
             self._fail(session, envelope.id, denied)
             return
+        if envelope.to in self.hooks:
+            self.hooks[envelope.to](session.peer)
         try:
             result = answer(payload)
             if not inspect.isawaitable(result):

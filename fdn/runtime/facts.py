@@ -3,7 +3,7 @@
 import asyncio
 import collections
 import weakref
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 
 import msgspec
 
@@ -304,13 +304,15 @@ class ClusterLinkDown(Fact, frozen=True, tag=True):
 class FactStream:
     """Fans facts out to any number of readers, each with a bounded queue that drops its oldest."""
 
-    def __init__(self, queue_max: int) -> None:
+    def __init__(self, queue_max: int, record: Callable[[Fact], None] = lambda fact: None) -> None:
+        self._record = record
         self._queue_max = queue_max
         self._readers: weakref.WeakSet[_Reader] = weakref.WeakSet()
         self._closed = False
 
     def publish(self, fact: Fact) -> None:
         """Hand a fact to every reader. Never waits."""
+        self._record(fact)
         for reader in self._readers:
             reader.put(fact)
 

@@ -15,8 +15,8 @@ from typing import Final
 import msgspec
 
 from fdn._dataclass import dataclass
-from fdn.coordination.leaderless.clock import HybridClock
 from fdn.coordination.leaderless.objects import CrdtKind, ObjectUpdate, StoredPart, changed, gone_since_ms, shown
+from fdn.runtime.hybrid_clock import HybridClock
 from fdn.topologies.anti_entropy import (
     AntiEntropy,
     AntiEntropyEffect,

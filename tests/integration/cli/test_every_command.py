@@ -166,6 +166,7 @@ PLANS = {
     "debug trace": Plan(("no.method",), statuses=(4,), missing=("no.method",)),
     **dict.fromkeys(("trace ls", "trace slow", "trace errors", "trace export", "errors"), Plan()),
     "trace show": Plan(("1" * 32,), statuses=(4,), missing=("1" * 32,)),
+    "journal": Plan(),
     "logs": Plan(missing=("nobody",)),
     "debug loop": Plan(missing=("nobody",)),
     "debug frames": Plan(("0191960502",), talks=False, statuses=(9,)),

@@ -1,4 +1,4 @@
-from fdn.coordination.leaderless.clock import HybridClock, wall_ms_of
+from fdn.runtime.hybrid_clock import HybridClock, wall_ms_of
 
 
 def test_rises_whatever_the_machine_says():

@@ -1,0 +1,52 @@
+"""`fdn journal`: what changed in the cluster."""
+
+import time
+from typing import Final
+
+import click
+
+from fdn.cli.connection import connected
+from fdn.cli.examples import examples
+from fdn.cli.gathered import ask_cluster, clock, note_missing
+from fdn.cli.options import Invocation, duration, output_options, target_options
+from fdn.cli.output import Column, note
+
+__all__ = ("command",)
+
+_KINDS: Final = "member leader deployment service config topology keys federation alert stream healing operator"
+_COLUMNS: Final = (
+    Column("at", "TIME", show=clock),
+    Column("kind"),
+    Column("text", "CHANGE"),
+    Column("actor"),
+    Column("cause"),
+    Column("seen_by", wide=True),
+    Column("hlc", wide=True),
+)
+
+
+@examples("fdn journal", "fdn journal n2 --since 1h", "fdn journal --kind deployment --json")
+@click.command("journal")
+@output_options
+@target_options
+@click.option(
+    "--since", type=duration, metavar="DURATION", help="List only the changes of this last period, such as 15m."
+)
+@click.option(
+    "--kind", "kinds", type=click.Choice(_KINDS.split()), metavar="KIND", multiple=True, help=f"One of: {_KINDS}."
+)
+@click.option("-n", "--limit", type=click.IntRange(1, 2000), default=100, help="Changes to list (default 100).")
+@click.argument("subject", metavar="[NODE|SERVICE]", default="")
+@click.pass_obj
+def command(invocation: Invocation, /, subject: str, since: float | None, kinds: tuple[str, ...], limit: int) -> None:
+    """List what changed in the cluster, with cause and actor.
+
+    The newest change comes last. A change that several nodes have seen is listed once.
+    """
+    start = None if since is None else time.time() - since
+    with connected(invocation) as client:
+        answer = ask_cluster(client, "fdn.journal.read", subject=subject, since=start, kinds=kinds, limit=limit)
+    note_missing(answer)
+    if len(answer["entries"]) == limit:
+        note(f"note: the last {limit} changes are shown; --limit shows more")
+    invocation.emit(answer["entries"], *_COLUMNS)

@@ -1,0 +1,3 @@
+"""The journal: what changed in the cluster, when, why, and through which actor."""
+
+__all__ = ()

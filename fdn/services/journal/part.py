@@ -1,0 +1,88 @@
+"""Stores this node's journal, and answers `fdn.journal.read` for the cluster. An idle journal has no timer."""
+
+import asyncio
+import functools
+import math
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from fdn.runtime.gathering import ClusterQuery, gather
+from fdn.runtime.journal import JournalEntry
+from fdn.runtime.part import Part
+from fdn.runtime.pausing import pause
+from fdn.runtime.request_fields import read
+from fdn.services.journal.file import JournalFile
+from fdn.services.journal.merging import merge_journals
+from fdn.transports.offload import offload
+
+__all__ = ("JournalPart",)
+
+_SAVE_PAUSE_S: Final = 0.5
+
+
+class _JournalQuery(ClusterQuery):
+    since: float | None = None
+    until: float | None = None
+    kinds: frozenset[str] = frozenset()
+    subject: str = ""
+    limit: Annotated[int, msgspec.Meta(ge=1, le=2000)] = 100
+    hlc: int = 0
+
+    def wants(self, entry: JournalEntry) -> bool:
+        return (
+            (self.since or -math.inf) <= entry.at <= (math.inf if self.until is None else self.until)
+            and (not self.kinds or entry.kind in self.kinds)
+            and (not self.subject or self.subject in (entry.subject, entry.actor))
+        )
+
+
+class JournalPart(Part):
+    """Starts with a node that has a data directory, and otherwise at the first read."""
+
+    _file: JournalFile | None = None
+    _saving: asyncio.Task[None] | None = None
+    _is_stale = False
+
+    async def start(self) -> None:
+        kernel = self.kernel
+        if self.declared.needed(kernel):
+            file = JournalFile(Path(kernel.settings.data_dir, "journal.v1.jsonl"), kernel.journal)
+            await offload(file.load)
+            self._file = file
+            kernel.journal.on_written = self._on_written
+
+    async def close(self) -> None:
+        file, self._file = self._file, None
+        if self._saving is not None:
+            self._saving.cancel()
+            await asyncio.wait([self._saving])
+        if file is not None:
+            await offload(file.save)
+
+    async def answer(self, name: str, payload: Any) -> Any:
+        query, journal = read(payload, _JournalQuery), self.kernel.journal
+        query.hlc = journal.synchronise(query.hlc if query.local else 0)
+        if query.local:
+            return list(filter(query.wants, journal.entries()))[-query.limit :]
+        journals, coverage = await gather(self, name, query, list[JournalEntry])
+        merge = functools.partial(merge_journals, journals)
+        entries = merge() if self.kernel.host.loop is self.kernel.loop else await offload(merge)
+        journal.synchronise(entries[-1]["hlc"] if entries else 0)
+        return {"entries": entries[-query.limit :], **coverage}
+
+    def _on_written(self) -> None:
+        if self._file is not None and not self._is_stale:
+            self._is_stale = True
+            self.kernel.host.post(self._begin_saving)
+
+    def _begin_saving(self) -> None:
+        if self._file is not None and (self._saving is None or self._saving.done()):
+            self._saving = asyncio.create_task(self._save(self._file), name="fdn-journal")
+
+    async def _save(self, file: JournalFile) -> None:
+        while self._is_stale:
+            self._is_stale = False
+            await offload(file.save)
+            await pause(self.kernel.host.loop, _SAVE_PAUSE_S)

@@ -1,0 +1,17 @@
+"""The `journal` section of the settings."""
+
+import dataclasses
+
+from fdn.settings.fields import within
+
+__all__ = ("JournalSettings",)
+
+
+@dataclasses.dataclass(frozen=True)
+class JournalSettings:
+    """`journal`: the record of what changed."""
+
+    KEY = "journal"
+
+    # Number of entries of each kind that the node keeps, in memory and on disk. 0 keeps no journal.
+    entries_per_kind: int = within(500, 0, 10_000)

@@ -1,0 +1,25 @@
+from fdn.runtime.journal import Journal
+from fdn.services.journal.file import JournalFile
+
+
+def run(path, now, *texts):
+    journal = Journal(3, lambda: now)
+    file = JournalFile(path, journal)
+    file.load()
+    for text in texts:
+        journal.write("member", "n1", text)
+        file.save()
+    return "".join(entry.text for entry in journal.entries())
+
+
+def test_the_file_is_bounded_and_survives_damage_and_a_clock_that_went_back(tmp_path):
+    path = tmp_path / "journal"
+    run(path, 100.0, *"abcdefghi")
+    assert len(path.read_bytes().splitlines()) <= 6
+    path.write_bytes(path.read_bytes()[:-5])
+    assert run(path, 50.0, "x") == run(path, 50.0) == "ghx"
+
+
+def test_a_failing_disk_is_reported_once(tmp_path, caplog):
+    assert run(tmp_path / "missing" / "journal", 1.0, *"ab") == "ab"
+    assert caplog.text.count("cannot be written") == 1
