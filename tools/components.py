@@ -63,6 +63,7 @@ PROGRAMS: Final = {
     "nft": Program("Debian", "nftables"),
     "systemd-analyze": Program("Debian", "systemd"),
     "openssl": Program("Debian", "openssl"),
+    "chromium": Program("Debian", "chromium"),
     "traefik": Program("conda-forge", "traefik"),
     "docker-compose": Program("conda-forge", "docker-compose"),
 }

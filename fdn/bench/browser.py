@@ -1,0 +1,174 @@
+"""Drives one tab of headless Chromium over its DevTools pipe, to measure, test and photograph the dashboard.
+
+The browser resolves no name except loopback, and exits when this process closes the pipe.
+"""
+
+import base64
+import contextlib
+import itertools
+import json
+import os
+import select
+import shutil
+import signal
+import subprocess
+import tempfile
+import time
+from typing import Any, Final, Self
+
+from fdn.errors import DeadlineExceeded, Error, NotFound
+
+__all__ = ("Browser", "find_chromium")
+
+_PROGRAMS: Final = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
+_FLAGS: Final = (
+    "--headless",
+    "--remote-debugging-pipe",
+    "--disable-gpu",
+    "--disable-quic",
+    "--disable-sync",
+    "--disable-extensions",
+    "--disable-dev-shm-usage",
+    "--disable-component-update",
+    "--disable-background-networking",
+    "--no-first-run",
+    "--no-proxy-server",
+    "--hide-scrollbars",
+    "--font-render-hinting=none",
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost",
+)
+_PIPES: Final = 'exec "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1'  # Chromium reads descriptor 3 and writes 4
+_KEY_CODES: Final = {"Tab": 9, "Enter": 13, "Escape": 27, "ArrowLeft": 37, "ArrowRight": 39, "ArrowDown": 40}
+_POLL_S: Final = 0.03
+
+
+def find_chromium() -> str | None:
+    """Return the path of Chromium or Chrome, or None."""
+    return next(filter(None, map(shutil.which, _PROGRAMS)), None)
+
+
+class Browser:
+    """A context manager for one browser with one tab. All methods block for at most `timeout_s`.
+
+    Attributes:
+        errors: Uncaught exceptions, console errors, failed loads and policy violations.
+        requests: The URL of each request that the tab has made.
+    """
+
+    def __init__(self, timeout_s: float = 60.0) -> None:
+        self.errors: list[str] = []
+        self.requests: list[str] = []
+        self._timeout_s = timeout_s
+        self._ids = itertools.count(1)
+        self._buffer = b""
+        self._session: dict[str, str] = {}
+
+    def __enter__(self) -> Self:
+        if (program := find_chromium()) is None:
+            raise NotFound("Chromium is not installed", hint=f"put one of {', '.join(_PROGRAMS)} on PATH")
+        with contextlib.ExitStack() as stack:
+            profile = stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-", ignore_cleanup_errors=True))
+            flags = [*_FLAGS, f"--user-data-dir={profile}", *(["--no-sandbox"] if os.geteuid() == 0 else [])]
+            command, pipe = ["sh", "-c", _PIPES, "sh", program, *flags, "about:blank"], subprocess.PIPE
+            self._process = stack.enter_context(subprocess.Popen(command, stdin=pipe, stdout=pipe, process_group=0))
+            stack.callback(os.killpg, self._process.pid, signal.SIGKILL)
+            tab = self.send("Target.createTarget", url="about:blank")
+            self._session = self.send("Target.attachToTarget", flatten=True, **tab)
+            for domain in ("Page", "Runtime", "Log", "Network"):
+                self.send(f"{domain}.enable")
+            self.send("Emulation.setFocusEmulationEnabled", enabled=True)
+            self.emulate()
+            self._stack = stack.pop_all()
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self._stack.close()
+
+    def send(self, method: str, **params: Any) -> Any:
+        """Send one DevTools command, and return its result."""
+        assert self._process.stdin is not None
+        number, ends_at = next(self._ids), time.monotonic() + self._timeout_s
+        session = {} if method.startswith(("Browser.", "SystemInfo.")) else self._session
+        command = json.dumps({"id": number, "method": method, "params": params, **session})
+        self._process.stdin.write(command.encode() + b"\0")
+        self._process.stdin.flush()
+        while (message := self._receive(method, ends_at)).get("id") != number:
+            self._note(message.get("method"), message.get("params"))
+        if "error" in message:
+            raise Error(f"{method}: {message['error']['message']}")
+        return message["result"]
+
+    def emulate(self, width: int = 1360, height: int = 860, scheme: str = "light", scale: float = 1) -> None:
+        """Set the viewport in CSS pixels, and the preferred colour scheme."""
+        size = {"width": width, "height": height, "deviceScaleFactor": scale, "mobile": False}
+        self.send("Emulation.setDeviceMetricsOverride", **size)
+        self.send("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
+
+    def open(self, url: str) -> None:
+        """Load `url` as a new document, even if only its fragment differs."""
+        for each in ("about:blank", url):
+            self.evaluate("window.outdated = true")
+            if failure := self.send("Page.navigate", url=each).get("errorText"):
+                raise Error(f"cannot open {each}: {failure}")
+            self.wait("!window.outdated && document.readyState === 'complete'")
+
+    def evaluate(self, expression: str) -> Any:
+        """Return the value of a JavaScript expression, or of the promise that it makes."""
+        result = self.send("Runtime.evaluate", expression=expression, returnByValue=True, awaitPromise=True)
+        if "exceptionDetails" in result:
+            raise Error(result["result"].get("description", "the script failed"))
+        return result["result"].get("value")
+
+    def wait(self, expression: str) -> Any:
+        """Return the value of a JavaScript expression once it is true in Python's sense. Exceptions count as false."""
+        ends_at, value = time.monotonic() + self._timeout_s, None
+        while time.monotonic() < ends_at:
+            try:
+                if value := self.evaluate(expression):
+                    return value
+            except Error as error:
+                value = error
+            time.sleep(_POLL_S)
+        text = self.evaluate("document.body.innerText.slice(0, 2000)")
+        raise DeadlineExceeded(f"{expression} stays {value!r}; errors: {self.errors}; the page reads {text!r}")
+
+    def drag(self, selector: str, start: float, end: float) -> None:
+        """Drag the mouse across an element, between two shares of its width."""
+        found = f"document.querySelector({json.dumps(selector)})"
+        box = self.wait(f"{found}.scrollIntoView({{block: 'nearest'}}), {found}.getBoundingClientRect().toJSON()")
+        for kind, share in (("mousePressed", start), ("mouseMoved", end), ("mouseReleased", end)):
+            x, y = box["x"] + share * box["width"], box["y"] + box["height"] / 2
+            self.send("Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=1)
+
+    def press(self, *keys: str, shift: bool = False) -> None:
+        """Press keys in turn. Each is one character, or a name such as `Enter`."""
+        for key, kind in itertools.product(keys, ("keyDown", "keyUp")):
+            text = key if len(key) == 1 else "\r" if key == "Enter" else ""
+            fields = {"key": key, "text": text, "windowsVirtualKeyCode": _KEY_CODES.get(key, 0)}
+            self.send("Input.dispatchKeyEvent", type=kind, modifiers=8 * shift, **fields)
+
+    def screenshot(self) -> bytes:
+        """Return the viewport as a PNG image."""
+        return base64.b64decode(self.send("Page.captureScreenshot")["data"])
+
+    def _receive(self, method: str, ends_at: float) -> Any:
+        assert self._process.stdout is not None
+        while b"\0" not in self._buffer:
+            if not select.select([self._process.stdout], [], [], max(0.0, ends_at - time.monotonic()))[0]:
+                raise DeadlineExceeded(f"Chromium did not answer {method} within {self._timeout_s:g} s")
+            if not (data := os.read(self._process.stdout.fileno(), 1 << 20)):
+                raise Error(f"Chromium exited during {method}", hint=f"try `{find_chromium()} --headless`")
+            self._buffer += data
+        message, _, self._buffer = self._buffer.partition(b"\0")
+        return json.loads(message)
+
+    def _note(self, event: str | None, params: Any) -> None:
+        match event, params:
+            case "Network.requestWillBeSent", {"request": {"url": url}}:
+                self.requests.append(url)
+            case "Runtime.exceptionThrown", {"exceptionDetails": details}:
+                self.errors.append(details.get("exception", {}).get("description", details["text"]))
+            case "Runtime.consoleAPICalled", {"type": "error", "args": values}:
+                self.errors.append(" ".join(str(each.get("description", each.get("value"))) for each in values))
+            case "Log.entryAdded", {"entry": {"level": "error", "text": text} as entry}:
+                self.errors.append(f"{text} {entry.get('url', '')}")
