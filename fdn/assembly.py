@@ -262,7 +262,7 @@ class Assembly:
         )
         self._closers.append(self._data.close)
         self._data.map_shared = self._sharing.map_shared
-        links.lender = self._sharing.lender
+        links.lender, links.staging = self._sharing.lender, self._sharing.staging
         self._data.protocols[SHM] = self._sharing.on_word
         self._put_requests_on_top(kept)
         self._put_blobs_on_top(kept)

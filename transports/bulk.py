@@ -74,6 +74,7 @@ class Transfer:
         "is_answer",
         "key",
         "on_expired",
+        "parts",
         "pieces",
         "sent",
         "size",
@@ -99,6 +100,7 @@ class Transfer:
         self.sent = 0
         usual = _PRIORITY_MAX + 1
         self.weight = usual + min(max(priority, -_PRIORITY_MAX), _PRIORITY_MAX) if type(priority) is int else usual
+        self.parts = parts
         self.pieces = _pieces(parts, self.size, chunk_bytes)
 
 
@@ -243,11 +245,14 @@ class Bulk:
         self.expired += len(late)
         return late
 
-    def next_piece(self, now: float, departed: int) -> TransferChunk | None:
+    def next_piece(
+        self, now: float, departed: int, takes_whole: Callable[[int], bool] = lambda size: False
+    ) -> TransferChunk | None:
         """The next message to send, which the caller then does send; None while nothing may leave.
 
         Args:
             departed: How many sealed batches of small messages have left.
+            takes_whole: Whether a part of this size may leave as one piece.
         """
         if self._aborted:
             return TransferChunk(encode_batch((Envelope(Kind.CHUNK, "", self._aborted.popleft()),)), ())
@@ -263,6 +268,11 @@ class Bulk:
         self._turns += 1
         if transfer.pieces:
             head, view = transfer.pieces.popleft()
+            _, part, size, offset = head
+            if not offset and len(view) < size and not self._s_per_byte and takes_whole(size):
+                view = memoryview(transfer.parts[part])
+                while transfer.pieces and transfer.pieces[0][0][1] == part:
+                    transfer.pieces.popleft()
             transfer.sent += len(view)
             self.queued_bytes -= len(view)
             if transfer.is_answer:
@@ -282,6 +292,7 @@ class Bulk:
         if transfer.deadline_at:
             envelope.deadline_ms = max(1, int((transfer.deadline_at - now) * 1000))
         self._active.remove(transfer)
+        transfer.parts = ()
         self._ended[transfer.id] = envelope
         if len(self._ended) > _ENDED_MAX:
             del self._ended[next(iter(self._ended))]

@@ -28,6 +28,7 @@ from typing import Any
 
 from fdn.transports.bulk import Bulk, Transfer, is_bulk, order_key
 from fdn.transports.credit import SendWindow
+from fdn.transports.detours import StagingBudget
 from fdn.transports.errors import LocalProtocolError, OversizedEnvelope
 from fdn.transports.intake import Intake
 from fdn.transports.limits import Limits
@@ -37,7 +38,7 @@ from fdn.transports.parcel import ATTACHED_BYTES_MIN, Buffer, Parcel, lay_out
 from fdn.transports.ranks import RankedQueue
 from fdn.transports.shm.handles import Lender, as_handles, handle_frames, weight
 from fdn.transports.transport import ATTACHMENTS, CHUNKS, RUNS, SENT, ConnectionStats
-from fdn.transports.wire.batch import encode_batch
+from fdn.transports.wire.batch import encode_batch, encode_pieces
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.runs import RUN_BYTES_MAX
 
@@ -59,6 +60,7 @@ _CLOCK_S = 0.005  # between two words of our clock, where the peer wants to know
 # would cost both ends as much as all the octets in it.
 _JOINED_BYTES_MAX = 256 * 1024 - 1
 _JOINED_TIMES = 8
+_STAGED_TIMES = 5  # both limits are so many times higher where the batch is copied only once, into shared memory
 
 # Of the answers that one pass makes, each quarter leaves by itself, if it is no fewer than this: else whoever asked for
 # 256 things would wait, idle, until all are done, and then we for the next 256. A batch costs some 40 us on its way.
@@ -77,7 +79,7 @@ class _Queued:
         self.runs: list[Envelope] = []  # those of them that may hold several messages
         self.size = 0  # estimated bytes
         self.attachments: Sequence[Buffer] = ()  # of the one envelope, if it has any
-        self.joined = False  # whether it holds payloads that are larger than a batch usually is
+        self.joined = 0  # the size at which it is full, if it holds payloads that are larger than a usual batch
         self.timed: list[tuple[Envelope, float, OnExpired | None]] = []
 
     @property
@@ -214,6 +216,13 @@ class Outbox(abc.ABC):
         run = self._run
         if to is run.to and run.add(body):
             return run
+        batch = self._open
+        if batch.joined and run is CLOSED_RUN and self._bulk is None and type(body) is bytes and self._deferred:
+            size = batch.size + len(body) + _ENVELOPE_BYTES
+            if size < batch.joined and self._batch_bytes_max <= len(body) <= _JOINED_BYTES_MAX:  # `_join`, shortened
+                batch.envelopes.append(Envelope(_CAST, to, 0, 0, None, body))
+                batch.size = size
+                return CLOSED_RUN
         if run is not CLOSED_RUN:
             self._end_run()
             if len(run.bodies) >= self._batch_messages_max:
@@ -284,6 +293,21 @@ class Outbox(abc.ABC):
     def lend_by(self, lender: Lender) -> None:
         """See `Connection.lend_by`."""
         self._lender = lender
+
+    def use_detour(self, staging: StagingBudget | None, stripes: int) -> None:  # noqa: B027 - most transports have none
+        """See `Connection.use_detour`."""
+
+    def _is_staging(self) -> bool:
+        """Whether large messages go through shared memory."""
+        return False
+
+    def _gather(self, pieces: Sequence[bytes]) -> bytes:
+        """Return the frame that carries a batch which is given in pieces."""
+        return b"".join(pieces)
+
+    def _takes_whole(self, size: int) -> bool:
+        """Whether an attachment of this size can leave in one piece without holding up the connection."""
+        return False
 
     def agree(self, features: Collection[str]) -> None:
         """See `Connection.agree`."""
@@ -365,7 +389,7 @@ class Outbox(abc.ABC):
 
     def hold_back(self, messages: int, bytes_: int) -> None:
         """See `Connection.hold_back`."""
-        self._window.hold_back(messages, bytes_)
+        self._window.hold_back(messages, 0 if self._is_staging() else bytes_)  # staged bytes fill no network queue
         if self._writable:
             self._go_on()
 
@@ -563,23 +587,25 @@ class Outbox(abc.ABC):
         """Queue one that fills its batch, perhaps all by itself, goes in pieces, or waits behind what does."""
         body = envelope.body
         size = _ENVELOPE_BYTES if body is None else len(body) + _ENVELOPE_BYTES
+        if size > self._batch_bytes_max and self._put_bulk(envelope, deadline_at, on_expired):
+            return
+        before = None if self._bulk is None else self._bulk.last_of(order_key(envelope))
+        if before is None:
+            self._append(envelope, size, deadline_at, on_expired)
+        else:
+            self._fit(envelope, size)  # raises while the sender can still be told
+            before.followers.append((envelope, deadline_at, on_expired))
+            self._count(1, size)
+
+    def _append(self, envelope: Envelope, size: int, deadline_at: float, on_expired: OnExpired | None) -> None:
         if size > self._batch_bytes_max:
-            if self._put_bulk(envelope, deadline_at, on_expired):
-                return
             envelope, size = self._join(envelope, size) or self._make_way(envelope, size)
-        elif self._bulk is not None:
-            before = self._bulk.last_of(order_key(envelope))
-            if before is not None:
-                before.followers.append((envelope, deadline_at, on_expired))
-                self._count(1, size)
-                return
         batch = self._open
         batch.envelopes.append(envelope)
         batch.size += size
         if deadline_at:
             batch.timed.append((envelope, deadline_at, on_expired))
-        bytes_max = self._joined_max() if batch.joined else self._batch_bytes_max
-        if len(batch.envelopes) >= self._batch_messages_max or batch.size >= bytes_max:
+        if len(batch.envelopes) >= self._batch_messages_max or batch.size >= (batch.joined or self._batch_bytes_max):
             self._seal()
 
     def _put_bulk(
@@ -636,13 +662,7 @@ class Outbox(abc.ABC):
             size = _ENVELOPE_BYTES if envelope.body is None else len(envelope.body) + _ENVELOPE_BYTES
             self._messages_queued -= 1
             self._bytes_queued -= size
-            batch = self._open
-            batch.envelopes.append(envelope)
-            batch.size += size
-            if deadline_at:
-                batch.timed.append((envelope, deadline_at, on_expired))
-            if len(batch.envelopes) >= self._batch_messages_max or batch.size >= self._batch_bytes_max:
-                self._seal()
+            self._append(envelope, size, deadline_at, on_expired)
         following = None
         if transfer.key is not None:
             following = next((each for each in self._transfers if each.key == transfer.key), None)
@@ -659,18 +679,15 @@ class Outbox(abc.ABC):
         """Let a payload of some 100 KiB travel inside the open batch, if it is plain octets. None: nothing was done."""
         body = envelope.body
         octets = body.only if type(body) is Parcel else body
-        if type(octets) is not bytes or len(octets) > min(_JOINED_BYTES_MAX, self._limits.body_bytes_max):
+        limits, scale = self._limits, _STAGED_TIMES if self._is_staging() else 1
+        if type(octets) is not bytes or len(octets) > min(scale * _JOINED_BYTES_MAX, limits.body_bytes_max):
             return None
+        full_at = min(scale * _JOINED_TIMES * self._batch_bytes_max, limits.outbox_bytes_max, limits.body_bytes_max)
         batch = self._open
-        if batch.envelopes and (batch.attachments or batch.size + size > self._joined_max()):
+        if batch.envelopes and (batch.attachments or batch.size + size > full_at):
             self._seal()
-        self._open.joined = True
+        self._open.joined = full_at
         return Envelope(envelope.kind, envelope.to, envelope.id, envelope.deadline_ms, envelope.meta, octets), size
-
-    def _joined_max(self) -> int:
-        """How large a batch may be that holds such payloads."""
-        limits = self._limits
-        return min(_JOINED_TIMES * self._batch_bytes_max, limits.outbox_bytes_max, limits.body_bytes_max)
 
     def _make_way(self, envelope: Envelope, size: int) -> tuple[Envelope, int]:
         """Let a large envelope travel alone: behind others in one batch it might outgrow the frame."""
@@ -794,15 +811,21 @@ class Outbox(abc.ABC):
                 self._clocked_at = now
                 envelopes = [Envelope(Kind.SENT, "", int(now * 1000)), *envelopes]
         try:
-            frame = encode_batch(envelopes)
+            if batch.joined:
+                pieces = encode_pieces(envelopes)
+                size = sum(map(len, pieces))
+            else:
+                frame = encode_batch(envelopes)
+                size = len(frame)  # before it is packed: credit counts what the peer has to hold
         except LocalProtocolError:
             self._depart_singly(envelopes, needs_credit)
             return
-        if len(frame) > self._limits.frame_bytes_max:  # metas far larger than bodies
+        if size > self._limits.frame_bytes_max:  # metas far larger than bodies
             self._depart_singly(envelopes, needs_credit)
             return
         messages = len(envelopes) + in_runs
-        size = len(frame)  # before it is packed: credit counts what the peer has to hold
+        if batch.joined:
+            frame = self._gather(pieces)
         weighs = 0
         if self._packer is not None:
             frame = self._packer.pack(frame)
@@ -840,7 +863,7 @@ class Outbox(abc.ABC):
         if not self._window.open_for_bulk:
             return False
         was_full = bulk.full
-        piece = bulk.next_piece(now, self._n_departed)
+        piece = bulk.next_piece(now, self._n_departed, self._takes_whole)
         if piece is None:
             return False
         if piece.failure:

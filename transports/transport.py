@@ -14,6 +14,7 @@ import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.transports.channel import Channel
+from fdn.transports.detours import StagingBudget
 from fdn.transports.open_run import OpenRun
 from fdn.transports.shm.handles import Lender
 from fdn.transports.wire.envelope import Envelope
@@ -21,6 +22,7 @@ from fdn.transports.wire.envelope import Envelope
 __all__ = (
     "ATTACHMENTS",
     "CHUNKS",
+    "DETOURS",
     "DRAINS",
     "RUNS",
     "SENT",
@@ -42,6 +44,7 @@ SHARED_MEMORY: Final = "shared_memory"  # in a WELCOME: the listener sees the di
 CHUNKS: Final = "chunks"  # and large messages in pieces
 SENT: Final = "sent"  # and when by the sender's clock a batch has left
 RUNS: Final = "runs"  # and CASTs that are alike in one envelope
+DETOURS: Final = "detours"  # and staged or striped messages
 DRAINS: Final = "drains"  # in a HELLO: the dialler drains a connection before it changes the route
 
 
@@ -278,6 +281,9 @@ class Connection(Protocol):
 
         The lender's `end` is called when the connection ends.
         """
+
+    def use_detour(self, staging: StagingBudget | None, stripes: int) -> None:
+        """Send large messages through shared memory, or without `staging` over `stripes` connections, if possible."""
 
     def agree(self, features: Collection[str]) -> None:
         """Use the optional parts of the protocol that the peer's WELCOME names; none until then."""

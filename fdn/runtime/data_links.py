@@ -18,9 +18,10 @@ from fdn.runtime.sessions import Session
 from fdn.runtime.view import EMPTY_VIEW
 from fdn.settings import Settings
 from fdn.transports.channel import Channel
+from fdn.transports.detours import StagingBudget
 from fdn.transports.limits import Limits
 from fdn.transports.shm.handles import Lender
-from fdn.transports.transport import SHARED_MEMORY, Batch, ConnectionEvent, EventKind, Listener, Transport
+from fdn.transports.transport import DETOURS, SHARED_MEMORY, Batch, ConnectionEvent, EventKind, Listener, Transport
 from fdn.transports.wire.envelope import Envelope
 from fdn.transports.wire.handshake import Refused, Welcome
 
@@ -49,6 +50,7 @@ class DataLinks:
         on_refused: Called with a node id, the CALL, CAST, EVENT or ITEM (of a request stream) that it did not take
             because it had no room for large messages, and an error.
         lender: Called with the node id of a peer on this host; makes what lends it shared memory by one connection.
+        staging: For large messages to peers on this host.
         on_rerouted: Called with a node id when a stalled connection to it was replaced: calls on it may be lost.
         on_reached: Called with (node, relays) when a member has reached us over relays; see `Relaying`.
         on_undeliverable: Called with (node, relays) when relays do not pass on to a member.
@@ -94,6 +96,7 @@ class DataLinks:
         self.on_relayed_batch = on_relayed_batch
         self.on_peer_lost: Callable[[str, str], None] = lambda node, reason: None
         self.on_refused: Callable[[str, Envelope, Error], None] = lambda node, envelope, error: None
+        self.staging: StagingBudget | None = None
         self.lender: Callable[[str], Lender | None] = lambda peer: None
         self.on_rerouted: Callable[[str], None] = lambda node: None
         self.on_reached: Callable[[str, Relays], None] = lambda node, relays: None
@@ -386,6 +389,9 @@ class DataLinks:
             lender = self.lender(link.peer)
             if lender is not None:
                 link.connection.lend_by(lender)
+        if DETOURS in welcome.features and link.connection is not None:
+            staging = self.staging if SHARED_MEMORY in welcome.features else None
+            link.connection.use_detour(staging, self._settings.data.stripes)
         if link.channel is Channel.DATA and (self._trials.get(link.peer) is link or link.peer not in self._routes):
             self._routes.attempted(link.peer, True)
         self._publish(LinkUp(self._loop.time(), link.peer, link.channel.value, link.endpoint))

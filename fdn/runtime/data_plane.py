@@ -34,6 +34,7 @@ from fdn.transports.packing import ZLIB
 from fdn.transports.transport import (
     ATTACHMENTS,
     CHUNKS,
+    DETOURS,
     DRAINS,
     RUNS,
     SENT,
@@ -54,7 +55,7 @@ _OVERDREW_S = 1.0  # between two facts about a peer that sends without credit
 _SENT = int(Kind.SENT)
 _AGED_S = 0.02  # on the way, beyond the shortest: until then nothing is looked at
 _ANSWER_S = 0.005  # an answer takes so long, too
-DATA_FEATURES = (ATTACHMENTS, CHUNKS, ZLIB, SENT, RUNS, DRAINS)  # optional parts of the protocol that we speak there
+DATA_FEATURES = (ATTACHMENTS, CHUNKS, ZLIB, SENT, RUNS, DRAINS, DETOURS)  # optional parts of the protocol
 _credit_decoder = msgspec.msgpack.Decoder(tuple[int, int, int])
 _encode = msgspec.msgpack.Encoder().encode
 

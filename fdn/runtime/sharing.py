@@ -6,6 +6,7 @@ says so in a message of the core protocol `fdn.shm`, whose body is an array of t
 """
 
 import asyncio
+import dataclasses
 import logging
 from collections.abc import Iterable
 from typing import Any, Final
@@ -15,6 +16,7 @@ import msgspec
 from fdn.errors import Unreachable, to_wire
 from fdn.runtime.sessions import Session
 from fdn.settings import SharedSettings
+from fdn.transports.detours import StagingBudget
 from fdn.transports.errors import SegmentUnavailable
 from fdn.transports.offload import offload
 from fdn.transports.parcel import Parcel
@@ -40,6 +42,7 @@ class Sharing:
 
     Attributes:
         probe: What to tell peers; empty when nothing is shared.
+        staging: The limit for large messages in shared memory; None if they travel as frames.
         malformed: Words of peers on handles that could not be read.
     """
 
@@ -54,6 +57,8 @@ class Sharing:
         self._sweeping: asyncio.Future[int] | None = None
         self._told_at = -_LOG_EVERY_S
         self.malformed = 0
+        staging_bytes_max = min(settings.staging_bytes_max, settings.bytes_max)
+        self.staging = StagingBudget(staging_bytes_max) if staging_bytes_max else None
 
     @property
     def probe(self) -> str:
@@ -131,7 +136,10 @@ class Sharing:
             self._pool.returned(token, origin.peer)
 
     def stats(self) -> PoolStats:
-        return self._pool.stats()
+        staging = self.staging or StagingBudget(0)
+        return dataclasses.replace(
+            self._pool.stats(), staging_bytes=staging.bytes, staged=staging.staged, unstaged=staging.unstaged
+        )
 
     async def close(self) -> None:
         """Keep nothing that nobody refers to. Idempotent."""

@@ -101,6 +101,10 @@ class DataSettings:
     # lowers throughput.
     io_nice: int = within(0, 0, 19)
 
+    # TCP connections that share the large messages of each link to another host, chunk by chunk and in order. Raise it
+    # where one connection cannot fill the network, and give the receiver's `credit_bytes` two chunks for each.
+    stripes: int = within(1, 1, 16)
+
     def __post_init__(self) -> None:
         check_section(self, self.KEY)
         for lower, upper in (("beat_interval_s", "stall_warn_s"), ("stall_warn_s", "stall_max_s")):
@@ -346,6 +350,10 @@ class SharedSettings:
 
     # Seconds between sweeps for files that killed processes left in /dev/shm. A node also sweeps when it starts.
     sweep_interval_s: Seconds = duration(60.0, 0.1, 86400.0)
+
+    # Bytes of shared memory through which this node sends large messages to nodes of this host, at most `bytes_max`.
+    # Messages that do not fit travel as frames, and 0 sends all of them so. Idle connections give their memory back.
+    staging_bytes_max: int = within(256 * _MIB, 0, 64 * _GIB)
 
     def __post_init__(self) -> None:
         check_section(self, self.KEY)

@@ -47,6 +47,9 @@ class PoolStats:
     refused: int  # failed allocations: /dev/shm is full, or a bound was reached
     lost: int  # handles received whose segment was not there
     swept: int  # files of killed processes that this node removed
+    staging_bytes: int = 0  # shared memory that this node's connections hold for large messages
+    staged: int = 0  # large messages, batches or chunks sent through it
+    unstaged: int = 0  # those sent to a node of this host as frames, because staging was full or not set up
 
 
 class Loan:

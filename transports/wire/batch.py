@@ -19,6 +19,7 @@ __all__ = (
     "decode_batch",
     "encode_batch",
     "encode_envelope",
+    "encode_pieces",
     "join_batch",
 )
 
@@ -27,6 +28,7 @@ TO_LENGTH_MAX = 1024  # characters
 META_BYTES_MAX = 64 * 1024
 _META_KEYS_MAX = 64
 
+_BIN32 = b"\xc6"
 _FIXARRAY = 0x90
 _ARRAY16 = b"\xdc"
 _ARRAY32 = 0xDD  # would announce more than 65 535 envelopes, which no batch may hold
@@ -92,9 +94,24 @@ def encode_envelope(envelope: Envelope) -> bytes:
 
 def join_batch(packed: Sequence[bytes]) -> bytes:
     """A batch frame of envelopes that are encoded already: at least one, at most 65 535."""
-    count = len(packed)
-    header = bytes((_FIXARRAY | count,)) if count < 16 else _ARRAY16 + count.to_bytes(2)
-    return b"".join((_VERSION, header, *packed))
+    return b"".join((_header(len(packed)), *packed))
+
+
+def encode_pieces(envelopes: Sequence[Envelope]) -> list[bytes]:
+    """Return the frame of `encode_batch` in pieces, without copying large binary bodies."""
+    pieces = [_header(len(envelopes))]
+    for each in envelopes:
+        body = each.body
+        if type(body) is bytes and len(body) >> 16:
+            head = msgspec.Raw(_BIN32 + len(body).to_bytes(4))
+            pieces += (_encoded(msgspec.structs.replace(each, body=head)), body)
+        else:
+            pieces.append(_encoded(each))
+    return pieces
+
+
+def _header(count: int) -> bytes:
+    return _VERSION + (bytes((_FIXARRAY | count,)) if count < 16 else _ARRAY16 + count.to_bytes(2))
 
 
 def decode_batch(frame: bytes | memoryview) -> tuple[list[Envelope], int]:

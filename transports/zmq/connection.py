@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 import zmq
 
 from fdn.transports.channel import Channel
+from fdn.transports.detours import DETOUR_BYTES_MIN, StagingBudget, is_large
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.errors import EndpointInvalid
 from fdn.transports.intake import Intake
@@ -19,6 +20,7 @@ from fdn.transports.parcel import Buffer
 from fdn.transports.patience import Patience
 from fdn.transports.resolver import resolver
 from fdn.transports.transport import Batch, ConnectionEvent, ConnectionStats, EventKind, OnEvent, Receive
+from fdn.transports.zmq.detour_outlets import DialStripe, StagingOutlet, StripeOutlet
 from fdn.transports.zmq.monitor import Monitor
 from fdn.transports.zmq.probe import probe, resolve
 from fdn.transports.zmq.reactor import Reactor, SocketPump
@@ -68,9 +70,12 @@ class ZmqConnection(Outbox):
         on_closed: Callable[["ZmqConnection"], None],
         keys: Keys | None = None,
         peer: str = "",
+        dial_stripe: DialStripe | None = None,
     ) -> None:
         super().__init__(reactor.loop, limits)
         self._reactor = reactor
+        self._dial_stripe = dial_stripe
+        self._detour: StagingOutlet | StripeOutlet | None = None
         self._endpoint = endpoint
         self._on_event = on_event
         self._on_closed = on_closed
@@ -120,7 +125,7 @@ class ZmqConnection(Outbox):
     @property
     def backoff_s(self) -> float:
         """See `Connection.backoff_s`."""
-        return backoff_s(self._descriptor)
+        return max(backoff_s(self._descriptor), 0.0 if self._detour is None else self._detour.backoff_s)
 
     @property
     def lingers_until(self) -> float | None:
@@ -144,7 +149,43 @@ class ZmqConnection(Outbox):
         """See `Connection.stats`."""
         return self._stats(self._intake)
 
+    def use_detour(self, staging: StagingBudget | None, stripes: int) -> None:
+        """See `Connection.use_detour`."""
+        if staging is not None:
+            self._detour = StagingOutlet(staging, self._loop, self._endpoint.port, self._write)
+        elif stripes > 1 and self._dial_stripe is not None:
+            self._detour = StripeOutlet(stripes, self._dial_stripe, self._write, self._on_stripe_lost)
+
+    def try_write(self, frame: bytes, attachments: Sequence[Buffer] = ()) -> bool:
+        """As a stripe: send a message of the main connection, unless the socket's queue is full."""
+        if self._held or self._state is not _State.CONNECTED:
+            return False
+        self._writable = self._write(frame, attachments)
+        return True
+
+    def _on_stripe_lost(self, detail: str) -> None:
+        self._drain()
+        self._finish(EventKind.CLOSED, detail)
+
+    def _takes_whole(self, size: int) -> bool:
+        area = self._detour and self._detour.area
+        return area is not None and not self._held and area.has_room(size)
+
+    def _is_staging(self) -> bool:
+        area = self._detour and self._detour.area
+        return area is not None and area.is_staging
+
+    def _gather(self, pieces: Sequence[bytes]) -> bytes:
+        area = self._detour and self._detour.area
+        return (area and area.stage(pieces, joined=True)) or b"".join(pieces)
+
+    def _end_detour(self) -> None:
+        detour, self._detour = self._detour, None
+        if detour is not None:
+            detour.close(max(0.0, (self._linger_until or 0.0) - self._loop.time()))
+
     def _hush(self) -> None:
+        self._end_detour()
         self._on_event = _ignore_event
         self._intake.receive = _ignore_batch
         self._timer.cancel()
@@ -153,6 +194,10 @@ class ZmqConnection(Outbox):
         return not self._held and super()._spent()
 
     def _write(self, frame: bytes, attachments: Sequence[Buffer] = ()) -> bool:
+        if (attachments or len(frame) >= DETOUR_BYTES_MIN) and self._detour is not None and not self._held:
+            stand_in = self._detour.divert(frame, attachments) if is_large(frame, attachments) else None
+            if stand_in is not None:
+                frame, attachments = stand_in, ()
         if not self._held:
             try:
                 if attachments:
@@ -295,6 +340,7 @@ class ZmqConnection(Outbox):
         self._timer.cancel()
         if self._task is not None and self._task is not asyncio.current_task(self._loop):
             self._task.cancel()
+        self._end_detour()
         self._monitor.close()
         self._pump.close()
         linger_s = 0.0 if self._linger_until is None else self._linger_until - self._loop.time()

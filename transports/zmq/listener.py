@@ -13,6 +13,7 @@ import zmq
 
 from fdn.transports.answers import ListenerSender, SendOutcome
 from fdn.transports.channel import Channel
+from fdn.transports.detours import DETOUR_MARKS
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.errors import EndpointInUse, EndpointInvalid
 from fdn.transports.intake import Intake
@@ -22,6 +23,7 @@ from fdn.transports.packing import PACKED
 from fdn.transports.parcel import Buffer
 from fdn.transports.transport import ListenerStats, Receive
 from fdn.transports.wire.envelope import Envelope
+from fdn.transports.zmq.detour_intake import DetourIntake
 from fdn.transports.zmq.door import Door
 from fdn.transports.zmq.monitor import Monitor
 from fdn.transports.zmq.reactor import Reactor, SocketPump
@@ -109,6 +111,7 @@ class ZmqListener:
         self._port = Endpoint.parse(self._endpoint).port
         self._tallies = Tallies(self._endpoint, keys is not None, reactor.loop.time)
         self._intake = Intake(self._endpoint, receive, limits, channel.carries_payloads)
+        self._detours = DetourIntake(self, self._port, limits.unread_bytes_max, self._intake.take, self._hang_up)
         self._answers = ListenerSender(reactor.loop, limits, self._write)
         self._pump = SocketPump(reactor, self._socket, channel, self._read if keys is None else self._read_with_key)
 
@@ -134,11 +137,14 @@ class ZmqListener:
 
     def admit(self, source: bytes) -> None:
         """See `Listener.admit`."""
+        if not self._is_without_credit:
+            self._detours.admitted.add(source)
         if self._door is not None and self._first is not None:
             self._door.admit(source, _descriptor(self._first))
 
     def expel(self, source: bytes) -> None:
         """See `Listener.expel`."""
+        self._detours.forget(source)
         if self._door is not None:
             self._door.expel(source)
 
@@ -184,6 +190,7 @@ class ZmqListener:
         if not self._open:
             return
         self._answers.close()
+        self._detours.close()
         self._open = False
         self._pump.close()
         self._unwatch()
@@ -236,13 +243,20 @@ class ZmqListener:
         tally = self._tallies.of(source) or self._begin(source)
         tally.on_read(frame, attachments)
         malformed = self._intake.malformed
-        self._intake.take(source, frame, attachments, key)
+        if (frame and frame[0] in DETOUR_MARKS) or source in self._detours.groups:
+            self._detours.take(source, frame, attachments, key)
+        else:
+            self._intake.take(source, frame, attachments, key)
         if self._is_without_credit:
             self.blame(source, 1)
         elif self._intake.malformed != malformed:
             is_packed = len(frame) > 0 and frame[0] == PACKED
             self.blame(source, self._intake.malformed - malformed + is_packed * _PACKED_WEIGHT)
         self._first = None  # or it would be held until the next one comes
+
+    def _hang_up(self, source: bytes) -> None:
+        if self._door is not None:
+            self._door.hang_up(self._door.descriptor(source))
 
     def _begin(self, source: bytes) -> Tally:
         self._monitor.catch_up()  # its number may have been another's, whose end we have not heard of

@@ -121,6 +121,7 @@ class ZmqTransport:
                 self._on_connection_closed,
                 self._keys,
                 peer,
+                lambda receive, on_event: self.dial(channel, endpoint, receive, on_event, peer),
             )
         except zmq.ZMQError as error:
             raise NoSocket(error.strerror or "") from error

@@ -1,0 +1,64 @@
+"""Detours between real nodes."""
+
+import asyncio
+import os
+import random
+from unittest import mock
+
+import pytest
+
+import fdn
+from fdn.settings import DataSettings, SharedSettings
+from fdn.transports.shm.names import FOLDER
+from fdn.transports.transport import ConnectionEvent, EventKind
+from fdn.transports.zmq.connection import ZmqConnection
+from fdn.transports.zmq.detour_outlets import StripeOutlet
+
+MIB = 1 << 20
+
+
+@pytest.mark.parametrize("staging_bytes_max", [64 * MIB, 2 * MIB, 0], ids=["staged", "short of memory", "striped"])
+def test_kept_messages_are_whole_and_in_order(staging_bytes_max, monkeypatch):
+    if staging_bytes_max and not os.path.isdir(FOLDER):
+        pytest.skip(f"this system has no {FOLDER}")
+    asyncio.run(send_and_compare(staging_bytes_max, monkeypatch))
+
+
+async def send_and_compare(staging_bytes_max, monkeypatch):
+    app, received, stripes, try_write = fdn.App(), [], set(), ZmqConnection.try_write
+
+    def count_stripes(stripe, frame, attachments=()):
+        stripes.update([stripe] if attachments else [])
+        return try_write(stripe, frame, attachments)
+
+    @app.service("keep")
+    def keep(data: memoryview) -> None:
+        received.append(data)
+
+    monkeypatch.setattr(ZmqConnection, "try_write", count_stripes)
+    rng = random.Random(1)
+    sent = [rng.randbytes(size) for size in (10, 70_000, 70_000, 200_000, 300_000, MIB, MIB + 1, 9, 3 * MIB) * 2]
+    options = {"shared": SharedSettings(staging_bytes_max=staging_bytes_max), "data": DataSettings(stripes=4)}
+    async with asyncio.timeout(60), fdn.Node(app) as one, fdn.Node(join=[one.endpoint], **options) as two:
+        while len(stripes) < 3 and not (await two.stats()).shared.staged:
+            await two.call("keep", bytes(MIB), timeout=30)
+            received.clear()
+        for data in sent[:-1]:
+            await two.cast("keep", data, key="one")
+        await two.call("keep", sent[-1], key="one", timeout=30)
+        shared = (await two.stats()).shared
+    assert [hash(bytes(data)) for data in received] == list(map(hash, sent))
+    assert shared.staging_bytes <= staging_bytes_max
+    assert (shared.unstaged > 3) == (staging_bytes_max == 2 * MIB)
+
+
+def test_only_a_stripe_in_use_takes_the_connection_down():
+    world = mock.Mock()
+    outlet = StripeOutlet(3, world.dial, world.write, world.on_lost)
+    assert outlet.divert(b"large", ()) is None
+    (on_answer, on_used), (_, on_unused) = (call.args for call in world.dial.call_args_list)
+    on_used(ConnectionEvent(EventKind.CONNECTED, ""))
+    on_answer(None)
+    for on_event in (on_unused, on_used):
+        on_event(ConnectionEvent(EventKind.CLOSED, "", "reset"))
+    world.on_lost.assert_called_once_with("stripe 2: reset")

@@ -1,0 +1,133 @@
+"""The listener's end of detours: turns staged and striped messages back into ordinary ones."""
+
+import logging
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Final
+
+from fdn.transports.detours import STAGED, STAGING_OFFER, STRIPE_JOIN, STRIPE_OFFER
+from fdn.transports.parcel import Buffer
+from fdn.transports.stripes import TOKEN_BYTES, StripeGroup
+from fdn.transports.transport import Listener
+from fdn.transports.wire.envelope import Envelope, Kind
+
+if TYPE_CHECKING:
+    from fdn.transports.shm.staging import StagingReader
+
+__all__ = ("DetourIntake",)
+
+logger = logging.getLogger("transports.zmq.listener")
+_MARKED_BYTES_MAX: Final = 1024
+_COPY_BYTES_MAX: Final = 32 * 1024  # a smaller batch frame is copied, so that an envelope keeps no staged message
+
+
+class DetourIntake:
+    """Detours of one listener.
+
+    Args:
+        port: The listener's own.
+        held_bytes_max: Of all messages that wait for a slower stripe.
+        take: Gets each ordinary message, and each invalid frame, which it counts as malformed.
+        hang_up: Closes the connection with this routing id.
+
+    Attributes:
+        admitted: Routing ids that may offer a detour.
+        groups: By the routing id of each main connection and stripe.
+    """
+
+    def __init__(
+        self,
+        listener: Listener,
+        port: int,
+        held_bytes_max: int,
+        take: Callable[[bytes, Buffer, Sequence[memoryview], bytes | None], None],
+        hang_up: Callable[[bytes], None],
+    ) -> None:
+        self._listener = listener
+        self._port = port
+        self._held_bytes_max = held_bytes_max
+        self._take = take
+        self._hang_up = hang_up
+        self._areas: dict[bytes, StagingReader | None] = {}
+        self._offers: dict[bytes, StripeGroup] = {}  # by secret
+        self._holding: set[StripeGroup] = set()
+        self.admitted: set[bytes] = set()
+        self.groups: dict[bytes, StripeGroup] = {}
+
+    def take(self, source: bytes, frame: Buffer, attachments: Sequence[memoryview], key: bytes | None) -> None:
+        """Handle a frame with a detour's mark, or any message of a striped connection."""
+        group = self.groups.get(source)
+        if group is not None:
+            if not frame or frame[0] != STRIPE_JOIN:  # a stripe repeats that until it has the answer
+                self._merge(group, source, frame, attachments, key)
+            return
+        try:
+            frames = self._on_marked(source, frame, key or b"")
+        except ValueError:
+            self._take(source, frame, attachments, key)
+            return
+        if frames:
+            batch = frames[0]
+            self._take(source, batch if len(batch) > _COPY_BYTES_MAX else bytes(batch), frames[1:], key)
+
+    def forget(self, source: bytes) -> None:
+        """End the detours of a connection."""
+        self.admitted.discard(source)
+        self._areas.pop(source, None)
+        group = self.groups.pop(source, None)
+        if group is not None and group.main == source:
+            del self._offers[group.secret]
+            self._holding.discard(group)
+            for stripe in group.queues.keys() - {source}:
+                self._listener.expel(stripe)
+
+    def close(self) -> None:
+        """Release all memory."""
+        for held in (self._areas, self._offers, self._holding, self.groups):
+            held.clear()
+
+    def _on_marked(self, source: bytes, frame: Buffer, key: bytes) -> list[memoryview]:
+        """Return the frames of the message that a marked frame stands for, if any."""
+        mark = frame[0] if len(frame) <= _MARKED_BYTES_MAX else None
+        if mark == STAGED and (area := self._areas.get(source)) is not None:
+            return area.read(frame)
+        is_admitted, secret = source in self.admitted, bytes(frame[1 : 1 + TOKEN_BYTES]) + key
+        if mark == STAGING_OFFER and is_admitted and source not in self._areas:
+            from fdn.transports.shm.staging import accept_offer
+
+            self._areas[source] = accept_offer(frame, self._port)
+        elif mark == STRIPE_OFFER and is_admitted and len(frame) == 1 + TOKEN_BYTES and secret not in self._offers:
+            self._offers[secret] = self.groups[source] = StripeGroup(source, secret)
+        elif mark == STRIPE_JOIN and not is_admitted and len(frame) == 2 + TOKEN_BYTES:
+            self._join(source, secret, frame[-1])
+        else:
+            raise ValueError("an unexpected frame")
+        return []
+
+    def _join(self, source: bytes, secret: bytes, number: int) -> None:
+        group = self._offers.get(secret)
+        if group is None:  # it may have overtaken the offer
+            self._listener.blame(source, 1)
+            return
+        group.join(source, number)
+        self.groups[source] = group
+        self._listener.admit(source)
+        self._listener.send(source, Envelope(Kind.ACK))
+
+    def _merge(
+        self, group: StripeGroup, source: bytes, frame: Buffer, attachments: Sequence[memoryview], key: bytes | None
+    ) -> None:
+        self._holding.add(group)
+        for message in group.put(source, frame, attachments):
+            self._take(group.main, *message, key)
+        if not group.held_bytes:
+            self._holding.discard(group)
+        elif sum(each.held_bytes for each in self._holding) > self._held_bytes_max:
+            largest = max(self._holding, key=lambda each: each.held_bytes)
+            logger.warning(
+                "closed a connection to %s: %d bytes wait for a stalled stripe (links.unread_bytes_max)",
+                self._listener.endpoint,
+                largest.held_bytes,
+            )
+            self._holding.discard(largest)
+            largest.abandon()
+            self._hang_up(largest.main)
