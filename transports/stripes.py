@@ -1,7 +1,7 @@
 """The receiving end of stripes: messages from several TCP connections, merged into the order of sending.
 
 For each message on a stripe, the main connection carries the stripe's number. Later messages wait behind that number
-until the message is there. Pure: no clock, no socket. Wire format: `docs/spec/0001-wire.md`, section 4.20.
+until the message is there. Pure: no clock, no socket. Wire format: `docs/spec/0002-members.md`, Detours.
 """
 
 from collections import deque

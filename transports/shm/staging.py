@@ -4,7 +4,7 @@ The sender copies a message into the connection's staging area, and sends only i
 views of that memory, and flags the position when the last view is gone. A message that finds no room travels as frames.
 
 The sender uses an area only after the receiver has mapped it and removed its name. So a sent message outlives its
-sender, and the kernel frees the memory however both processes end. Wire format: `docs/spec/0001-wire.md`, section 4.19.
+sender, and the kernel frees the memory however both processes end. Wire format: `docs/spec/0002-members.md`, Detours.
 """
 
 import asyncio
@@ -31,6 +31,8 @@ _BLOCKS: Final = 1024
 _AREA_BYTES: Final = _BLOCKS * _BLOCK_BYTES
 # Block 0 is the header: one flag per block, then the file's name. Its own flag says that the receiver has mapped it.
 _SET: Final = b"\1"
+# A large buffer starts near a page boundary. AMD Zen 3 copies 13 times slower to a place just after that page offset.
+_START: Final = 2048
 _ALIGNMENT: Final = 64  # of each frame, for arrays and for fast copies
 _MESSAGE_BYTES_MAX: Final = _AREA_BYTES // 3  # one copy holds the loop for about 2 ms
 _IDLE_S: Final = 5.0
@@ -92,7 +94,7 @@ class StagingWriter:
             return None
         self._taken[first : first + count] = _SET * count
         self._counts[first] = count
-        offset = first * _BLOCK_BYTES
+        offset = first * _BLOCK_BYTES + _START
         for frame in frames:
             end = offset + len(frame)
             self._memory[offset:end] = frame
@@ -112,7 +114,7 @@ class StagingWriter:
 
     def _find(self, size: int) -> tuple[int, int]:
         """Return the first block and the number of blocks for `size` bytes; the block is -1 without room."""
-        count = -(-size // _BLOCK_BYTES)
+        count = -(-(_START + size) // _BLOCK_BYTES)
         if size > _MESSAGE_BYTES_MAX or not self._memory[0]:
             return -1, count
         self._reclaim()
@@ -200,7 +202,7 @@ class StagingReader:
             ValueError: The frame names no position inside the area.
         """
         first, sizes = _position.decode(frame[1:])
-        offset = first * _BLOCK_BYTES
+        offset = first * _BLOCK_BYTES + _START
         if first < 1 or min(sizes) < 0 or offset + sum(sizes) + _ALIGNMENT * len(sizes) > _AREA_BYTES:
             raise ValueError("a staged message outside its area")
         message = _StagedMessage.from_buffer(self._memory)

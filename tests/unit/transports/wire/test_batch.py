@@ -16,6 +16,7 @@ from fdn.transports.wire.batch import (
     decode_batch,
     encode_batch,
     encode_envelope,
+    encode_pieces,
     join_batch,
 )
 from fdn.transports.wire.envelope import NIL, Envelope, Kind
@@ -230,3 +231,10 @@ def test_envelopes_that_were_encoded_singly_make_the_same_batch(count: int):
 def test_one_that_cannot_be_encoded_says_so():
     with pytest.raises(LocalProtocolError, match="give bytes"):
         encode_envelope(Envelope(Kind.ITEM, "x", 1, 0, {1: object()}))
+
+
+@pytest.mark.parametrize("count", [1, 4])
+def test_the_pieces_are_the_same_frame(count):
+    bodies = [None, b"small", bytes(65_535), bytes(65_536), msgspec.Raw(b"\x01")] * count
+    envelopes = [Envelope(Kind.CAST, "to", 0, 5, {1: 2}, body) for body in bodies]
+    assert b"".join(encode_pieces(envelopes)) == encode_batch(envelopes)
