@@ -185,6 +185,7 @@ class Assembly:
             self._on_view,
             self._facts.publish,
             self._on_beat,
+            lambda: self._data.links.has_chores(),
         )
 
         self._loop_lag = data_side.lag

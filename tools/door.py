@@ -86,6 +86,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
     from tools import (  # here, because it imports fdn, which is only in .venv
         cuts,
         half_loss,
+        large_cluster,
         large_snapshot,
         merged_metrics,
         mesh,
@@ -99,6 +100,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
     from tools import soak as soaker
 
     kinds = {
+        "cluster": large_cluster.run,
         "cuts": cuts.run,
         "half": half_loss.run,
         "mesh": mesh.run,
@@ -150,7 +152,7 @@ VERBS: Final = {
     ),
     "sim": Verb("a scenario in virtual time with many seeds; a failure comes with its replay; --help", _RUN, sim),
     "soak": Verb(
-        "many real nodes; also cuts, half, mesh, metrics, "
+        "many real nodes; also cluster, cuts, half, mesh, metrics, "
         "orders, power-cuts, propagation, snapshot, topologies, "
         "traces, witness",
         _RUN,

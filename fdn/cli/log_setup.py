@@ -3,18 +3,21 @@
 The library logs through the standard `logging` alone; only a process that is ours decides what becomes of the lines.
 """
 
+import datetime
+import json
 import logging
 import sys
-from collections.abc import MutableMapping
-from typing import Any, TextIO
-
-import structlog
+from typing import Any, Final, TextIO
 
 from fdn.cli.output import printable
 from fdn.log_limit import ROOMS, LogLimit
 from fdn.settings import LogSettings
 
 __all__ = ("configure",)
+
+_RECORD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
+_LEVEL_STYLES: Final = {"warning": "1;33", "error": "1;31", "critical": "1;31"}
+_NEEDS_QUOTES: Final = frozenset(" =\"'")
 
 
 def configure(settings: LogSettings, stream: TextIO | None = None, color: bool | None = None) -> None:
@@ -26,31 +29,10 @@ def configure(settings: LogSettings, stream: TextIO | None = None, color: bool |
         color: Whether console lines have colour; None goes by the stream.
     """
     target = stream or sys.stderr
-    renderers: list[Any]
-    if settings.format == "json":
-        renderers = [structlog.processors.format_exc_info, structlog.processors.JSONRenderer(default=str)]
-    else:
-        renderers = [
-            _tame,
-            structlog.dev.ConsoleRenderer(
-                colors=target.isatty() if color is None else color,
-                # Not the default, which changes its looks with whether `rich` is installed.
-                exception_formatter=structlog.dev.plain_traceback,
-            ),
-        ]
     handler = logging.StreamHandler(target)
     handler.addFilter(LogLimit())
-    handler.setFormatter(
-        structlog.stdlib.ProcessorFormatter(
-            foreign_pre_chain=[
-                structlog.stdlib.add_log_level,
-                structlog.stdlib.add_logger_name,
-                structlog.stdlib.ExtraAdder(),  # `extra={"peer": ...}` become fields
-                structlog.processors.TimeStamper(fmt="iso", utc=True),
-            ],
-            processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *renderers],
-        )
-    )
+    is_colored = target.isatty() if color is None else color
+    handler.setFormatter(_LineFormatter(is_json=settings.format == "json", is_colored=is_colored))
     level = logging.getLevelNamesMapping()[settings.level.upper()]
     root = logging.getLogger()
     root.handlers[:] = [handler]
@@ -60,12 +42,46 @@ def configure(settings: LogSettings, stream: TextIO | None = None, color: bool |
     logging.captureWarnings(True)
 
 
-def _tame(logger: Any, method: str, entry: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
-    """Peers have a word in some messages: none of it may drive the terminal, or look like a line of ours."""
-    return {key: _shown(value) if isinstance(value, str) else value for key, value in entry.items()}
+class _LineFormatter(logging.Formatter):
+    """Formats a record with the entries of its `extra` as fields."""
+
+    def __init__(self, *, is_json: bool, is_colored: bool) -> None:
+        super().__init__()
+        self._is_json = is_json
+        self._is_colored = is_colored
+
+    def format(self, record: logging.LogRecord) -> str:
+        fields = {"event": record.getMessage(), "level": record.levelname.lower(), "logger": record.name}
+        fields |= {key: value for key, value in vars(record).items() if key not in _RECORD_ATTRIBUTES}
+        fields["timestamp"] = f"{datetime.datetime.fromtimestamp(record.created, datetime.UTC):%Y-%m-%dT%H:%M:%S.%fZ}"
+        if record.stack_info:
+            fields["stack_info"] = record.stack_info
+        exception = self.formatException(record.exc_info) if record.exc_info and record.exc_info[0] else ""
+        if self._is_json:
+            return json.dumps(fields | {"exception": exception} if exception else fields, default=str)
+        return f"{self._console_line(fields)}\n{exception}" if exception else self._console_line(fields)
+
+    def _console_line(self, fields: dict[str, Any]) -> str:
+        at, level, event, logger = (_shown(str(fields.pop(key))) for key in ("timestamp", "level", "event", "logger"))
+        words = [
+            self._styled(at, "2"),
+            f"[{self._styled(level.ljust(9), _LEVEL_STYLES.get(level, '1;32'))}]",
+            self._styled(event.ljust(30), "1"),
+            f"[{self._styled(logger, '1;34')}]",
+        ]
+        for key, value in sorted(fields.items()):
+            text = _shown(value if isinstance(value, str) else repr(value))
+            if isinstance(value, str) and not _NEEDS_QUOTES.isdisjoint(text):
+                text = repr(text)
+            words.append(f"{self._styled(key, '36')}={self._styled(text, '35')}")
+        return " ".join(words)
+
+    def _styled(self, text: str, style: str) -> str:
+        return f"\x1b[{style}m{text}\x1b[0m" if self._is_colored else text
 
 
 def _shown(text: str) -> str:
+    """Escape text that a peer may have chosen, so that it cannot control the terminal or forge a line."""
     if text.isprintable():
         return text
     return "\n    ".join(printable(line.replace("\t", "    ")) for line in text.split("\n"))

@@ -10,19 +10,21 @@ import os
 import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
 from fdn._dataclass import dataclass
-from fdn.cli.contexts import ContextStore
 from fdn.cli.output import Column, Output, Printer, note
-from fdn.config_file import Loaded, load
 from fdn.durations import NO_LIMIT_S
 from fdn.errors import ConfigError, Unreachable
 from fdn.text import unquote
 from fdn.text_files import user_path
 from fdn.units import parse_duration
+
+if TYPE_CHECKING:  # imported at first use, because `fdn --help` needs no settings
+    from fdn.cli.contexts import ContextStore
+    from fdn.config_file import Loaded
 
 __all__ = ("DEFAULT_TARGET", "Invocation", "UserPath", "default_target", "duration", "output_options", "target_options")
 
@@ -88,8 +90,10 @@ class Invocation:
         self.printer.emit(data, columns)
 
     @property
-    def contexts(self) -> ContextStore:
+    def contexts(self) -> "ContextStore":
         """The user's contexts."""
+        from fdn.cli.contexts import ContextStore
+
         return ContextStore.of_user(self.env)
 
     def context_file(self) -> Path | None:
@@ -116,13 +120,15 @@ class Invocation:
             return None
         return store.path(name)
 
-    def load(self, flags: Mapping[str, object] | None = None, config: Path | None = None) -> Loaded:
+    def load(self, flags: Mapping[str, object] | None = None, config: Path | None = None) -> "Loaded":
         """The settings in force for this run.
 
         Args:
             flags: The command's own flags, by the settings' full keys; None counts as not given.
             config: The one file to read in place of the usual ones.
         """
+        from fdn.config_file import load
+
         given = {"join": self.join or None, **(flags or {})}
         return load(given, self.env, self.context_file(), None if config is None else [config])
 

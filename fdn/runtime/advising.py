@@ -2,7 +2,6 @@
 
 import dataclasses
 import logging
-import statistics
 from collections.abc import Callable
 from typing import Any
 
@@ -23,6 +22,7 @@ from fdn.topologies.advisor import (
     costs,
 )
 from fdn.topologies.identity import NodeId
+from fdn.topologies.relay.measure import median
 from fdn.topologies.switching import Shape
 
 __all__ = ("Advising",)
@@ -82,7 +82,7 @@ class Advising:
         members = self._overlays.members
         round_trips = [rtt_s for node in members if (rtt_s := self._rtt_s(node)) is not None]
         servers = sum(self._server_tag in claim.tags for claim in members.values()) + self._overlays.is_server
-        return Seen(len(members) + 1, servers, statistics.median(round_trips) if round_trips else 0.0, 0.0)
+        return Seen(len(members) + 1, servers, median(round_trips) if round_trips else 0.0, 0.0)
 
     def _carry_out(self, effect: Survey | Recommend) -> None:
         match effect:

@@ -23,8 +23,8 @@ class DataPlaneSide(Protocol):
 
     def fact(self, fact: facts.Fact) -> None: ...
 
-    def beat(self) -> None:
-        """Answer with `ControlPlane.on_beat` from the user's loop."""
+    def beat(self) -> bool:
+        """Return True if the user's loop is idle. Otherwise answer with `ControlPlane.on_beat` from that loop."""
 
     def where(self) -> str:
         """Which code holds the user's loop right now, for people."""

@@ -147,7 +147,7 @@ class ControlPlane:
         swim_settings = pace[self._settings.pace]()
         me = claim_of(identity)
         node, pump = NodeId(identity.node), self._pump
-        pump.drive(self._own.watch, self._own.carry_out)
+        self._own.start()
         self._swim = swim.Swim(me, swim_settings, self._rng)
         sync = records.RecordsSettings.local() if self._settings.pace == "local" else records.RecordsSettings()
         self._records = records.Records(node, identity.incarnation[0], sync, self._rng)
@@ -206,6 +206,7 @@ class ControlPlane:
     async def close(self, goodbye: str) -> None:
         """Stop everything and release the sockets. Idempotent."""
         self._closed = True
+        self._own.close()
         self._pump.close()
         self._joiner.close()
         await self.requests.close()
@@ -308,7 +309,6 @@ class ControlPlane:
     def on_beat(self) -> None:
         """The user's loop has answered."""
         self._own.on_beat()
-        self._pump.set_timer()
 
     def decide(self, key: str, value: str, timeout_s: float, done: Callable[[int, str], None]) -> None:
         """Have a majority agree on a value; see `Decider`."""

@@ -98,6 +98,7 @@ class DataLinks:
         self.on_refused: Callable[[str, Envelope, Error], None] = lambda node, envelope, error: None
         self.staging: StagingBudget | None = None
         self.lender: Callable[[str], Lender | None] = lambda peer: None
+        self.on_opened: Callable[[], None] = lambda: None
         self.on_rerouted: Callable[[str], None] = lambda node: None
         self.on_reached: Callable[[str, Relays], None] = lambda node, relays: None
         self.on_undeliverable: Callable[[str, Relays], None] = lambda node, relays: None
@@ -215,6 +216,10 @@ class DataLinks:
         """Whether a node is alive, or suspected."""
         member = self.view.members.get(node)
         return member is not None and member.status in ("alive", "suspect")
+
+    def has_chores(self) -> bool:
+        """Return whether `in_use` has anything to check or report. Any thread may call it."""
+        return bool(self.first) or not self._routes.is_empty()
 
     def in_use(self) -> Mapping[str, bool] | None:
         """To whom messages are sent, for the choice of ways; see `DataRoutes.report`. To be asked now and then."""
@@ -385,6 +390,7 @@ class DataLinks:
 
     def on_link_open(self, link: Link, welcome: Welcome) -> None:
         self._hurry()
+        self.on_opened()
         if SHARED_MEMORY in welcome.features and link.connection is not None:
             lender = self.lender(link.peer)
             if lender is not None:

@@ -269,6 +269,7 @@ class DataPlane:
 
     def start(self) -> None:
         """Begin to close idle links, and to look at those in use."""
+        self.links.on_opened = self._governor.start
         self._governor.start()
         self.links.start()
 

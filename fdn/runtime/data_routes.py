@@ -35,6 +35,10 @@ class DataRoutes:
     def __contains__(self, node: str) -> bool:
         return node in self._routes
 
+    def is_empty(self) -> bool:
+        """Return whether no member is relayed, failing or reported as in use."""
+        return not (self._routes or self._adopted or self._failing or self._reported)
+
     def of(self, node: str) -> Relays:
         """The relays to a member, in order; empty is the direct way."""
         return self._routes.get(node, ())

@@ -17,6 +17,7 @@ from fdn.runtime.view import View
 __all__ = ("LoopSide",)
 
 _FRAMES_SHOWN_MAX = 3
+_QUIET_NS = 2_000_000  # processor time between two beats, above which a loop is busy and its lag is measured
 
 
 class LoopSide:
@@ -28,6 +29,7 @@ class LoopSide:
         on_view: Called there with the newest view, when there is another than the last time.
         on_fact: Called there with each fact.
         on_beat: Called there with each beat.
+        has_chores: Returns whether `on_beat` has work even on a sleeping loop. Called on the control plane's thread.
     """
 
     def __init__(
@@ -37,12 +39,18 @@ class LoopSide:
         on_view: Callable[[View], None],
         on_fact: Callable[[Fact], None],
         on_beat: Callable[[], None],
+        has_chores: Callable[[], bool] = lambda: True,
     ) -> None:
         self._loop = loop
         self._thread_id = thread_id
         self._on_view = on_view
         self._on_fact = on_fact
         self._on_beat = on_beat
+        self._has_chores = has_chores
+        has_clock = sys.platform == "linux" and thread_id == threading.get_ident()
+        self._cpu_clock = time.pthread_getcpuclockid(thread_id) if has_clock else None
+        self._cpu_ns = 0
+        self._was_asleep = False
         self._newest: View | None = None
         self._taken: View | None = None
         self.lag = HistogramMetric("fdn_loop_lag_seconds")
@@ -54,11 +62,20 @@ class LoopSide:
     def fact(self, fact: Fact) -> None:
         self._post(self._on_fact, fact)
 
-    def beat(self) -> None:
-        if threading.get_ident() == self._thread_id:  # it would only find out that it is late itself
+    def beat(self) -> bool:
+        is_inline = threading.get_ident() == self._thread_id
+        if not self._has_chores():
+            if is_inline:
+                return True
+            if self._is_asleep():
+                self.lag.observe(0.0)
+                GC.drain()
+                return True
+        if is_inline:  # it would only find out that it is late itself
             self._on_beat()
-            return
-        self._post(self._take_beat, time.monotonic())
+        else:
+            self._post(self._take_beat, time.monotonic())
+        return False
 
     def where(self) -> str:
         """The innermost frames of the user's thread; inside C code, the frame that called it."""
@@ -71,6 +88,21 @@ class LoopSide:
             places.append(f"{code.co_name} ({os.path.basename(code.co_filename)}:{frame.f_lineno})")
             frame = frame.f_back
         return ", called from ".join(places)
+
+    def _is_asleep(self) -> bool:
+        """Return whether the loop waits for events. Only the standard loop on Linux reveals that."""
+        if self._cpu_clock is None or not self._loop.is_running():
+            return False
+        before_ns = self._cpu_ns
+        try:
+            self._cpu_ns = time.clock_gettime_ns(self._cpu_clock)
+        except OSError:  # the thread has just ended
+            return False
+        if self._cpu_ns != before_ns:
+            frame = sys._current_frames().get(self._thread_id) if self._cpu_ns - before_ns < _QUIET_NS else None
+            caller = frame.f_back if frame is not None and frame.f_code.co_name == "select" else None
+            self._was_asleep = caller is not None and caller.f_code.co_name == "_run_once"
+        return self._was_asleep
 
     def _take_beat(self, sent_at: float) -> None:
         self.lag.observe(time.monotonic() - sent_at)

@@ -119,15 +119,18 @@ class Governor:
         self._flows: dict[Link, _Flow] = {}
         self._tuners: dict[Link, Tuner] = {}  # by lane 0
         self._looked_at = 0.0
+        self._is_closed = False
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        """Begin to look."""
-        self._looked_at = self._loop.time()
-        self._timer = self._loop.call_later(_IDLE_S, self._look)
+        """Look at the links at intervals, until none is open. Call it whenever a link opens."""
+        if self._timer is None and not self._is_closed:
+            self._looked_at = self._loop.time()
+            self._timer = self._loop.call_later(_IDLE_S / 2, self._look)
 
     def close(self) -> None:
         """Look no more. Idempotent."""
+        self._is_closed = True
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -258,7 +261,7 @@ class Governor:
         if self._acts:
             for first, (size, held_up, waits) in totals.items():
                 self._tune(first, TunerSample(seconds, size, held_up, waits))
-        self._timer = self._loop.call_later(_BUSY_S if busy else _IDLE_S, self._look)
+        self._timer = self._loop.call_later(_BUSY_S if busy else _IDLE_S, self._look) if seen else None
 
     def _sample(
         self, link: Link, flow: _Flow, stats: ConnectionStats, before: ConnectionStats, messages: int, seconds: float

@@ -10,7 +10,6 @@ import dataclasses
 import fcntl
 import json
 import os
-import secrets
 import socket
 from pathlib import Path
 from typing import Any
@@ -106,7 +105,7 @@ def default_name() -> str:
     host = "".join(c if (c.isascii() and c.isalnum()) or c == "-" else "-" for c in socket.gethostname().lower()).strip(
         "-"
     )
-    return f"{host[:40] or 'node'}-{secrets.token_hex(4)}"
+    return f"{host[:40] or 'node'}-{os.urandom(4).hex()}"
 
 
 def establish(name: str, data_dir: str) -> NodeIdentity:
@@ -122,7 +121,7 @@ def establish(name: str, data_dir: str) -> NodeIdentity:
     """
     if not data_dir:
         name = name or default_name()
-        return NodeIdentity(f"{name}-{secrets.token_hex(8)}", name, generation=1)
+        return NodeIdentity(f"{name}-{os.urandom(8).hex()}", name, generation=1)
     directory = Path(data_dir)
     try:
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -177,7 +176,7 @@ def _renew(directory: Path, name: str, lock_fd: int) -> NodeIdentity:
     kept = _read(directory / _FILE)
     if kept is None:
         name = name or default_name()
-        identity = NodeIdentity(f"{name}-{secrets.token_hex(8)}", name, 1, lock_fd, folder=directory)
+        identity = NodeIdentity(f"{name}-{os.urandom(8).hex()}", name, 1, lock_fd, folder=directory)
     else:
         if name and name != kept["name"]:
             raise ConfigError(
@@ -188,7 +187,7 @@ def _renew(directory: Path, name: str, lock_fd: int) -> NodeIdentity:
         identity.generation += 1
         if identity.has_log and not (directory / LOG_FOLDER).exists():
             # It has voted, and does not remember how: only as somebody else it may vote again.
-            identity.node, identity.generation = f"{identity.name}-{secrets.token_hex(8)}", 1
+            identity.node, identity.generation = f"{identity.name}-{os.urandom(8).hex()}", 1
             identity.has_log = False
     identity.keep()
     return identity

@@ -13,10 +13,13 @@ from fdn.runtime.stall_watch import StallAction, StallWatch
 from fdn.runtime.view import NodeRecord, NodeState, Standing
 from fdn.settings import DataSettings
 from fdn.topologies.records import RecordsSettings
+from fdn.topologies.swim import Tick
 
 __all__ = ("OwnRecord",)
 
 _log = logging.getLogger(__name__)
+_PAUSE_MIN_S = 0.001
+_TICK = Tick()
 
 
 class OwnRecord:
@@ -29,7 +32,7 @@ class OwnRecord:
         publish: Is handed the record whenever it may have changed.
 
     Attributes:
-        watch: To be driven with `carry_out`.
+        watch: Times the user's loop. It has its own timer, because a beat concerns no other core.
     """
 
     def __init__(
@@ -47,6 +50,18 @@ class OwnRecord:
         self._draining = False
         self._standing: Standing | None = None
         self._parts: dict[str, bytes] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_watching = False
+
+    def start(self) -> None:
+        """Begin to watch the user's loop."""
+        self._is_watching = True
+        self._set_timer()
+
+    def close(self) -> None:
+        """Stop watching. Idempotent."""
+        self._is_watching = False
+        self._set_timer()
 
     @property
     def is_well(self) -> bool:
@@ -94,11 +109,13 @@ class OwnRecord:
         if self.watch.answered(now):
             self._data_side.fact(facts.DataPlaneRecovered(now, self.watch.last_lag_s))
             self.publish()
+        self._set_timer()
 
     def carry_out(self, effect: StallAction) -> None:
         """What the watch wants."""
         if effect is StallAction.BEAT:
-            self._data_side.beat()
+            if self._data_side.beat():
+                self.watch.answered(self._loop.time())
             return
         now = self._loop.time()
         lag, where = self.watch.lag_s(now), self._data_side.where()
@@ -110,3 +127,18 @@ class OwnRecord:
         )
         self._data_side.fact(facts.DataPlaneLagging(now, lag, self.watch.state, where))
         self.publish()
+
+    def _set_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if self._is_watching and (due := self.watch.next_deadline()) is not None:
+            self._timer = self._loop.call_at(max(due, self._loop.time() + _PAUSE_MIN_S), self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        try:
+            for effect in self.watch.handle(_TICK, self._loop.time()):
+                self.carry_out(effect)
+        finally:
+            self._set_timer()

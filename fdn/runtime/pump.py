@@ -135,10 +135,10 @@ class CorePump:
         deadlines = [due for driven in self._driven if (due := self._due(driven)) is not None]
         if not deadlines or self._is_closed:
             return self._cancel_timer()
-        at = max(min(deadlines), self.loop.time() + _LEAST_PAUSE_S)
-        # One that ends earlier stays: it may have ended, and with something to read in every pass of a busy loop it
-        # would else be put off for ever.
-        if self._timer is None or at < self._ends_at:
+        first = min(deadlines)
+        at = max(first, self.loop.time() + _LEAST_PAUSE_S)
+        # An earlier timer stays, or a busy loop would postpone it for ever, unless nothing is due until well after it.
+        if self._timer is None or at < self._ends_at or first > self._ends_at + _LATE_S:
             self._cancel_timer()
             self._ends_at = self._due_at = at
             self._timer = self.loop.call_at(at, self._on_timer)
@@ -192,4 +192,5 @@ class CorePump:
                 if due is not None and due <= now:
                     driven.feed(Tick())
         finally:  # a fault in one core must not stop the clock of all
-            self.set_timer()
+            if not self._looks_soon:
+                self.set_timer()

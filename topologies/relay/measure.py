@@ -1,10 +1,10 @@
 """How good the direct way to one member is, from probes: the median of the last few, and how many were lost since."""
 
 import collections
-import statistics
+from collections.abc import Iterable
 from typing import Final
 
-__all__ = ("Direct",)
+__all__ = ("Direct", "median")
 
 _SAMPLES: Final = 5  # a median of five follows a step after three samples, and one outlier does not move it
 _WORST_SAMPLES: Final = 10  # a link that loses a fifth of its packets rarely has ten good round trips in a row
@@ -25,7 +25,7 @@ class Direct:
     @property
     def rtt_s(self) -> float | None:
         """Median round trip in seconds, None until there was one."""
-        return statistics.median(list(self._samples)[-_SAMPLES:]) if self._samples else None
+        return median(list(self._samples)[-_SAMPLES:]) if self._samples else None
 
     @property
     def worst_s(self) -> float | None:
@@ -57,3 +57,10 @@ class Direct:
         self._samples.clear()
         self._sent.clear()
         self.missed = 0
+
+
+def median(values: Iterable[float]) -> float:
+    """Return the median of one or more values, without the import time of `statistics`."""
+    ordered = sorted(values)
+    middle = len(ordered) // 2
+    return (ordered[middle] + ordered[~middle]) / 2

@@ -26,8 +26,6 @@ def make_socket(
 
     `ROUTING_ID` and `ROUTER_HANDOVER` are never set: with them a second dialler could take the first one's replies.
     """
-    stalls = channel.carries_payloads
-    heartbeat_ms = milliseconds(limits.heartbeat_stalled_s if stalls else limits.heartbeat_timeout_s)
     socket = context.socket(kind)
     socket.set(zmq.LINGER, 0)
     socket.set(zmq.SNDHWM, limits.send_hwm)
@@ -37,12 +35,28 @@ def make_socket(
     # peers have under way, and who sends without is disconnected.
     socket.set(zmq.RCVHWM, 0)
     socket.set(zmq.MAXMSGSIZE, limits.frame_bytes_max)
-    socket.set(zmq.HEARTBEAT_IVL, milliseconds(limits.heartbeat_interval_s))
-    socket.set(zmq.HEARTBEAT_TIMEOUT, heartbeat_ms)
-    socket.set(zmq.HEARTBEAT_TTL, heartbeat_ms)
+    interval_s, timeout_s, ttl_s = _heartbeats(kind, channel, limits)
+    socket.set(zmq.HEARTBEAT_IVL, milliseconds(interval_s))
+    socket.set(zmq.HEARTBEAT_TIMEOUT, milliseconds(timeout_s))
+    socket.set(zmq.HEARTBEAT_TTL, milliseconds(ttl_s) if ttl_s else 0)
     socket.set(zmq.HANDSHAKE_IVL, milliseconds(limits.handshake_timeout_s))
     socket.set(zmq.IPV6, int(endpoint.is_ipv6))
     return socket
+
+
+def _heartbeats(kind: int, channel: Channel, limits: Limits) -> tuple[float, float, float]:
+    """Return the seconds between pings, the wait for a pong, and the peer's wait for the next ping (0: no limit).
+
+    Pings are a large share of an idle member's work. A dialler notices silence within interval plus timeout.
+    """
+    interval_s, timeout_s = limits.heartbeat_interval_s, limits.heartbeat_timeout_s
+    if channel.carries_payloads:
+        return interval_s, limits.heartbeat_stalled_s, limits.heartbeat_stalled_s
+    if kind == zmq.DEALER:
+        return 2 * interval_s, timeout_s - interval_s, timeout_s + interval_s
+    if channel is Channel.GOSSIP:  # it has no clients, so its pings only free descriptors
+        return limits.heartbeat_stalled_s, timeout_s, 0.0
+    return interval_s, timeout_s, timeout_s
 
 
 def read_message(socket: "zmq.Socket[bytes]") -> tuple[bytes | memoryview, Sequence[memoryview], zmq.Frame]:

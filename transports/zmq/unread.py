@@ -261,7 +261,7 @@ def borrowed(descriptor: int) -> Iterator[socket.socket]:
 def resident() -> int:
     """Octets of memory that this process has; 0 if the system does not tell."""
     try:
-        with open("/proc/self/statm", encoding="ascii") as file:
-            return int(file.read().split()[1]) * _PAGE_OCTETS
+        with open("/proc/self/statm", "rb", buffering=0) as file:
+            return int(file.read(128).split()[1]) * _PAGE_OCTETS
     except OSError:
         return 0

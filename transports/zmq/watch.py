@@ -20,6 +20,7 @@ __all__ = ("TransportWatch", "Watched", "watch")
 logger = logging.getLogger("transports.zmq.watch")
 _PAUSE_S: Final = 0.1
 _STEP_BYTES: Final = 8 * 2**20  # of growth, after which connections are looked at
+_STEP_CPU_S: Final = 0.004  # about the processor time that receiving `_STEP_BYTES` takes
 _SHARE: Final = 20  # of the time that may go into looking
 
 
@@ -78,8 +79,13 @@ class TransportWatch:
         self._not_before = ended + _SHARE * (ended - began)
 
     def _run(self) -> None:
+        looked_at_s = 0.0  # in processor time
         while True:
             time.sleep(_PAUSE_S)
+            used_s = time.process_time()
+            if used_s - looked_at_s < _STEP_CPU_S and self._watched:
+                continue
+            looked_at_s = used_s
             with self._lock:
                 if not self._watched:
                     self.thread = None

@@ -3,7 +3,7 @@
 Two groups never merge. Ids sort so that both groups give the same advice: the group with the greater id restarts.
 """
 
-import secrets
+import os
 from collections.abc import Collection, Mapping
 from typing import Final
 
@@ -16,7 +16,7 @@ _NAMES_MAX: Final = 4  # per list: the report travels in the node record
 def new_cluster_id(wall_s: float, *, recovered: bool = False) -> str:
     """Make 16 hex digits. Recovered groups sort first, latest first; founded groups sort last, oldest first."""
     rank, seconds = ("00", ~int(wall_s)) if recovered else ("ff", int(wall_s))
-    return f"{rank}{seconds & _SECONDS_MASK:08x}{secrets.token_hex(3)}"
+    return f"{rank}{seconds & _SECONDS_MASK:08x}{os.urandom(3).hex()}"
 
 
 def describe_groups(groups: Mapping[str, Collection[str]]) -> str:

@@ -100,3 +100,9 @@ def test_warnings_of_python_are_log_lines() -> None:
         stream = logged(format="json")
         warnings.warn("old", DeprecationWarning, stacklevel=1)
     assert "DeprecationWarning: old" in json.loads(stream.getvalue())["event"]
+
+
+def test_a_console_line_has_columns_and_sorted_quoted_fields():
+    stream = logged(format="console")
+    logging.getLogger("fdn.x").info("hi", extra={"z": "a b", "a": 1.5, "b": "x", "c": (1, 2)})
+    assert stream.getvalue()[26:] == f"Z [info     ] {'hi':30} [fdn.x] a=1.5 b=x c=(1, 2) z='a b'\n"

@@ -1,10 +1,14 @@
 import asyncio
 import linecache
+import sys
 import threading
+
+import pytest
 
 from fdn.runtime.data_side import LoopSide
 from fdn.runtime.facts import Fact
 from fdn.runtime.view import EMPTY_VIEW, View
+from fdn.testing import eventually
 
 
 def test_everything_is_handed_to_the_users_loop_in_order():
@@ -111,3 +115,28 @@ def test_a_loop_that_is_closed_is_told_nothing():
     side.fact(Fact(1.0))
     side.beat()
     assert got == []
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems wake the loop for every beat")
+def test_a_sleeping_loop_is_not_woken_unless_it_has_chores_and_a_blocked_one_is_noticed():
+    asyncio.run(beat_a_sleeping_and_a_blocked_loop())
+
+
+async def beat_a_sleeping_and_a_blocked_loop():
+    loop, chores = asyncio.get_running_loop(), []
+    side = LoopSide(loop, threading.get_ident(), print, print, lambda: None, lambda: bool(chores))
+    blocked, released = threading.Event(), threading.Event()
+
+    def control():
+        eventually("the loop counts as idle", side.beat)
+        chores.append("a link")
+        assert not side.beat()
+        chores.clear()
+        eventually("the loop counts as idle again", side.beat)
+        loop.call_soon_threadsafe(lambda: (blocked.set(), released.wait(20)))
+        assert blocked.wait(20)
+        answers = [side.beat() for _ in range(3)]
+        released.set()
+        return answers
+
+    assert await loop.run_in_executor(None, control) == [False] * 3

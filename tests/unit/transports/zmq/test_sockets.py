@@ -22,10 +22,14 @@ def test_every_queue_and_wait_is_bounded(channel: Channel, kind: int):
         assert socket.get(zmq.LINGER) == 0
         assert socket.get(zmq.IPV6) == 1
         assert socket.get(zmq.HANDSHAKE_IVL) == 3000
-        assert socket.get(zmq.HEARTBEAT_IVL) == 1000
         # A receiver whose user code is wedged stops reading pongs; its links must survive that.
         patient = channel in (Channel.DATA, Channel.EVENTS)
-        assert socket.get(zmq.HEARTBEAT_TIMEOUT) == (30_000 if patient else 5_000)
+        interval, timeout, ttl = map(socket.get, (zmq.HEARTBEAT_IVL, zmq.HEARTBEAT_TIMEOUT, zmq.HEARTBEAT_TTL))
+        if (kind, channel) == (zmq.ROUTER, Channel.GOSSIP):
+            assert (interval, timeout, ttl) == (30_000, 5_000, 0)
+        else:
+            assert interval + timeout == (31_000 if patient else 6_000)  # the longest unnoticed silence
+            assert min(timeout, ttl - interval) == (29_000 if patient else 4_000)  # the longest harmless silence
         assert socket.get(zmq.ROUTING_ID) == b""
 
 
