@@ -389,7 +389,7 @@ class Outbox(abc.ABC):
 
     def hold_back(self, messages: int, bytes_: int) -> None:
         """See `Connection.hold_back`."""
-        self._window.hold_back(messages, 0 if self._is_staging() else bytes_)  # staged bytes fill no network queue
+        self._window.hold_back(messages, bytes_)
         if self._writable:
             self._go_on()
 

@@ -66,6 +66,7 @@ class _Flow:
         "epoch",
         "held_back",
         "mark",
+        "message_bytes",
         "number",
         "pace",
         "probed_at",
@@ -81,6 +82,7 @@ class _Flow:
         self.pace.on_sample(PaceSample(now, True, 0, False, 0, link.handshake_s or None, 0))
         self.before = stats
         self.number = 0
+        self.message_bytes = 1  # the mean of the last sample that had messages
         self.probed_at: float | None = None  # of the probe that is not answered
         self.mark: int | None = None  # of the keys that its answer confirms
         self.rtt_s: float | None = None  # of an answer that is not in a sample yet
@@ -114,6 +116,7 @@ class Governor:
         self._acts = settings.adapt != "off"
         self._tunes_lanes = settings.adapt == "lanes"
         self._backlog_s = settings.backlog_s
+        self._bytes_min = _BYTES_MIN + 2 * settings.chunk_bytes * (settings.stripes - 1)  # keeps every stripe busy
         self._loop = loop
         self._publish = publish
         self._flows: dict[Link, _Flow] = {}
@@ -269,6 +272,10 @@ class Governor:
         now = self._looked_at
         if flow.rtt_s is None and flow.probed_at is not None and now - flow.probed_at > _LATE_S:
             flow.rtt_s = now - flow.probed_at  # at least so long
+        window, window_bytes = link.credit
+        if messages > 0:  # large messages exhaust the bytes long before the count
+            flow.message_bytes = max(1, (stats.bytes_sent - before.bytes_sent) // messages)
+        window = min(window, max(1, window_bytes // flow.message_bytes))
         retransmitted, link.retransmitted = link.retransmitted, 0
         flow.pace.on_sample(
             PaceSample(
@@ -278,7 +285,7 @@ class Governor:
                 starved=stats.credit_stalls > before.credit_stalls,
                 retransmitted=retransmitted,
                 rtt_s=flow.rtt_s,
-                window=link.credit[0],
+                window=window,
             )
         )
         flow.rtt_s = None
@@ -291,7 +298,7 @@ class Governor:
             return
         share = max(flow.pace.share, 2 / flow.steps) if flow.steps > STEPS_MIN else 1.0
         messages, size = link.credit
-        held_back = messages - _part(messages, share, _MESSAGES_MIN), size - _part(size, share, _BYTES_MIN)
+        held_back = messages - _part(messages, share, _MESSAGES_MIN), size - _part(size, share, self._bytes_min)
         if held_back != flow.held_back:
             flow.held_back = held_back
             connection.hold_back(*held_back)

@@ -282,3 +282,20 @@ async def test_it_tells_where_the_last_message_went():
     await side.send(0, SendOptions("k"))
     assert side.stats.explain[-1] == f"the last message took lane {side.lanes.last}: its key: order is kept"
     assert side.stats.lanes == 2
+
+
+@virtual
+async def test_a_window_of_few_large_messages_is_no_backlog():
+    served = fdn.App()
+
+    @served.service("put", concurrency=1)
+    async def put(data: bytes) -> None:
+        await asyncio.sleep(0.002)
+
+    async with World() as world:
+        await world.start("n1", served, data={"credit_bytes": 1 << 20})
+        sender = await world.start("n2")
+        await world.settle()
+        for _ in range(800):
+            await sender.cast("put", bytes(300_000))
+        assert flow(sender).share == 1.0
