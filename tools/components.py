@@ -107,7 +107,8 @@ def missing_node(root: Path) -> str:
     if shutil.which("node") is None:
         return "Node.js is not installed"
     folder = root / NODE_FOLDER
-    for name, wanted in json.loads((folder / "package.json").read_text(encoding="utf-8"))["dependencies"].items():
+    package = json.loads((folder / "package.json").read_text(encoding="utf-8"))
+    for name, wanted in (package["dependencies"] | package.get("devDependencies", {})).items():
         try:
             held = json.loads((folder / "node_modules" / name / "package.json").read_text(encoding="utf-8"))["version"]
         except OSError:

@@ -24,9 +24,13 @@ async def _work(median_s: float) -> None:
 
 
 class _Orders:
-    async def place(self, item: str, node: fdn.Node) -> int:
-        await asyncio.gather(node.call("stock.reserve", [item]), node.call("catalog.price", [item]))
-        await node.call("payments.charge", [item])
+    def __init__(self, node: fdn.Node) -> None:
+        self._node = node
+
+    async def place(self, item: str) -> int:
+        node = self._node
+        await asyncio.gather(node.call("stock.reserve", item), node.call("catalog.price", item))
+        await node.call("payments.charge", item)
         number = next(_numbers)
         await node.publish(f"orders.{random.choice(['eu', 'us'])}.created", {"order": number, "item": item})
         return number
@@ -36,7 +40,7 @@ class _Catalog:
     async def price(self, item: str) -> None:
         await _work(0.002)
 
-    async def search(self, text: str) -> None:
+    async def search(self, item: str) -> None:
         await _work(0.008)
 
 
@@ -77,7 +81,7 @@ async def shop(node: fdn.Node) -> AsyncIterator[None]:
     """Start customers at random times, whether or not earlier ones have been served."""
 
     async def visit() -> None:
-        calls = [node.call(target, ["tea"]) for target in ("orders.place", "catalog.search", "catalog.search")]
+        calls = [node.call(target, "tea") for target in ("orders.place", "catalog.search", "catalog.search")]
         await asyncio.gather(*calls, return_exceptions=True)
 
     async def arrive() -> None:

@@ -1,0 +1,63 @@
+"""The feeds of traces, errors, stacks and log lines."""
+
+import zlib
+from typing import Any, Final
+
+from fdn.services.dashboard.details.queries import Ask, Parameters, given, selection
+
+__all__ = ("errors", "logs", "stacks", "trace", "traces")
+
+_ROWS_MAX: Final = 100
+_SEARCHED_MAX: Final = 1000  # newest rows in which a selected range is looked for
+_MESSAGE_CHARS_MAX: Final = 2000
+
+
+async def traces(ask: Ask, parameters: Parameters) -> dict[str, Any]:
+    """The newest kept traces of the selected range, filtered by `only`, `target` and `prefix`."""
+    start, end = selection(parameters)
+    query = {"limit": _SEARCHED_MAX if start else _ROWS_MAX, **given(parameters, "only", "target", "prefix")}
+    answer = await ask("fdn.trace.ls", query)
+    rows = [row for row in answer["traces"] if start <= row["at"] <= end]
+    return {"traces": {row["trace_id"]: row for row in rows[:_ROWS_MAX]}, "missing": answer["missing"]}
+
+
+async def trace(ask: Ask, parameters: Parameters) -> dict[str, Any]:
+    """The trace `id`."""
+    return {**await ask("fdn.trace.get", {"trace_id": parameters["id"]}), "answered": None}
+
+
+async def errors(ask: Ask, parameters: Parameters) -> dict[str, Any]:
+    """The failures of `target`, grouped by their line. A range selects groups, and leaves their counts whole."""
+    start, end = selection(parameters)
+    answer = await ask("fdn.trace.errors", given(parameters, "target"))
+    groups = [row | {"nodes": None} for row in answer["groups"] if start <= row["last_at"] and row["first_at"] <= end]
+    return {"groups": groups, "missing": answer["missing"]}
+
+
+async def stacks(ask: Ask, parameters: Parameters) -> dict[str, Any]:
+    """The folded stacks of `node`, of the nodes that offer `service`, or of all nodes."""
+    nodes = _nodes(parameters)
+    if "service" in parameters and nodes is None:
+        nodes = [each["node"] for each in await ask("fdn.node.services") if each["service"] == parameters["service"]]
+    answer = await ask("fdn.debug.stacks", {"nodes": nodes})
+    return {"stacks": answer["stacks"][:_ROWS_MAX], "missing": answer["missing"]}
+
+
+async def logs(ask: Ask, parameters: Parameters) -> dict[str, Any]:
+    """The newest log lines of the selected range, filtered by `node`, `service`, `level` and `trace_id`."""
+    start, end = selection(parameters)
+    query = {
+        "nodes": _nodes(parameters),
+        "level": int(parameters.get("level", 0)),
+        "limit": _SEARCHED_MAX if start else _ROWS_MAX,
+    }
+    answer = await ask("fdn.debug.logs", query | given(parameters, "service", "trace_id"))
+    rows = [
+        row | {"message": row["message"][:_MESSAGE_CHARS_MAX]} for row in answer["lines"] if start <= row["at"] <= end
+    ]
+    lines = {f"{zlib.crc32(ascii(row).encode()):x}": row for row in rows[-_ROWS_MAX:]}
+    return {"lines": lines, "missing": answer["missing"]}
+
+
+def _nodes(parameters: Parameters) -> list[str] | None:
+    return [parameters["node"]] if "node" in parameters else None

@@ -1,0 +1,146 @@
+"""The feeds of consensus, claims and keys, and the actions on keys.
+
+Looking never starts consensus. The node asks with its own key, so these functions keep viewers away from the keys
+under `fdn/`, which hold permissions and secrets.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Mapping
+from typing import Any, Final
+
+from fdn.coordination.paging import is_oversized
+from fdn.errors import BadRequest, Conflict, Denied, Error
+from fdn.services.dashboard.details.queries import Ask, Parameters, given
+
+__all__ = ("claims", "consensus", "delete", "has_begun", "key", "keys", "put")
+
+_KINDS: Final = ("lock", "semaphore", "election", "barrier", "queue")
+_RESERVED: Final = "fdn/"
+_AFTER_RESERVED: Final = "fdn0"
+_CLAIMS_MAX: Final = 200
+_KEYS_MAX: Final = 50
+_PREVIEW_CHARS_MAX: Final = 160
+_VALUE_CHARS_MAX: Final = 16_384
+_TIMEOUT_S: Final = 2.0
+
+
+async def has_begun(ask: Ask) -> bool:
+    """Whether the cluster has a Raft group."""
+    return bool((await ask("fdn.raft.status"))["cluster_id"])
+
+
+async def consensus(ask: Ask, parameters: Parameters) -> dict[str, Any]:
+    """The Raft group as its leader sees it. Without a leader, the voters that the serving node knows."""
+    status, members, info = await asyncio.gather(*map(ask, ("fdn.raft.status", "fdn.node.members", "fdn.node.info")))
+    names = {each["node"]: each["name"] for each in members}
+    history = [{"at": int(info["time"] - each.pop("age_ms") / 1000), **each} for each in status.get("history", ())]
+    leader, trouble, peers = names.get(status["leader"]), status["missing"], []
+    if leader:
+        with contextlib.suppress(Error, TimeoutError):
+            asked = asyncio.gather(ask("fdn.raft.status", node=leader), ask("fdn.raft.peers", node=leader))
+            status, peers = await asyncio.wait_for(asked, _TIMEOUT_S)
+    voters = [names.get(each, each) for each in status.get("voters", ())]
+    return {
+        "begun": bool(status["cluster_id"]),
+        "trouble": trouble,
+        "leader": leader,
+        "voters": voters,
+        "peers": {name: {"role": "voter"} for name in voters} | {peer["name"]: peer for peer in peers},
+        "history": history,
+        **given(status, "term", "commit_index", "keys_bytes"),
+    }
+
+
+async def claims(ask: Ask, parameters: Parameters) -> dict[str, Any]:
+    """The busiest locks, semaphores, elections, barriers and queues."""
+    kinds = _KINDS if await has_begun(ask) else ()
+    asked = (ask("fdn.line.look", {"kind": kind, "name": "", "timeout_s": _TIMEOUT_S}) for kind in kinds)
+    lines = [line for answer in await asyncio.gather(*asked) for line in answer]
+    lines.sort(key=lambda line: -line["waits"] - line["items"])
+    result: dict[str, Any] = {"claims": {}, "queues": {}, "omitted": len(lines[_CLAIMS_MAX:])}
+    for line in lines[:_CLAIMS_MAX]:
+        holders = line["holders"]
+        result["queues" if line["kind"] == "queue" else "claims"][f"{line['name']} {line['kind']}"] = {
+            "title": line["name"],
+            "owners": sorted({holder["owner"] or "?" for holder in holders}),
+            **({"token": holders[0]["token"], "at": holders[0]["asked_ms"] / 1000} if holders else {}),
+            **given(line, "kind", "held", "waits", "items"),
+        }
+    return result
+
+
+async def keys(ask: Ask, parameters: Parameters) -> dict[str, Any]:
+    """One page of the keys with `prefix` from `start`, and the `start` of the next page."""
+    prefix, start = _unreserved(parameters.get("prefix", "")), parameters.get("start", "")
+    if not await has_begun(ask):
+        return {"rows": {}}
+    rows, is_full = await _page(ask, prefix, start)
+    if rows and rows[-1]["key"].startswith(_RESERVED):
+        more, is_full = await _page(ask, prefix, _AFTER_RESERVED)
+        rows += more
+    return {
+        "rows": {row["key"]: _shown(row, _PREVIEW_CHARS_MAX) for row in rows if not row["key"].startswith(_RESERVED)},
+        "next": rows[-1]["key"] + "\0" if is_full else None,
+    }
+
+
+async def _page(ask: Ask, prefix: str, start: str, limit: int = _KEYS_MAX) -> tuple[list[Any], bool]:
+    """Return rows, and whether more may follow. Large values make the page shorter."""
+    query = {"key": prefix, "prefix": True, "start": start, "limit": limit, "timeout_s": _TIMEOUT_S}
+    try:
+        rows = (await ask("fdn.kv.get", query))["rows"]
+    except Error as error:
+        if limit == 1 or not is_oversized(error):
+            raise
+        return await _page(ask, prefix, start, max(1, limit // 4))
+    return list(rows), len(rows) == limit
+
+
+async def key(ask: Ask, parameters: Parameters) -> dict[str, Any]:
+    """The value of `key`. A missing key has revision 0."""
+    query = {"key": _unreserved(parameters["key"]), "timeout_s": _TIMEOUT_S}
+    rows = (await ask("fdn.kv.get", query))["rows"] if await has_begun(ask) else ()
+    return _shown(rows[0], _VALUE_CHARS_MAX) if rows else {"modified": 0}
+
+
+def _shown(row: Mapping[str, Any], chars_max: int) -> dict[str, Any]:
+    """Describe a row. `form` is empty only if `value` is the whole value as text."""
+    data = row["value"]
+    try:
+        text, form = data.decode(), ""
+    except UnicodeDecodeError:
+        text, form = data[:chars_max].hex(" "), "binary"
+    return {
+        "value": text[:chars_max],
+        "form": f"{form} excerpt".strip() if len(text) > chars_max else form,
+        "size": len(data),
+        "modified": row["modified"],
+        "ephemeral": bool(row["session"]),
+    }
+
+
+async def put(ask: Ask, fields: Mapping[str, Any]) -> None:
+    """Set `key` to `value` if its revision is `modified`, which is 0 for a new key."""
+    await _change(ask, fields, op="put", value=fields["value"])
+
+
+async def delete(ask: Ask, fields: Mapping[str, Any]) -> None:
+    """Delete `key` if its revision is `modified`."""
+    await _change(ask, fields, op="delete")
+
+
+async def _change(ask: Ask, fields: Mapping[str, Any], **operation: Any) -> None:
+    name, modified = _unreserved(fields["key"]), fields["modified"]
+    txn = {"when": [{"key": name, "modified": modified}], "then": [{"key": name, **operation}]}
+    if not (await ask("fdn.kv.txn", txn))["succeeded"]:
+        state = "has changed since you opened it" if modified else "exists already"
+        raise Conflict(f"the key {name!r} {state}", hint="look at its current value first")
+
+
+def _unreserved(name: object) -> str:
+    if not isinstance(name, str):
+        raise BadRequest(f"key={name!r}", hint="pass text")
+    if name.startswith(_RESERVED):
+        raise Denied(f"the dashboard neither shows nor changes the keys under {_RESERVED}", hint="use `fdn kv`")
+    return name

@@ -1,0 +1,83 @@
+// The dialog behind "/": finds a service, a node, a page or a trace.
+
+import { pageUrl } from "./address.js";
+import { h, redraw } from "./dom.js";
+import { feed } from "./feeds.js";
+import { MENU } from "./pages.js";
+import * as ui from "./widgets.js";
+
+const RESULTS_MAX = 10;
+
+let search = null;
+
+function set(state) {
+  search = state;
+  redraw();
+}
+
+export const openSearch = () => set({ text: "", index: 0 });
+
+function find(text, { services, nodes }) {
+  const named = (kind, map) =>
+    ui.rowsOf(map, ui.worstFirst).map(({ name, level }) => ({ kind, name, level, url: pageUrl(kind, { name }) }));
+  const pages = MENU.map(({ page, title }) => ({ kind: "page", name: title, url: pageUrl(page) }));
+  const traces = traceIds(text.toLowerCase()).map((id) => ({ kind: "trace", name: id, url: pageUrl("trace", { id }) }));
+  const closeness = ({ name }) => (name === text) + name.toLowerCase().startsWith(text.toLowerCase());
+  return [...named("service", services), ...named("node", nodes), ...pages, ...traces]
+    .filter(({ name }) => ui.contains(name, text))
+    .sort((a, b) => closeness(b) - closeness(a))
+    .slice(0, RESULTS_MAX);
+}
+
+function traceIds(text) {
+  if (!/^[0-9a-f]{4,32}$/.test(text)) return [];
+  return text.length === 32
+    ? [text]
+    : Object.keys(feed("traces", { prefix: text.slice(0, 4), once: true }).data?.traces ?? {});
+}
+
+export function searchDialog(overview = {}) {
+  if (!search) return null;
+  const results = find(search.text, overview);
+  const go = (event, { url }) => {
+    event.target.closest("dialog").close();
+    location.hash = url;
+  };
+  const onkeydown = (event) => {
+    const step = { ArrowDown: 1, ArrowUp: results.length - 1, Enter: 0 }[event.key];
+    if (step === undefined || !results.length) return;
+    event.preventDefault();
+    if (step) set({ ...search, index: (search.index + step) % results.length });
+    else go(event, results[search.index] ?? results[0]);
+  };
+  const option = (result, index) =>
+    h(
+      "li",
+      {
+        id: `result-${index}`,
+        role: "option",
+        "aria-selected": index === search.index,
+        onclick: (event) => go(event, result),
+      },
+      ui.mark(result.level ?? "gone"),
+      result.name,
+      ui.quiet(result.kind),
+    );
+  const label = "Find a node, service, trace or page";
+  return h(
+    "dialog.search",
+    { key: "search", "aria-label": "Search", onclose: () => set(null), onclick: ({ target }) => target.close?.() },
+    h("input", {
+      role: "combobox",
+      placeholder: label,
+      "aria-label": label,
+      "aria-expanded": true,
+      "aria-controls": "results",
+      "aria-activedescendant": results.length > 0 && `result-${search.index}`,
+      oninput: ({ target }) => set({ text: target.value.trim(), index: 0 }),
+      onkeydown,
+    }),
+    h("ul", { id: "results", role: "listbox", "aria-label": "Results" }, results.map(option)),
+    !results.length && ui.empty("Nothing matches."),
+  );
+}
