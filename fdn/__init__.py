@@ -73,6 +73,8 @@ if TYPE_CHECKING:
     from fdn.services.system.topology import Topology
     from fdn.settings.node import Settings
     from fdn.settings.policy import Policy
+    from fdn.settings.streams import StreamSettings
+    from fdn.stream_admin import StreamAdmin, StreamInfo
     from fdn.tracing import Span, carry, current_span, trace
     from fdn.verbs.members import NodeStats
 
@@ -154,6 +156,9 @@ __all__ = (
     "Settings",
     "Span",
     "Stream",
+    "StreamAdmin",
+    "StreamInfo",
+    "StreamSettings",
     "Subscription",
     "Topology",
     "TxnResult",
@@ -236,6 +241,9 @@ _HOMES: Final = {
     "Settings": "fdn.settings.node",
     "Span": "fdn.tracing",
     "Stream": "fdn.calls.streams",
+    "StreamAdmin": "fdn.stream_admin",
+    "StreamInfo": "fdn.stream_admin",
+    "StreamSettings": "fdn.settings.streams",
     "Subscription": "fdn.events.subscriptions",
     "Topology": "fdn.services.system.topology",
     "TxnResult": "fdn.consensus.machine.commands",

@@ -475,10 +475,12 @@ class Assembly:
                 audit=None if self._access is None else self._access.audit,
                 loop_lag=self._loop_lag,
                 load=parts.load,
+                allows=None if self._access is None else self._access.permissions.allows,
                 control=self._control,
                 consensus=self._consensus,
                 node=self,
                 injected=self._injected,
+                data=self._data,
                 caller=self._caller,
                 streams=self._streams,
                 dispatcher=self._dispatcher,
@@ -491,6 +493,7 @@ class Assembly:
                 offer_bytes_left=self._announcer.bytes_left,
             )
         )
+        self._events.gate.attach(self._control, self._host, self._data_greeter, parts.begin_loading)
         self._control.requests.answers |= self._consensus.answers() | parts.answers()
         self._closers += [*parts.closers(), lambda: self._host.call(self._consensus.close)]
 

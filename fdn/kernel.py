@@ -15,6 +15,7 @@ from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.meters import Recorder
 from fdn.metrics.histogram import HistogramMetric
 from fdn.runtime.control_plane import ControlPlane
+from fdn.runtime.data_plane import DataPlane
 from fdn.runtime.facts import Fact
 from fdn.runtime.identity import NodeIdentity
 from fdn.runtime.journal import Journal
@@ -43,6 +44,7 @@ class Kernel(msgspec.Struct, frozen=True, kw_only=True):
     audit: Callable[..., None] | None  # `AuditLog.write`; None for a node without keys
     loop_lag: HistogramMetric  # of the user's loop
     load: Callable[[str], Awaitable[Any]]  # returns another part by name, started
+    allows: Callable[[str, str, str], bool] | None  # whether a peer may do an act to a subject; None without keys
 
     # The control plane's loop.
     control: ControlPlane
@@ -51,6 +53,7 @@ class Kernel(msgspec.Struct, frozen=True, kw_only=True):
     # The user's loop.
     node: Any  # the `fdn.Node`, which is a layer above this module
     injected: Mapping[type, object]  # values that handlers get by annotation
+    data: DataPlane
     caller: Caller
     streams: StreamCaller
     dispatcher: Dispatcher

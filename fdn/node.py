@@ -161,6 +161,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
             self._closers.append(self._lifespans.leave)
             if not self._lifespans:  # else what they set up comes first
                 await self._add_declared()
+            if self.settings.joins:
+                self._events.gate.hold()
             self._open_requests()
             self._open_events()
             bound = await bind_all(self.settings, self._host, self._control, self._data)
@@ -262,6 +264,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         self._check_running()
         joined = Settings(join=seeds, cluster=self.settings.cluster).join
         await self._host.run(self._control.join(joined))
+        self._events.gate.joined(await self._host.call(self._control.view))
 
     # -- services
 
@@ -337,6 +340,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         if self.settings.joins:
             await self._host.run(self._control.wait_settled(_SETTLE_S))
         self._on_view(await self._host.call(self._control.view))
+        self._events.gate.joined(self._view)
 
     async def _begin_work(self) -> None:
         """Enter the lifespans, as a member that can call others; offer what the apps serve only then.

@@ -134,6 +134,18 @@ PARTS: Final = [
         },
         requests={"fdn.federation.exports": FREE, **_each("fdn.federation", "ls set unlink", ADMIN)},
     ),
+    PartOf(
+        "streaming",
+        "fdn.services.streams.part:StreamsPart",
+        needed=lambda kernel: (
+            kernel.settings.streams or (kernel.identity.folder and (kernel.identity.folder / "streams.db").exists())
+        ),
+        settings=("streams", "fdn.settings.streaming:StreamingSettings"),
+        requests=_each("fdn.stream", "create update delete info ls known rows", ADMIN),
+        audited=("fdn.stream.update", "fdn.stream.delete"),
+        record_bytes_max=32,
+        exports=("fdn.services.streams.part", "fdn.services.streams.led", "fdn.services.streams.records"),
+    ),
     PartOf("dependencies", "fdn.services.dependencies.service:DependenciesPart", requests={"fdn.node.called": ADMIN}),
     PartOf("timers", "fdn.services.timers.part:TimersPart", drains_before="calls"),
     PartOf(

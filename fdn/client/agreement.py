@@ -237,6 +237,13 @@ class AgreeingDriver(Driver, Generic[_Claim]):
 
         return self._in_our_way(Eventual(self._ask_node))
 
+    @functools.cached_property
+    def streams(self) -> Any:
+        """The cluster's durable streams. See `fdn.StreamAdmin`."""
+        from fdn.stream_admin import StreamAdmin
+
+        return self._in_our_way(StreamAdmin(lambda *request: resolved(self.call(*request, channel="coordination"))))
+
     async def _ask_node(self, request: str, payload: dict[str, Any], timeout: float | None) -> Any:
         payload["timeout_s"] = node_timeout_s(self.timeout if timeout is None else timeout)
         return await resolved(self.call(request, payload, timeout=timeout, channel="coordination"))

@@ -277,6 +277,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         key: str | bytes | None = None,
         priority: int = 0,
         delivery: str | None = None,
+        id: str | None = None,
     ) -> None:
         """Publish an event to all subscribers of `subject`, in order. The default delivery is at most once.
 
@@ -284,14 +285,18 @@ class Client(AgreeingDriver["ClientClaim"]):
         That node resends the event while it lives. After a lost connection, the client sends an unaccepted event to the
         next node. `effectively_once` removes the duplicate. See docs/explanation/delivery.md.
 
+        If a durable stream has the subject, the call waits until a majority of its copies has the event on disk.
+        `id` stores the event once within the stream's `dedup_window`, and raises `NotFound` without a stream.
+
         Raises:
             BadRequest: An argument is invalid, or the payload cannot be encoded.
             DeadlineExceeded: No node accepted the event in time.
             Overloaded: With `delivery`, the node's resend buffer is full.
         """
         wishes = meta_of(key, priority)
-        if delivery is not None:
-            await self._do(self._verbs.publish_surely(subject, payload, headers, wishes, delivery))
+        if delivery is not None or id is not None:
+            delivery = "at_most_once" if delivery is None else delivery
+            await self._do(self._verbs.publish_surely(subject, payload, headers, wishes, delivery, id))
             return
         await self._do(self._verbs.publish(subject, payload, headers, wishes))
 

@@ -66,6 +66,7 @@ class Meta:
     TRACE: Final = 1
     PARTITION_KEY: Final = 2
     PRIORITY: Final = 3
+    DEDUP_ID: Final = 4
     ATTACHMENTS: Final = 6
     ORIGIN: Final = 7
     SEQUENCE: Final = 10

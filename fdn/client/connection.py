@@ -95,6 +95,7 @@ class ClientLink:
         dialled: Whether it has a socket.
         ready: Whether the node has said WELCOME.
         matches: Whether the node applies `match` on this channel.
+        has_streams: Whether the node may store some subjects in durable streams.
         resolving: Whether the driver is looking up the endpoint's host name.
         host: The address of that name that was dialled last.
         untried: The remaining addresses of that name.
@@ -108,7 +109,7 @@ class ClientLink:
         self.epoch = 0
         self.dialled = False
         self.ready = False
-        self.matches = False
+        self.matches = self.has_streams = False
         self.endpoint = ""
         self.gives_up_at = 0.0
         self.resolving = False
@@ -453,6 +454,7 @@ class ClientConnection:
         elif link.name != "coordination":
             self._channel_failure = None
             link.matches = isinstance(features := body.get("features"), list) and "match" in features
+            link.has_streams = isinstance(features, list) and "streams" in features
             link.on_welcome(pair_of(body.get("credit")) or (0, 0))
             self._announce(link, now)
         elif (identity := _identity(body)) is None:

@@ -70,6 +70,7 @@ class Core(Owner):
         lost_events: Whether events may have been lost since `flush` last looked.
         node_drains: Whether a node has said that it will stop, since this client was made.
         denied: Why the node has not taken the last event or cast that it refused since then, or None.
+        stream_changes: Rises whenever the subjects of durable streams may have changed; 0 without streams.
     """
 
     def __init__(
@@ -109,6 +110,7 @@ class Core(Owner):
         self.events_unconfirmed = 0
         self.lost_events = False
         self.node_drains = False
+        self.stream_changes = 0
         self.denied: Error | None = None
         self._warnings: set[str] = set()  # that are in the log
 
@@ -267,9 +269,10 @@ class Core(Owner):
         body: bytes,
         headers: Mapping[str, str] | None = None,
         wishes: Mapping[int, Any] | None = None,
+        redelivers: bool = True,
     ) -> None:
         """Send an EVENT, and let the node's word that it has taken it over come to `pending`."""
-        meta = meta_of(headers, {**(wishes or {}), Meta.DELIVERY: [0]})
+        meta = meta_of(headers, {**(wishes or {}), Meta.DELIVERY: [0]} if redelivers else wishes)
         pending.outgoing = QueuedEnvelope(
             Kind.EVENT, pending.target, pending.number, body, meta=meta, on_sent=pending.on_sent
         )
@@ -375,6 +378,7 @@ class Core(Owner):
                 for service in self._services.values():
                     self._say_serve(service)
             case "events":
+                self.stream_changes += self.connection.links[channel].has_streams
                 for inbox in self._inboxes.values():
                     self._say_subscribe(inbox)
 
@@ -435,6 +439,8 @@ class Core(Owner):
                 self.node_drains = True
                 if self._reconnect:
                     self._rest(now)
+            case Kind.CORE if received.to == "fdn.streams":
+                self.stream_changes += 1
             case Kind.UNDECODABLE:
                 self._on_undecodable(channel, received, now)
 

@@ -17,8 +17,17 @@ from fdn.client.pending import Pending, ReplyStream
 from fdn.client.serving import ClientJob, ServedName
 from fdn.client.signals import Signal, Wait
 from fdn.durations import NO_LIMIT_S, Duration, to_seconds
-from fdn.errors import BadRequest, DeadlineExceeded, Error, Unreachable, VersionMismatch, may_have_run, retry_needs_s
-from fdn.messages.subjects import valid_pattern, valid_queue, valid_subject
+from fdn.errors import (
+    BadRequest,
+    DeadlineExceeded,
+    Error,
+    NotFound,
+    Unreachable,
+    VersionMismatch,
+    may_have_run,
+    retry_needs_s,
+)
+from fdn.messages.subjects import Patterns, valid_event_id, valid_pattern, valid_queue, valid_subject
 
 __all__ = ("END", "FOREVER", "Steps", "Verbs", "node_timeout_s", "resolved")
 
@@ -54,6 +63,8 @@ class Verbs:
         self.closed = False  # by the user, and no verb has dialled since
         self._chance = chance
         self._connection = core.connection
+        self._stored: Patterns[bool] = Patterns()  # the subjects of durable streams
+        self._stored_as_of = 0  # a value of `core.stream_changes`
 
     def connect(self) -> Steps[None]:
         """Return when a node has let us in."""
@@ -204,7 +215,8 @@ class Verbs:
         valid_subject(subject)
         body, headers = encode(payload), headers_of(headers)
         yield from self._linked("events", self._deadline_at(None))
-        self.core.publish(subject, body, headers, wishes)
+        if not self.core.stream_changes or not (yield from self._store(subject, body, headers, wishes, None, False)):
+            self.core.publish(subject, body, headers, wishes)
 
     def publish_surely(
         self,
@@ -213,27 +225,86 @@ class Verbs:
         headers: Mapping[str, str] | None,
         wishes: Mapping[int, Any] | None,
         delivery: str,
+        id: str | None = None,
     ) -> Steps[None]:
         """Send an event, to one node after the other, until one has taken it over."""
         valid_subject(subject)
         if delivery not in _DELIVERIES:
             raise BadRequest(f"delivery={delivery!r}", hint=f"expected {', '.join(_DELIVERIES)}")
-        if delivery == _DELIVERIES[0]:
+        if delivery == _DELIVERIES[0] and id is None:
             yield from self.publish(subject, payload, headers, wishes)
             return
         body, headers = encode(payload), headers_of(headers)
         if delivery == _DELIVERIES[2]:  # the same at every node
             sequence = self.core.new_number() & _SEQUENCE_MASK or 1
             wishes = {**(wishes or {}), Meta.ORIGIN: self.core.node, Meta.SEQUENCE: sequence}
+        id = None if id is None else valid_event_id(id)
         deadline_at = self._deadline_at(None)
         yield from self._linked("events", deadline_at)
+        if not (yield from self._store(subject, body, headers, wishes, id, delivery != _DELIVERIES[0])):
+            yield from self._hand_over(subject, body, headers, wishes, True, deadline_at)
+
+    def _store(
+        self,
+        subject: str,
+        body: bytes,
+        headers: Mapping[str, str] | None,
+        wishes: Mapping[int, Any] | None,
+        id: str | None,
+        redelivers: bool,
+    ) -> Steps[bool]:
+        """Publish an event of a durable stream, and wait until it is stored. Returns False for other subjects."""
+        if self._stored_as_of != self.core.stream_changes or (id and not self._stored.matching(subject)):
+            yield from self._learn_streams()
+        if not self._stored.matching(subject):
+            if id:
+                raise NotFound(f"no stream stores {subject!r}, and id= needs one", hint="run `fdn stream create`")
+            return False
+        # Every event gets an id, because it may have to go to a second node.
+        wishes = {**(wishes or {}), Meta.DEDUP_ID: id or f"{self.core.node}/{self.core.new_number():x}"}
+        try:
+            yield from self._hand_over(subject, body, headers, wishes, redelivers, self._deadline_at(None))
+        except NotFound:  # the stream has just been deleted
+            if id:
+                raise
+            return False
+        return True
+
+    def _learn_streams(self) -> Steps[None]:
+        changes, deadline_at, patterns = self.core.stream_changes, self._deadline_at(None), None
+        while patterns is None:
+            try:
+                patterns = yield from self.call(
+                    "fdn.stream.subjects", None, timeout=None, headers=None, retry=None, channel="coordination"
+                )
+            except NotFound:  # a node from before durable streams
+                patterns = []
+            except Unreachable:
+                if not self.core.reconnects or self._clock() + _RETRY_PAUSE_S >= deadline_at:
+                    raise
+                yield from self.sleep(_RETRY_PAUSE_S)
+        self._stored, self._stored_as_of = Patterns(), changes
+        for pattern in patterns:
+            self._stored.add(pattern, True)
+
+    def _hand_over(
+        self,
+        subject: str,
+        body: bytes,
+        headers: Mapping[str, str] | None,
+        wishes: Mapping[int, Any] | None,
+        redelivers: bool,
+        deadline_at: float,
+    ) -> Steps[None]:
         sent = False
         while True:
             pending = Pending(subject, "events", self.core.new_number(), deadline_at)
             try:
                 yield from self._linked("events", deadline_at)
                 with self._asking(pending):
-                    self.core.publish_surely(pending, body, headers, wishes)
+                    self.core.publish_surely(pending, body, headers, wishes, redelivers)
+                    if not redelivers and pending.outgoing is not None:  # the node's error names the cause
+                        pending.outgoing.deadline_at = self._clock() + node_timeout_s(deadline_at - self._clock())
                     yield from self.answer(pending)
                 return
             except Error as error:

@@ -25,6 +25,7 @@ from fdn.events.subscriptions import Subscription, meta_to_forward
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
 from fdn.messages.reporting import FailureLog
+from fdn.messages.subjects import valid_event_id
 from fdn.runtime.data_plane import Origin, Ticket
 from fdn.runtime.send_options import NO_OPTIONS, SendOptions, options_from_wire
 from fdn.runtime.sessions import Session
@@ -84,6 +85,7 @@ class EventGateway:
         self._forwarding: dict[tuple[Session, int], asyncio.Task[None]] = {}
         self._patterns: dict[tuple[Session, int], str] = {}  # of what is in `_forwarding`
         self._tasks: set[asyncio.Task[None]] = set()
+        self._storing = 0
         self._lost = FailureLog(loop, "%d event(s) of clients are lost, the last of %s: %s")
 
     # -- what a client publishes
@@ -101,6 +103,7 @@ class EventGateway:
 
     async def _publish_all(self, session: Session, waiting: "collections.deque[tuple[Envelope, Ticket]]") -> None:
         """One task a client, for as long as it has something to publish: that keeps the order."""
+        gate = self._events.gate
         try:
             while waiting:
                 envelope, ticket = waiting.popleft()
@@ -108,18 +111,55 @@ class EventGateway:
                 scope_var.set(forwarded_scope(envelope.meta, self._loop.time() + timeout_s))
                 try:
                     options = options_from_wire(envelope.meta) or self._no_options
+                    if (gate.is_active or envelope.id) and await self._begin_storing(session, envelope, ticket):
+                        continue
                     if envelope.id and envelope.meta is not None and MetaKey.DELIVERY in envelope.meta:
                         await self._publish_surely(session, envelope, envelope.meta, options or NO_OPTIONS)
                     elif options is None:
                         await self._publish(envelope.to, envelope.body)
                     else:
                         await self._publish_with(envelope.to, envelope.body, options)
-                except Error as error:  # nobody waits to hear of it
-                    self._lost.report(session.peer, error)
+                except Error as error:
+                    self._refuse(session, envelope, error)
                 finally:
                     ticket.release()
         finally:
             del self._publishing[session]
+
+    async def _begin_storing(self, session: Session, envelope: Envelope, ticket: Ticket) -> bool:
+        """Publish a stream's event in a task, so that many share one sync. Returns False for an ordinary event."""
+        await self._events.gate.settled()
+        if not self._events.publisher.route(envelope.to).is_stored and _id_of(envelope) is None:
+            return False
+        ticket.held += 1
+        self._storing += 1
+        storing = self._start(self._store(session, envelope, ticket))
+        if self._storing >= self._waiting_max:
+            await storing
+        return True
+
+    async def _store(self, session: Session, envelope: Envelope, ticket: Ticket) -> None:
+        try:
+            options = options_from_wire(envelope.meta) or NO_OPTIONS
+            if (id := _id_of(envelope)) is not None:
+                options = options.with_id(valid_event_id(id))
+            if envelope.id and envelope.meta is not None and MetaKey.DELIVERY in envelope.meta:
+                await self._publish_surely(session, envelope, envelope.meta, options)
+                return
+            await self._publish_with(envelope.to, envelope.body, options)
+            if envelope.id:
+                session.answer(Envelope(Kind.ACK, "", envelope.id))
+        except Error as error:
+            self._refuse(session, envelope, error)
+        finally:
+            self._storing -= 1
+            ticket.release()
+
+    def _refuse(self, session: Session, envelope: Envelope, error: Error) -> None:
+        if envelope.id:
+            self._fail(session, envelope.id, error)
+        else:
+            self._lost.report(session.peer, error)
 
     async def _publish_surely(
         self, session: Session, envelope: Envelope, meta: dict[int, Any], options: SendOptions
@@ -131,7 +171,7 @@ class EventGateway:
         identity = read_message_id(meta)
         if identity is not None and identity.origin != session.peer:
             identity = None  # a client's word for another's counts for nothing
-        asked = Promise(key=options.key or "", priority=options.priority)
+        asked = Promise(key=options.key or "", priority=options.priority, id=options.id)
         try:
             await self._publish_kept(envelope.to, envelope.body, asked, identity)
         except Error as error:
@@ -264,8 +304,8 @@ class EventGateway:
 
     @property
     def publishing(self) -> int:
-        """Clients whose events are being published."""
-        return len(self._publishing)
+        """Clients whose events are being published, and events that wait for their stream."""
+        return len(self._publishing) + self._storing
 
     async def drain(self) -> None:
         """Return when all that clients have published is sent; bound it with a timeout."""
@@ -287,3 +327,8 @@ class EventGateway:
 
     def _fail(self, session: Session, number: int, error: Error) -> None:
         session.answer(Envelope(Kind.ERROR, "", number, 0, None, encode(to_wire(error, node=self._node))))
+
+
+def _id_of(envelope: Envelope) -> str | None:
+    id = None if envelope.meta is None else envelope.meta.get(MetaKey.DEDUP_ID)
+    return id if isinstance(id, str) else None

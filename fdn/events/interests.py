@@ -56,14 +56,16 @@ class SubjectRoute:
         nodes: Node ids with plain subscribers: each gets every event.
         groups: Queue groups: one node of each gets an event.
         only: The one node, if there is but one and no group; else empty.
+        is_stored: Whether the events must pass the stream gate first.
     """
 
-    __slots__ = ("groups", "nodes", "only")
+    __slots__ = ("groups", "is_stored", "nodes", "only")
 
     def __init__(self, nodes: tuple[str, ...], groups: tuple[QueueGroup, ...]) -> None:
         self.nodes = nodes
         self.groups = groups
         self.only = nodes[0] if len(nodes) == 1 and not groups else ""
+        self.is_stored = False
 
 
 class Interests:
@@ -76,6 +78,8 @@ class Interests:
     Attributes:
         balance: Says whose turn it is in a queue group; None leaves it to going round.
         restrict: Why a member may not do an act to something; None for who may do everything.
+        is_stored: Whether a durable stream may want a subject. Such subjects stay out of `routes`.
+        routes: The cached routes on which an event can leave at once.
     """
 
     def __init__(self, me: str, own: Callable[[], Iterable[Interest]] = tuple) -> None:
@@ -91,6 +95,8 @@ class Interests:
         self._groups: dict[tuple[str, tuple[str, ...]], QueueGroup] = {}
         self._changes = 0
         self.routes: dict[str, SubjectRoute] = {}
+        self.stored_routes: dict[str, SubjectRoute] = {}
+        self.is_stored: Callable[[str], bool] = lambda subject: False
 
     def on_view(self, view: View) -> None:
         """The cluster has changed."""
@@ -114,16 +120,24 @@ class Interests:
 
     def route(self, subject: str) -> SubjectRoute:
         """Who gets the events of a subject, which must be one. It may be nobody."""
-        route = self.routes.get(subject)
+        route = self.routes.get(subject) or self.stored_routes.get(subject)
         if route is None:
-            if len(self.routes) >= _ROUTES_MAX:
-                self.routes.clear()  # subjects that are not used again cost one look-up in so many
-            route = self.routes[subject] = self._make(subject)
+            route = self._make(subject)
+            route.is_stored = self.is_stored(subject)
+            routes = self.stored_routes if route.is_stored else self.routes
+            if len(routes) >= _ROUTES_MAX:
+                routes.clear()  # subjects that are not used again cost one look-up in so many
+            routes[subject] = route
         return route
+
+    def forget_routes(self) -> None:
+        """Empty the caches in place, because the publisher holds on to them."""
+        self.routes.clear()
+        self.stored_routes.clear()
 
     def _forget(self) -> None:
         self._patterns = None
-        self.routes.clear()  # not replaced: the publisher holds on to it
+        self.forget_routes()
         self._groups.clear()
         self._changes += 1
 

@@ -12,6 +12,7 @@ from fdn.events.interests import Interests, QueueGroup, SubjectRoute
 from fdn.events.local_subscriptions import LocalSubscriptions
 from fdn.events.queue import Delivery
 from fdn.events.savings import TrafficSavings
+from fdn.events.stream_gate import StreamGate
 from fdn.events.subscriptions import Subscription
 from fdn.events.trees import EventTrees
 from fdn.handlers.workers import loop_pass
@@ -24,7 +25,7 @@ from fdn.runtime.data_links import DataLinks
 from fdn.runtime.data_plane import NoTicket
 from fdn.runtime.link import Link, LinkState
 from fdn.runtime.outlets import does_not_fit_frame
-from fdn.runtime.send_options import Key, SendOptions, node_of_key
+from fdn.runtime.send_options import NO_OPTIONS, Key, SendOptions, node_of_key
 from fdn.runtime.view import View
 from fdn.settings import Settings
 from fdn.transports.channel import Channel
@@ -66,6 +67,7 @@ class Publisher:
         settings: Settings,
         loop: asyncio.AbstractEventLoop,
         recorder: Recorder,
+        gate: StreamGate,
     ) -> None:
         self._meters = recorder.tables["event.out"]
         self._now = recorder.now
@@ -75,6 +77,8 @@ class Publisher:
         self._here = here
         self._wanted = wanted
         self._routes = wanted.routes
+        self._stored_routes = wanted.stored_routes
+        self._gate = gate
         self._trees = trees
         self._loop = loop
         self._timeout_s = settings.calls.timeout_s
@@ -108,6 +112,8 @@ class Publisher:
         """
         route = self._routes.get(subject)
         if route is None:
+            if subject in self._stored_routes:
+                return self.publish_with(subject, payload, None)
             return self._publish_slowly(subject, payload)
         body = payload
         if type(payload) is not bytes:
@@ -149,10 +155,16 @@ class Publisher:
         Raises:
             As `publish`; and Overloaded: There is no room to a node, and `options.refuse`; the others have got it.
         """
-        route = self._routes.get(subject) or self._wanted.route(valid_subject(subject))
+        route = self._routes.get(subject) or self.route(subject)
         body = encode(payload)
         if body is not None and len(body) > self._body_bytes_max:
             raise self._too_large(subject, len(body))
+        if route.is_stored or (options is not None and options.id):
+            asked = options or NO_OPTIONS
+            if not await self._gate.store(subject, body, asked.key, asked.id):
+                return 0
+            route = self.route(subject)
+            self._turn_at += 1  # the loop has had its turn
         scope = get_scope()
         meta = None if scope is None else inherited_meta(scope)
         deadline_at = 0.0 if scope is None else scope.deadline_at
@@ -167,7 +179,8 @@ class Publisher:
         Raises:
             BadRequest: It is none.
         """
-        return self._routes.get(subject) or self._wanted.route(valid_subject(subject))
+        known = self._routes.get(subject) or self._stored_routes.get(subject)
+        return known or self._wanted.route(valid_subject(subject))
 
     def pick(self, group: QueueGroup, subject: str) -> str:
         """The node whose turn it is, or another one, if it has no room or could not be reached."""

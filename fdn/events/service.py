@@ -24,6 +24,7 @@ from fdn.events.interests import Interests
 from fdn.events.local_subscriptions import Local, LocalSubscriptions
 from fdn.events.publisher import PLAIN_GROUP, Publisher
 from fdn.events.queue import Delivery
+from fdn.events.stream_gate import StreamGate
 from fdn.events.subscriptions import Subscription, policy_of
 from fdn.events.trees import EventTrees, EventTreesStats, Spread
 from fdn.handlers.workers import loop_pass
@@ -92,6 +93,7 @@ class Events:
 
     Attributes:
         publisher: The sending side.
+        gate: Passes the events of durable streams to their part.
     """
 
     def __init__(
@@ -118,7 +120,12 @@ class Events:
         self._here = LocalSubscriptions()
         self._trees = EventTrees(node, generation, plane, settings.events, loop, self._on_spread)
         self._wanted = Interests(node, self.interests)
-        self.publisher = Publisher(node, plane.links, self._here, self._wanted, self._trees, settings, loop, recorder)
+        self.gate = StreamGate(loop, settings.calls.timeout_s)
+        self.gate.on_change.append(self._wanted.forget_routes)
+        self._wanted.is_stored = self.gate.captures
+        self.publisher = Publisher(
+            node, plane.links, self._here, self._wanted, self._trees, settings, loop, recorder, self.gate
+        )
         # Those that have not begun, by timeout; None is for changes that nobody waits for.
         self._announcements: dict[float | None, asyncio.Task[tuple[str, ...]]] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -219,6 +226,7 @@ class Events:
         self._wanted.on_view(view)
         self._trees.neighbours(view.broadcast_peers)
         self.publisher.on_view(view)
+        self.gate.on_view(view)
 
     def on_event(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """An EVENT came in."""
@@ -300,6 +308,7 @@ class Events:
     async def close(self) -> None:
         """End every subscription; what has arrived can still be read."""
         self._closed = True
+        self.gate.close()
         self._trees.close()
         subscriptions = list(self._here)
         for subscription in subscriptions:

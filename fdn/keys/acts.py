@@ -14,7 +14,7 @@ from fdn.parts import ADMIN, PARTS
 __all__ = ("AUDITED", "FREE", "READS", "SESSIONS", "acts_of")
 
 # The kernel's requests that every key may send. They name the members, and change nothing.
-FREE: Final = frozenset({"fdn.node.ping", "fdn.node.info", "fdn.node.members", "fdn.node.knows"})
+FREE: Final = frozenset({"fdn.node.ping", "fdn.node.info", "fdn.node.members", "fdn.node.knows", "fdn.stream.subjects"})
 _DECLARED: Final = {request: permission for part in PARTS for request, permission in part.requests.items()}
 AUDITED: Final = frozenset(request for part in PARTS for request in part.audited)
 READS: Final = frozenset(request for request, permission in _DECLARED.items() if permission.act == "read")

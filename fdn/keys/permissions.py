@@ -30,6 +30,11 @@ class Permissions:
         self._note = note
         self._told = Repetitions()
 
+    def allows(self, peer: str, act: str, what: str) -> bool:
+        """Return whether a peer may do something. Unlike `objection`, it logs nothing."""
+        rule = self._keyring.authorized.judge(name_of(peer), act, what)
+        return rule is not None and rule.effect == "allow"
+
     def objection(self, peer: str, act: str, what: str) -> Denied | None:
         """Why a peer may not do something; None if it may. What is denied is logged, and noted.
 

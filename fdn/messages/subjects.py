@@ -10,7 +10,7 @@ from typing import Final, Generic, TypeVar
 
 from fdn.errors import BadRequest, ConfigError
 
-__all__ = ("Patterns", "is_pattern", "valid_pattern", "valid_queue", "valid_subject")
+__all__ = ("Patterns", "is_pattern", "valid_event_id", "valid_pattern", "valid_queue", "valid_subject")
 
 T = TypeVar("T")
 
@@ -53,6 +53,19 @@ def valid_pattern(pattern: str) -> str:
     if _is_system(pattern):
         raise ConfigError(f"pattern {pattern!r} is the system's: it begins with fdn", hint="choose another first token")
     return pattern
+
+
+def valid_event_id(id: object) -> str:
+    """Return `id`, if a stream can deduplicate events by it.
+
+    Raises:
+        BadRequest: It is not printable text of a valid length.
+    """
+    if not isinstance(id, str) or not 0 < len(id) <= _CHARACTERS_MAX or not id.isprintable():
+        raise BadRequest(
+            f"id={id!r:.300}", hint=f"expected 1 to {_CHARACTERS_MAX} printable characters: write id=str(value)"
+        )
+    return str.__str__(id)
 
 
 def valid_queue(queue: str) -> str:

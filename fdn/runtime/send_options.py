@@ -49,6 +49,7 @@ class SendOptions:
     """
 
     __slots__ = ("clusters", "key", "latest", "match", "priority", "refuse", "reply_ms")
+    id = ""  # see `with_id`
 
     def __init__(
         self,
@@ -80,6 +81,12 @@ class SendOptions:
         self.clusters = clusters
         self.reply_ms = reply_ms
 
+    def with_id(self, id: str) -> "SendOptions":
+        """Return these options with the id by which a durable stream deduplicates the event."""
+        options = _OptionsWithId(self.key, self.priority, self.latest, self.refuse, "", self.clusters)
+        options.id = id
+        return options
+
     def without_match(self) -> "SendOptions":
         """Return these options without `match`, for an instance that is already chosen."""
         if not self.match:
@@ -100,6 +107,10 @@ class SendOptions:
         if self.reply_ms:
             meta[int(MetaKey.REPLY_MS)] = self.reply_ms
         return meta
+
+
+class _OptionsWithId(SendOptions):
+    __slots__ = ("id",)
 
 
 def options_from_wire(meta: dict[int, Any] | None) -> SendOptions | None:

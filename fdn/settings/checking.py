@@ -51,6 +51,10 @@ def check_value(key: str, field: dataclasses.Field[Any], value: object) -> None:
     check_field(key, field, value)
     if key.startswith("federation."):
         check_link_value(field.name, value)
+    elif key.startswith("streams.") and isinstance(value, tuple):
+        check_link_value("events", value)  # subjects have one grammar
+        if len(value) > 32 or not all(len(pattern) <= 256 and pattern.isprintable() for pattern in value):
+            raise ValueError("expected at most 32 subjects of at most 256 printable characters")
     else:
         _check_grammar(key, value)
 

@@ -41,7 +41,7 @@ def within(default: _T, low: _T, high: _T) -> _T:
 
 def duration(default: float, low: float, high: float) -> Seconds:
     """A duration with its range, in seconds."""
-    return cast(Seconds, within(default, low, high))
+    return cast(Seconds, dataclasses.field(default=default, metadata={"low": low, "high": high, "seconds": True}))
 
 
 def one_of(default: str, *others: str) -> str:
@@ -67,7 +67,7 @@ def read_field(field: dataclasses.Field[Any], value: object) -> object:
     name, kind = field.name, field.type
     if value is field.default or isinstance(value, bool):
         return value
-    if kind is float and name.endswith("_s") and not name.endswith("_per_s"):
+    if kind is float and ("seconds" in field.metadata or name.endswith("_s")) and not name.endswith("_per_s"):
         seconds = value if isinstance(value, int | float) else read_seconds(value)
         return field.metadata.get("high", seconds) if seconds == math.inf else seconds
     if kind is str and is_path(name) and isinstance(value, str | os.PathLike):

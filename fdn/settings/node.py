@@ -30,6 +30,7 @@ from fdn.settings.messages import (
     SharedSettings,
 )
 from fdn.settings.policy import Policy
+from fdn.settings.streams import StreamSettings, checked_streams
 from fdn.sources import parse_source
 from fdn.transports.channel import Channel
 
@@ -37,9 +38,10 @@ __all__ = ("TABLES", "FactSettings", "LogSettings", "Settings", "part_sections",
 
 _SERVICE: Final = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
 # Sections with a table for each name: [services.NAME].
-TABLES: Final[Mapping[str, type[Policy] | type[FederationSettings]]] = {
+TABLES: Final[Mapping[str, type[Policy] | type[FederationSettings] | type[StreamSettings]]] = {
     "services": Policy,
     "federation": FederationSettings,
+    "streams": StreamSettings,
 }
 
 
@@ -178,6 +180,9 @@ class Settings:
     # Links to other clusters, by their local names.
     federation: Mapping[str, FederationSettings] = dataclasses.field(default_factory=dict)
 
+    # Durable streams by name.
+    streams: Mapping[str, StreamSettings] = dataclasses.field(default_factory=dict)
+
     # The sections that entries of `fdn.parts` add, by part name. `section` reads one, with its defaults.
     parts: Mapping[str, Any] = dataclasses.field(default_factory=dict)
 
@@ -190,6 +195,7 @@ class Settings:
         object.__setattr__(self, "tags", tuple(self.tags))
         object.__setattr__(self, "services", _policies(self.services))
         object.__setattr__(self, "federation", checked_links(self.federation, self.cluster))
+        object.__setattr__(self, "streams", checked_streams(self.streams))
         object.__setattr__(self, "parts", _checked_sections(self.parts))
         check_section(self, self.KEY, (*TABLES, "parts"))
         object.__setattr__(self, "join", tuple(parse_join(address) for address in self.join))

@@ -114,6 +114,11 @@ class BlockingAgreement:
         """Blocking form of `fdn.Node.kv`: `node.kv.put("color", "red")`."""
         return self._agree(lambda: self._node.kv)
 
+    @property
+    def streams(self) -> Any:
+        """Blocking form of `fdn.Node.streams`: `node.streams.create("orders", ["orders.>"])`."""
+        return self._agree(lambda: self._node.streams)
+
     def lock(self, name: str, **options: Any) -> Any:
         """Blocking form of `fdn.Node.lock`: `with node.lock("nightly-job") as lock`."""
         return self._agree(lambda: self._node.lock(name, **options))

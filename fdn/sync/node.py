@@ -218,6 +218,7 @@ class Node(BlockingAgreement):
         latest: str | None = None,
         when_full: WhenFull | None = None,
         headers: Mapping[str, str] | None = None,
+        id: str | None = None,
     ) -> int:
         """Publish an event, and return the number of receiving nodes. See `fdn.Node.publish`."""
 
@@ -233,6 +234,7 @@ class Node(BlockingAgreement):
                 latest=latest,
                 when_full=when_full,
                 headers=headers,
+                id=id,
             )
 
         return self._do(publish)

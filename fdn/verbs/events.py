@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Mapping
 from threading import get_ident
-from typing import Any, Literal, overload
+from typing import TYPE_CHECKING, Any, Literal, overload
 
 from fdn.assembly import Assembly
 from fdn.durations import Duration, to_seconds
@@ -14,8 +14,12 @@ from fdn.events.subscriptions import Event, Subscription
 from fdn.messages.interceptors import Outgoing, compose_send
 from fdn.messages.observers import observed, observed_eagerly
 from fdn.messages.payloads import PLAIN, decoder_for
+from fdn.messages.subjects import valid_event_id
 from fdn.runtime.send_options import NO_OPTIONS, Key, SendOptions
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
+
+if TYPE_CHECKING:
+    from fdn.stream_admin import StreamAdmin
 
 __all__ = ("EventVerbs",)
 
@@ -44,10 +48,14 @@ class EventVerbs(Assembly):
         latest: str | None = None,
         when_full: WhenFull | None = None,
         headers: Mapping[str, str] | None = None,
+        id: str | None = None,
     ) -> Awaitable[int]: ...
 
     def publish(self, subject: str, payload: Any = None, **options: Any) -> Awaitable[int]:
         """Publish an event to all subscribers of `subject`. The default delivery is at most once.
+
+        If a durable stream has the subject, the call returns once a majority of the stream's copies has the event on
+        disk. Subscribers get the event after that.
 
         Events with one key and priority arrive in order. Other events from one task also keep their order by default.
         Several lanes (`events.parallelism`), priorities and chunking (`data.chunk_bytes`) can reorder them.
@@ -71,6 +79,7 @@ class EventVerbs(Assembly):
             when_full: `wait` or `refuse` when a send queue is full. None waits. With `delivery`, it concerns the resend
                 buffer, and None uses `delivery.when_full`.
             headers: Baggage for the handler and for every message that the handler sends.
+            id: Stores the event once within the stream's `dedup_window`. The subject must belong to a durable stream.
 
         Returns:
             The number of receiving nodes, including this node; 0 without subscribers. With `delivery`, members of
@@ -78,9 +87,10 @@ class EventVerbs(Assembly):
 
         Raises:
             BadRequest: An argument is invalid, or the payload cannot be encoded.
-            DeadlineExceeded: Back-pressure or confirmation outlasted the deadline.
+            DeadlineExceeded: Back-pressure, confirmation or storing outlasted the deadline.
+            NotFound: The call has an `id`, and no stream stores the subject.
             Overloaded: A queue is full, and `when_full` is `refuse`. The other receivers have the event, except with
-                `delivery`.
+                `delivery`. Also raised when the stream's disks are full.
             Unreachable: With `confirm`, receivers were lost before they accepted the event. The error names them.
         """
         if get_ident() != self._thread:
@@ -91,6 +101,17 @@ class EventVerbs(Assembly):
             return self._publish_as(subject, payload, **options)
         publish = self._publish  # CPython calls a local faster than a function that is an attribute
         return publish(subject, payload)
+
+    @property
+    def streams(self) -> "StreamAdmin":
+        """The cluster's durable streams: `await node.streams.create("orders", ["orders.>"])`."""
+        from fdn.stream_admin import StreamAdmin
+
+        return StreamAdmin(self._administer_streams)
+
+    async def _administer_streams(self, request: str, payload: dict[str, Any]) -> Any:
+        self._check_running()
+        return await (await self._parts.load("streaming")).administer(request, payload)
 
     async def flush(self, timeout: Duration | None = None) -> int:
         """Wait until every message sent with `delivery=` is acknowledged or abandoned.
@@ -236,15 +257,17 @@ class EventVerbs(Assembly):
         priority: int | None = None,
         latest: str | None = None,
         when_full: WhenFull | None = None,
+        id: str | None = None,
     ) -> Awaitable[int]:
         if delivery is not None or causal is not None or confirm:
             options = send_options(key, priority, latest, when_full, self.settings.delivery.when_full)
-            asked = promise(delivery, causal, confirm, options)
+            asked = promise(delivery, causal, confirm, options if id is None else options.with_id(valid_event_id(id)))
             if asked is not None:
                 return self._publish_surely(subject, payload, asked)
-        if key is None and priority is None and latest is None and when_full is None:
+        if key is None and priority is None and latest is None and when_full is None and id is None:
             return self._publish(subject, payload)
-        return self._publish_with(subject, payload, send_options(key, priority, latest, when_full, "wait"))
+        options = send_options(key, priority, latest, when_full, "wait")
+        return self._publish_with(subject, payload, options if id is None else options.with_id(valid_event_id(id)))
 
     async def _publish_surely(self, subject: str, payload: Any, asked: Promise) -> int:
         self._check_running()

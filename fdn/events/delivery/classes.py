@@ -25,6 +25,7 @@ class Promise(msgspec.Struct, frozen=True):  # made for each message: a frozen d
         confirm: Whoever sends it waits until every receiver has it.
         refuse: A full buffer is an error, and nothing to wait for.
         priority: As in `SendOptions`.
+        id: The id by which a durable stream deduplicates the event; empty for none.
     """
 
     identified: bool = False
@@ -33,6 +34,7 @@ class Promise(msgspec.Struct, frozen=True):  # made for each message: a frozen d
     confirm: bool = False
     refuse: bool = False
     priority: int = 0
+    id: str = ""
 
 
 def promise(delivery: str | None, causal: str | None, confirm: bool, options: SendOptions) -> Promise | None:
@@ -57,6 +59,5 @@ def promise(delivery: str | None, causal: str | None, confirm: bool, options: Se
         raise BadRequest(
             f"causal={causal[:300]!r}", hint=f"expected a label of 1 to {_LABEL_CHARACTERS_MAX} characters"
         )
-    return Promise(
-        delivery == "effectively_once", options.key or "", causal or "", confirm, options.refuse, options.priority
-    )
+    is_once = delivery == "effectively_once"
+    return Promise(is_once, options.key or "", causal or "", confirm, options.refuse, options.priority, options.id)

@@ -177,7 +177,10 @@ class Courier:
             Unreachable: With `confirm`: some are gone, and have not acknowledged it. Or this node has stopped while it
                 waited for room.
         """
-        self._events.publisher.route(subject)  # a subject that is none is found out before anything waits
+        if self._events.publisher.route(subject).is_stored or asked.id:  # an invalid subject raises before any wait
+            is_new = await self._events.gate.store(subject, payload := encode(payload), asked.key or None, asked.id)
+            if not is_new and asked.identified:  # otherwise the first attempt may have ended before its delivery
+                return 0
         message, ends_at = await self._message(Kind.EVENT, subject, payload, asked, identity)
         copies: list[tuple[Way, str]] = []
         route = self._events.publisher.route(subject)  # after the waiting: those that are known now

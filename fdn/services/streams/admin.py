@@ -1,0 +1,170 @@
+"""Creates, changes, deletes and describes streams, for operators and for the streams in a node's settings."""
+
+import asyncio
+import dataclasses
+import logging
+import secrets
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from fdn.errors import BadRequest, Conflict, Denied, Error, NoQuorum, NotFound, Overloaded
+from fdn.services.streams.placement import COPIES_DEFAULT, ranked
+from fdn.services.streams.records import StreamPolicy, StreamRow
+from fdn.settings.streams import StreamSettings, checked_stream
+
+if TYPE_CHECKING:
+    from fdn.services.streams.part import StreamsPart
+
+__all__ = ("StreamDeclarations", "no_such_stream")
+
+_log = logging.getLogger(__name__)
+_ASK_S: Final = 3.0
+_RETRY_S: Final = 0.25
+_WARN_AFTER_S: Final = 10.0  # the other nodes of a new cluster may still be starting
+
+
+def no_such_stream(name: str) -> NotFound:
+    """Return the error for an unknown stream."""
+    return NotFound(f"there is no stream {name!r}", hint="`fdn stream ls` lists the streams")
+
+
+class StreamDeclarations:
+    """The administrative side of one node's streams part.
+
+    Attributes:
+        pending: The streams of the node's settings that consensus has not confirmed, each with the reason.
+    """
+
+    def __init__(self, part: "StreamsPart") -> None:
+        self._part = part
+        self._catalog = part.catalog
+        self._turn = asyncio.Lock()
+        self._warned: set[str] = set()
+        self.pending = dict.fromkeys(part.kernel.settings.streams, "consensus has not answered")
+
+    async def answer(self, verb: str, fields: Mapping[str, Any]) -> Any:
+        """Answer `ls`, `info`, `create`, `update` or `delete`."""
+        await self._part.settled()
+        name, after, limit = fields.get("name"), fields.get("after", ""), fields.get("limit")
+        if verb == "ls":
+            if not isinstance(after, str) or not isinstance(limit, int | None):
+                raise BadRequest("fdn.stream.ls takes the text `after` and the number `limit`")
+            names = [name for name in self._catalog.overlapping(">") if name > after]
+            return await asyncio.gather(*map(self._info, names[:limit]))
+        if not isinstance(name, str):
+            raise BadRequest(f"name={name!r}", hint="pass the name of a stream")
+        options = {key: value for key, value in fields.items() if key != "name"}
+        if verb == "create":
+            await self._create(name, _policy(checked_stream(name, options)), replaces=False)
+        elif name not in self._catalog:
+            raise no_such_stream(name)
+        elif verb != "info":
+            async with self._turn:
+                await self._catalog.declare(name, lambda row: self._changed(row, options if verb == "update" else None))
+        if verb != "info":
+            await self._tell_members()
+        return None if verb == "delete" else await self._info(name)
+
+    async def declare_own(self) -> None:
+        """Create or update the streams of the node's settings, and retry while the cluster cannot."""
+        part = self._part
+        warns_at, warned = part.kernel.loop.time() + _WARN_AFTER_S, set()
+        while self.pending:
+            for name in list(self.pending):
+                try:
+                    await self._create(name, _policy(part.kernel.settings.streams[name]), replaces=True)
+                except Error as error:
+                    self.pending[name] = error.message
+                    is_final = isinstance(error, Conflict | Denied)
+                    if name not in warned and (is_final or part.kernel.loop.time() > warns_at):
+                        warned.add(name)
+                        _log.error("[streams.%s] is not in force: %s", name, error, extra={"stream": name})
+                else:
+                    del self.pending[name]
+                    part.route(name)
+            await asyncio.sleep(_ASK_S if warned else _RETRY_S)
+
+    async def _create(self, name: str, policy: StreamPolicy, *, replaces: bool) -> None:
+        catalog, limit = self._catalog, self._part.settings.streams_max
+        await self._part.settled()
+        if replaces and catalog.row(name).policy == policy:
+            return
+        stores = await self._tell_members()
+
+        def decide(row: StreamRow) -> StreamRow:
+            if row.policy == policy:
+                return row
+            self._check_subjects(name, policy)
+            if row.uid:
+                was, wanted = msgspec.structs.asdict(row.policy), msgspec.structs.asdict(policy)
+                differing = ", ".join(f"{key}={value!r}" for key, value in was.items() if value != wanted[key])
+                if not replaces:
+                    raise Conflict(f"stream {name} exists with {differing}", hint="use `update` to change it")
+                _log.warning("[streams.%s] of this node replaces %s", name, differing, extra={"stream": name})
+                return row.changed(policy=policy)
+            if name not in catalog and len(catalog) >= limit:
+                raise Overloaded(f"the cluster has streaming.streams_max={limit} streams", hint="delete a stream")
+            # One copy less than an odd number has the same majority, so the last node may come later.
+            if len(stores) < max(1, policy.copies // 2 * 2):
+                raise NoQuorum(
+                    f"stream {name} needs {policy.copies or 1} nodes with a data_dir and free disk space, "
+                    f"and the cluster has {len(stores)}",
+                    hint="start nodes with --data-dir, or lower `copies`",
+                )
+            copies = tuple(ranked(name, stores)[: policy.copies or COPIES_DEFAULT])
+            return StreamRow(name, secrets.token_hex(8), row.version + 1, policy, epoch=1, copies=copies)
+
+        async with self._turn:
+            await catalog.declare(name, decide)
+
+    def _changed(self, row: StreamRow, options: Mapping[str, Any] | None) -> StreamRow:
+        """Return the row with other settings, or without `options` the row of a deleted stream."""
+        if not row.uid:
+            raise no_such_stream(row.name)
+        if options is None:
+            return StreamRow(row.name, version=row.version + 1)
+        policy = _policy(checked_stream(row.name, {**msgspec.structs.asdict(row.policy), **options}))
+        self._check_subjects(row.name, policy)
+        return row if policy == row.policy else row.changed(policy=policy)
+
+    def _check_subjects(self, name: str, policy: StreamPolicy) -> None:
+        for pattern in policy.subjects:
+            for other in self._catalog.overlapping(pattern):
+                if other != name and self._catalog.row(other).uid:
+                    raise Conflict(
+                        f"{pattern!r} of stream {name} overlaps the subjects of stream {other}",
+                        hint="choose subjects that no other stream stores",
+                    )
+
+    async def _tell_members(self) -> list[str]:
+        """Wait until the members know this node's declarations. Returns the stores that can take a copy."""
+        asked = await self._part.ask_all("fdn.stream.known", {"serial": self._catalog.serial}, timeout_s=_ASK_S)
+        for name, why in asked.missing.items():
+            if why.reason == "failed" and name not in self._warned:
+                self._warned.add(name)
+                _log.warning("streams may miss the events that node %s publishes; upgrade it: %s", name, why.detail)
+        return [copy for copy in asked.answers.values() if copy and isinstance(copy, str)]
+
+    async def _info(self, name: str) -> dict[str, Any]:
+        part = self._part
+        try:
+            counts = await part.ask(name, "info", None, reply=dict[str, Any], timeout_s=_ASK_S)
+        except Error:
+            counts = {"first": 0, "last": 0, "events": 0, "bytes": 0, "behind": {}, "problem": part.why_late(name)}
+        row = self._catalog.row(name)
+        policy = _policy(part.kernel.settings.streams[name]) if name in self.pending and not row.uid else row.policy
+        return {
+            "name": name,
+            **msgspec.structs.asdict(policy),
+            "subjects": list(policy.subjects),
+            "leader": part.name_of(row.leader),
+            "holders": sorted(map(part.name_of, row.copies)),
+            "epoch": row.epoch,
+            **counts,
+        }
+
+
+def _policy(settings: StreamSettings) -> StreamPolicy:
+    return StreamPolicy(**dataclasses.asdict(settings) | {"subjects": tuple(sorted(set(settings.subjects)))})

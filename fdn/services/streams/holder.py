@@ -1,0 +1,219 @@
+"""Runs the copies that one node stores: carries out their effects, and applies retention.
+
+One timer serves all copies that have work. An idle copy has no timer and sends nothing.
+"""
+
+import asyncio
+import contextlib
+import logging
+import math
+import secrets
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
+
+from fdn.errors import Error
+from fdn.services.streams.disk import StreamDisk
+from fdn.services.streams.led import LedStream
+from fdn.services.streams.messages import CopyMessage
+from fdn.services.streams.placement import CopyHealth, is_majority
+from fdn.services.streams.records import StreamPolicy, StreamRow, node_of
+from fdn.services.streams.replication import LogWrite, StreamCopy
+from fdn.settings.streaming import StreamingSettings
+
+__all__ = ("CopyHolder",)
+
+_log = logging.getLogger(__name__)
+_TEND_S: Final = 0.1
+_SWEEP_S: Final = 1.0
+_SWEEP_S_MAX: Final = 60.0  # the wall clock may jump, and other programs may fill the disk
+_SWEEP_LOGS_MAX: Final = 128  # in one transaction, during which appends wait
+_FETCHES_MAX: Final = 4
+
+
+class CopyHolder:
+    """The `CopyHost` of a node, on the user's loop.
+
+    Attributes:
+        copies: This node's copies by stream name.
+        led: The streams that this node leads.
+    """
+
+    def __init__(
+        self,
+        disk: StreamDisk,
+        settings: StreamingSettings,
+        wall: Callable[[], float],
+        send: Callable[[str, CopyMessage], None],
+        propose: Callable[[StreamRow], None],
+        spawn: Callable[[Coroutine[Any, Any, None]], object],
+        name_of: Callable[[str], str],
+    ) -> None:
+        self.disk = disk
+        self.me = disk.store.me
+        self._settings = settings
+        self._wall = wall
+        self._send = send
+        self._propose = propose
+        self._spawn = spawn
+        self._name_of = name_of
+        self._loop = asyncio.get_running_loop()
+        self.copies: dict[str, StreamCopy] = {}
+        self.led: dict[str, LedStream] = {}
+        self._health = CopyHealth()
+        self._busy: dict[str, StreamCopy] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._sweeps_at: dict[str, float] = {}  # wall time by stream name
+        self._swept: dict[str, tuple[int, StreamPolicy]] = {}  # the inputs of the last sweep
+        self._has_work = asyncio.Event()
+        self._fetches = asyncio.Semaphore(_FETCHES_MAX)
+        spawn(self._sweep_forever())
+
+    def restore(self, row: StreamRow, ends: dict[int, int], commit: int) -> StreamCopy:
+        """Add a copy with the log that the disk holds."""
+        copy = self.copies[row.name] = StreamCopy(self, self.me, secrets.randbits(53), row, ends, commit)
+        return copy
+
+    def close(self) -> None:
+        """End all leaderships."""
+        if self._timer is not None:
+            self._timer.cancel()
+        for name in list(self.copies):
+            self._drop(name)
+
+    def on_row(self, row: StreamRow) -> None:
+        """Store a newer row, and add or remove this node's copy as the row says."""
+        copy = self.copies.get(row.name)
+        if copy is not None and (copy.row.uid != row.uid or self.me not in row.holders):
+            self._drop(row.name)
+        if self.me in row.holders:
+            copy = self.copies.get(row.name) or self.restore(row, {0: 0}, 0)
+            copy.on_row(row)
+            copy.tend(self._health, self._loop.time())
+            self._review(copy)
+        else:
+            self.disk.write(row)
+
+    def on_health(self, health: CopyHealth) -> None:
+        """Let every copy react to a change of the members or their disks."""
+        self._health = health
+        for copy in self.copies.values():
+            self._review(copy)
+
+    def on_message(self, message: CopyMessage) -> None:
+        """Pass a message to its copy."""
+        if (copy := self.copies.get(message.stream)) is not None:
+            self._touch(copy)
+            copy.on_message(message, self._loop.time())
+
+    def refusal(self, row: StreamRow) -> str:
+        """Return why disks keep a stream that this node leads from taking events, or an empty string."""
+        health = self._health
+        full = [self._name_of(copy) for copy in row.copies if copy in health.full]
+        if not full or is_majority(health.up - health.full, row.copies):
+            return ""
+        return f"the disk is full or failing on {', '.join(full)}" + (self.disk.problem and f": {self.disk.problem}")
+
+    # -- the effects of a copy
+
+    def send(self, to: str, message: CopyMessage) -> None:
+        self._send(node_of(to), message)
+
+    def propose(self, row: StreamRow) -> None:
+        self._propose(row)
+
+    def write(self, copy: StreamCopy, write: LogWrite | StreamRow) -> None:
+        self.disk.write(write, copy.on_synced)
+
+    def fetch(self, copy: StreamCopy, to: str, round: int, after: int) -> None:
+        self._spawn(self._fetch(copy, to, round, after))
+
+    def on_role(self, copy: StreamCopy) -> None:
+        if copy.leads:
+            self._spawn(self._lead(copy, copy.row))
+        elif (led := self.led.pop(copy.row.name, None)) is not None:
+            led.end()
+
+    def on_commit(self, copy: StreamCopy) -> None:
+        if (led := self.led.get(copy.row.name)) is not None:
+            led.on_progress()
+
+    async def _fetch(self, copy: StreamCopy, to: str, round: int, after: int) -> None:
+        with contextlib.suppress(Error):  # the copy asks again
+            async with self._fetches:
+                if copy.awaits(to, round):
+                    base, batches = await self.disk.run(self.disk.store.fetch, copy.row.uid, after)
+                    copy.on_fetched(to, round, base, batches, self._loop.time())
+
+    async def _lead(self, copy: StreamCopy, row: StreamRow) -> None:
+        loaded = None
+        while self.copies.get(row.name) is copy and copy.row.epoch == row.epoch:
+            if loaded is not None:
+                self.led[row.name] = LedStream(copy, loaded, self.disk, self._settings, self._wall, self._touch)
+                self._review(copy)
+                _log.info("this node leads stream %s in epoch %d", row.name, row.epoch, extra={"stream": row.name})
+                return
+            try:
+                loaded = await self.disk.run(self.disk.store.load, row.uid)
+            except Error:
+                await asyncio.sleep(_SWEEP_S)
+
+    def _drop(self, name: str) -> None:
+        del self.copies[name]
+        self._busy.pop(name, None)
+        self._sweeps_at.pop(name, None)
+        self._swept.pop(name, None)
+        self._has_work.set()
+        if (led := self.led.pop(name, None)) is not None:
+            led.end()
+
+    # -- timers
+
+    def _review(self, copy: StreamCopy) -> None:
+        self._touch(copy)
+        if (led := self.led.get(copy.row.name)) is not None:
+            led.refuse(self.refusal(copy.row))
+
+    def _touch(self, copy: StreamCopy) -> None:
+        self._busy[copy.row.name] = copy
+        if self._timer is None:
+            self._timer = self._loop.call_later(_TEND_S, self._tend)
+
+    def _tend(self) -> None:
+        busy, self._busy, self._timer = self._busy, {}, None
+        now = self._loop.time()
+        for name, copy in busy.items():
+            if copy.tend(self._health, now) or copy.synced < copy.last:
+                self._touch(copy)
+            if self._swept.get(name) != (copy.settled, copy.row.policy):
+                self._sweeps_at[name] = 0.0
+                self._has_work.set()
+
+    async def _sweep_forever(self) -> None:
+        disk = self.disk
+        while True:
+            await asyncio.sleep(_SWEEP_S)
+            self._has_work.clear()
+            wall, is_shrinking = self._wall(), False
+            due = [name for name, at in self._sweeps_at.items() if at <= wall]
+            with contextlib.suppress(Error):  # the streams stay due
+                for start in range(0, len(due), _SWEEP_LOGS_MAX):
+                    await self._sweep(due[start : start + _SWEEP_LOGS_MAX])
+                is_shrinking = await disk.run(disk.store.shrink)
+            with contextlib.suppress(Error):
+                await disk.run(disk.measure)
+            pause_s = min(self._sweeps_at.values(), default=math.inf) - self._wall() - _SWEEP_S
+            if pause_s > 0 and not disk.problem and not is_shrinking:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(min(pause_s, _SWEEP_S_MAX)):
+                        await self._has_work.wait()
+
+    async def _sweep(self, names: list[str]) -> None:
+        copies = [self.copies[name] for name in names if name in self.copies]
+        logs = [(copy.row.uid, copy.settled, copy.row.policy) for copy in copies]
+        swept = await self.disk.run(self.disk.store.sweep, logs, self._wall())
+        for copy, log, (base, due_at) in zip(copies, logs, swept, strict=True):
+            if self.copies.get(name := copy.row.name) is copy:
+                self._swept[name] = log[1:]
+                self._sweeps_at[name] = due_at if log[1:] == (copy.settled, copy.row.policy) else 0.0
+                if name in self.led:
+                    self.led[name].on_swept(base)

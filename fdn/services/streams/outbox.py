@@ -1,0 +1,159 @@
+"""The events that one node publishes to one stream.
+
+One submission is under way at a time, and the next takes all events that wait. That keeps the order through failovers,
+and one answer acknowledges many events.
+"""
+
+import asyncio
+import collections
+import math
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+import msgspec
+
+from fdn.errors import BadRequest, DeadlineExceeded, Error, Overloaded
+from fdn.services.streams.messages import Submission
+from fdn.services.streams.records import NewEvent
+from fdn.services.streams.requests import LeaderRequests
+from fdn.transports.errors import LocalProtocolError
+from fdn.transports.parcel import Parcel
+
+__all__ = ("StreamOutbox", "stored_body")
+
+_SUBMISSION_BYTES: Final = 512 * 1024  # a submission ends with the event that passes this size
+_EVENT_BYTES: Final = 128  # counted for each event beside its payload
+_EXPIRE_S: Final = 0.02  # the shortest time between two searches for expired events
+_encode = msgspec.msgpack.Encoder().encode
+_decode_duplicates = msgspec.msgpack.Decoder(frozenset[int]).decode
+_Entry = tuple[NewEvent, asyncio.Future[bool], float]  # with the deadline
+
+
+def stored_body(body: Any) -> msgspec.Raw:
+    """Return a body from `fdn.messages.payloads.encode` as one MessagePack value."""
+    if type(body) is msgspec.Raw:
+        return body
+    try:
+        return body.inline() if type(body) is Parcel else msgspec.Raw(_encode(body))
+    except LocalProtocolError as error:
+        raise BadRequest(f"the payload cannot be read: {error}") from error
+
+
+class StreamOutbox:
+    """The queue of one stream on a publishing node.
+
+    Args:
+        boot: Names this process to the leader.
+        numbers: Rising numbers for the submissions of this process.
+        why_late: Describes the stream's state for an error.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        requests: LeaderRequests,
+        boot: int,
+        numbers: Iterator[int],
+        bytes_max: int,
+        why_late: Callable[[str], str],
+    ) -> None:
+        self._name = name
+        self._requests = requests
+        self._boot = boot
+        self._numbers = numbers
+        self._bytes_max = bytes_max
+        self._why_late = why_late
+        self._loop = asyncio.get_running_loop()
+        self._queue: collections.deque[_Entry] = collections.deque()
+        self._sent: list[_Entry] = []
+        self._bytes = self._request = 0
+        self._is_busy = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._expires_at = math.inf
+
+    def waiting(self) -> list[asyncio.Future[bool]]:
+        """Return the futures of the unacknowledged events."""
+        return [future for _, future, _ in (*self._sent, *self._queue) if not future.done()]
+
+    def put(self, event: NewEvent, deadline_at: float) -> asyncio.Future[bool]:
+        """Queue an event. The future's result is False for a duplicate.
+
+        Raises:
+            Overloaded: The queue is full.
+        """
+        if self._bytes >= self._bytes_max:
+            raise Overloaded(
+                f"the events that wait for stream {self._name} fill streaming.pending_bytes_max={self._bytes_max}",
+                hint="await earlier events before you publish more",
+            )
+        future = self._loop.create_future()
+        self._queue.append((event, future, deadline_at))
+        self._bytes += len(event.body) + _EVENT_BYTES
+        if deadline_at < self._expires_at:
+            self._expire_at(deadline_at)
+        if not self._is_busy:
+            self._is_busy = True
+            self._loop.call_soon(self._submit)
+        return future
+
+    def close(self, error: Error) -> None:
+        """Fail every event."""
+        self._requests.cancel(self._request)
+        self._expire_at(math.inf)
+        for future in self.waiting():
+            future.set_exception(error)
+
+    def _submit(self) -> None:
+        queue, size = self._queue, 0
+        sent = self._sent = []
+        while queue and (size < _SUBMISSION_BYTES or not sent):
+            entry = queue.popleft()
+            size += len(entry[0].body) + _EVENT_BYTES
+            if not entry[1].done():
+                sent.append(entry)
+        self._bytes -= size
+        self._is_busy = bool(sent)
+        if sent:
+            submission = Submission(self._boot, next(self._numbers), [entry[0] for entry in sent])
+            try:
+                self._request = self._requests.begin(self._name, "submit", submission, self._on_answer)
+            except (ValueError, TypeError, OverflowError) as error:
+                self._on_answer(Error(f"events for stream {self._name} cannot be encoded: {error}"))
+
+    def _on_answer(self, answer: msgspec.Raw | Error) -> None:
+        duplicates = () if isinstance(answer, Error) else _decode_duplicates(answer)
+        for position, (_, future, _) in enumerate(self._sent):
+            if future.done():
+                continue
+            if isinstance(answer, Error):
+                future.set_exception(answer)
+            else:
+                future.set_result(position not in duplicates)
+        self._sent = []
+        self._loop.call_soon(self._submit)  # after the publishers that were woken have queued their next events
+
+    def _expire_at(self, at: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._expires_at = at
+        self._timer = None if at == math.inf else self._loop.call_at(at, self._expire)
+
+    def _expire(self) -> None:
+        now, earliest, why = max(self._loop.time(), self._expires_at), math.inf, self._why_late(self._name)
+        for entries, was_sent in ((self._sent, True), (self._queue, False)):
+            for _, future, deadline_at in entries:
+                if deadline_at > now:
+                    earliest = min(earliest, deadline_at)
+                elif not future.done():
+                    future.set_exception(self._late(why, was_sent))
+        self._expire_at(max(earliest, now + _EXPIRE_S))
+        if self._sent and all(future.done() for _, future, _ in self._sent):
+            self._requests.cancel(self._request)
+            self._submit()
+
+    def _late(self, why: str, was_sent: bool) -> DeadlineExceeded:
+        return DeadlineExceeded(
+            f"stream {self._name} did not acknowledge the event in time: {why}",
+            hint="the event may still be stored: retry with id=" if was_sent else "the event is not stored: retry",
+            maybe_carried_out=was_sent,
+        )

@@ -1,0 +1,487 @@
+"""Durable streams as a part of a node. It loads on every member of a cluster that has a stream."""
+
+import asyncio
+import contextlib
+import contextvars
+import itertools
+import logging
+import secrets
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from fdn._dataclass import dataclass
+from fdn.context import get_scope, inherited_meta
+from fdn.errors import BadRequest, ConfigError, Corrupt, DeadlineExceeded, Error, NotFound, Unreachable
+from fdn.messages.payloads import decode
+from fdn.messages.reporting import FailureLog
+from fdn.parts import PARTS, PartOf
+from fdn.runtime.data_plane import Origin, Ticket
+from fdn.runtime.part import Part
+from fdn.runtime.view import NodeState, View
+from fdn.services.streams.admin import StreamDeclarations, no_such_stream
+from fdn.services.streams.catalog import PREFIX, StreamCatalog
+from fdn.services.streams.disk import StreamDisk
+from fdn.services.streams.holder import CopyHolder
+from fdn.services.streams.led import LedStream
+from fdn.services.streams.messages import (
+    PROTOCOL,
+    LeaderAnswer,
+    LeaderRequest,
+    ReadRange,
+    Replicate,
+    SealLog,
+    StreamMessage,
+)
+from fdn.services.streams.outbox import StreamOutbox, stored_body
+from fdn.services.streams.placement import CopyHealth, is_majority
+from fdn.services.streams.records import EventPage, NewEvent, StreamRow, node_of
+from fdn.services.streams.requests import LeaderRequests
+from fdn.services.streams.responder import LeaderResponder
+from fdn.services.streams.store import FILE, StreamStore
+from fdn.settings.streaming import StreamingSettings
+from fdn.transports.channel import Channel
+from fdn.transports.errors import OversizedEnvelope
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("StreamsPart", "StreamsStats")
+
+_log = logging.getLogger(__name__)
+_CORE: Final = int(Kind.CORE)
+_RETRY_S: Final = 0.5
+_POLL_S: Final = 0.02
+_PULL_S: Final = 2.0
+_PULL_ROWS: Final = 200
+_encode = msgspec.msgpack.Encoder().encode
+_messages: "msgspec.msgpack.Decoder[StreamMessage]" = msgspec.msgpack.Decoder(StreamMessage)
+
+
+class _StoreRecord(msgspec.Struct, array_like=True, frozen=True):
+    """A member's gossip: its catalog's serial, its store's id, whether its disk is full, and `streaming.stores`."""
+
+    serial: int
+    store: str
+    is_full: bool
+    stores: bool
+
+
+@dataclass(frozen=True, slots=True)
+class StreamsStats:
+    """The durable streams of one node."""
+
+    streams: int  # streams in the cluster
+    copies: int  # streams that this node stores
+    led: int  # streams that this node leads
+    waiting: int  # events published here that no stream has acknowledged yet
+    messages: int  # protocol messages sent since the start
+    syncs: int  # write transactions since the start
+    disk_bytes: int  # size of the store
+
+
+class StreamsPart(Part):
+    """Connects the catalog, the publishers' outboxes and this node's copies, on the user's loop.
+
+    Attributes:
+        on_change: Callbacks that get the name of a stream whose row has changed.
+        is_behind: Whether a member knows a newer declaration.
+    """
+
+    def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
+        super().__init__(kernel, declared)
+        self.settings: StreamingSettings = kernel.settings.section(declared.name)
+        self.catalog = StreamCatalog(lambda: kernel.node.kv, self._on_row, self._on_serial)
+        self.stream_of, self.subjects = self.catalog.stream_of, self.catalog.subjects
+        self.overlapping = self.catalog.overlapping
+        self.on_change: list[Callable[[str], None]] = []
+        self.is_behind = False
+        self._loop, self._node, self._gate = kernel.loop, kernel.identity.node, kernel.events.gate
+        self.settled = self._gate.settled
+        self._object_to = kernel.events.object_to
+        self._declarations = StreamDeclarations(self)
+        self._requests = LeaderRequests(self._loop, self.leader_of, self._send)
+        self._responder = LeaderResponder(
+            self._node, self.settings.requests_max, self._send, self._spawn, self._object_to, self._answer_stream
+        )
+        self._outboxes: dict[str, StreamOutbox] = {}
+        self._boot, self._numbers = secrets.randbits(53), itertools.count(1)
+        self._event_bytes_max = min(self.settings.event_bytes_max, kernel.settings.data.body_bytes_max)
+        self._disk: StreamDisk | None = None
+        self._holder: CopyHolder | None = None
+        self._health = CopyHealth()
+        self._unfit_since: dict[str, float] = {}
+        self._repair_timer: asyncio.TimerHandle | None = None
+        self._serials: dict[str, int] = {}  # of the other living members
+        self._serial_changed = asyncio.Event()
+        self._pulling: asyncio.Task[None] | None = None
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._dropped = FailureLog(self._loop, "%d stream message(s) were dropped, the last with %s: %s")
+        self._messages_sent = 0
+        self._is_closed = False
+
+    async def start(self) -> None:
+        kernel = self.kernel
+        for name, declared in kernel.settings.streams.items():
+            if others := [other for pattern in declared.subjects for other in self.overlapping(pattern)]:
+                raise ConfigError(
+                    f"the subjects of [streams.{name}] and [streams.{others[0]}] overlap",
+                    hint="choose subjects that no other stream stores",
+                )
+            self.route(name)
+        if kernel.identity.folder is not None:
+            store = StreamStore(kernel.identity.folder / FILE, self._node)
+            self._disk = StreamDisk(store, self.settings, self._loop, self._gossip)
+            try:
+                await self._open(self._disk)
+            except (Corrupt, Unreachable) as error:
+                _log.error("this node stores no streams until its next start: %s", error)
+        kernel.data.protocols[PROTOCOL] = self._on_envelope
+        self._gate.sink = self
+        self._gossip()
+        self._gate.changed()
+        self._spawn(self._run())
+
+    async def leave(self) -> None:
+        if waiting := [future for outbox in self._outboxes.values() for future in outbox.waiting()]:
+            await asyncio.wait(waiting, timeout=self.kernel.settings.stop_timeout_s / 2)
+
+    def unfinished(self) -> int:
+        return sum(len(outbox.waiting()) for outbox in self._outboxes.values())
+
+    async def close(self) -> None:
+        self._is_closed = True
+        for outbox in self._outboxes.values():
+            outbox.close(_stopped())
+        self._requests.fail(_stopped())
+        if self._repair_timer is not None:
+            self._repair_timer.cancel()
+        if self._holder is not None:
+            self._holder.close()
+            self._holder = None
+        for task in self._tasks:
+            task.cancel()
+        if self._disk is not None:
+            await self._disk.close()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def stats(self) -> StreamsStats:
+        holder = self._holder
+        copies, led = (len(holder.copies), len(holder.led)) if holder else (0, 0)
+        disk = (holder.disk.syncs, holder.disk.used_bytes) if holder else (0, 0)
+        return StreamsStats(len(self.catalog), copies, led, self.unfinished(), self._messages_sent, *disk)
+
+    async def answer(self, name: str, payload: Any) -> Any:
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.administer(name, payload), self._loop))
+
+    # -- for the kernel and for other parts
+
+    async def administer(self, request: str, payload: Any) -> Any:
+        """Answer a system request on the user's loop."""
+        match request.removeprefix("fdn.stream."), {} if payload is None else payload:
+            case "known", {"serial": int(serial)}:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(_PULL_S):
+                        while self.catalog.serial < serial:
+                            await self._serial_changed.wait()
+                return self._holder.me if self._holder and self._holder.me in self._health.fit else ""
+            case "rows", {"after": str(after)}:
+                names = sorted(name for name in self.catalog.rows if name > after)[:_PULL_ROWS]
+                return self.catalog.serial, [self.catalog.rows[name] for name in names]
+            case ("ls" | "info" | "create" | "update" | "delete") as verb, dict(fields):
+                return await self._declarations.answer(verb, fields)
+        raise BadRequest(f"the payload does not fit {request}", hint="docs/spec/0003-streams.md lists the fields")
+
+    def store(self, stream: str, subject: str, body: Any, key: str | bytes | None, id: str) -> asyncio.Future[bool]:
+        """Queue an event for its stream. See `fdn.events.stream_gate.EventSink`."""
+        if self._is_closed:
+            raise _stopped()
+        if self._object_to is not None and (denied := self._object_to(self._node, "publish", subject)):
+            raise denied
+        if body is not None and len(body) > self._event_bytes_max:
+            raise BadRequest(
+                f"payload of {len(body)} bytes for {subject!r} exceeds the limit of {self._event_bytes_max}",
+                hint="publish less at once, or raise streaming.event_bytes_max and data.body_bytes_max",
+            )
+        scope = get_scope()
+        meta = None if scope is None else inherited_meta(scope)
+        if key is not None:
+            meta = {**(meta or {}), int(MetaKey.PARTITION_KEY): key}
+        outbox = self._outboxes.get(stream)
+        if outbox is None:
+            outbox = self._outboxes[stream] = StreamOutbox(
+                stream, self._requests, self._boot, self._numbers, self.settings.pending_bytes_max, self.why_late
+            )
+        deadline_at = (scope and scope.deadline_at) or self._loop.time() + self.kernel.settings.calls.timeout_s
+        return outbox.put(NewEvent(subject, stored_body(body), meta, id), deadline_at)
+
+    async def read(
+        self,
+        name: str,
+        start: int = 1,
+        *,
+        since: float = 0.0,
+        pattern: str = ">",
+        limit: int = 4096,
+        wait_s: float = 0.0,
+        timeout_s: float | None = None,
+    ) -> EventPage:
+        """Read from a stream's leader. `LedStream.read` describes the arguments, and `ask` the errors."""
+        timeout_s = wait_s + self.kernel.settings.calls.timeout_s if timeout_s is None else timeout_s
+        wanted = ReadRange(start, since, pattern, limit, wait_s)
+        page: EventPage = await self.ask(name, "read", wanted, reply=EventPage, timeout_s=timeout_s)
+        return page
+
+    async def ask(self, name: str, request: str, payload: Any, reply: Any = Any, timeout_s: float | None = None) -> Any:
+        """Ask a stream's leader, at least once. The request `PART.VERB` goes to that part's `answer_stream`.
+
+        Raises:
+            NotFound: There is no such stream.
+            DeadlineExceeded: No leader answered in time.
+        """
+        await self.settled()
+        if self._is_closed or name not in self.catalog:
+            raise _stopped() if self._is_closed else no_such_stream(name)
+        answered: asyncio.Future[msgspec.Raw | Error] = self._loop.create_future()
+        number = self._requests.begin(name, request, payload, answered.set_result)
+        try:
+            await asyncio.wait([answered], timeout=timeout_s or self.kernel.settings.calls.timeout_s)
+        finally:
+            self._requests.cancel(number)
+        if not answered.done():
+            raise DeadlineExceeded(
+                f"stream {name} did not answer in time: {self.why_late(name)}", hint="see `fdn members`"
+            )
+        if isinstance(answer := answered.result(), Error):
+            raise answer
+        return msgspec.msgpack.decode(answer, type=reply)
+
+    def leader_of(self, name: str) -> str:
+        """Return the node id of a stream's leader, or an empty string."""
+        return node_of(self.catalog.row(name).leader)
+
+    def name_of(self, copy: str) -> str:
+        """Return the name of the node that holds a copy."""
+        return node_of(copy).rpartition("-")[0]
+
+    def why_late(self, name: str) -> str:
+        """Describe why a stream does not answer."""
+        row, up = self.catalog.row(name), self._health.up
+        if not row.uid:
+            return f"it is not created yet: {self._declarations.pending.get(name, 'it was deleted')}"
+        if not is_majority(up - self._health.full, row.copies):
+            return f"it needs a majority of its {len(row.copies)} copies, and {self._shortfall(row)}"
+        if row.leader in up:
+            return f"its leader {self.name_of(row.leader)} is slow, cut off or restarting"
+        return "it has no leader, and a failover needs a majority of the consensus voters"
+
+    def route(self, name: str) -> None:
+        """Capture a stream's subjects, and those that this node's settings are about to give it."""
+        subjects = set(self.catalog.row(name).policy.subjects)
+        if name in self._declarations.pending:
+            subjects.update(self.kernel.settings.streams[name].subjects)
+        if self.catalog.route(name, tuple(sorted(subjects))) and self._gate.sink is self:
+            self._gate.changed()
+
+    # -- the catalog
+
+    async def _open(self, disk: StreamDisk) -> None:
+        # The generation keeps a seeded test from giving an emptied store its former id.
+        new_id = f"{(self.kernel.rng.getrandbits(48) + self.kernel.identity.generation):012x}"
+        serial, rows = await disk.run(disk.store.open, new_id)
+        shapes = await disk.run(disk.store.shapes)
+        await disk.run(disk.measure)
+        self.catalog.learn(rows, serial)
+        holder = self._holder = CopyHolder(
+            disk, self.settings, self.kernel.wall, self._send, self.catalog.propose, self._spawn, self.name_of
+        )
+        for row in rows:
+            if holder.me in row.holders:
+                holder.restore(row, *shapes[row.uid])
+
+    async def _run(self) -> None:
+        while not self.kernel.is_ready():  # `on_ready` would come too late for a lifespan that publishes
+            await asyncio.sleep(_POLL_S)
+        self._spawn(self.catalog.propose_forever())
+        self._spawn(self._declarations.declare_own())
+        while not self.catalog.serial and not self.catalog.rows:  # a cluster without streams needs no consensus
+            await self._serial_changed.wait()
+        while True:
+            with contextlib.suppress(Error):
+                await self.catalog.follow()
+            await self._pull()  # consensus has no majority, or this member may not read its keys
+            await asyncio.sleep(_RETRY_S)
+
+    async def _catch_up(self) -> None:
+        if self.catalog.serial:
+            await asyncio.sleep(5 * _POLL_S)  # the watch usually brings the change
+        while self.is_behind:
+            await self._pull()
+            await asyncio.sleep(5 * _POLL_S)
+
+    async def _pull(self) -> None:
+        """Copy the catalog from one of the members that know the most."""
+        if not self._serials:
+            return
+        kernel, newest = self.kernel, max(self._serials.values())
+        node = kernel.rng.choice([node for node, serial in self._serials.items() if serial == newest])
+        after, serials = "", []
+        with contextlib.suppress(Error, ValueError):
+            while True:
+                page = await kernel.host.run(kernel.control.ask(node, "fdn.stream.rows", {"after": after}, _PULL_S))
+                serial, rows = msgspec.convert(page, tuple[int, list[StreamRow]])
+                serials.append(serial)
+                self.catalog.learn(rows, serials[0] if len(rows) < _PULL_ROWS else 0)
+                if len(rows) < _PULL_ROWS:
+                    return
+                after = rows[-1].name
+
+    def _on_row(self, former: StreamRow, row: StreamRow) -> None:
+        self.route(row.name)
+        if self._holder is not None:
+            self._holder.on_row(row)
+            if self._holder.me in row.holders and not self._health.fit.union(self._unfit_since).issuperset(row.copies):
+                self._review()
+        if row.name not in self.catalog:
+            if (outbox := self._outboxes.pop(row.name, None)) is not None:
+                outbox.close(no_such_stream(row.name))
+            self._requests.fail(no_such_stream(row.name), row.name)
+        elif (row.uid, row.epoch, row.leader) != (former.uid, former.epoch, former.leader):
+            self._requests.on_leader(row.name)
+        for callback in self.on_change:
+            self._loop.call_soon(callback, row.name)
+
+    def _on_serial(self) -> None:
+        if self._holder is not None:
+            self._holder.disk.write(self.catalog.serial)
+        self._serial_changed.set()
+        self._serial_changed.clear()
+        self._gossip()
+
+    # -- the members
+
+    def _record(self) -> _StoreRecord:
+        holder = self._holder
+        store, is_full = (holder.me.partition("/")[2], bool(holder.disk.problem)) if holder else ("", False)
+        return _StoreRecord(self.catalog.serial, store, is_full, self.settings.stores)
+
+    def _gossip(self) -> None:
+        if self._gate.sink is self and not self._is_closed:
+            if self.catalog.serial:
+                self.publish_record(_encode(self._record()))
+            self._review()
+
+    def _review(self) -> None:
+        self.on_view(self.kernel.view())
+
+    def on_view(self, view: View) -> None:
+        records = {}
+        for node, data in {**self.records(view), self._node: _encode(self._record())}.items():
+            with contextlib.suppress(ValueError):
+                if node in view.members and self._is_trusted(node):
+                    records[node] = msgspec.msgpack.decode(data, type=_StoreRecord)
+        serving = {node for node in records if view.members[node].status == "alive"}
+        serving = {node for node in serving if view.members[node].state is NodeState.SERVING}
+        self._serials = {node: record.serial for node, record in records.items() if node != self._node}
+        if self.is_behind != (max(self._serials.values(), default=0) > self.catalog.serial):
+            self.is_behind = not self.is_behind
+            self._gate.changed()
+        if self.is_behind and (self._pulling is None or self._pulling.done()):
+            self._pulling = self._spawn(self._catch_up())
+        stores = {f"{node}/{record.store}": record for node, record in records.items() if record.store}
+        full = frozenset(copy for copy, record in stores.items() if record.is_full)
+        fit = frozenset(copy for copy, record in stores.items() if record.stores and node_of(copy) in serving) - full
+        health = CopyHealth(frozenset(stores), fit, full, self._lost(fit))
+        if health != self._health:
+            self._health = health
+            if self._holder is not None:
+                self._holder.on_health(health)
+
+    def _lost(self, fit: frozenset[str]) -> frozenset[str]:
+        """Return the copies that have been unfit for too long, and set a timer for the next one."""
+        now, after_s = self._loop.time(), self.settings.repair_after_s
+        listed = set().union(*{copy.row.copies for copy in self._holder.copies.values()}) if self._holder else set()
+        self._unfit_since = {copy: self._unfit_since.get(copy, now) for copy in listed - fit}
+        if self._repair_timer is not None:
+            self._repair_timer.cancel()
+        if coming := [since + after_s for since in self._unfit_since.values() if since + after_s > now]:
+            self._repair_timer = self._loop.call_at(min(coming) + _POLL_S, self._review)
+        return frozenset(copy for copy, since in self._unfit_since.items() if since + after_s <= now)
+
+    def _is_trusted(self, node: str) -> bool:
+        """Return whether a member may store copies and pass rows on, because it may change every row anyway."""
+        allows = self.kernel.allows
+        return allows is None or allows(node, "write", PREFIX + ">")
+
+    def _shortfall(self, row: StreamRow) -> str:
+        health = self._health
+        faults = [f"the copy on {self.name_of(copy)} is unavailable" for copy in row.copies if copy not in health.up]
+        faults += [f"the disk of {self.name_of(copy)} is full or failing" for copy in row.copies if copy in health.full]
+        if len(row.copies) < row.policy.copies:
+            faults.append(f"only {len(row.copies)} of {row.policy.copies} copies exist")
+        return ", ".join(faults)
+
+    # -- messages
+
+    def _send(self, node: str, message: StreamMessage) -> None:
+        self._messages_sent += 1
+        if node == self._node:
+            self._loop.call_soon(self._on_message, node, message)
+            return
+        envelope = Envelope(_CORE, PROTOCOL, 0, 0, None, msgspec.Raw(_encode(message)))
+        try:
+            self.kernel.data.links.link(node, Channel.EVENTS).send_exempt(envelope)
+        except Unreachable:
+            pass  # the sender of each request repeats it
+        except OversizedEnvelope as error:
+            self._dropped.report(node, BadRequest(str(error), hint="raise data.body_bytes_max on every node"))
+
+    def _on_envelope(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        if origin.is_client:
+            return
+        try:
+            message = decode(stored_body(envelope.body).copy(), _messages)
+        except BadRequest as error:
+            self._dropped.report(origin.peer, error)
+        else:
+            self._on_message(origin.peer, message)
+
+    def _on_message(self, sender: str, message: StreamMessage) -> None:
+        holder = self._holder
+        if isinstance(message, LeaderAnswer):
+            self._requests.on_answer(sender, message)
+        elif isinstance(message, LeaderRequest):
+            self._responder.on_request(sender, message, holder.led.get(message.stream) if holder else None)
+        elif holder is not None and node_of(message.sender) == sender and self._is_trusted(sender):
+            if isinstance(message, Replicate | SealLog) and message.row is not None:
+                self.catalog.learn([message.row])
+            holder.on_message(message)
+
+    async def _answer_stream(self, led: LedStream, sender: str, request: str, body: msgspec.Raw) -> Any:
+        if request == "info":
+            return {
+                "first": led.first,
+                "last": led.last,
+                "events": led.last - led.first + 1,
+                "bytes": led.size,
+                "behind": {self.name_of(copy): count for copy, count in led.copy.behind().items()},
+                "problem": self._shortfall(led.copy.row),
+            }
+        name = request.partition(".")[0]
+        part = await self.kernel.load(name) if any(each.name == name for each in PARTS) else None
+        if part is None or not hasattr(part, "answer_stream"):
+            raise NotFound(f"the leader of stream {led.name} has no request {request[:100]!r}", hint="upgrade the node")
+        return await part.answer_stream(led, sender, request, body)
+
+    def _spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+        # An empty context: the task must not inherit a publisher's deadline.
+        task = self._loop.create_task(work, name="fdn-streams", context=contextvars.Context())
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+
+def _stopped() -> Unreachable:
+    return Unreachable("this node stopped before the stream answered", hint="use another node", maybe_carried_out=True)

@@ -1,0 +1,55 @@
+"""Chooses the nodes that store a stream. Pure: the caller supplies the health of all copies."""
+
+import hashlib
+from collections.abc import Collection, Iterable
+from typing import Final
+
+import msgspec
+
+from fdn.services.streams.records import StreamRow
+
+__all__ = ("COPIES_DEFAULT", "CopyHealth", "is_majority", "ranked", "wanted_copies")
+
+COPIES_DEFAULT: Final = 3
+
+
+class CopyHealth(msgspec.Struct, frozen=True):
+    """What membership says about the cluster's stores. Only progress depends on it, never safety.
+
+    Attributes:
+        up: Copies on living members.
+        fit: Copies that can take work: up, not suspected, not stalled, not draining and not full.
+        full: Copies that are up, and whose disk is full or failing.
+        lost: Copies that have been unfit for `streaming.repair_after_s`.
+    """
+
+    up: frozenset[str] = frozenset()
+    fit: frozenset[str] = frozenset()
+    full: frozenset[str] = frozenset()
+    lost: frozenset[str] = frozenset()
+
+
+def is_majority(some: Collection[str], copies: Collection[str]) -> bool:
+    """Return whether `some` includes more than half of `copies`."""
+    return 2 * sum(copy in some for copy in copies) > len(copies)
+
+
+def ranked(name: str, copies: Iterable[str]) -> list[str]:
+    """Order copies by rendezvous hash, which spreads streams and their leaders evenly."""
+    return sorted(copies, key=lambda copy: hashlib.blake2b(f"{name} {copy}".encode(), digest_size=8).digest())
+
+
+def wanted_copies(row: StreamRow, health: CopyHealth) -> tuple[str, ...]:
+    """Return the copies that a led stream should have. A lost copy stays until another node can replace it."""
+    count = row.policy.copies or COPIES_DEFAULT
+    if len(row.copies) == count and health.lost.isdisjoint(row.copies):
+        return row.copies
+    preferred = (
+        row.leader,
+        *(copy for copy in row.copies if copy in health.fit),
+        *(copy for copy in row.copies if copy not in health.lost),
+        *(copy for copy in row.moving_to if copy in health.fit),
+        *ranked(row.name, health.fit),
+        *row.copies,
+    )
+    return tuple(ranked(row.name, list(dict.fromkeys(preferred))[:count]))

@@ -1,0 +1,108 @@
+"""Answers members' requests on the leader of a stream."""
+
+import asyncio
+import functools
+import logging
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any
+
+import msgspec
+
+from fdn.errors import BadRequest, Error, NotLeader, Overloaded, to_wire
+from fdn.messages.subjects import valid_pattern
+from fdn.services.streams.led import LedStream
+from fdn.services.streams.messages import LeaderAnswer, LeaderRequest, ReadRange, Submission
+from fdn.transports.wire.envelope import NIL
+
+__all__ = ("LeaderResponder",)
+
+_log = logging.getLogger(__name__)
+_encode = msgspec.msgpack.Encoder().encode
+_decode_submission = msgspec.msgpack.Decoder(Submission).decode
+_decode_range = msgspec.msgpack.Decoder(ReadRange).decode
+
+
+class LeaderResponder:
+    """Works on each request once at a time, however often its sender repeats it.
+
+    Args:
+        object_to: Returns why a member may not do an act to a subject. None in a cluster without keys.
+        answer_other: Answers the requests other than `submit` and `read`.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        requests_max: int,
+        send: Callable[[str, LeaderAnswer], None],
+        spawn: Callable[[Coroutine[Any, Any, Any]], asyncio.Task[Any]],
+        object_to: Callable[[str, str, str], Error | None] | None,
+        answer_other: Callable[[LedStream, str, str, msgspec.Raw], Awaitable[Any]],
+    ) -> None:
+        self._node = node
+        self._requests_max = requests_max
+        self._send = send
+        self._spawn = spawn
+        self._object_to = object_to
+        self._answer_other = answer_other
+        self._open: set[tuple[str, int]] = set()
+
+    def on_request(self, sender: str, request: LeaderRequest, led: LedStream | None) -> None:
+        """Take a request for a stream, which this node leads as `led` or not at all."""
+        if (sender, request.number) in self._open:
+            return
+        self._open.add((sender, request.number))
+        done = functools.partial(self._reply, sender, request.number)
+        if led is None or not led.is_ready:
+            done(NotLeader(f"this node does not lead stream {request.stream}"))
+        elif len(self._open) > self._requests_max:
+            done(Overloaded(f"the leader works on streaming.requests_max={self._requests_max}", hint="try again"))
+        elif request.request == "submit":
+            try:
+                submission = _decode_submission(request.body)
+                if self._object_to is not None:
+                    for subject in {event.subject for event in submission.events}:
+                        self._check(sender, "publish", subject)
+            except (Error, ValueError, RecursionError) as error:
+                done(error)
+            else:
+                led.submit(sender, submission, len(request.body), done)
+        else:
+            task = self._spawn(self._answer(led, sender, request))
+            cancel: Callable[[], Any] = task.cancel
+            led.on_end.append(cancel)
+            task.add_done_callback(functools.partial(_on_answered, led, cancel, done))
+
+    async def _answer(self, led: LedStream, sender: str, request: LeaderRequest) -> msgspec.Raw:
+        if request.request != "read":
+            return msgspec.Raw(_encode(await self._answer_other(led, sender, request.request, request.body)))
+        it = _decode_range(request.body)
+        self._check(sender, "subscribe", valid_pattern(it.pattern))
+        page = await led.read(it.start, since=it.since, pattern=it.pattern, limit=it.limit, wait_s=it.wait_s)
+        self._check(sender, "subscribe", it.pattern)  # the rules may have changed during the wait
+        return msgspec.Raw(_encode(page))
+
+    def _check(self, sender: str, act: str, subject: str) -> None:
+        if self._object_to is not None and (denied := self._object_to(sender, act, subject)):
+            raise denied
+
+    def _reply(self, sender: str, number: int, result: Any) -> None:
+        self._open.discard((sender, number))
+        if not isinstance(result, BaseException):
+            self._send(sender, LeaderAnswer(number, msgspec.Raw(_encode(result))))
+            return
+        if isinstance(result, msgspec.DecodeError | UnicodeError | RecursionError):
+            result = BadRequest(f"the request cannot be read: {result}")
+        elif not isinstance(result, Error):
+            _log.error("answering a stream's request failed", exc_info=result, extra={"peer": sender})
+        self._send(sender, LeaderAnswer(number, NIL, to_wire(result, node=self._node)))
+
+
+def _on_answered(
+    led: LedStream, cancel: Callable[[], Any], done: Callable[[Any], None], task: asyncio.Task[msgspec.Raw]
+) -> None:
+    led.on_end.remove(cancel)
+    if task.cancelled() or (task.exception() is not None and led.ended):
+        done(NotLeader(f"this node has stopped leading stream {led.name}"))
+    else:
+        done(task.exception() or task.result())

@@ -1,0 +1,36 @@
+"""The `streaming` section of the settings."""
+
+from fdn._dataclass import dataclass
+from fdn.settings.fields import Seconds, duration, within
+
+__all__ = ("StreamingSettings",)
+
+_MIB = 1024 * 1024
+
+
+@dataclass(frozen=True)
+class StreamingSettings:
+    """`streaming`: this node's limits for all durable streams."""
+
+    KEY = "streaming"
+
+    # Whether the node stores copies of streams. Storing also needs a `data_dir`.
+    stores: bool = True
+    # Free disk space below which the node takes no new events. The reserve keeps consensus and consumers working.
+    reserve_bytes: int = within(64 * _MIB, 0, 2**60)
+    # Size of the stream store above which the node takes no new events. 0 sets no limit.
+    disk_bytes_max: int = within(0, 0, 2**60)
+    # Time for which a copy may be unavailable before the leader replaces it on another node.
+    repair_after_s: Seconds = duration(30.0, 0.1, 30 * 86_400.0)
+    # Size of one stored event.
+    event_bytes_max: int = within(8 * _MIB, 1024, 256 * _MIB)
+    # Size of the events that may wait for one stream, at a publisher and at the leader.
+    pending_bytes_max: int = within(64 * _MIB, 1024, 4096 * _MIB)
+    # Number of event ids that a stream remembers. Above it, the oldest leave the window early, with a warning.
+    ids_max: int = within(1_000_000, 1, 20_000_000)
+    # Size of one stream's subscription positions and dead letters.
+    state_bytes_max: int = within(32 * _MIB, 1024, 512 * _MIB)
+    # Number of requests from other members that the node works on at once.
+    requests_max: int = within(65_536, 1, 10_000_000)
+    # Number of streams above which this node refuses to create another.
+    streams_max: int = within(20_000, 1, 1_000_000)
