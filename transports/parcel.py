@@ -202,6 +202,11 @@ def encode_alone(envelope: Envelope, frame_bytes_max: int) -> tuple[bytes, Seque
     return frame, attachments
 
 
+def _takes_attachments(envelope: Envelope) -> bool:
+    """Return whether the body holds payloads. Of the protocols in CORE, only that of durable streams does."""
+    return envelope.kind in _PAYLOAD_KINDS or (envelope.kind == Kind.CORE and envelope.to == "fdn.stream")
+
+
 def whole(envelopes: Sequence[Envelope], attachments: Sequence[Buffer]) -> tuple[list[Envelope], int]:
     """Give received envelopes their attachments.
 
@@ -212,7 +217,7 @@ def whole(envelopes: Sequence[Envelope], attachments: Sequence[Buffer]) -> tuple
     sound: list[Envelope] = []
     for envelope in envelopes:
         meta = envelope.meta
-        if meta is None or _ATTACHMENTS not in meta or envelope.kind not in _PAYLOAD_KINDS:
+        if meta is None or _ATTACHMENTS not in meta or not _takes_attachments(envelope):
             sound.append(envelope)
             continue
         indexes = meta.pop(_ATTACHMENTS)

@@ -302,7 +302,7 @@ class StreamsPart(Part):
                 holder.restore(row, *shapes[row.uid])
 
     async def _run(self) -> None:
-        while not self.kernel.is_ready():  # `on_ready` would come too late for a lifespan that publishes
+        while not self.kernel.is_ready():  # noqa: ASYNC110  # `on_ready` comes after the lifespans, which may publish
             await asyncio.sleep(_POLL_S)
         self._spawn(self.catalog.propose_forever())
         self._spawn(self._declarations.declare_own())

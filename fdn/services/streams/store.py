@@ -147,8 +147,7 @@ class StreamStore:
             Each log's base, and the wall time at which the log needs its next sweep.
         """
         with self._transaction():
-            swept = [self._sweep(*log, wall) for log in logs]
-        return swept
+            return [self._sweep(*log, wall) for log in logs]
 
     def shrink(self) -> bool:
         """Return some free pages to the file system. Returns whether more can be returned."""

@@ -16,6 +16,10 @@ def part(node):
     return node._parts.get("streaming")
 
 
+def spoil(path):
+    path.write_bytes(b"junk" * 4096)
+
+
 async def stored(node, name="orders", start=1, **options):
     found = []
     while True:
@@ -104,7 +108,7 @@ async def test_acknowledged_events_survive_a_dead_leader_a_cut_and_the_death_of_
         await cluster.advance(2)
         leader = (await node.streams.info("orders")).leader
         publishing = asyncio.create_task(publish_all(node, range(2, 50)))
-        while part(cluster[leader])._holder.copies["orders"].may_append:
+        while part(cluster[leader])._holder.copies["orders"].may_append:  # noqa: ASYNC110
             await asyncio.sleep(0)
         cluster.kill(leader)
         await publishing
@@ -134,10 +138,9 @@ async def test_lost_copies_are_made_anew_with_the_state_that_retention_left():
         await part(cluster[leader])._holder.led["orders"].write({"position": b"7"})
         for value in range(10):
             await cluster[0].publish("orders.new", value, id=str(value))
-        for name, damage in zip(("n1", "n2", "n3"), (Path.unlink, Path.unlink, None), strict=True):
+        for name, damage in zip(("n1", "n2", "n3"), (Path.unlink, Path.unlink, spoil), strict=True):
             await cluster[name].stop()
-            path = Path(cluster[name].settings.data_dir, "streams.db")
-            damage(path) if damage else path.write_bytes(b"junk" * 4096)
+            damage(Path(cluster[name].settings.data_dir, "streams.db"))
             await cluster.start(name)
             await cluster.advance(4)
         assert (await cluster[2].streams.info("orders")).problem == "the copy on n3 is unavailable"
@@ -161,7 +164,7 @@ async def test_a_full_disk_refuses_events_loses_none_and_recovers_by_retention(i
         if is_sudden:
             disk = part(node)._disk
             await disk.run(sqlite3.Connection.executescript, disk.store._db, "PRAGMA max_page_count=50")
-        with pytest.raises(fdn.Overloaded, match=r"disk is full or failing on n1: .*streams\.db"):
+        with pytest.raises(fdn.Overloaded, match=r"disk is full or failing on n1: .*streams\.db"):  # noqa: PT012
             for number in range(100):
                 await node.publish("orders.new", value := [number, bytes(20_000)])
                 acknowledged.append(value)
