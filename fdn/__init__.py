@@ -54,6 +54,9 @@ if TYPE_CHECKING:
         Unreachable,
         VersionMismatch,
     )
+    from fdn.events.patterns.live import PatternWatch
+    from fdn.events.patterns.matcher import PatternMatch
+    from fdn.events.patterns.pattern import Pattern
     from fdn.events.queue import Gap
     from fdn.events.subscriptions import Event, Subscription
     from fdn.handlers.draining import DrainReport
@@ -141,6 +144,9 @@ __all__ = (
     "Operator",
     "Outgoing",
     "Overloaded",
+    "Pattern",
+    "PatternMatch",
+    "PatternWatch",
     "Policy",
     "Property",
     "Put",
@@ -227,6 +233,9 @@ _HOMES: Final = {
     "Observer": "fdn.messages.observers",
     "Operator": "fdn.consensus.machine.commands",
     "Outgoing": "fdn.messages.interceptors",
+    "Pattern": "fdn.events.patterns.pattern",
+    "PatternMatch": "fdn.events.patterns.matcher",
+    "PatternWatch": "fdn.events.patterns.live",
     "Policy": "fdn.settings.policy",
     "Property": "fdn.consensus.machine.commands",
     "Put": "fdn.consensus.machine.commands",

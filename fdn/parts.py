@@ -157,6 +157,7 @@ PARTS: Final = [
         commands={"metrics": ("fdn.cli.metrics", "Query counters, gauges and histograms of the whole cluster.")},
         requests=_each("fdn.metrics", "query read", ADMIN),
         routes={"/metrics": "public"},
+        exports=("fdn.services.metrics.process",),
     ),
     PartOf(
         "traces",
@@ -192,6 +193,17 @@ PARTS: Final = [
         ),
         requests={"fdn.blackbox.get": ADMIN},
         protocols=("fdn.blackbox",),
+    ),
+    PartOf(
+        "alerts",
+        "fdn.services.alerts.part:AlertsPart",
+        plane="control",
+        needed=lambda kernel: "alerts" in kernel.settings.parts and kernel.settings.section("alerts").may_notify,
+        settings=("fdn.settings.alerts:AlertSettings",),
+        commands={"alerts": ("fdn.cli.alerts", "List, acknowledge, silence and test the cluster's alerts.")},
+        requests=_each("fdn.alerts", "ls history ack silence test vitals", ADMIN),
+        audited=("fdn.alerts.ack", "fdn.alerts.silence", "fdn.alerts.test"),
+        record_bytes_max=5,
     ),
     PartOf(
         "http_dns",

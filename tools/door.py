@@ -84,6 +84,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
     """Many real nodes on this machine."""
     del root
     from tools import (  # here, because it imports fdn, which is only in .venv
+        alerts,
         cuts,
         half_loss,
         large_cluster,
@@ -101,6 +102,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
 
     kinds = {
         "cluster": large_cluster.run,
+        "alerts": alerts.run,
         "cuts": cuts.run,
         "half": half_loss.run,
         "mesh": mesh.run,
@@ -152,7 +154,7 @@ VERBS: Final = {
     ),
     "sim": Verb("a scenario in virtual time with many seeds; a failure comes with its replay; --help", _RUN, sim),
     "soak": Verb(
-        "many real nodes; also cluster, cuts, half, mesh, metrics, "
+        "many real nodes; also alerts, cluster, cuts, half, mesh, metrics, "
         "orders, power-cuts, propagation, snapshot, topologies, "
         "traces, witness",
         _RUN,

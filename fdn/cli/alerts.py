@@ -1,0 +1,190 @@
+"""`fdn alerts`: list, acknowledge, silence and test the cluster's alerts."""
+
+import os
+import time
+from collections.abc import Mapping
+from typing import Any, Final
+
+import click
+
+from fdn.cli.connection import connected
+from fdn.cli.examples import examples
+from fdn.cli.gathered import clock, echo
+from fdn.cli.options import Invocation, duration, output_options, target_options
+from fdn.cli.output import Column, note, printable
+from fdn.text import unquote
+
+__all__ = ("command",)
+
+_TEST_S: Final = 65.0
+_comment: Final = click.option("-m", "--comment", default="", help="A note for the history.")
+
+
+@examples("fdn alerts ls", "fdn alerts silence n3 --for 2h")
+@click.group("alerts")
+def command() -> None:
+    """List, acknowledge, silence and test the cluster's alerts."""
+
+
+@examples("fdn alerts ls", "fdn alerts ls --json")
+@command.command("ls")
+@output_options
+@target_options
+@click.pass_obj
+def ls(invocation: Invocation, /) -> None:
+    """List the open alerts, the worst first.
+
+    Each alert has its reason and a command to run next. An alert that another one explains is a line below it.
+    """
+    answer = _ask(invocation, "ls")
+    notes = [f"no answer from {name} ({why})" for name, why in answer["missing"].items() if why != "dead"]
+    notes += [f"the output {name} fails: {error}" for name, error in answer["outputs"].items() if error]
+    notes += [f"the alert {name} cannot fire: {problem}" for name, problem in answer["problems"].items()]
+    if not answer["evaluated_at"]:
+        notes.append("the node that answered has not evaluated yet; the list may be out of date")
+    for text in notes:
+        note(printable(f"note: {text}"))
+    if invocation.is_json:
+        invocation.emit(answer["alerts"])
+        return
+    for alert in answer["alerts"]:
+        if alert["under"]:
+            echo(f"  also: {alert['text']} ({alert['id']})")
+            continue
+        echo(f"{alert['state']}  {alert['severity']}  {alert['id']}  {_standing(alert)}", f"  {alert['text']}")
+        echo(f"  why:  {alert['reason']}", f"  look: {alert['look']}")
+    if not answer["alerts"]:
+        echo("no alerts")
+
+
+@examples("fdn alerts ack error_budget:orders -m 'rolling back'", "fdn alerts ack node_gone:n3 --close")
+@command.command("ack")
+@output_options
+@target_options
+@click.argument("match")
+@_comment
+@click.option("--close", is_flag=True, help="End the alert, as for a node that will not return.")
+@click.pass_obj
+def ack(invocation: Invocation, /, match: str, comment: str, close: bool) -> None:
+    """Record that you take care of an alert.
+
+    MATCH is an alert's id, name, node or service, and may contain *.
+    """
+    answer = _ask(invocation, "ack", match=unquote(match), by=_user(), comment=comment, close=close)
+    invocation.emit(answer["alerts"], *map(Column, ("id", "state", "acked_by", "text")))
+
+
+@examples("fdn alerts silence n3 --for 2h -m 'new disk'", "fdn alerts silence n3 --end", "fdn alerts silence")
+@command.command("silence")
+@output_options
+@target_options
+@click.argument("match", required=False)
+@click.option("--for", "for_s", type=duration, help="The length of the silence (default 1h).")
+@click.option("--end", is_flag=True, help="End the silence.")
+@_comment
+@click.pass_obj
+def silence(invocation: Invocation, /, match: str | None, for_s: float | None, end: bool, comment: str) -> None:
+    """Hold back notifications for a time, or list the silences.
+
+    MATCH is an alert's id, name, node or service, and may contain *. An alert that outlasts the silence is sent then.
+    """
+    if end and for_s is not None:
+        raise click.UsageError("give either --for or --end")
+    if match is not None:
+        seconds = 0 if end else 3600 if for_s is None else for_s
+        answer = _ask(invocation, "silence", match=unquote(match), for_s=seconds, by=_user(), comment=comment)
+        note(f"note: open alerts that match: {len(answer['alerts'])}")
+    elif end or for_s is not None or comment:
+        raise click.UsageError("give MATCH; '*' selects all alerts")
+    else:
+        answer = _ask(invocation, "ls")
+    invocation.emit(answer["silences"], Column("match"), Column("until", show=_time), Column("by"), Column("comment"))
+
+
+@examples("fdn alerts test")
+@command.command("test")
+@output_options
+@target_options
+@click.pass_obj
+def try_outputs(invocation: Invocation, /) -> int:
+    """Send a test notification to every output.
+
+    The notifier sends to its log, webhook and Alertmanager. No request makes a node start a process, so this command
+    runs the `alerts.command` of the local settings itself. Exit status 1 when an output fails.
+    """
+    from fdn.services.alerts.outputs import AlertOutputs, trial_event
+    from fdn.services.alerts.rules import load_rules
+
+    settings = invocation.load().settings
+    load_rules(settings.section("alerts"))
+    run = AlertOutputs(settings.section("alerts"), settings.cluster, time.time).senders.get("command")
+    outputs = _ask(invocation, "test")["outputs"]
+    if run is not None:
+        try:
+            run(trial_event(time.time()))
+            outputs["command"] = ""
+        except OSError as error:
+            outputs["command"] = str(error)
+    skipped = {"status": "skipped", "detail": "run this command with the notifier's settings"}
+    rows = [
+        {"output": name, **(skipped if text is None else {"status": "failed" if text else "ok", "detail": text})}
+        for name, text in outputs.items()
+    ]
+    invocation.emit(rows)
+    return int(any(outputs.values()))
+
+
+@examples("fdn alerts history", "fdn alerts history orders --since 7d --json")
+@command.command("history")
+@output_options
+@target_options
+@click.argument("match", default="*")
+@click.option("--since", type=duration, help="Only entries of this period.")
+@click.option("-n", "--limit", type=click.IntRange(1, 2000), default=100, help="Entries to list (default 100).")
+@click.pass_obj
+def history(invocation: Invocation, /, match: str, since: float | None, limit: int) -> None:
+    """Show what fired, resolved and was sent, the oldest first.
+
+    MATCH is an alert's id, name, node or service, and may contain *.
+    """
+    oldest = 0 if since is None else time.time() - since
+    events = _ask(invocation, "history", match=unquote(match), since=oldest, limit=limit)["history"]
+    for event in () if invocation.is_json else events:
+        notes = event["comment"], "perhaps twice" * event["perhaps_twice"], "delivery pending" * event["due"]
+        event |= {"alert": event["alert"]["id"], "text": "; ".join(filter(None, (event["alert"]["text"], *notes)))}
+    invocation.emit(events, Column("at", "TIME", show=_time), *map(Column, ("event", "alert", "by", "told", "text")))
+
+
+def _ask(invocation: Invocation, verb: str, **fields: Any) -> Any:
+    with connected(invocation) as client:
+        timeout_s = invocation.timeout_s + (_TEST_S if verb == "test" else 0)
+        answer = client.call(f"fdn.alerts.{verb}", fields, channel="coordination", timeout=timeout_s)
+    if not answer["notifier"]:
+        note(
+            'note: no notifier runs, so alerts are evaluated only on request; set alerts.notify = "always" or an output'
+        )
+    elif answer.get("perhaps_twice"):
+        note(printable(f"note: {answer['notifier']} has no majority, and sends alerts perhaps twice"))
+    if answer.get("stored") is False:
+        note("note: this change is only in the memory of the node that evaluates")
+    return answer
+
+
+def _standing(alert: Mapping[str, Any]) -> str:
+    facts = (
+        f"since {_time(alert['since'])}",
+        alert["told_by"] and f"told by {alert['told_by']}",
+        alert["perhaps_twice"] and "perhaps twice",
+        alert["acked_by"] and f"acknowledged by {alert['acked_by']}",
+        alert["silenced"] and "silenced",
+        alert["state"] == "firing" and alert["absent_since"] and f"recovering since {_time(alert['absent_since'])}",
+    )
+    return ", ".join(filter(None, facts))
+
+
+def _time(at: float) -> str:
+    return clock(at).rpartition(".")[0]
+
+
+def _user() -> str:
+    return os.environ.get("USER") or os.environ.get("LOGNAME") or f"uid {os.getuid()}"

@@ -1,0 +1,87 @@
+"""The four forms of a pattern, and the fields of an event that they can name. Pure."""
+
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+from fdn.errors import Error
+from fdn.events.patterns.sentences import FieldTest, SentenceReader
+from fdn.messages.subjects import valid_pattern
+
+__all__ = ("ABSENT", "PatternForm", "PatternStep", "field_of", "parse_pattern")
+
+ABSENT: Final = object()
+
+_HINT: Final = (
+    'write "A holds FIELD > 80 for 5m", "A 5 times within 1m", "A then B within 1m" or "A without B within 1m"; '
+    '"where FIELD == VALUE" may follow a subject, and "by FIELD" may end the sentence'
+)
+_OF_THE_EVENT: Final = ("payload", "headers", "subject", "origin", "trace_id")
+
+
+class PatternStep(NamedTuple):
+    """The events of a subject that pass all `where` tests."""
+
+    subject: str
+    where: tuple[FieldTest, ...]
+
+
+class PatternForm(NamedTuple):
+    """A parsed pattern. `verb` is `holds`, `times`, `then` or `without`."""
+
+    verb: str
+    steps: tuple[PatternStep, ...]
+    holds: tuple[FieldTest, ...]
+    times: int
+    seconds: float
+    by: tuple[str, ...]
+
+    @property
+    def is_lasting(self) -> bool:
+        """Whether a match is a state that a later event ends: a condition that holds, or a missing heartbeat."""
+        return self.verb == "holds" or (self.verb == "without" and self.steps[0] == self.steps[1])
+
+
+def parse_pattern(text: str) -> PatternForm:
+    """Read a pattern.
+
+    Raises:
+        ConfigError: The text has none of the four forms.
+    """
+    reader = SentenceReader(text, _HINT)
+    steps = [_step(reader)]
+    times = int(reader.take(r"[1-9][0-9]{0,8}\b") or 0)
+    verb = reader.word("times?" if times else "holds|then|without") or reader.fail("holds, N times, then or without")
+    holds = reader.tests() if verb == "holds" else ()
+    if verb in ("then", "without"):
+        steps.append(_step(reader))
+    if not reader.word(keyword := "for" if holds else "within"):
+        reader.fail(keyword)
+    seconds = reader.duration()
+    by = reader.fields() if reader.take(r",?\s*by\b") else ()
+    reader.end()
+    return PatternForm("times" if times else verb, tuple(steps), holds, times, seconds, by)
+
+
+def field_of(event: Any, path: str) -> Any:
+    """Return the value at a dotted path, or `ABSENT`. A path starts in the payload, unless it names the event's own."""
+    names = path.split(".")
+    value = getattr(event, names.pop(0), ABSENT) if names[0] in _OF_THE_EVENT else event.payload
+    if path.startswith("subject."):
+        value = event.subject.split(".")
+    for name in names:
+        if isinstance(value, dict | Mapping):
+            value = value.get(name, ABSENT)
+        elif isinstance(value, list | tuple) and name.isdecimal():
+            value = value[int(name)] if int(name) < len(value) else ABSENT
+        elif name.startswith("_") or callable(value := getattr(value, name, ABSENT)):
+            return ABSENT
+    return value
+
+
+def _step(reader: SentenceReader) -> PatternStep:
+    subject = reader.take(r"\S+")
+    try:
+        valid_pattern(subject)
+    except Error:
+        reader.fail(f'a subject such as orders.*.created, not "{subject}",')
+    return PatternStep(subject, reader.tests() if reader.word("where") else ())

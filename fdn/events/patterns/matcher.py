@@ -1,0 +1,169 @@
+"""Matches one pattern against events in time order. Pure, and bounded.
+
+All windows of a pattern have one length, so the order of insertion is the order of their ends, and no heap is needed.
+"""
+
+import collections
+import hashlib
+import math
+from typing import Any, Final
+
+import msgspec
+
+from fdn.events.patterns.grammar import ABSENT, PatternForm, field_of
+from fdn.messages.subjects import Patterns
+
+__all__ = ("PatternMatch", "PatternMatcher")
+
+_KEY_CHARACTERS_MAX: Final = 128
+_OVERTAKE_S: Final = 1.0  # by which the second event may arrive before the first, if another node published it
+
+
+class PatternMatch(msgspec.Struct, frozen=True):
+    """One occurrence of a pattern.
+
+    Attributes:
+        pattern: The pattern's name.
+        key: The values of the `by` fields as text, joined by commas; empty without `by`.
+        since: The time of the first event, in seconds since 1970.
+        at: The time at which the pattern was complete, in seconds since 1970.
+    """
+
+    pattern: str
+    key: str
+    since: float
+    at: float
+
+
+class PatternMatcher:
+    """The open windows of one pattern. It keeps keys and times, and no payloads.
+
+    Attributes:
+        lasting: For a lasting pattern, each recent key's current match, or None if its last event ended the match.
+        lost: Counts of what could not be judged, by the reason.
+    """
+
+    def __init__(self, name: str, form: PatternForm, state_max: int) -> None:
+        self._name = name
+        self._form = form
+        self._is_lasting = form.is_lasting
+        self._state_max = state_max
+        self._subjects: Patterns[int] = Patterns()
+        for index, step in enumerate(form.steps):
+            self._subjects.add(step.subject, index)
+        self._open: collections.OrderedDict[str, list[float]] = collections.OrderedDict()
+        self._early: collections.OrderedDict[str, tuple[float, str]] = collections.OrderedDict()
+        self._size = 0
+        self.lasting: collections.OrderedDict[str, PatternMatch | None] = collections.OrderedDict()
+        self.lost: collections.Counter[str] = collections.Counter()
+
+    @property
+    def due_at(self) -> float:
+        """The end of the oldest open window; infinity if none is open."""
+        return next(iter(self._open.values()))[-1] + self._form.seconds if self._open else math.inf
+
+    def steps_of(self, subject: str) -> list[int]:
+        """Return the indexes of the steps whose subject matches."""
+        return self._subjects.matching(subject)
+
+    def feed(self, event: Any, now: float) -> list[PatternMatch]:
+        """Take an event. `now` never decreases. Only `advance` finds the matches of `holds` and `without`."""
+        form = self._form
+        steps = [
+            index
+            for index in self.steps_of(event.subject)
+            if all((it := field_of(event, t.field)) is not ABSENT and t.passes(it) for t in form.steps[index].where)
+        ]
+        if not steps:
+            return []
+        paths = (*form.by, *(test.field for test in form.holds))
+        values = {path: field_of(event, path) for path in paths}
+        for path in paths:
+            if values[path] is ABSENT or values[path] is None:
+                self.lost[f"events lacked the field {path}"] += 1
+                return []
+        key = _key([values[path] for path in form.by])
+        if form.verb == "times":
+            return self._count(key, now)
+        if form.verb == "then":
+            first = self._close(key)
+            if 0 in steps:
+                self._keep(key, [now])
+            is_match = 1 in steps and first and now - first[0] <= form.seconds
+            return [PatternMatch(self._name, key, first[0], now)] if is_match else []
+        if form.verb == "without":
+            self._await_second(key, steps, getattr(event, "origin", ""), now)
+        elif not all(test.passes(values[test.field]) for test in form.holds):
+            self._close(key)
+            self._remember(self.lasting, key, None)
+        elif key not in self._open and self.lasting.get(key) is None:
+            self._keep(key, [now])
+        return []
+
+    def advance(self, now: float) -> list[PatternMatch]:
+        """Close the windows that ended before `now`, and return the matches that the passing of time completes."""
+        found = []
+        while (due_at := self.due_at) < now:
+            key = next(iter(self._open))
+            since = self._close(key)[0]
+            if self._form.verb in ("holds", "without"):
+                found.append(PatternMatch(self._name, key, since, due_at))
+                if self._is_lasting:
+                    self._remember(self.lasting, key, found[-1])
+        return found
+
+    def interrupt(self, now: float) -> None:
+        """Note that events may have been lost. A lasting pattern starts its windows again; an absence drops them."""
+        if self._is_lasting:
+            for times in self._open.values():
+                times[0] = now
+        elif self._form.verb == "without" and self._open:
+            self.lost["windows were dropped because this node was cut off"] += self._size
+            self._open.clear()
+            self._size = 0
+
+    def _count(self, key: str, now: float) -> list[PatternMatch]:
+        times = self._close(key)
+        times.append(now)
+        while now - times[0] > self._form.seconds:
+            del times[0]
+        if len(times) >= self._form.times:
+            return [PatternMatch(self._name, key, times[0], now)]
+        self._keep(key, times)
+        return []
+
+    def _await_second(self, key: str, steps: list[int], origin: str, now: float) -> None:
+        if 1 in steps and not self._close(key) and 0 not in steps:
+            self._remember(self._early, key, (now, origin))
+        if 0 in steps and key not in self._open:
+            early_at, early_origin = self._early.pop(key, (now, origin))
+            if early_origin == origin or now - early_at > _OVERTAKE_S:
+                self._keep(key, [now])
+        if self._is_lasting:
+            self._remember(self.lasting, key, None)
+
+    def _keep(self, key: str, times: list[float]) -> None:
+        self._open[key] = times
+        self._size += len(times)
+        while self._size > self._state_max:
+            self._close(next(iter(self._open)))
+            self.lost[f"windows were dropped at state_max={self._state_max}"] += 1
+
+    def _close(self, key: str) -> list[float]:
+        times = self._open.pop(key, [])
+        self._size -= len(times)
+        return times
+
+    def _remember(self, table: collections.OrderedDict[str, Any], key: str, value: object) -> None:
+        table[key] = value
+        table.move_to_end(key)
+        if len(table) > self._state_max:
+            table.popitem(last=False)
+
+
+def _key(values: list[Any]) -> str:
+    parts = [str(int(it) if isinstance(it, float) and it.is_integer() else it) for it in values]
+    key = parts[0] if len(parts) == 1 else ",".join(it.replace("\\", "\\\\").replace(",", "\\,") for it in parts)
+    if len(key) <= _KEY_CHARACTERS_MAX:
+        return key
+    return f"{key[: _KEY_CHARACTERS_MAX - 17]}~{hashlib.blake2b(ascii(key).encode(), digest_size=8).hexdigest()}"

@@ -1,0 +1,314 @@
+"""The cluster's alerts, silences and history, and how an evaluation changes them. Pure.
+
+An alert is `pending` until its condition has held long enough, and then `firing`. It resolves only on evidence: while
+the members that showed the condition do not answer, it is `unknown`.
+"""
+
+import fnmatch
+import hashlib
+from collections.abc import Callable, Iterable
+from typing import Annotated, Final, Literal, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from fdn.errors import NotFound, Overloaded
+from fdn.settings.alerts import BUILTIN, AlertSettings
+
+__all__ = ("Alert", "AlertEvent", "AlertFinding", "AlertLedger", "AlertSilence", "finding")
+
+_Time = Annotated[float, msgspec.Meta(ge=0, le=1e11)]
+_TEXT_BYTES_MAX: Final = 300
+_LINES_MAX: Final = 10
+_ROW_BYTES_MAX: Final = 900_000  # the key-value store takes 1 MiB
+
+
+class Alert(msgspec.Struct, frozen=True):
+    """One alert. `docs/reference/alert-requests.md` describes the fields."""
+
+    id: str
+    name: str = ""
+    subject: str = ""
+    severity: str = "warning"
+    state: Literal["pending", "firing", "unknown", "closed", "resolved"] = "pending"
+    text: str = ""
+    reason: str = ""
+    look: str = ""
+    node: str = ""
+    service: str = ""
+    sources: tuple[str, ...] = ()
+    since: _Time = 0.0
+    absent_since: _Time = 0.0
+    under: str = ""
+    told_at: _Time = 0.0
+    told_by: str = ""
+    perhaps_twice: bool = False
+    acked_by: str = ""
+
+    def matches(self, pattern: str) -> bool:
+        """Whether a pattern with `*` selects this alert by its id, name, subject, node or service."""
+        names = self.id, self.name, self.subject, self.node, self.service
+        return any(name and fnmatch.fnmatchcase(name, pattern.replace("[", "[[]")) for name in names)
+
+
+class AlertFinding(NamedTuple):
+    """A condition that holds at this moment. `causes` are the ids of alerts that would explain it, the best first."""
+
+    alert: Alert
+    hold_s: float
+    causes: tuple[str, ...]
+
+
+def finding(
+    name: str,
+    subject: str,
+    text: str,
+    reason: str,
+    look: str,
+    *,
+    severity: str = "critical",
+    node: str = "",
+    service: str = "",
+    sources: Iterable[str] = (),
+    hold_s: float = 0.0,
+    causes: Iterable[str] = (),
+) -> AlertFinding:
+    """Describe a condition. Each text is cut, and loses its control characters."""
+    subject = _plain(subject)
+    texts = _plain(text), _plain(reason), _plain(look), node, _plain(service)
+    shown_by = tuple(sorted(sources)[:_LINES_MAX])
+    alert = Alert(f"{name}:{subject}" if subject else name, name, subject, severity, "pending", *texts, shown_by)
+    return AlertFinding(alert, hold_s, tuple(causes))
+
+
+class AlertSilence(msgspec.Struct, frozen=True):
+    """Holds back the notifications of the alerts that `match` selects."""
+
+    match: str
+    until: _Time
+    by: str = ""
+    comment: str = ""
+
+
+class AlertEvent(msgspec.Struct, frozen=True):
+    """An entry of the history. While `due` is true, it is also a notification that some output still has to get.
+
+    Attributes:
+        sender: The run of the node that has begun the delivery.
+        told: The outputs that have accepted it.
+    """
+
+    id: str
+    at: _Time
+    event: str
+    alert: Alert
+    by: str = ""
+    comment: str = ""
+    dependants: tuple[str, ...] = ()
+    due: bool = False
+    sender: str = ""
+    told: tuple[str, ...] = ()
+    perhaps_twice: bool = False
+
+
+class AlertLedger(msgspec.Struct):
+    """The state that outlives a notifier. `services` holds a few of the last hosts of each service."""
+
+    version: Literal[1] = 1
+    alerts: dict[str, Alert] = {}
+    silences: dict[str, AlertSilence] = {}
+    history: dict[str, AlertEvent] = {}
+    services: dict[str, tuple[str, ...]] = {}
+
+    def copy(self) -> "AlertLedger":
+        """Return an independent ledger."""
+        return AlertLedger(1, dict(self.alerts), dict(self.silences), dict(self.history), dict(self.services))
+
+    def differs_from(self, other: "AlertLedger") -> bool:
+        """Whether more has changed than the figures in the alerts' texts, which are not worth a write."""
+        ours, theirs = (
+            replace(it, alerts={key: replace(each, text="", reason="") for key, each in it.alerts.items()})
+            for it in (self, other)
+        )
+        return ours != theirs
+
+    def rebased(self, base: "AlertLedger", stored: "AlertLedger") -> "AlertLedger":
+        """Return `stored` with this ledger's changes since `base`. Where both changed an entry, `stored` wins."""
+        merged = stored.copy()
+        for table in ("alerts", "silences", "history", "services"):
+            ours, before, theirs = (getattr(it, table) for it in (self, base, merged))
+            for key in before | ours:
+                if theirs.get(key) != before.get(key):
+                    continue
+                if key in ours:
+                    theirs[key] = ours[key]
+                else:
+                    del theirs[key]
+        return merged
+
+    def trim(self, history_max: int) -> list[AlertEvent]:
+        """Drop the oldest history until the ledger fits its row. Return the undelivered notifications among it."""
+        size, lost = len(msgspec.json.encode(self)), []
+        for event in sorted(self.history.values(), key=lambda it: it.due):
+            if size > _ROW_BYTES_MAX or (len(self.history) > history_max and not event.due):
+                size -= len(msgspec.json.encode(self.history.pop(event.id)))
+                lost += [event] if event.due else []
+        return lost
+
+    def listed(self) -> list[Alert]:
+        """Return the open alerts, the worst first, each followed by its dependants."""
+
+        def order(alert: Alert) -> tuple[object, ...]:
+            root = self.alerts.get(alert.under, alert)
+            return root.state == "pending", root.severity, root.since, root.id, root is not alert, alert.id
+
+        return sorted((each for each in self.alerts.values() if each.state != "closed"), key=order)
+
+    def is_silenced(self, alert: Alert, now: float) -> bool:
+        """Whether a silence in force selects the alert."""
+        return any(now < each.until and alert.matches(each.match) for each in self.silences.values())
+
+    # -- evaluation
+
+    def update(
+        self, findings: Iterable[AlertFinding], is_unknown: Callable[[Alert], bool], now: float, settings: AlertSettings
+    ) -> None:
+        """Apply one evaluation. `is_unknown` says whether the evidence for an alert without a finding is missing."""
+        self.silences = {key: each for key, each in self.silences.items() if now < each.until}
+        found = self._admitted(findings, settings.alerts_max)
+        for alert in [each for each in self.alerts.values() if each.id not in found]:
+            self._on_absent(alert, is_unknown(alert), now, settings)
+        for key, (new, hold_s, _) in found.items():
+            alert = self.alerts.get(key) or replace(new, since=now)
+            since = min(alert.since, now)  # the clock may have been set back
+            alert = replace(alert, text=new.text, reason=new.reason, sources=new.sources, since=since, absent_since=0.0)
+            fires = alert.state == "unknown" or (alert.state == "pending" and now - since >= hold_s)
+            self.alerts[key] = replace(alert, state="firing") if fires else alert
+        self._group(found)
+        for alert in self.listed():
+            if alert.state == "firing" and alert.id in found and not alert.told_at:
+                self._fire(alert, now)
+
+    def _admitted(self, findings: Iterable[AlertFinding], alerts_max: int) -> dict[str, AlertFinding]:
+        found, refused = {}, []
+        room = alerts_max - len(self.alerts.keys() - {"overflow"})
+        room_of_rules = alerts_max // 2 - sum(each.name not in (*BUILTIN, "overflow") for each in self.alerts.values())
+        for each in findings:
+            if each.alert.id not in self.alerts:
+                is_rule = each.alert.name not in BUILTIN
+                if room <= 0 or (is_rule and room_of_rules <= 0):
+                    refused.append(each.alert.name)
+                    continue
+                room, room_of_rules = room - 1, room_of_rules - is_rule
+            found[each.alert.id] = each
+        if refused:
+            text = f"{len(refused)} more alerts are not listed: {', '.join(sorted(set(refused)))}"
+            found["overflow"] = finding("overflow", "", text, f"alerts.alerts_max is {alerts_max}", "fdn alerts ls")
+        return found
+
+    def _on_absent(self, alert: Alert, is_unknown: bool, now: float, settings: AlertSettings) -> None:
+        if alert.state in ("pending", "closed"):  # one lost answer does not restart a long wait
+            self.alerts[alert.id] = alert = replace(alert, absent_since=alert.absent_since or now)
+            if not is_unknown or now - alert.absent_since >= settings.resolve_s:
+                del self.alerts[alert.id]
+            return
+        if not 0 < alert.absent_since <= now or is_unknown != (alert.state == "unknown"):
+            alert = replace(alert, state="unknown" if is_unknown else "firing", absent_since=now)
+            self.alerts[alert.id] = alert
+            if is_unknown:
+                self._record("unknown", alert, now)
+        if now - alert.absent_since >= (settings.unknown_s if is_unknown else settings.resolve_s):
+            del self.alerts[alert.id]
+            ended = replace(alert, state="closed" if is_unknown else "resolved")
+            self._record("expired" if is_unknown else "resolved", ended, now, due=bool(alert.told_at))
+
+    def _group(self, found: dict[str, AlertFinding]) -> None:
+        parents: dict[str, str] = {}
+
+        def root_of(key: str) -> str:
+            while key in parents:
+                key = parents[key]
+            return key
+
+        # In a circle of dependencies, the oldest alert is visited last and stays on top.
+        for alert in sorted(self.alerts.values(), key=lambda it: (it.since, it.id), reverse=True):
+            for key in found[alert.id].causes if alert.id in found else (alert.under,):
+                if key in self.alerts and self.alerts[key].state in ("pending", "firing") and root_of(key) != alert.id:
+                    parents[alert.id] = key
+                    break
+        self.alerts = {
+            key: replace(it, under=root_of(key) if key in parents else "") for key, it in self.alerts.items()
+        }
+
+    def _fire(self, alert: Alert, now: float) -> None:
+        key = _event_id("firing", alert, alert.since)
+        if alert.under or alert.acked_by or self.is_silenced(alert, now):
+            why = f"below {alert.under}" if alert.under else "acknowledged" if alert.acked_by else "silenced"
+            self.history.setdefault(key, AlertEvent(key, now, "firing", alert, comment=why))
+            return
+        self.alerts[alert.id] = alert = replace(alert, told_at=now)
+        lines = [each.text for each in self.alerts.values() if each.under == alert.id]
+        if len(lines) > _LINES_MAX:
+            lines[_LINES_MAX:] = [f"and {len(lines) - _LINES_MAX} more"]
+        self.history.pop(key, None)
+        self.history[key] = AlertEvent(key, now, "firing", alert, dependants=tuple(lines), due=True)
+
+    def _record(self, event: str, alert: Alert, now: float, by: str = "", comment: str = "", due: bool = False) -> None:
+        key = _event_id(event, alert, alert.since if due else now)
+        self.history[key] = AlertEvent(key, now, event, alert, _plain(by), _plain(comment), due=due)
+
+    # -- delivery
+
+    def claim(self, name: str, run: str, *, is_alone: bool) -> None:
+        """Make a node the sender of every due notification. Store this before any of them is sent."""
+        for event in [each for each in self.history.values() if each.due]:
+            twice = event.perhaps_twice or is_alone or event.sender not in ("", run)
+            told = replace(event.alert, told_by=name, perhaps_twice=twice)
+            self.history[event.id] = replace(event, alert=told, sender=run, by=event.by or name, perhaps_twice=twice)
+            if (alert := self.alerts.get(told.id)) is not None and alert.told_at:
+                self.alerts[alert.id] = replace(alert, told_by=name, perhaps_twice=twice)
+
+    # -- operators
+
+    def acknowledge(self, match: str, by: str, comment: str, now: float, *, close: bool) -> list[Alert]:
+        """Record who takes care of the selected alerts. A closed alert stays hidden while its condition holds.
+
+        Raises:
+            NotFound: No open alert matches.
+        """
+        chosen = [replace(each, acked_by=_plain(by)) for each in self.listed() if each.matches(match)]
+        if not chosen and match != "*":
+            raise NotFound(f'no open alert matches "{match}"', hint="`fdn alerts ls` lists the ids")
+        chosen = [replace(each, state="closed") for each in chosen] if close else chosen
+        for alert in chosen:
+            self.alerts[alert.id] = alert
+            self._record("closed" if close else "acknowledged", alert, now, by, comment, close and bool(alert.told_at))
+            if close and alert.name == "service_gone":
+                self.services.pop(alert.service, None)
+        return chosen
+
+    def silence(self, silence: AlertSilence, now: float, silences_max: int) -> None:
+        """Add or replace a silence. One that ends at `now` removes the silence with the same `match`.
+
+        Raises:
+            NotFound: There is no silence to remove.
+            Overloaded: There are `silences_max` silences.
+        """
+        match, begins = silence.match, silence.until > now
+        if not begins and self.silences.pop(match, None) is None:
+            raise NotFound(f'"{match}" is not silenced', hint="`fdn alerts silence` lists the silences")
+        if begins:
+            if len(self.silences.keys() | {match}) > silences_max:
+                raise Overloaded(f"there are {silences_max} silences", hint="end some, or raise alerts.alerts_max")
+            self.silences[match] = silence
+        self._record("silenced" if begins else "unsilenced", Alert(_plain(match)), now, silence.by, silence.comment)
+
+
+def _event_id(event: str, alert: Alert, at: float) -> str:
+    return hashlib.blake2b(f"{event} {alert.id} {at}".encode(), digest_size=8).hexdigest()
+
+
+def _plain(text: str) -> str:
+    if not text.isprintable():
+        text = "".join(character if character.isprintable() else " " for character in text[:_TEXT_BYTES_MAX])
+    return text.encode()[:_TEXT_BYTES_MAX].decode(errors="ignore")

@@ -1,0 +1,71 @@
+"""Turns the live matches of a pattern into findings. It belongs to the user's loop, where events arrive."""
+
+import asyncio
+import collections
+import itertools
+import logging
+import shlex
+from collections.abc import Callable
+from typing import Any
+
+from fdn.errors import Error
+from fdn.events.patterns.files import NamedSentence
+from fdn.events.patterns.grammar import parse_pattern
+from fdn.events.patterns.live import PatternWatch
+from fdn.events.patterns.pattern import Pattern
+from fdn.services.alerts.ledger import Alert, AlertFinding, finding
+from fdn.settings.alerts import AlertSettings
+
+__all__ = ("PatternAlerts",)
+
+_log = logging.getLogger(__name__)
+
+
+class PatternAlerts:
+    """The alerts of one pattern, one for each key."""
+
+    def __init__(self, entry: NamedSentence, pattern: Pattern, settings: AlertSettings) -> None:
+        self.entry = entry
+        self._pattern = pattern
+        self._is_lasting = parse_pattern(entry.when).is_lasting
+        self._settings = settings
+        self._watch: PatternWatch | None = None
+        self._recent: collections.OrderedDict[str, float] = collections.OrderedDict()
+
+    async def run(self, node: Any, on_new_key: Callable[[], None]) -> None:
+        """Watch until cancelled, or until the node stops."""
+        try:
+            async with self._pattern.watch(node) as self._watch:
+                async for match in self._watch:
+                    if self._recent.pop(match.key, None) is None:
+                        on_new_key()
+                    self._recent[match.key] = asyncio.get_running_loop().time()
+                    if len(self._recent) > self._settings.pattern_state_max:
+                        self._recent.popitem(last=False)
+        except Error as error:
+            _log.error("pattern %s raises no alerts: %s", self.entry.name, error)
+        finally:
+            self._watch = None
+
+    async def judge(self) -> tuple[list[AlertFinding], Callable[[Alert], bool]]:
+        """Return the findings, and a test of whether the state of another alert of this pattern is unknown."""
+        entry, watch = self.entry, self._watch
+        if watch is None:
+            return [], lambda alert: True
+        oldest = asyncio.get_running_loop().time() - self._settings.match_s
+        while self._recent and next(iter(self._recent.values())) < oldest:
+            self._recent.popitem(last=False)
+        states = watch.states()
+        keys = (key for key, matches in states.items() if matches) if self._is_lasting else iter(self._recent)
+        found = [
+            finding(
+                entry.name,
+                key,
+                (entry.text or f"the pattern {entry.name} matches") + (f" ({key})" if key else ""),
+                entry.when,
+                entry.look or shlex.join(["fdn", "sub", self._pattern.subjects[0]]),
+                severity=entry.severity,
+            )
+            for key in itertools.islice(keys, 10 * self._settings.alerts_max)
+        ]
+        return found, lambda alert: self._is_lasting and states.get(alert.subject, True)

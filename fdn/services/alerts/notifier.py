@@ -1,0 +1,216 @@
+"""The loop of a node that evaluates alerts, or stands by to do so.
+
+The lease's holder stores a notification before it sends it, and stores each delivery afterwards. A successor therefore
+repeats only a notification that was under way, and marks it "perhaps twice". Without a majority, the first node in
+`succession` notifies from its copy with the same mark, and merges that copy when the majority is back.
+"""
+
+import asyncio
+import contextlib
+import contextvars
+import functools
+import logging
+import math
+from typing import TYPE_CHECKING, Final
+
+from fdn.errors import Conflict, Error
+from fdn.runtime.part import Part
+from fdn.runtime.view import View
+from fdn.services.alerts.delivery import AlertDelivery
+from fdn.services.alerts.evaluation import AlertEvaluator
+from fdn.services.alerts.roles import NotifierRole, succession
+from fdn.services.alerts.store import LedgerStore
+from fdn.settings.alerts import AlertSettings
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
+
+__all__ = ("Notifier",)
+
+_log = logging.getLogger(__name__)
+_COPIES: Final = 5  # nodes that follow the ledger
+_MATCHERS: Final = 2  # nodes that match patterns, so that open windows survive the notifier
+_GAP_S: Final = 1.0  # between two rounds, however often the cluster changes
+_PATIENCE_S: Final = 5.0  # without a majority, before a node notifies alone; an election takes less
+
+
+class Notifier:
+    """One node's share in alerting. It belongs to the control plane's loop.
+
+    Attributes:
+        role: None while the loop does not run.
+        evaluated_at: The wall time of this node's last evaluation, or 0.
+        has_looked: Set when the first round has ended.
+
+    Raises:
+        ConfigError: An output, a rule or a pattern is invalid.
+    """
+
+    def __init__(self, part: Part, settings: AlertSettings) -> None:
+        self._part = part
+        self._kernel = kernel = part.kernel
+        self.settings = settings
+        self._me = kernel.identity.node
+        self._run = f"{self._me}/{kernel.identity.generation}"
+        self.store = LedgerStore(self._me, functools.partial(kernel.control.ask, self._me))
+        self.evaluator = AlertEvaluator(part, settings)
+        self.delivery = AlertDelivery(self.store, settings, kernel.settings.cluster, kernel.wall)
+        self._now = kernel.host.loop.time
+        self._task: asyncio.Task[None] | None = None
+        self._matching: list[Future[None]] = []
+        self._woken = asyncio.Event()
+        self._sending = asyncio.Lock()
+        self._record = b""
+        self._others: dict[str, bytes] = {}
+        self._others_read: dict[str, bytes] = {}
+        self._shape: object = None
+        self._failing_since = math.inf
+        self._ends_at = 0.0
+        self.role: NotifierRole | None = None
+        self.evaluated_at = 0.0
+        self.has_looked = asyncio.Event()
+
+    def begin(self) -> None:
+        """Run the loop: for good on a node that may notify, and otherwise for `watch_s` from now."""
+        self._ends_at = math.inf if self.settings.may_notify else self._now() + self.settings.watch_s
+        if self._task is None or (self._task.done() and not self._task.cancelled()):
+            self.has_looked.clear()
+            self.on_view(self._kernel.control.last_view)
+            self._become(NotifierRole.STANDBY if self.settings.may_notify else NotifierRole.WATCHER)
+            self._task = asyncio.create_task(self._loop(), name="fdn-alerts", context=contextvars.Context())
+
+    async def close(self, patience_s: float = 0.0) -> None:
+        """End the loop. A delivery under way gets `patience_s` to finish. Idempotent."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(patience_s), self._sending:
+                pass
+        if self._task is not None and self._task.cancel():
+            await asyncio.wait([self._task])
+        self._match(wanted=False)
+
+    def on_view(self, view: View) -> None:
+        """Start a round early if a member has come or gone, or another node's role or revision has changed."""
+        self._others = {node: record for node, record in self._part.records(view).items() if node != self._me}
+        if (shape := (self._others, set(view.offers))) != self._shape:
+            self._shape = shape
+            self._woken.set()
+
+    async def commit(self, known: set[str]) -> None:
+        """Store an operator's change at once. `known` are the ids in the history before the change."""
+        self._write_journal(known)
+        await self._save()
+        self._woken.set()
+
+    async def _loop(self) -> None:
+        gap_s = min(_GAP_S, self.settings.interval_s)
+        while self._now() < self._ends_at:
+            self._woken.clear()
+            try:
+                wait_s = await self._round()
+            except Exception:
+                _log.exception("an evaluation of the alerts failed")
+                wait_s = self.settings.interval_s
+            self.has_looked.set()
+            await asyncio.sleep(gap_s)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(wait_s - gap_s):
+                    await self._woken.wait()
+        self._match(wanted=False)
+        self._become(None)
+
+    async def _round(self) -> float:
+        rank = succession(self._others | {self._me: self._record}).index(self._me)
+        self._match(wanted=rank < _MATCHERS)
+        if self.role is NotifierRole.WATCHER:
+            if rank:
+                self._ends_at = 0.0
+                return 0.0
+        elif rank >= _COPIES and self.role is NotifierRole.STANDBY and not self.store.is_dirty:
+            return self.settings.interval_s
+        elif not await self._settle_role(is_first=rank == 0):
+            return 0.0
+        if self.role is NotifierRole.STANDBY:
+            return self.settings.interval_s
+        await self.evaluator.collect(self.store.ledger)
+        async with self._sending:
+            known = set(self.store.ledger.history)
+            wait_s = self.evaluator.apply(self.store.ledger)
+            self.evaluated_at = self._kernel.wall()
+            self.store.ledger.claim(self._kernel.identity.name, self._run, is_alone=self.role is NotifierRole.ALONE)
+            self._write_journal(known)
+            if not await self._save():
+                return 0.0
+            await self.delivery.deliver(self._run, self._save)
+            return wait_s if await self._save() else 0.0
+
+    async def _settle_role(self, *, is_first: bool) -> bool:
+        """Read the lease, and take it if it is this node's turn. Return False if the role is still open."""
+        store, others = self.store, self._others
+        try:
+            await store.read(whole=others != self._others_read)
+            self._others_read = others
+            is_free = store.holder not in self._kernel.control.last_view.offers  # which lists the living members
+            holds = store.holder == self._me or (is_free and is_first)
+            if store.is_dirty or (holds and store.holder != self._me):
+                await store.write(lease=holds)
+        except Conflict:
+            return False
+        except Error as error:
+            self._failing_since = min(self._failing_since, self._now())
+            if self._now() - self._failing_since < _PATIENCE_S:
+                return False
+            if is_first and self.role is not NotifierRole.ALONE:
+                _log.warning("this node sends alerts without the lease, perhaps twice: %s", error)
+            self._become(NotifierRole.ALONE if is_first else NotifierRole.STANDBY)
+            return True
+        self._failing_since = math.inf
+        if holds and self.role is not NotifierRole.HOLDER:
+            _log.info("this node is the notifier of alerts")
+        self._become(NotifierRole.HOLDER if holds else NotifierRole.STANDBY)
+        return True
+
+    async def _save(self) -> bool:
+        """Store the ledger if this node holds the lease. Return whether the node may go on sending."""
+        if not self.store.is_dirty:
+            return True
+        for event in self.store.ledger.trim(self.settings.history_max):
+            _log.error("the notification of %s was dropped: too many wait for an output", event.alert.id)
+        if self.role is NotifierRole.HOLDER:
+            if self.store.holder != self._me:
+                return False
+            try:
+                await self.store.write(lease=True)
+            except Error:  # the next round finds the reason
+                return False
+            self._become(self.role)
+        return True
+
+    def _become(self, role: NotifierRole | None) -> None:
+        self.role = role
+        record = b"" if role is None else bytes([role]) + (self.store.written % 2**32).to_bytes(4)
+        if record != self._record:
+            self._record = record
+            self._part.publish_record(record)
+
+    def _match(self, *, wanted: bool) -> None:
+        kernel = self._kernel
+        if wanted and not self._matching:
+            wake = functools.partial(kernel.host.post, self._woken.set)
+            runs = (pattern.run(kernel.node, wake) for pattern in self.evaluator.patterns)
+            self._matching = [asyncio.run_coroutine_threadsafe(run, kernel.loop) for run in runs]
+        while self._matching and not wanted:
+            self._matching.pop().cancel()
+
+    def _write_journal(self, known: set[str]) -> None:
+        for event in self.store.ledger.history.values():
+            if event.id not in known:
+                alert, fires = event.alert, event.event == "firing"
+                self._kernel.journal.write(
+                    "alert",
+                    alert.service or alert.node or alert.id,
+                    f"alert {event.event}: {alert.text or alert.id}",
+                    cause=alert.reason if fires else event.comment,
+                    actor=event.by,
+                    key=event.id,
+                    level="info" if not fires else "error" if alert.severity == "critical" else "warning",
+                )

@@ -1,0 +1,110 @@
+"""Alerts as a part of a node. Most members only report their vitals, and pass operators' requests to the notifier.
+
+The part runs on the control plane, so alerts work while user code blocks the user's loop.
+"""
+
+import asyncio
+import contextlib
+import functools
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import msgspec
+
+from fdn.errors import DeadlineExceeded, Unreachable
+from fdn.runtime.part import Part
+from fdn.runtime.request_fields import read
+from fdn.runtime.view import View
+from fdn.services.alerts.roles import succession
+from fdn.services.alerts.vitals import Vitals, VitalsTracker, read_resources
+from fdn.transports.offload import offload
+
+if TYPE_CHECKING:
+    from fdn.services.alerts.notifier import Notifier
+
+__all__ = ("AlertsPart",)
+
+_T = TypeVar("_T")
+_FORWARD_S: Final = 3.5
+_TEST_S: Final = 65.0  # above the longest `output_timeout_s`
+
+
+class _Asked(msgspec.Struct):
+    local: bool = False
+    services: frozenset[str] = frozenset()
+
+
+class AlertsPart(Part):
+    """Answers `fdn.alerts.*`, and runs a `Notifier` if the settings or an operator call for one."""
+
+    _notifier: "Notifier | None" = None
+    _sampling: "asyncio.Task[Vitals] | None" = None
+
+    async def start(self) -> None:
+        self._settings = self.kernel.settings.section("alerts")
+        self._tracker = VitalsTracker(self.kernel.started_at)
+        self._loading = asyncio.Lock()
+        self._is_closed = False
+        if self._settings.may_notify:
+            await self._load_notifier()
+
+    def on_ready(self) -> None:
+        if self._notifier is not None:
+            self._notifier.begin()
+
+    def on_view(self, view: View) -> None:
+        if self._notifier is not None:
+            self._notifier.on_view(view)
+
+    async def leave(self) -> None:
+        if self._notifier is not None:
+            await self._notifier.close(self.kernel.settings.stop_timeout_s / 2)
+
+    async def close(self) -> None:
+        self._is_closed = True
+        if self._sampling is not None:
+            self._sampling.cancel()
+        if self._notifier is not None:
+            await self._notifier.close()
+
+    async def answer(self, name: str, payload: Any) -> Any:
+        kernel, verb, asked = self.kernel, name.rpartition(".")[2], read(payload, _Asked)
+        if verb == "vitals":
+            if self._sampling is None or self._sampling.done():  # a disk that hangs holds one thread at most
+                self._sampling = asyncio.create_task(self._compute(functools.partial(self._sample, asked.services)))
+            return await asyncio.shield(self._sampling)
+        nodes = [] if asked.local else succession(self.records(kernel.control.last_view))[:2]
+        for node in nodes:
+            if node == kernel.identity.node:
+                break
+            may_go_on = verb in ("ls", "history") and node != nodes[-1]  # the standby has a copy
+            with contextlib.suppress(*((Unreachable, DeadlineExceeded) if may_go_on else ())):
+                timeout_s = _TEST_S if verb == "test" else _FORWARD_S
+                return await kernel.control.ask(node, name, {**(payload or {}), "local": True}, timeout_s)
+        notifier = await self._load_notifier()
+        if not self._settings.may_notify and not self._is_closed:
+            notifier.begin()
+        return await self._answer_operator(notifier, verb, payload, kernel.identity.name, kernel.wall())
+
+    def _sample(self, services: frozenset[str]) -> Vitals:
+        kernel = self.kernel
+        resources = read_resources(kernel.settings.data_dir, self._settings.memory_bytes_max)
+        meters, callees = kernel.recorder.meters(), kernel.dispatcher.callees()
+        return self._tracker.sample(kernel.loop.time(), meters, resources, services, callees)
+
+    async def _load_notifier(self) -> "Notifier":
+        def load() -> "Notifier":  # most members never import these modules
+            from fdn.services.alerts.notifier import Notifier
+            from fdn.services.alerts.requests import answer_operator
+
+            self._answer_operator = answer_operator
+            return Notifier(self, self._settings)
+
+        async with self._loading:
+            if self._notifier is None:
+                self._notifier = await self._compute(load)
+            return self._notifier
+
+    async def _compute(self, work: Callable[[], _T]) -> _T:
+        """Run `work` on a thread, unless both planes share one loop, as in virtual time."""
+        return work() if self.kernel.host.loop is self.kernel.loop else await offload(work)

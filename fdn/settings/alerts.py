@@ -1,0 +1,95 @@
+"""The `alerts` section of the settings."""
+
+from typing import ClassVar, Final
+
+from fdn._dataclass import dataclass
+from fdn.errors import ConfigError
+from fdn.settings.fields import Seconds, duration, one_of, within
+
+__all__ = ("BUILTIN", "AlertSettings")
+
+BUILTIN: Final = ("error_budget", "instance_worse", "node_gone", "service_gone", "resource_full", "consensus")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AlertSettings:
+    """`alerts`: what raises an alert, and where it is sent. Give the same section to every node that may notify."""
+
+    KEY: ClassVar[str] = "alerts"
+
+    # Whether this node may be the notifier. "auto" means yes if an output, a rule or a pattern is set.
+    notify: str = one_of("auto", "always", "never")
+
+    # URL that receives each notification as a JSON POST.
+    webhook: str = ""
+
+    # Base URL of a Prometheus Alertmanager. Separate the URLs of a highly available group with commas.
+    alertmanager: str = ""
+
+    # Command that receives each notification as JSON on standard input. It runs without a shell.
+    command: str = ""
+
+    # Built-in alerts that are evaluated.
+    builtin: tuple[str, ...] = BUILTIN
+
+    # Rules over metrics, each written as "name: METRIC > VALUE for DURATION".
+    rules: tuple[str, ...] = ()
+
+    # Patterns over events, each written as "name: SENTENCE".
+    patterns: tuple[str, ...] = ()
+
+    # TOML file with further `[rules]` and `[patterns]`. The node reads it at its start.
+    rules_file: str = ""
+
+    # Share of a service's calls that should succeed. The remainder is the error budget.
+    objective: float = within(0.99, 0.5, 0.999999)
+
+    # Resident memory at which this node counts as full. 0 uses the limits of the container and the machine.
+    memory_bytes_max: int = within(0, 0, 2**50)
+
+    # Seconds between two evaluations. Each evaluation sends one request to every member.
+    interval_s: Seconds = duration(10.0, 0.1, 60.0)
+
+    # Seconds that a node, a service or the majority must be gone before the alert fires.
+    gone_s: Seconds = duration(10.0, 0.0, 86400.0)
+
+    # Seconds that an instance must be worse than its siblings before the alert fires.
+    worse_s: Seconds = duration(60.0, 0.0, 86400.0)
+
+    # Seconds that a condition must be absent before its alert resolves. Higher merges a flapping fault into one alert.
+    resolve_s: Seconds = duration(60.0, 0.0, 86400.0)
+
+    # Seconds for which one match of a pattern keeps its alert firing.
+    match_s: Seconds = duration(300.0, 1.0, 86400.0)
+
+    # Seconds after which an alert in the state `unknown` expires.
+    unknown_s: Seconds = duration(7 * 86400.0, 1.0, 365 * 86400.0)
+
+    # Seconds for which a request starts evaluation in a cluster that has no notifier.
+    watch_s: Seconds = duration(900.0, 1.0, 365 * 86400.0)
+
+    # Time limit of one delivery, in seconds.
+    output_timeout_s: Seconds = duration(5.0, 0.1, 60.0)
+
+    # Seconds for which a failed delivery is repeated at each evaluation.
+    retry_s: Seconds = duration(3600.0, 1.0, 7 * 86400.0)
+
+    # Open alerts, and silences. Rules and patterns may take half. The alert `overflow` counts the rest.
+    alerts_max: int = within(200, 2, 400)
+
+    # Entries in `fdn alerts history`.
+    history_max: int = within(500, 1, 2000)
+
+    # Events that the open windows of one pattern may remember.
+    pattern_state_max: int = within(100_000, 1, 10_000_000)
+
+    def __post_init__(self) -> None:
+        if isinstance(self.builtin, list | tuple) and (unknown := [it for it in self.builtin if it not in BUILTIN]):
+            hint = f"there are {', '.join(BUILTIN)}"
+            raise ConfigError(f"alerts.builtin names the unknown alert {unknown[0]!r}", hint=hint, key="alerts.builtin")
+
+    @property
+    def may_notify(self) -> bool:
+        """Whether this node competes for the notifier's lease."""
+        given = self.webhook, self.alertmanager, self.command, self.rules, self.patterns, self.rules_file
+        return self.notify == "always" or (self.notify == "auto" and any(given))

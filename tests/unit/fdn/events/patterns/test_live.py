@@ -1,0 +1,40 @@
+import pytest
+
+import fdn
+from fdn.testing import Cluster, virtual
+
+
+async def keys_of(watch):
+    return [match.key async for match in watch]
+
+
+@pytest.mark.parametrize("text", ["a then b within 1m by k", "* then b within 1m by k"])
+@virtual
+async def test_one_publishers_events_count_once_and_in_order(text):
+    async with Cluster(2) as cluster, fdn.Pattern(text).watch(cluster[0]) as watch:
+        for subject, key in ["a1", "b2", "a2", "a3", "b3", "b1", "b4"]:
+            await cluster[1].publish(subject, {"k": key})
+        await cluster.advance(1)
+        await cluster[0].stop()
+        assert await keys_of(watch) == ["3", "1"]
+
+
+@pytest.mark.parametrize("cut_s", [2.5, 80])
+@virtual
+async def test_missing_is_not_said_while_the_node_is_cut_off(cut_s):
+    async with Cluster(3) as cluster:
+        async with fdn.Pattern("a without b within 1s by k").watch(cluster[0]) as watch:
+            await cluster[1].publish("a", {"k": "hidden"})
+            await cluster.advance(0.5)
+            cluster.partition(["n1"])
+            await cluster[1].publish("b", {"k": "hidden"})
+            await cluster.advance(cut_s)
+            assert watch.cut_off is (cut_s == 80)
+            cluster.heal()
+            await cluster.settle()
+            await cluster.advance(5)
+            await cluster[1].publish("a", {"k": "missing"})
+            await cluster.advance(0.1)
+            cluster.kill("n2")
+            await cluster.advance(8)
+        assert await keys_of(watch) == ["missing"]

@@ -1,0 +1,34 @@
+import asyncio
+import contextlib
+
+import fdn
+from fdn.testing import virtual
+from tests.unit.fdn.services.alerts.watching import states, watched
+
+
+@virtual
+async def test_real_calls_raise_one_alert_for_the_cause_and_one_for_a_slow_instance():
+    app = fdn.App("shop")
+
+    @app.service("stock")
+    def stock():
+        raise RuntimeError("no database")
+
+    @app.service("orders")
+    async def orders(node: fdn.Node):
+        await node.call("stock")
+
+    @app.service("search")
+    async def search(node: fdn.Node):
+        await asyncio.sleep(0.05 if node.name == "n2" else 0.001)
+
+    async with watched(2, app) as (cluster, hook):
+        for target in ["orders"] * 20 + ["search@n1", "search@n2"] * 20:
+            with contextlib.suppress(fdn.RemoteError):
+                await cluster[0].call(target)
+        await cluster.advance(5)
+        assert hook.told() == ["error_budget:stock", "instance_worse:search@n2"]
+        assert hook.requests[0][2]["dependants"] == ["orders fails 100.0% of its calls"]
+        cluster.kill("n2")
+        await cluster.advance(15)
+        assert (await states(cluster[0]))["instance_worse:search@n2"] == "unknown"

@@ -1,0 +1,65 @@
+import msgspec
+import pytest
+
+from fdn.errors import Overloaded
+from fdn.services.alerts.ledger import AlertLedger, AlertSilence
+from tests.unit.fdn.services.alerts.watching import firing, found, update
+
+
+def due(ledger):
+    return [f"{each.event} {each.alert.subject}" for each in ledger.history.values() if each.due]
+
+
+@pytest.mark.parametrize(
+    ("steps", "told"),  # every 30 s: x holds, . does not, ? is unknown
+    [
+        ("xx.xx.", ""),
+        ("x?x", "firing"),
+        ("xxx..x..x", "firing"),
+        ("xxx...xxx", "firing resolved firing"),
+        ("xxx????x", "firing"),
+        ("xxx????..", "firing"),
+        ("xxx????...", "firing resolved"),
+        ("xxx??????", "firing expired"),
+    ],
+)
+def test_life_cycle(steps, told):
+    ledger = AlertLedger()
+    for number, step in enumerate(steps, 1):
+        update(ledger, 30 * number, *[found("a", hold_s=60)] * (step == "x"), unknown=step == "?", unknown_s=150)
+    assert due(ledger) == [f"{event} a" for event in told.split()]
+
+
+def test_an_alert_that_outlasts_its_silence_or_its_cause_is_told_then():
+    ledger, below = AlertLedger(), found("b", causes=["node_gone:a"])
+    ledger.silence(AlertSilence("*:a", 200), 90, 1)
+    with pytest.raises(Overloaded):
+        ledger.silence(AlertSilence("other", 200), 90, 1)
+    assert due(update(ledger, 100, below, found("a"))) == []
+    assert [each.subject for each in ledger.listed()] == ["a", "b"]
+    assert due(update(ledger, 200, below, found("a"))) == ["firing a"]
+    assert due(update(update(ledger, 210, below), 270, below)) == ["firing a", "resolved a", "firing b"]
+
+
+def test_a_circle_of_causes_is_told_once():
+    assert due(firing(found("a", causes=["node_gone:b"]), found("b", causes=["node_gone:a"]))) == ["firing a"]
+
+
+def test_a_notification_that_another_run_began_is_perhaps_twice():
+    ledger = firing(found("a"))
+    for run, twice in (("one", False), ("one", False), ("two", True)):
+        ledger.claim("n1", run, is_alone=False)
+        assert [each.perhaps_twice for each in ledger.history.values()] == [twice]
+
+
+def test_a_flood_of_rule_alerts_leaves_room_for_built_in_ones():
+    ledger = firing(*(found(str(number), "rule") for number in range(300)), found("a"))
+    assert len(ledger.alerts) == 102
+    assert ledger.alerts["overflow"].text == "200 more alerts are not listed: rule"
+
+
+def test_the_ledger_fits_its_row_and_names_what_it_drops():
+    ledger = update(AlertLedger(), 1, *(found(f"{number}\n" + "\xe4" * 999) for number in range(400)), alerts_max=400)
+    lost = ledger.trim(1)
+    assert 0 < len(lost) == 400 - len(due(ledger)) < 400
+    assert len(msgspec.json.encode(ledger)) < 2**20

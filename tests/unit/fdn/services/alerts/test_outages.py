@@ -1,0 +1,53 @@
+import pytest
+
+import fdn
+from fdn.runtime.view import Member, Standing, View
+from fdn.services.alerts.outages import consensus_dangers, gone_nodes, members_by_name
+from fdn.testing import virtual
+from tests.unit.fdn.services.alerts.watching import ask, states, watched
+
+
+def view_of(statuses, **leader):
+    standings = [Standing("id", **leader)] + [Standing("id")] * len(statuses)
+    return View(
+        {str(n): Member(str(n), f"n{n}", it, (1, 0), {}, {}, standing=standings[n]) for n, it in enumerate(statuses)},
+        {},
+    )
+
+
+@pytest.mark.parametrize(
+    ("alive", "dead", "subjects"), [(1, 0, []), (4, 1, []), (3, 2, ["margin"]), (2, 2, ["majority"])]
+)
+def test_consensus_is_in_danger_without_a_spare_voter(alive, dead, subjects):
+    view = view_of(["alive"] * alive + ["dead"] * dead, voters=tuple(map(str, range(alive + dead))))
+    assert [each.alert.subject for each in consensus_dangers(view, "", 0)] == subjects
+
+
+def test_a_reported_problem_is_an_alert():
+    [found] = consensus_dangers(view_of(["alive"], voters=("0",), problems={"storage": "the disk failed"}), "", 0)
+    assert (found.alert.id, found.alert.reason) == ("consensus:storage@n0", "the disk failed")
+
+
+def test_a_node_that_left_or_was_replaced_is_not_gone():
+    view = view_of(["alive", "left", "dead", "suspect"])
+    view.members["old"] = Member("old", "n0", "dead", (1, 0), {}, {})
+    view.members["9"] = Member("9", "n9", "alive", (1, 0), {}, {}, state="wedged")
+    assert [each.alert.subject for each in gone_nodes(members_by_name(view), 0)] == ["n2", "n9"]
+
+
+@virtual
+async def test_a_withdrawn_service_is_gone_only_if_it_is_called_and_stays_gone_until_closed():
+    async with watched(1) as (cluster, hook):
+        node = cluster[0]
+        for name in ("retired", "needed"):
+            node.serve(name, lambda: None)
+            await cluster.advance(2)
+            await node.withdraw(name)
+        with pytest.raises(fdn.NotFound):
+            await node.call("needed")
+        await cluster.advance(70)
+        assert await states(node) == {"service_gone:needed": "firing"}
+        await ask(node, "ack", match="needed", close=True)
+        await cluster.advance(5)
+        assert hook.told() == hook.told("closed") == ["service_gone:needed"]
+        assert await states(node) == {}

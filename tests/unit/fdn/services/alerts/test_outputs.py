@@ -1,0 +1,59 @@
+import json
+
+import pytest
+from msgspec.structs import replace
+
+from fdn.errors import ConfigError
+from fdn.services.alerts.outputs import AlertOutputs, trial_event
+from fdn.settings.alerts import AlertSettings
+from tools.alerts import receiving
+
+EVENT = trial_event(60)
+
+
+def send(event=EVENT, **settings):
+    for sender in AlertOutputs(
+        AlertSettings(**{"output_timeout_s": 60} | settings), "shop", lambda: 120
+    ).senders.values():
+        sender(event)
+
+
+def test_every_alertmanager_gets_equal_labels_and_an_end_time():
+    with receiving() as hook:
+        send(alertmanager=f"{hook.url}/, {hook.url}/prefix/api/v2/alerts")
+        send(replace(EVENT, alert=replace(EVENT.alert, state="resolved")), alertmanager=hook.url)
+    assert [path for path, _, _ in hook.requests[:2]] == ["/api/v2/alerts", "/prefix/api/v2/alerts"]
+    _, [fired], [ended] = (body for _, _, body in hook.requests)
+    assert fired["labels"] == ended["labels"] == {"alertname": "test", "cluster": "shop", "severity": "warning"}
+    assert [fired["startsAt"], ended["endsAt"], fired["endsAt"]] == [f"1970-01-01T00:0{it}:00Z" for it in "127"]
+
+
+def test_a_webhook_logs_in_and_its_errors_hold_no_secret():
+    with receiving() as hook:
+        send(webhook=hook.url.replace("//", "//a:b@") + "/secret?x=1")
+        hook.status = 302
+        with pytest.raises(OSError, match=r"^127\.0\.0\.1 answered with status 302$"):
+            send(webhook=f"{hook.url}/secret")
+    [(path, headers, body)] = hook.requests
+    assert (path, headers["Authorization"], headers["Idempotency-Key"]) == ("/secret?x=1", "Basic YTpi", body["id"])
+
+
+def test_a_command_gets_text_as_data(tmp_path):
+    text = f"$(touch {tmp_path}/ran)"
+    send(replace(EVENT, alert=replace(EVENT.alert, text=text)), command=f"tee '{tmp_path}/a b'")
+    assert [json.loads(each.read_bytes())["alert"]["text"] for each in tmp_path.iterdir()] == [text]
+
+
+@pytest.mark.parametrize(
+    ("settings", "error"),
+    [
+        ({"command": "false"}, OSError),
+        ({"command": "sleep 600", "output_timeout_s": 0.1}, TimeoutError),
+        ({"command": "say 'half"}, ConfigError),
+        ({"webhook": "file:///hook"}, ConfigError),
+        ({"alertmanager": "http://127.0.0.1:port"}, ConfigError),
+    ],
+)
+def test_failures(settings, error):
+    with pytest.raises(error):
+        send(**settings)

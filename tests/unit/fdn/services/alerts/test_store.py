@@ -1,0 +1,24 @@
+import pytest
+
+import fdn
+from fdn.services.alerts.store import LedgerStore
+from fdn.testing import Cluster, virtual
+from tests.unit.fdn.services.alerts.watching import firing, found
+
+
+@virtual
+async def test_a_replaced_writer_is_fenced_and_its_changes_are_merged():
+    async with Cluster(1) as cluster:
+        old, new = (LedgerStore(me, lambda name, payload, _: cluster[0].ask("n1", name, payload)) for me in "ab")
+        await old.write(lease=True)
+        await new.read(whole=False)
+        old.ledger, new.ledger = firing(found("x")), firing(found("y"))
+        await new.write(lease=True)
+        with pytest.raises(fdn.Conflict):
+            await old.write(lease=True)
+        await old.read(whole=False)
+        assert (old.holder, sorted(old.ledger.alerts)) == ("b", ["node_gone:x", "node_gone:y"])
+        for value in ("[", '{"version": 2}', '{"alerts": {"a": {"id": "b"}}}'):
+            await cluster[0].kv.put("fdn.alerts/ledger", value)
+            with pytest.raises(fdn.Corrupt):
+                await old.read(whole=True)

@@ -1,0 +1,50 @@
+import pytest
+
+from fdn.services.alerts.symptoms import symptoms
+from fdn.services.alerts.vitals import CallBatch, Exhaustion, ServiceErrors, Vitals
+from fdn.settings.alerts import AlertSettings
+from tests.unit.fdn.services.alerts.watching import firing
+
+
+def judge(vitals):
+    return symptoms({f"n{number}": each for number, each in enumerate(vitals)}, AlertSettings())
+
+
+@pytest.mark.parametrize(
+    ("calls", "errors", "burns"),
+    [
+        (1000, [900, 250, 40, 20, 3], True),
+        (1000, [150, 150, 50, 150, 30], True),
+        (1000, [70] * 5, True),
+        (1000, [50] * 5, False),
+        (1000, [900, 90, 15, 7, 1], False),  # a blip
+        (1000, [0, 0, 0, 400, 90], False),  # over
+        (5, [5] * 5, False),
+    ],
+)
+def test_the_budget_burns_over_two_windows(calls, errors, burns):
+    both = [ServiceErrors("shop", side, [(calls, each) for each in errors]) for side in ("in", "out")]
+    assert len(judge([Vitals(both)])) == burns
+
+
+@pytest.mark.parametrize(
+    ("batches", "worse"),
+    [
+        ([(0, 0.01), (0, 0.1)], ["n1"]),
+        ([(0, 0.01), (0, 0.1), (0, 0.1)], ["n1", "n2"]),
+        ([(0, 0.0001), (0, 0.005)], []),
+        ([(0, 1), (0, 2)], []),
+        ([(30, 1), (1, 1), (0, 1)], ["n0"]),
+        ([(8, 1), (0, 1)], []),
+        ([(90, 1)], []),
+    ],
+)
+def test_an_instance_beside_its_siblings(batches, worse):
+    found = judge(Vitals(batches={"shop.buy": CallBatch("shop", 100, *each)}) for each in batches)
+    assert [each.alert.node for each in found] == worse
+
+
+def test_nodes_on_one_disk_share_one_notification():
+    ledger = firing(*judge([Vitals(resources={"disk": Exhaustion(90, 100, 590, "host:1")})] * 3))
+    [told] = [each for each in ledger.history.values() if each.due]
+    assert (told.alert.text, len(told.dependants)) == ("n0 will run out of disk in about 10m", 2)

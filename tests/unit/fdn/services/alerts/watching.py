@@ -1,0 +1,41 @@
+"""A virtual cluster whose alerts go to a real webhook."""
+
+import contextlib
+
+from fdn.services.alerts.ledger import AlertLedger, finding
+from fdn.settings.alerts import BUILTIN, AlertSettings
+from fdn.testing import Cluster
+from tools.alerts import receiving
+
+# The disk of the machine that runs the tests may really be full.
+QUICK = {"interval_s": 1, "gone_s": 2, "worse_s": 2, "resolve_s": 2, "builtin": sorted({*BUILTIN} - {"resource_full"})}
+
+
+@contextlib.asynccontextmanager
+async def watched(count, app=(), **alerts):
+    with receiving() as hook:
+        parts = {"alerts": {**QUICK, "webhook": hook.url, **alerts}}
+        async with Cluster(count, app=app, expect=count, parts=parts) as cluster:
+            await cluster.advance(3)
+            yield cluster, hook
+
+
+async def ask(node, verb="ls", **fields):
+    return await node.ask(node.id, f"fdn.alerts.{verb}", fields)
+
+
+async def states(node):
+    return {each["id"]: each["state"] for each in (await ask(node))["alerts"]}
+
+
+def found(subject, name="node_gone", **fields):
+    return finding(name, subject, f"{subject} is broken", "because", "fdn doctor", **fields)
+
+
+def update(ledger, now, *findings, unknown=False, **settings):
+    ledger.update(findings, lambda alert: unknown, now, AlertSettings(**settings))
+    return ledger
+
+
+def firing(*findings):
+    return update(AlertLedger(), 100, *findings)

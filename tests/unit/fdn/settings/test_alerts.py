@@ -1,0 +1,20 @@
+import pytest
+
+from fdn.config_file import load
+from fdn.errors import ConfigError
+
+
+def section(**given):
+    return load(env={f"FDN_ALERTS__{key.upper()}": it for key, it in given.items()}, files=[]).settings.section(
+        "alerts"
+    )
+
+
+def test_an_output_makes_a_notifier_unless_that_is_refused():
+    cases = {"objective": "0.9"}, {"command": "x"}, {"notify": "always"}, {"command": "x", "notify": "never"}
+    assert [section(**each).may_notify for each in cases] == [False, True, True, False]
+
+
+def test_an_unknown_builtin_is_refused():
+    with pytest.raises(ConfigError, match="node_dead"):
+        section(builtin="consensus,node_dead")
