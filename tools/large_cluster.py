@@ -23,7 +23,7 @@ from fdn.testing.node_process import LaunchPlan
 
 __all__ = ("run",)
 
-_STARTING_MAX: Final = 4
+_STARTING_MAX: Final = 16
 _SEEDS: Final = 3
 _RETRY_S: Final = 0.1
 _NODE_BYTES: Final = 32e6  # not shared with other processes

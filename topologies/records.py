@@ -2,8 +2,8 @@
 
 A record is pushed to all peers when it is published, or broadcast where links are few. What that missed is found by
 anti-entropy (`fdn.topologies.anti_entropy`): replicas are compared by the digests of their Merkle trees when a link
-opens, and with a random peer from time to time (under an overlay of few links with a random living member: neighbours
-may be a clique that no broadcast enters or leaves). Equal ones say so in some twenty bytes, however many nodes there
+opens, and with a random peer from time to time. Under an overlay of few links, every sixth round dials any member:
+neighbours may be a clique that no broadcast enters. Equal ones say so in some twenty bytes, however many nodes there
 are; where they differ, each gives what it holds in a later version, third-party records included, so that a record
 reaches nodes to which its owner has no link.
 
@@ -82,6 +82,7 @@ _VERSION_PART_MAX: Final = 2**53
 _LEAP_MAX: Final = 2**24  # between two versions that somebody hears of
 _FIRST_MAX: Final = 2**48  # to begin with
 _ID_BYTES_MAX: Final = 256
+_WIDE_ROUND = 6  # a round with a member that is no neighbour costs a connection
 _LISTED_MAX: Final = 128  # in a cluster up to this size differences are found in one step, for 60 bytes a node
 
 
@@ -256,7 +257,7 @@ class Records:
         self._broadcasts = False
         self._now = 0.0
         self._out: list[RecordsEffect] = []
-        self._pushed_count = self._ignored_count = 0
+        self._tick_count = self._pushed_count = self._ignored_count = 0
 
     def get(self, owner: NodeId) -> Record | None:
         """The record of a node that is not gone, or our own."""
@@ -307,6 +308,8 @@ class Records:
                 self._choose_partners()
             case Tick():
                 self._feed(input)
+                self._tick_count += 1
+                self._choose_partners()
             case _:
                 assert_never(input)
         out, self._out = self._out, []
@@ -449,7 +452,8 @@ class Records:
 
     def _choose_partners(self) -> None:
         """With whom to compare what is held."""
-        self._feed(Peers(frozenset(self._alive if self._broadcasts else self._peers)))
+        is_wide = self._broadcasts and (not self._peers or self._tick_count % _WIDE_ROUND == _WIDE_ROUND - 1)
+        self._feed(Peers(frozenset(self._alive if is_wide else self._peers)))
 
     def _feed(self, input: AntiEntropyInput) -> None:
         for effect in self._replica.handle(input, self._now):

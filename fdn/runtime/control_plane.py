@@ -130,7 +130,7 @@ class ControlPlane:
         self.next_view = self._views.next_view
         self._view = EMPTY_VIEW
         self._malformed = self._unknown_kinds = 0
-        self._closed = False
+        self._closed = self._is_in_touch = False
 
     # -- life
 
@@ -367,7 +367,9 @@ class ControlPlane:
             self._unknown_kinds += 1
 
     def on_links_changed(self) -> None:
-        self._views.request()
+        was_in_touch, self._is_in_touch = self._is_in_touch, any(map(self.links.is_open, self._neighbours or ()))
+        if not (was_in_touch and self._is_in_touch):  # with a linked neighbour, no other link shows in a view
+            self._views.request()
         self.routes.on_links(self.links)
 
     # -- the driver

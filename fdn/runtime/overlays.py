@@ -30,6 +30,7 @@ __all__ = ("OVERLAY", "OVERLAY_FEATURE", "Overlays", "OverlaysOwner", "shape_nam
 
 OVERLAY = "fdn.overlay"
 OVERLAY_FEATURE = "overlay"  # in HELLO and WELCOME: speaks of overlays, and passes broadcasts on
+_SHUFFLE_INTERVAL_S = 30.0  # rarer than in the paper: membership already removes the dead from passive views
 _HISTORY_MAX = 32
 _KEY = "fdn/topology"  # of what consensus has decided
 _log = logging.getLogger(__name__)
@@ -230,6 +231,7 @@ class Overlays:
                 views = HyParViewSettings(
                     active_max=chosen.active_max,
                     passive_max=chosen.passive_max,
+                    shuffle_interval_s=_SHUFFLE_INTERVAL_S,
                     optimise_interval_s=chosen.optimise_interval_s or math.inf,
                 )
                 return HyParView(Peer(me.subject, me.incarnation, me.endpoints), views, self._rng)

@@ -1,14 +1,13 @@
 """Metrics of the process, its container and its disk. Reading them blocks."""
 
 import contextlib
+import os
 import resource
-import shutil
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
-
-import psutil
 
 from fdn.metrics.readings import MetricValues, Readings
 
@@ -38,10 +37,10 @@ class _Pss:
 
     _bytes, _expires_at = 0, 0.0
 
-    def read(self, process: psutil.Process) -> int:
+    def read(self) -> int:
         if time.monotonic() >= self._expires_at:
             began = time.thread_time()
-            self._bytes = process.memory_full_info().pss
+            self._bytes = 1024 * _number_after("Pss:", _words("/proc/self/smaps_rollup"))
             self._expires_at = time.monotonic() + 1000 * (time.thread_time() - began)
         return self._bytes
 
@@ -54,16 +53,12 @@ def process_readings(data_dir: str) -> Readings:
     values = {"process_cpu_seconds_total": time.process_time(), **container_values(Path("/"))}
     if (limit := resource.getrlimit(resource.RLIMIT_NOFILE)[0]) > 0:
         values["process_max_fds"] = limit
-    with contextlib.suppress(OSError, psutil.Error):
-        process = psutil.Process()
-        values["process_threads"] = process.num_threads()
-        values["process_open_fds"] = process.num_fds()
-        values["process_rss_bytes"] = process.memory_info().rss
-        values["host_memory_available_bytes"] = psutil.virtual_memory().available
-        if psutil.LINUX:
-            values["process_pss_bytes"] = _PSS.read(process)
+    with contextlib.suppress(OSError, ValueError):
+        values.update(_linux_values() if sys.platform == "linux" else _portable_values())
     with contextlib.suppress(OSError):
-        values["disk_size_bytes"], _, values["disk_free_bytes"] = shutil.disk_usage(data_dir)
+        disk = os.statvfs(data_dir)
+        values["disk_size_bytes"] = disk.f_blocks * disk.f_frsize
+        values["disk_free_bytes"] = disk.f_bavail * disk.f_frsize
     return {
         name: MetricValues("counter" if name.endswith("_total") else "gauge", {(): value}, text)
         for name, text in PROCESS_METRICS.items()
@@ -71,17 +66,38 @@ def process_readings(data_dir: str) -> Readings:
     }
 
 
+def _linux_values() -> Iterator[tuple[str, float]]:
+    """Read /proc directly: psutil would cost every node 1 MB."""
+    status = _words("/proc/self/status")
+    yield "process_threads", _number_after("Threads:", status)
+    yield "process_open_fds", len(os.listdir("/proc/self/fd"))
+    yield "process_rss_bytes", 1024 * _number_after("VmRSS:", status)
+    yield "host_memory_available_bytes", 1024 * _number_after("MemAvailable:", _words("/proc/meminfo"))
+    yield "process_pss_bytes", _PSS.read()
+
+
+def _portable_values() -> Iterator[tuple[str, float]]:
+    import psutil
+
+    with contextlib.suppress(psutil.Error):
+        process = psutil.Process()
+        yield "process_threads", process.num_threads()
+        yield "process_open_fds", process.num_fds()
+        yield "process_rss_bytes", process.memory_info().rss
+        yield "host_memory_available_bytes", psutil.virtual_memory().available
+
+
 def container_values(root: Path) -> dict[str, float]:
     """Read the limits and usage of this process's control group, version 1 or 2, below the file system `root`."""
     values: dict[str, float] = {}
-    for line in _words(root / "proc/self/cgroup"):
+    for line in _words(f"{root}/proc/self/cgroup"):
         controllers, _, path = line.partition(":")[2].partition(":")
         if not {"", "cpu", "memory", "pids"} & set(controllers.split(",")):
             continue
         own = Path(path.lstrip("/"))
         for group in (own, *own.parents):
             with contextlib.suppress(ValueError, IndexError, ZeroDivisionError):
-                for name, value in _group_values(root / "sys/fs/cgroup" / controllers / group):
+                for name, value in _group_values(f"{root}/sys/fs/cgroup/{controllers}/{group}"):
                     if "limit" not in name:
                         values.setdefault(name, value)
                     elif 0 < value < values.get(name, _UNLIMITED):
@@ -89,24 +105,29 @@ def container_values(root: Path) -> dict[str, float]:
     return values
 
 
-def _group_values(folder: Path) -> Iterator[tuple[str, float]]:
+def _group_values(folder: str) -> Iterator[tuple[str, float]]:
     for name, files in (
         ("container_memory_bytes", ("memory.current", "memory.usage_in_bytes")),
         ("container_memory_limit_bytes", ("memory.max", "memory.limit_in_bytes")),
         ("container_pids_limit", ("pids.max",)),
     ):
-        yield from ((name, int(word)) for file in files for word in _words(folder / file) if word != "max")
-    quota = _words(folder / "cpu.max") or _words(folder / "cpu.cfs_quota_us") + _words(folder / "cpu.cfs_period_us")
+        yield from ((name, int(word)) for file in files for word in _words(f"{folder}/{file}") if word != "max")
+    quota = _words(f"{folder}/cpu.max") or _words(f"{folder}/cpu.cfs_quota_us") + _words(f"{folder}/cpu.cfs_period_us")
     if quota and quota[0] != "max":
         yield "container_cpu_limit_cores", int(quota[0]) / int(quota[1])
-    stat = _words(folder / "cpu.stat")
+    stat = _words(f"{folder}/cpu.stat")
     for key, per_second in (("throttled_usec", 1e6), ("throttled_time", 1e9)):
         if key in stat:
-            yield "container_cpu_throttled_seconds_total", int(stat[stat.index(key) + 1]) / per_second
+            yield "container_cpu_throttled_seconds_total", _number_after(key, stat) / per_second
 
 
-def _words(path: Path) -> list[str]:
+def _number_after(key: str, words: list[str]) -> int:
+    return int(words[words.index(key) + 1])
+
+
+def _words(path: str) -> list[str]:
     try:
-        return path.read_text(encoding="utf-8", errors="surrogateescape").split()
+        with open(path, "rb", buffering=0) as file:
+            return file.read().decode(errors="surrogateescape").split()
     except OSError:
         return []
