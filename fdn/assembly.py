@@ -1,6 +1,7 @@
 """Builds the kernel of a node: two planes, messaging, the registry, and the host of the parts in `fdn.parts`.
 
-`fdn.verbs` holds the methods that users call, and `fdn.node` the life cycle.
+`fdn.verbs` holds the methods that users call, and `fdn.node` the life cycle. The control plane and the modules that
+need it are imported at the start, so that a program which only declares an app does not load them.
 """
 
 import asyncio
@@ -28,25 +29,21 @@ from fdn.calls.frame_router import FrameRouter, by_channel
 from fdn.calls.gateway import Gateway
 from fdn.calls.retry import Retry
 from fdn.calls.stream_calls import StreamCaller
-from fdn.coordination.lazy_consensus import LazyConsensus
 from fdn.errors import Error
 from fdn.events.delivery.courier import Courier
 from fdn.events.delivery.frames import HANDLED
 from fdn.events.gateway import EventGateway
 from fdn.events.service import Events
 from fdn.handlers.dispatch import Dispatcher
-from fdn.kernel import Kernel
 from fdn.log_ring import LOG_RING
 from fdn.messages.interceptors import Interceptor
 from fdn.messages.meters import Recorder
 from fdn.messages.observers import Observer, combined
 from fdn.messages.offers import Offer
 from fdn.messages.payloads import PLAIN, decoder_for
-from fdn.messages.record_acks import KNOWS, RecordAcks
 from fdn.messages.spans import SpanRing
 from fdn.metrics.interpreter import GC
 from fdn.parts import PARTS
-from fdn.runtime.control_plane import ControlPlane, features
 from fdn.runtime.data_plane import DATA_FEATURES, DataPlane
 from fdn.runtime.data_side import LoopSide
 from fdn.runtime.facts import FactStream
@@ -63,15 +60,12 @@ from fdn.runtime.sharing import SHM, Sharing
 from fdn.runtime.view import EMPTY_VIEW, View
 from fdn.services.balancing.service import Balancing
 from fdn.services.registry.announcer import Announcer
-from fdn.services.registry.answers import registry_answers
 from fdn.services.registry.directory import RegistryDirectory
 from fdn.services.registry.index import Change
 from fdn.services.registry.own_services import OwnServices
 from fdn.services.registry.service import Registry
 from fdn.services.resilience.service import Resilience
 from fdn.services.system.change_recorder import ChangeRecorder
-from fdn.services.system.diagnostics import diagnostics
-from fdn.services.system.introspection import answers
 from fdn.services.system.topology import topology_answers
 from fdn.settings import Settings
 from fdn.settings.journal import JournalSettings
@@ -170,6 +164,11 @@ class Assembly:
 
     async def _assemble(self, kept: NodeIdentity, stop_soon: Callable[[], None]) -> None:
         """Build the kernel from the bottom up. On the control plane's loop, `stop_soon` is called for `fdn leave`."""
+        from fdn.messages.record_acks import KNOWS, RecordAcks
+        from fdn.runtime.control_plane import ControlPlane, features
+        from fdn.services.system.diagnostics import diagnostics
+        from fdn.services.system.introspection import answers
+
         settings = self.settings
         contextvars.Context().run(self._join_opentelemetry)  # the node's tasks must not adopt the current span
         identity = Identity(kept.node, kept.name, (kept.generation, 0))
@@ -442,6 +441,8 @@ class Assembly:
         self._data.on_client_session_closed = self._on_client_session_closed
 
     def _put_registry_on_top(self, kept: NodeIdentity) -> None:
+        from fdn.services.registry.answers import registry_answers
+
         self._own_services = OwnServices(
             self.settings.registry,
             self._loop,
@@ -458,6 +459,9 @@ class Assembly:
         self._control.requests.answers |= registry_answers(self._control, registry, self._own_services, self._loop)
 
     def _host_parts(self, kept: NodeIdentity) -> None:
+        from fdn.coordination.lazy_consensus import LazyConsensus
+        from fdn.kernel import Kernel
+
         parts = self._parts
         self._consensus = LazyConsensus(self._control, self.settings, kept, self._host.loop, parts.load)
         parts.attach(

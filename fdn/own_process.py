@@ -7,6 +7,7 @@ These are settings of the whole process, so the library leaves them alone in pro
 import contextlib
 import ctypes
 import gc
+import importlib
 import resource
 import sys
 import threading
@@ -52,6 +53,7 @@ def settle_process() -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
     # A full collection looks at every object, and no other thread runs meanwhile: 27 ms with what fdn alone has
     # imported, 1 ms without. What is there now stays anyway.
+    importlib.import_module("fdn.kernel")  # which a node would import at its start
     gc.collect()
     gc.freeze()
     if sys.platform == "linux":

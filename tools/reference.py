@@ -21,6 +21,7 @@ from typing import Any, Final
 import click
 
 import fdn
+import fdn.runtime.control_interface
 from fdn import config_file, errors, settings, units
 from fdn.cli import exit_codes
 from fdn.cli.examples import examples_of
@@ -298,7 +299,9 @@ def _fields(cls: type) -> Iterator[str]:
     notes = _trailing_comments(cls)
     for name, node in _members(cls):
         assert isinstance(node, ast.AnnAssign)
-        yield f"- `{name}`: {ast.unparse(node.annotation)}" + (f"; {notes[name]}" if name in notes else "")
+        written = node.annotation
+        kind = str(written.value).rpartition(".")[2] if isinstance(written, ast.Constant) else ast.unparse(written)
+        yield f"- `{name}`: {kind}" + (f"; {notes[name]}" if name in notes else "")
 
 
 def _docstring(cls: type) -> Iterator[str]:

@@ -6,15 +6,17 @@ missed a stream, every subject is captured and waits.
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from fdn.context import get_scope
 from fdn.errors import DeadlineExceeded, NotFound, Unreachable
-from fdn.runtime.control_plane import ControlPlane
 from fdn.runtime.greeting import Greeter
 from fdn.runtime.plane_thread import PlaneHost
 from fdn.runtime.view import View
 from fdn.transports.wire.envelope import Envelope, Kind
+
+if TYPE_CHECKING:
+    from fdn.runtime.control_plane import ControlPlane
 
 __all__ = ("PART", "EventSink", "StreamGate")
 
@@ -55,7 +57,7 @@ class StreamGate:
         self._is_joining = self._lacks_records = self._has_streams = self._is_unsure = self._is_closed = False
         self._changed = asyncio.Event()
 
-    def attach(self, control: ControlPlane, host: PlaneHost, greeter: Greeter, load: Callable[[str], None]) -> None:
+    def attach(self, control: "ControlPlane", host: PlaneHost, greeter: Greeter, load: Callable[[str], None]) -> None:
         """Tell clients which subjects they must wait for. `load` starts a part, on the control plane's loop."""
 
         def tell_clients() -> None:

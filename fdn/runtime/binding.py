@@ -4,10 +4,10 @@ import dataclasses
 import errno
 import socket
 from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
 from fdn.errors import ConfigError, Conflict
 from fdn.runtime.control_links import CONTROL_CHANNELS
-from fdn.runtime.control_plane import ControlPlane
 from fdn.runtime.data_links import DATA_CHANNELS
 from fdn.runtime.data_plane import DataPlane
 from fdn.runtime.plane_thread import PlaneHost
@@ -15,13 +15,16 @@ from fdn.settings import Settings
 from fdn.transports.channel import Channel
 from fdn.transports.errors import EndpointInUse, EndpointInvalid
 
+if TYPE_CHECKING:
+    from fdn.runtime.control_plane import ControlPlane
+
 __all__ = ("advertised", "bind_all")
 
 _GROUPS_TRIED_MAX = 64
 _PORTS = 1 << 16
 
 
-async def bind_all(settings: Settings, host: PlaneHost, control: ControlPlane, data: DataPlane) -> dict[str, str]:
+async def bind_all(settings: Settings, host: PlaneHost, control: "ControlPlane", data: DataPlane) -> dict[str, str]:
     """Bind every channel as `bind` says; returns channel name to endpoint, with real ports.
 
     Raises:
@@ -73,7 +76,7 @@ def _lacks_ipv6() -> bool:
 
 
 async def _bind_group(
-    endpoints: Mapping[Channel, str], host: PlaneHost, control: ControlPlane, data: DataPlane
+    endpoints: Mapping[Channel, str], host: PlaneHost, control: "ControlPlane", data: DataPlane
 ) -> dict[str, str]:
     def bind_control() -> dict[str, str]:
         return {channel.value: control.links.listen(channel, endpoints[channel]) for channel in CONTROL_CHANNELS}

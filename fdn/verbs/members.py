@@ -5,6 +5,7 @@ import functools
 from collections.abc import AsyncIterator, Mapping
 from typing import TYPE_CHECKING, Any
 
+import fdn
 from fdn._dataclass import dataclass
 from fdn.assembly import Assembly
 from fdn.blobs.blobs import BlobsStats
@@ -15,7 +16,6 @@ from fdn.events.delivery.courier import CourierStats
 from fdn.events.service import EventsStats
 from fdn.handlers.dispatch import DispatchStats
 from fdn.messages.offers import Offer
-from fdn.runtime.control_interface import ControlPlaneStats
 from fdn.runtime.data_plane import DataPlaneStats
 from fdn.runtime.facts import Fact
 from fdn.runtime.part_stats import OutsideStats, TimersStats
@@ -28,6 +28,7 @@ from fdn.transports.channel import Channel
 from fdn.transports.shm.pool import PoolStats
 
 if TYPE_CHECKING:
+    import fdn.runtime.control_interface
     from fdn.metrics.api import Metrics
     from fdn.metrics.query import MetricsQuery, MetricsResult
     from fdn.runtime.ask_all import ClusterAnswers, MemberSelection, Merge
@@ -39,7 +40,7 @@ __all__ = ("MemberVerbs", "NodeStats")
 class NodeStats:
     """One frozen snapshot of every component's counters."""
 
-    control: ControlPlaneStats
+    control: "fdn.runtime.control_interface.ControlPlaneStats"  # loaded with the control plane
     data: DataPlaneStats
     calls: CallerStats
     dispatch: DispatchStats

@@ -75,3 +75,17 @@ def test_public_names_bring_neither_numpy_nor_the_terminal():
     done = python(code, ROOT, isolated=True)
     assert done.returncode == 0, done.stderr
     assert not set(json.loads(done.stdout)) & {"click", "numpy", "structlog", "fdn.cli"}
+
+
+@pytest.mark.parametrize(
+    ("code", "unwanted"),
+    [
+        ("fdn.Node, fdn.App", "fdn.runtime.control_plane fdn.topologies.switching statistics zmq"),
+        ("import fdn.cli", "fdn.settings tempfile"),
+        ("import fdn.cli.log_setup, fdn.services.metrics.process", "psutil rich"),
+    ],
+)
+def test_a_start_loads_no_module_that_it_does_not_need(code, unwanted):
+    loaded = python(f"import sys, fdn; {code}; print(*sys.modules)", ROOT, isolated=True).stdout.split()
+    assert "fdn" in loaded
+    assert not set(loaded) & set(unwanted.split())

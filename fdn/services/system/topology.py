@@ -1,13 +1,14 @@
 """`node.topology`: which members hold links to one another, and how to change it. Both sides of `fdn.topology.*`."""
 
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from fdn.durations import Duration
 from fdn.errors import BadRequest
-from fdn.runtime.control_plane import ControlPlane
 from fdn.runtime.control_requests import Answer
-from fdn.runtime.overlays import shape_named
+
+if TYPE_CHECKING:
+    from fdn.runtime.control_plane import ControlPlane
 
 __all__ = ("Topology", "topology_answers")
 
@@ -67,8 +68,9 @@ class Topology:
         return list(await self._ask(_HISTORY, None, timeout=None))
 
 
-def topology_answers(control: ControlPlane) -> dict[str, Answer]:
+def topology_answers(control: "ControlPlane") -> dict[str, Answer]:
     """The system requests `fdn.topology.*` by name, on the control plane's loop."""
+    from fdn.runtime.overlays import shape_named  # `Topology` is imported without the control plane
 
     async def change(payload: Any) -> dict[str, Any]:
         if not isinstance(payload, str):
