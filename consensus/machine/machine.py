@@ -148,6 +148,8 @@ class Machine:
         changes: list[KeyChange] = []
         result: Result = None
         match command:
+            case Do():
+                result, changes = self._do(command)
             case OpenSession():
                 result = self._sessions.open(entry.index, command)
                 if entry.index in self._sessions:
@@ -157,8 +159,6 @@ class Machine:
                 changes = self._end((session.number,), expired=False) if session is not None else []
             case ExpireSessions(sessions=sessions):
                 changes = self._end(sessions, expired=True)
-            case Do():
-                result, changes = self._do(command)
         if changes:
             self.history.add(changes)
         return result

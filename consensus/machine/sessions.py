@@ -152,4 +152,8 @@ def _weight(answer: Result) -> int:
     """Of what was read: a request of few bytes may have an answer of many."""
     if not isinstance(answer, TxnResult):
         return 0
-    return sum(len(row.key) + len(row.value) for rows in answer.rows for row in rows)
+    weight = 0
+    for rows in answer.rows:
+        for row in rows:
+            weight += len(row.key) + len(row.value)
+    return weight

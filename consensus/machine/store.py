@@ -70,7 +70,10 @@ class Store:
             if isinstance(operation, Put) and len(operation.value) > limits.value_bytes_max:
                 raise TooMuch(f"a value of {len(operation.value)} bytes exceeds {limits.value_bytes_max}")
         for branch in (txn.then, txn.otherwise):
-            self._check_sums(branch)
+            if not branch:
+                continue
+            if Add in map(type, branch):
+                self._check_sums(branch)
             added = sum(map(_added, branch))
             if added and self._bytes + added > limits.bytes_max:
                 raise TooMuch(f"{self._bytes} bytes are held, and {added} more exceed {limits.bytes_max}")
@@ -237,13 +240,9 @@ def _is_number(value: bytes) -> bool:
 
 def _added(operation: Put | Delete | Get | Add) -> int:
     """Bytes that it adds at most."""
-    match operation:
-        case Put(key=key, value=value):
-            return len(key.encode()) + len(value)
-        case Add(key=key):
-            return len(key.encode()) + _DIGITS_MAX
-        case _:
-            return 0
+    if isinstance(operation, Put):
+        return len(operation.key.encode()) + len(operation.value)
+    return len(operation.key.encode()) + _DIGITS_MAX if isinstance(operation, Add) else 0
 
 
 def _weight(row: KeyValue) -> int:

@@ -81,8 +81,11 @@ class Durability:
         while self._pending and self._pending[0].token <= token:
             self.stable_index = max(self.stable_index, self._pending.popleft().upto)
         self._done = max(self._done, token)
-        ready = [held for held in self._held if held <= self._done]
-        return [send for held in sorted(ready) for send in self._held.pop(held)]
+        ready: list[Send] = []
+        for held in sorted(self._held):
+            if held <= self._done:
+                ready += self._held.pop(held)
+        return ready
 
     def hold(self, send: Send, *, log: bool) -> bool:
         """Keep a message until what it says is on the disk; False if it may leave now.
@@ -96,7 +99,8 @@ class Durability:
             return False
         waiting = self._held.setdefault(token, [])
         # One answer says all that the earlier ones did. Without this, a disk that hangs would pile them up.
-        waiting[:] = [it for it in waiting if not _is_covered(it, send)]
+        if waiting:
+            waiting[:] = [it for it in waiting if not _is_covered(it, send)]
         waiting.append(send)
         return True
 

@@ -4,6 +4,8 @@ import enum
 from collections.abc import Mapping
 from typing import Final
 
+import msgspec
+
 from fdn._dataclass import dataclass
 from fdn.consensus.identity import LogIndex, NodeId, Term
 from fdn.consensus.raft.configuration import Configuration
@@ -135,24 +137,21 @@ class Durable:
 # -- inputs
 
 
-@dataclass(frozen=True, slots=True)
-class Received:
+class Received(msgspec.Struct, frozen=True):
     """A message came in. `sender` is who the connection's handshake said it is."""
 
     sender: NodeId
     message: Message
 
 
-@dataclass(frozen=True, slots=True)
-class Proposal:
+class Proposal(msgspec.Struct, frozen=True):
     """A command for the state machine. `request` is the driver's number for it."""
 
     request: int
     data: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class Propose:
+class Propose(msgspec.Struct, frozen=True):
     """Put these into the log, in this order. Give all that came in one pass at once: they share a write."""
 
     proposals: tuple[Proposal, ...]
@@ -187,8 +186,7 @@ class TransferLeadership:
     target: NodeId | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Persisted:
+class Persisted(msgspec.Struct, frozen=True):
     """The write with this token and all before it are on the disk."""
 
     token: int
@@ -278,16 +276,14 @@ Input = (
 # -- effects
 
 
-@dataclass(frozen=True, slots=True)
-class Send:
+class Send(msgspec.Struct, frozen=True):
     """Send to `peer` if there is a way to it; may be lost."""
 
     peer: NodeId
     message: Message
 
 
-@dataclass(frozen=True, slots=True)
-class Persist:
+class Persist(msgspec.Struct, frozen=True):
     """Write term, vote and entries to the disk, at once or not at all, then give `Persisted(token)`.
 
     The entries replace everything in the log from the first one's index on.
@@ -299,8 +295,7 @@ class Persist:
     entries: tuple[Entry, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Apply:
+class Apply(msgspec.Struct, frozen=True):
     """These are committed, and on our disk. `requests` are the proposals of this node among them, to be answered."""
 
     entries: tuple[Entry, ...]

@@ -119,13 +119,14 @@ class Leadership:
     def _advance(self) -> None:
         """Commit what a majority holds, if it is of our term, and go on with what waited for that."""
         state = self._state
-        index = agreed(state.configuration, self._replication.match_index)
+        index = agreed(state.log.configuration, self._replication.match_index)
         if index <= state.commit_index or state.log.term_at(index) != state.term:
             return
         state.commit(index)
+        self._replication.on_committed(index)
         if state.log.configuration_index > index:
             return
-        if state.configuration.is_joint:
+        if state.log.configuration.outgoing:
             self._configure(configuration.leave(state.configuration))
         elif self._let_go_at is not None and self._let_go_at <= index:
             self._let_go_at = None
@@ -201,6 +202,7 @@ class Leadership:
         if read.origin is None:
             self._state.answer_when_applied(index, read.number)
         else:
+            self._replication.hurry(read.origin)
             self._state.send(read.origin, ReadIndexReply(self._state.term, read.number, index))
 
     def _confirm_reads(self) -> None:
@@ -308,6 +310,8 @@ class Leadership:
             return
         if self._transfer is not None:
             self._end_transfer(Refusal.SUPERSEDED, f"now to {target}")
+        for node in self._replication.followers:
+            self._replication.hurry(node)
         self._transfer = _Transfer(wanted.request, target, state.now + state.settings.election_timeout_s)
 
     def _furthest(self, *, behind: bool = False) -> NodeId | None:
@@ -376,8 +380,14 @@ class Leadership:
         voters = {*self._state.configuration.voters, *self._state.configuration.outgoing}
         return sorted(node for node in voters if self._heard_at(node) <= oldest)
 
+    @property
+    def deferred_until(self) -> float:
+        """When deferred messages must leave; infinity if there are none."""
+        return self._replication.due_at
+
     def next_deadline(self) -> float:
         return min(
+            self._replication.due_at,
             self._heartbeat_at,
             self._quorum_heard_at() + self._state.settings.election_timeout_s,
             self._state.disk_silent_since + self._state.settings.disk_timeout_s,
@@ -390,13 +400,16 @@ class Leadership:
 
     def settle(self) -> None:
         """Draw the conclusions of an input: commit, then send what that leaves to send."""
-        self._advance()
+        if self._state.commit_index < self._state.log.last_index:
+            self._advance()
         if self.resignation is not None:
             return
-        self._promote()
+        if self._change is not None:
+            self._promote()
         self._confirm_reads()
         self._replication.pump()
-        self._tell_target()
+        if self._transfer is not None:
+            self._tell_target()
 
     def close(self) -> tuple[int, NodeId] | None:
         """It is over: answer everybody who waits.

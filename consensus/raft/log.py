@@ -25,6 +25,9 @@ class Log:
         snapshot: The newest snapshot. Entries after the base and up to it are kept for followers a little behind.
         base_index: The last entry that is gone.
         base_term: Its term.
+        last_index: The index of the last entry, or of the base.
+        configuration: The newest configuration, committed or not. It is the one in force.
+        configuration_index: The index of that configuration.
     """
 
     def __init__(self, snapshot: Snapshot, entries: Sequence[Entry] = ()) -> None:
@@ -36,26 +39,14 @@ class Log:
         self.base_index = snapshot.index
         self.base_term = snapshot.term
         self._entries: list[Entry] = []
-        self._ends: list[int] = []  # bytes up to and with each entry, counted from `_start`
-        self._start = 0
+        self._ends = [0]  # running total of bytes: at the base, then after each entry
         self._configurations = [(snapshot.index, snapshot.configuration)]
-
-    @property
-    def last_index(self) -> LogIndex:
-        return LogIndex(self.base_index + len(self._entries))
+        self.last_index = snapshot.index
+        self.configuration_index, self.configuration = self._configurations[-1]
 
     @property
     def last_term(self) -> Term:
         return self._entries[-1].term if self._entries else self.base_term
-
-    @property
-    def configuration(self) -> Configuration:
-        """The newest, committed or not: this is the one in force."""
-        return self._configurations[-1][1]
-
-    @property
-    def configuration_index(self) -> LogIndex:
-        return self._configurations[-1][0]
 
     def configuration_at(self, index: LogIndex) -> Configuration:
         """The one in force at an index that is not compacted away."""
@@ -79,13 +70,17 @@ class Log:
     def batch(self, first: LogIndex, last: LogIndex, bytes_max: int, entries_max: int) -> tuple[Entry, ...]:
         """As many from `first` on as fit, and one at least if `first` is no later than `last`."""
         place = first - self.base_index - 1
-        fitting = bisect.bisect_right(self._ends, self._end_at(place) + bytes_max, place, last - self.base_index)
-        return tuple(self._entries[place : min(max(fitting, place + 1), place + entries_max, last - self.base_index)])
+        end = last - self.base_index
+        if end > place + 1:
+            fitting = bisect.bisect_right(self._ends, self._ends[place] + bytes_max, place + 1, end + 1) - 1
+            end = min(max(fitting, place + 1), place + entries_max)
+        return tuple(self._entries[place:end])
 
     def bytes_between(self, first: LogIndex, last: LogIndex) -> int:
         """What the entries from `first` to `last` count for."""
-        low = max(first - self.base_index - 1, 0)
-        return self._end_at(max(last - self.base_index, low)) - self._end_at(low)
+        base = self.base_index
+        low, high = first - base - 1 if first > base else 0, last - base
+        return self._ends[high] - self._ends[low] if high > low else 0
 
     def hint(self, index: LogIndex, term: Term) -> tuple[LogIndex, Term]:
         """The greatest place no later than `index` with a term no higher than `term`.
@@ -102,21 +97,25 @@ class Log:
         if not entries:
             return
         assert entries[0].index == self.last_index + 1, (entries[0].index, self.last_index)
-        end = self._end_at(len(self._entries))
+        end = self._ends[-1]
         for entry in entries:
             end += len(entry.data) + ENTRY_OVERHEAD_BYTES
             self._ends.append(end)
             if entry.kind is EntryKind.CONFIGURATION:
                 self._configurations.append((entry.index, configuration.decode(entry.data)))
+                self.configuration_index, self.configuration = self._configurations[-1]
         self._entries.extend(entries)
+        self.last_index = entries[-1].index
 
     def truncate(self, first: LogIndex) -> None:
         """Remove everything from `first` on, configurations included: the one before is in force again."""
         place = first - self.base_index - 1
         assert place >= 0, (first, self.base_index)
-        del self._entries[place:], self._ends[place:]
+        del self._entries[place:], self._ends[place + 1 :]
+        self.last_index = LogIndex(self.base_index + len(self._entries))
         while self._configurations[-1][0] >= first:
             self._configurations.pop()
+        self.configuration_index, self.configuration = self._configurations[-1]
 
     def compact(self, snapshot: Snapshot, trailing_count: int) -> None:
         """Note a newer snapshot, and forget what it replaces but for the last `trailing_count` entries."""
@@ -125,19 +124,15 @@ class Log:
         term = self.term_at(upto)
         assert term is not None, (upto, self.base_index, self.last_index)
         place = upto - self.base_index
-        self._start = self._end_at(place)
         del self._entries[:place], self._ends[:place]
         in_force = self.configuration_at(upto)
         self._configurations = [(upto, in_force), *((at, it) for at, it in self._configurations if at > upto)]
+        self.configuration_index, self.configuration = self._configurations[-1]
         self.base_index, self.base_term = upto, term
 
     def restore(self, snapshot: Snapshot) -> None:
         """Begin anew after a snapshot from the leader."""
         self._begin(snapshot)
-
-    def _end_at(self, count: int) -> int:
-        """Bytes of the first `count` entries, from the same zero as `_ends`."""
-        return self._ends[count - 1] if count else self._start
 
 
 def _term_of(entry: Entry) -> Term:

@@ -270,8 +270,10 @@ def flaw(message: Message) -> str | None:
 
 
 def _out_of_range(*numbers: int) -> str | None:
-    absurd = [number for number in numbers if not 0 <= number <= NUMBER_MAX]
-    return f"{absurd[0]} is out of range" if absurd else None
+    for number in numbers:
+        if not 0 <= number <= NUMBER_MAX:
+            return f"{number} is out of range"
+    return None
 
 
 def _flaw_of_append(message: AppendEntries) -> str | None:

@@ -29,6 +29,9 @@ class Progress:
         is_paused: In PROBE: an append is out, and no other leaves until an answer comes, or that of a heartbeat which
             left after it.
         paused_in: The heartbeat round that was the last then.
+        is_needed: Its entries are not deferred.
+        sent_at: When entries last left for it.
+        due_at: When deferred entries or a deferred commit notice must leave; infinity if nothing is deferred.
         heard_at: When anything came from it.
         round: The last of our heartbeat rounds that it answered.
         priority: Its own, once it told us.
@@ -43,9 +46,11 @@ class Progress:
         "_inflight",
         "_inflight_bytes",
         "commit_sent",
+        "due_at",
         "heard_at",
         "is_leaving",
         "is_lost",
+        "is_needed",
         "is_paused",
         "is_witness",
         "match_index",
@@ -54,6 +59,7 @@ class Progress:
         "priority",
         "retry_at",
         "round",
+        "sent_at",
         "state",
         "transfer",
     )
@@ -65,6 +71,9 @@ class Progress:
         self.commit_sent = LogIndex(0)
         self.is_paused = False
         self.paused_in = 0
+        self.is_needed = True
+        self.sent_at = -math.inf
+        self.due_at = math.inf
         self.heard_at = now
         self.round = 0
         self.priority = 0
@@ -134,6 +143,7 @@ class Progress:
 
     def _become(self, state: ProgressState) -> None:
         self.state = state
+        self.due_at = math.inf
         self.is_paused = False
         self.transfer = None
         self._inflight.clear()

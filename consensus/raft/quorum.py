@@ -5,7 +5,7 @@ heard, and which round of heartbeats did a majority answer. Each is the greatest
 """
 
 import enum
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TypeVar
 
 from fdn.consensus.identity import NodeId
@@ -33,7 +33,8 @@ def agreed(configuration: Configuration, value: Callable[[NodeId], Number]) -> N
 
     See dissertation section 3.5 (commitment), and section 4.3 for joint configurations.
     """
-    return min(_majority([value(node) for node in half]) for half in configuration.halves)
+    reached = _majority(map(value, configuration.voters))
+    return min(reached, _majority(map(value, configuration.outgoing))) if configuration.outgoing else reached
 
 
 def vote_result(configuration: Configuration, votes: Mapping[NodeId, bool]) -> VoteResult:
@@ -56,6 +57,6 @@ def vote_result(configuration: Configuration, votes: Mapping[NodeId, bool]) -> V
     return VoteResult.WON if won else VoteResult.PENDING
 
 
-def _majority(values: list[Number]) -> Number:
-    values.sort(reverse=True)
-    return values[len(values) // 2]
+def _majority(values: Iterable[Number]) -> Number:
+    ordered = sorted(values)
+    return ordered[(len(ordered) - 1) // 2]

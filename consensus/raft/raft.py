@@ -80,10 +80,12 @@ from fdn.consensus.raft.log import Log
 from fdn.consensus.raft.messages import (
     TERM_LEAP_MAX,
     AppendEntries,
+    AppendEntriesReply,
     Entry,
     Heartbeat,
     HeartbeatReply,
     InstallSnapshot,
+    InstallSnapshotReply,
     Message,
     PreVote,
     PreVoteReply,
@@ -145,14 +147,14 @@ class Raft:
                 self._on_message(item.sender, item.message)
             case Persisted():
                 self._on_persisted(item.token)
-            case Restored():
-                state.on_restored(item.index)
             case Propose():
                 self._on_propose(item)
             case Read():
                 self._on_read(item)
             case Tick():
                 self._on_tick()
+            case Restored():
+                state.on_restored(item.index)
             case ConnectionLost():
                 self._on_connection_lost(item)
             case ChangeMembers():
@@ -172,6 +174,7 @@ class Raft:
                 snapshot = state.on_snapshot_taken(item.index, item.size, item.digest)
                 if snapshot is not None:
                     state.emit(Compact(snapshot))
+                    state.snapshot_if_grown()
             case SnapshotWanted():
                 state.take_snapshot()
             case SnapshotFailed():
@@ -198,9 +201,22 @@ class Raft:
         deadline = self._forwarded.deadline
         if self._leadership is not None:
             deadline = min(deadline, self._leadership.next_deadline())
-        elif state.may_campaign or state.leader is not None:
+        elif state.leader is not None or state.may_campaign:
             deadline = min(deadline, self._timer.deadline)
         return None if math.isinf(deadline) else deadline
+
+    @property
+    def urgent_deadline(self) -> float:
+        """The part of a leader's `next_deadline` that an input can move before the next heartbeat."""
+        state = self._state
+        if state.is_behind:
+            return state.now
+        return math.inf if self._leadership is None else self._leadership.deferred_until
+
+    @property
+    def uncommitted(self) -> int:
+        """The number of entries that are not known to be committed."""
+        return self._state.log.last_index - self._state.commit_index
 
     @property
     def is_behind(self) -> bool:
@@ -218,7 +234,7 @@ class Raft:
 
     @property
     def configuration(self) -> Configuration:
-        return self._state.configuration
+        return self._state.log.configuration
 
     @property
     def log(self) -> Log:
@@ -337,6 +353,9 @@ class Raft:
     def _on_message(self, sender: NodeId, message: Message) -> None:
         state = self._state
         self._unreachable.discard(sender)
+        if message.term == state.term and not isinstance(message, _OF_ELECTIONS):
+            self._ignored += not self._dispatch(sender, message)
+            return
         if message.term - state.term > TERM_LEAP_MAX:
             self._ignored += 1
             return
@@ -363,9 +382,11 @@ class Raft:
     def _dispatch(self, sender: NodeId, message: Message) -> bool:
         """A message of our term. Returns whether it meant anything to us."""
         state = self._state
+        if isinstance(message, _TO_LEADER):
+            return self._leadership is not None and self._leadership.on_message(sender, message)
+        if isinstance(message, _FROM_LEADER):
+            return self._on_leader(sender, message)
         match message:
-            case AppendEntries() | Heartbeat() | InstallSnapshot():
-                return self._on_leader(sender, message)
             case RequestVote():
                 self._on_request_vote(sender, message)
             case RequestVoteReply():
@@ -385,7 +406,7 @@ class Raft:
                 for request in self._forwarded.on_answer(message.context):
                     state.answer_when_applied(message.index, request)
             case _:
-                return self._leadership is not None and self._leadership.on_message(sender, message)
+                assert_never(message)
         return True
 
     def _on_stale(self, sender: NodeId, message: Message) -> None:
@@ -599,7 +620,7 @@ class Raft:
                 self._become_follower(state.term, sender, Cause.LEADER_HEARD, sender)
             if isinstance(message, Heartbeat):
                 self._timer.rank = message.rank
-            self._timer.on_leader(state.now, len(state.configuration.voters))
+            self._timer.on_leader(state.now, len(state.log.configuration.voters))
             self._premature.clear()
         match message:
             case Heartbeat():
@@ -616,4 +637,6 @@ class Raft:
         return True
 
 
+_OF_ELECTIONS = (PreVote, PreVoteReply, RequestVote)
+_TO_LEADER = (AppendEntriesReply, HeartbeatReply, InstallSnapshotReply, ReadIndex)
 _FROM_LEADER = (AppendEntries, Heartbeat, InstallSnapshot)

@@ -3,6 +3,10 @@
 Nothing here decides what is committed. See `progress` for the three ways of sending, dissertation sections 3.5, 5.3 and
 10.2 for why.
 
+A commit needs only a majority. During a streak of quick commits, a follower that the latest one did not need gets one
+append every `defer_s`, with all entries since. Each such append is a race that the follower can win, so the fastest
+followers stay the needed ones. To the protocol a deferred append is a slow network.
+
 A witness gets no entries. While enough voters with data answer, nothing is sent to it but heartbeats, so what is
 committed is on a majority's worth of disks that hold data, and survives half of them. When they are too few, it is
 asked to attest to what needs no more than its voice to be committed: to install a snapshot without data at that index.
@@ -10,6 +14,7 @@ From then on it refuses its vote to whoever holds less, as any voter does. To th
 like others that is very slow most of the time, so nothing else needs a proof.
 """
 
+import math
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
@@ -34,6 +39,8 @@ from fdn.consensus.raft.state import State
 __all__ = ("Replication",)
 
 _NO_DATA: Final = blake3.blake3().digest()
+_REPLICATE: Final = ProgressState.REPLICATE
+_DEFERRED_ENTRIES_MAX: Final = 32  # a batch of this size is worth a message
 
 
 class Replication:
@@ -41,11 +48,15 @@ class Replication:
 
     Attributes:
         followers: By node; in the order of their names, so that a run can be replayed.
+        due_at: When `pump` has deferred messages to send; infinity if it has none.
     """
 
     def __init__(self, state: State, unreachable: Collection[NodeId] = ()) -> None:
         self._state = state
         self.followers: dict[NodeId, Progress] = {}
+        self.due_at = math.inf
+        self._committed_at = -math.inf
+        self._streak = 0  # consecutive commits, each within `defer_s` of the previous one
         self._round = 0  # the last that was broadcast
         self.configure()
         for node in unreachable & self.followers.keys():
@@ -79,28 +90,46 @@ class Replication:
     # -- appends
 
     def pump(self) -> None:
-        """Send everybody what it lacks and has room for."""
+        """Send each follower what it lacks and has room for, unless that is deferred."""
+        self.due_at = math.inf
         for node, progress in self.followers.items():
             if progress.is_witness:
                 self._attest(node, progress)
-            else:
-                self._pump(node, progress)
+            elif progress.state is _REPLICATE:
+                self._replicate(node, progress)
+            elif progress.state is ProgressState.PROBE and not progress.is_paused:
+                self._append(node, progress)
 
-    def _pump(self, node: NodeId, progress: Progress) -> None:
-        last_index, settings = self._state.log.last_index, self._state.settings
-        match progress.state:
-            case ProgressState.SNAPSHOT:
-                return
-            case ProgressState.PROBE:
-                if not progress.is_paused:
-                    self._append(node, progress)
-                return
-            case ProgressState.REPLICATE:
-                while progress.next_index <= last_index and not progress.is_full(settings):
-                    if not self._append(node, progress):
-                        return
-                if progress.commit_sent < self._state.commit_index and not progress.is_full(settings):
-                    self._append(node, progress)
+    def on_committed(self, index: LogIndex) -> None:
+        """Note which followers made the majority."""
+        now, settings = self._state.now, self._state.settings
+        self._streak = self._streak + 1 if now - self._committed_at < settings.defer_s else 0
+        self._committed_at = now
+        for progress in self.followers.values():
+            progress.is_needed = progress.match_index >= index or self._streak < settings.defer_after_commits
+
+    def hurry(self, node: NodeId) -> None:
+        """Let the next `pump` send this follower's deferred entries."""
+        if node in self.followers:
+            self.followers[node].sent_at = -math.inf
+
+    def _replicate(self, node: NodeId, progress: Progress) -> None:
+        state = self._state
+        last_index, settings, now = state.log.last_index, state.settings, state.now
+        if progress.next_index <= last_index:
+            is_urgent = progress.is_needed or last_index - progress.next_index >= _DEFERRED_ENTRIES_MAX
+            due_at = now if is_urgent else progress.sent_at + settings.defer_s
+        elif progress.commit_sent < state.commit_index:
+            due_at = min(progress.due_at, now + settings.defer_s)
+        else:
+            return
+        if due_at > now:
+            progress.due_at = due_at
+            if due_at < self.due_at:
+                self.due_at = due_at
+            return
+        while not progress.is_full(settings) and self._append(node, progress) and progress.next_index <= last_index:
+            pass
 
     def _append(self, node: NodeId, progress: Progress) -> bool:
         """Send one append, with entries if there are any to send; a snapshot's offer if they are gone."""
@@ -115,7 +144,9 @@ class Replication:
         self._state.send(node, AppendEntries(self._state.term, prev_index, prev_term, commit_index, entries))
         progress.commit_sent = commit_index
         progress.paused_in = self._round
+        progress.due_at = math.inf
         if entries:
+            progress.sent_at = self._state.now
             size = log.bytes_between(entries[0].index, entries[-1].index)
             progress.on_sent(entries[-1].index, size)
         elif progress.state is ProgressState.PROBE:
@@ -196,7 +227,7 @@ class Replication:
         match progress.state:
             case ProgressState.PROBE:
                 progress.is_paused = progress.is_paused and round_ <= progress.paused_in
-            case ProgressState.REPLICATE if progress.match_index < self._state.log.last_index:
+            case ProgressState.REPLICATE if progress.match_index < progress.next_index - 1:
                 self._append_without_entries(node, progress)
             case _:
                 pass

@@ -31,6 +31,9 @@ class RaftSettings:
             much off its lease. A machine past this bound may read stale values under a lease, never with ReadIndex.
         disk_timeout_s: A leader whose disk has finished no write for so long hands over: the others commit without it,
             but it can take no more than `uncommitted_bytes_max`. Raising it rides out slower disks.
+        defer_s: During a streak of commits, a follower outside their majority gets one append in this time. A commit
+            notice waits this long for an append to carry it. 0 sends everything at once.
+        defer_after_commits: The length of such a streak. Shorter bursts reach every follower at once.
         append_bytes_max: Entries in one message. A single larger entry goes alone.
         append_entries_max: Entries in one message.
         inflight_messages_max: Appends on the way to one follower. Past it the follower waits for its answers.
@@ -60,6 +63,8 @@ class RaftSettings:
     lease_idle_s: float = 10.0
     clock_drift_max: float = 0.05
     disk_timeout_s: float = 2.0
+    defer_s: float = 0.0
+    defer_after_commits: int = 16
     append_bytes_max: int = 262_144
     append_entries_max: int = 4096
     inflight_messages_max: int = 64
@@ -97,4 +102,4 @@ class RaftSettings:
             raise ValueError(f"clock_drift_max is {self.clock_drift_max}; it is a share and must be below 1")
 
 
-_MAY_BE_ZERO = frozenset({"lease_s", "clock_drift_max", "trailing_entries"})
+_MAY_BE_ZERO = frozenset({"lease_s", "defer_s", "defer_after_commits", "clock_drift_max", "trailing_entries"})

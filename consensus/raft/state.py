@@ -215,12 +215,15 @@ class State:
 
     def flush(self) -> list[Effect]:
         """Everything that is to be done now, in order."""
-        self._persist()
-        for send, log in self._outgoing:
-            if not self.durability.hold(send, log=log):
-                self._effects.append(send)
-        self._outgoing.clear()
-        self._apply()
+        if self._vote_is_dirty or self.durability.written_index < self.log.last_index:
+            self._persist()
+        if self._outgoing:
+            for send, log in self._outgoing:
+                if not self.durability.hold(send, log=log):
+                    self._effects.append(send)
+            self._outgoing.clear()
+        if self.applied_index < self.commit_index or self._reads:
+            self._apply()
         effects, self._effects = self._effects, []
         return effects
 
@@ -255,8 +258,7 @@ class State:
         while self._reads and self._reads[0][0] <= self.applied_index:
             index, request = heapq.heappop(self._reads)
             self.answer(RequestResult(request, RequestOutcome.DONE, leader=self.leader, index=index))
-        if self._has_grown():
-            self.take_snapshot()
+        self.snapshot_if_grown()
 
     # -- snapshots of our own state machine
 
@@ -286,9 +288,11 @@ class State:
         if index == self._snapshot_asked:
             self._snapshot_asked, self._snapshot_from = LogIndex(0), self.applied_index
 
-    def _has_grown(self) -> bool:
+    def snapshot_if_grown(self) -> None:
+        """Ask for a snapshot if enough was applied since the last one."""
         first = LogIndex(self._snapshot_from + 1)
-        return (
+        if (
             self.applied_index - self._snapshot_from >= self.settings.snapshot_after_entries
             or self.log.bytes_between(first, self.applied_index) >= self.settings.snapshot_after_bytes
-        )
+        ):
+            self.take_snapshot()

@@ -55,6 +55,7 @@ _PRAGMAS: Final = (
     "PRAGMA wal_autocheckpoint=0",
     f"PRAGMA journal_size_limit={_WAL_BYTES_KEPT}",
 )
+_INSERT: Final = "INSERT INTO log VALUES (?, ?, ?, ?, ?)"
 _SCHEMA: Final = (
     "CREATE TABLE facts (one INTEGER PRIMARY KEY CHECK (one = 1), packed BLOB NOT NULL, checksum BLOB NOT NULL)",
     "CREATE TABLE log (position INTEGER PRIMARY KEY, term INTEGER, kind INTEGER, data BLOB, link BLOB)",
@@ -123,11 +124,9 @@ class SqliteStorage:
         """See `Storage.write`."""
         database = self._usable()
         try:
-            # A statement by itself is a transaction. Most writes are one entry, and each statement waits for the
-            # interpreter's lock once more.
-            is_alone = len(writes) == 1 and self._is_one_more(writes[0])
-            if not is_alone:
-                database.execute("BEGIN IMMEDIATE")
+            if len(writes) == 1 and self._append_one(database, writes[0]):
+                return
+            database.execute("BEGIN IMMEDIATE")
             facts, last = self._facts, self._last
             for write in writes:
                 match write:
@@ -153,8 +152,7 @@ class SqliteStorage:
                 facts = msgspec.structs.replace(facts, sequence=facts.sequence + 1)
                 last = msgspec.structs.replace(last, sequence=facts.sequence, term=facts.term)
                 self._put_facts(database, facts)
-            if not is_alone:
-                database.execute("COMMIT")
+            database.execute("COMMIT")
             self._facts = self._written = facts
             self._last = last
             self._wal_bytes += _COMMIT_BYTES + sum(
@@ -163,16 +161,22 @@ class SqliteStorage:
         except (OSError, sqlite3.Error, LogCorrupted) as error:
             self._fail(error)
 
-    def _is_one_more(self, write: Write) -> bool:
-        """Whether nothing but one row is to be written."""
-        facts = self._written
-        return (
+    def _append_one(self, database: sqlite3.Connection, write: Write) -> bool:
+        """Write a single new entry in one statement, which is its own transaction. Returns False for other writes."""
+        facts, last = self._written, self._last
+        if not (
             isinstance(write, Persist)
             and len(write.entries) == 1
-            and write.entries[0].index == self._last.last_index + 1
+            and (entry := write.entries[0]).index == last.last_index + 1
             and (write.term, write.voted_for, _NO_FLOOR) == (facts.term, facts.voted_for, facts.floor)
             and self._facts is facts
-        )
+        ):
+            return False
+        chained = link(last.link, entry)
+        database.execute(_INSERT, (entry.index, entry.term, int(entry.kind), entry.data, chained))
+        self._last = Mark(last.sequence, last.term, entry.index, chained)
+        self._wal_bytes += _COMMIT_BYTES + len(entry.data)
+        return True
 
     def keep_up(self) -> None:
         """See `Storage.keep_up`."""
@@ -390,7 +394,7 @@ class SqliteStorage:
         for entry in entries:
             before = link(before, entry)
             rows.append((entry.index, entry.term, int(entry.kind), entry.data, before))
-        database.executemany("INSERT INTO log VALUES (?, ?, ?, ?, ?)", rows)
+        database.executemany(_INSERT, rows)
         return facts, msgspec.structs.replace(last, last_index=entries[-1].index, link=before)
 
     def _compact(self, database: sqlite3.Connection, facts: _Facts, snapshot: Snapshot) -> _Facts:

@@ -75,14 +75,18 @@ class Bridge:
             waking = self._host.loop.create_task(self._wake_for(asked))
             self._consensus.keep(waking)
             return
-        for future, about, what, timeout_s, max_age_s in asked:
-            done = functools.partial(self._done, future)
-            if about is None:
-                member.requester.do(what, timeout_s, done)
-            else:
-                member.requester.ask(about, what, timeout_s, done, max_age_s)
-        member.requester.on_told = self._hand_back
-        member.requester.flush()
+        requester = member.requester
+        requester.on_told = self._hand_back
+        requester.cork()
+        try:
+            for future, about, what, timeout_s, max_age_s in asked:
+                done = functools.partial(self._done, future)
+                if about is None:
+                    requester.do(what, timeout_s, done)
+                else:
+                    requester.ask(about, what, timeout_s, done, max_age_s)
+        finally:
+            requester.flush()
 
     async def _wake_for(
         self, asked: Sequence[tuple["asyncio.Future[Answer]", QuestionKind | None, Any, float, float]]
@@ -96,7 +100,8 @@ class Bridge:
             self._take(asked)
 
     def _done(self, future: "asyncio.Future[Answer]", answer: Answer | Error) -> None:
-        if not self._answered:
+        member = self._consensus.awake
+        if not self._answered and not (member is not None and member.requester.is_telling):
             self._host.loop.call_soon(self._hand_back)
         self._answered.append((future, answer))
 

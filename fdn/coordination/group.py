@@ -1,7 +1,7 @@
 """One Raft group's member on this node: the core, its storage thread, its state machine, and whoever waits for them.
 
-The loop never waits for the disk: `Persist` goes to the storage thread, and the core hears `Persisted` later. Whatever
-this node proposes or reads within one pass of the loop goes to the core at once, and so shares a write and a message.
+`Persist` goes to the storage thread, and the core hears `Persisted` when it is done. Proposals of one pass of the loop
+go to the core together, and so share a write and a message.
 """
 
 import asyncio
@@ -39,6 +39,7 @@ from fdn.consensus.raft import (
     EntryKind,
     Input,
     Persist,
+    Persisted,
     PersistFailed,
     Proposal,
     Propose,
@@ -55,6 +56,7 @@ from fdn.consensus.raft import (
     Tick,
     TransferLeadership,
     decode,
+    encode,
 )
 from fdn.consensus.raft.messages import (
     Heartbeat,
@@ -65,7 +67,6 @@ from fdn.consensus.raft.messages import (
 )
 from fdn.consensus.storage import Opened, StorageError
 from fdn.coordination.errors import ended, error_of, unknown
-from fdn.coordination.raft_outbox import RaftOutbox
 from fdn.coordination.storage_driver import GroupStorage, StorageDriver, state_of
 from fdn.errors import DeadlineExceeded, Error, NoQuorum, NotLeader
 
@@ -89,6 +90,7 @@ class Group:
         rng: Chance.
         boottime: Seconds of a clock that goes on while the machine sleeps; leases do not survive a jump between it and
             the loop's.
+        disk_wait_s: Real seconds for which the loop may block for the write of a lone entry.
         on_changed: Told of each change of role, term or leader.
         on_applied: Called when the state has changed.
         on_members: Called when a change of members was committed.
@@ -111,6 +113,7 @@ class Group:
         settings: RaftSettings | None = None,
         limits: MachineLimits | None = None,
         boottime: Callable[[], float],
+        disk_wait_s: float = 0.0,
         on_changed: Callable[[Changed], None] = lambda changed: None,
         on_applied: Callable[[], None] = lambda: None,
         on_members: Callable[[], None] = lambda: None,
@@ -131,7 +134,8 @@ class Group:
             on_line=lambda line, settled: self.on_line(line, settled),
         )
         self._disk = StorageDriver(storage, self._machine, limits, self._give)
-        self._outbox = RaftOutbox(send, loop, lambda: None if self._closed else self._raft.status().term)
+        self._disk_wait_s = disk_wait_s
+        self._send = send
         self._leases = Leases()
         self._leads = False
         self._requests = 0
@@ -140,6 +144,7 @@ class Group:
         self._elections: set[asyncio.Future[NodeId]] = set()  # who waits for one
         self._expiring: dict[int, tuple[LogIndex, ...]] = {}
         self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = math.inf
         self._is_late = False
         self._closed = False
         self._confirmed_at = -math.inf
@@ -151,7 +156,7 @@ class Group:
         """Begin; `state` is that of the snapshot which the storage names, if it has one: see `state_of`."""
         if state is not None:
             self._machine.take(state)
-        self._rearm()
+        self._rearm(self._loop.time())
 
     def close(self) -> None:
         """Take part no longer. Whoever waits hears that it may have been done. Idempotent."""
@@ -204,11 +209,13 @@ class Group:
         """
         answer = self._loop.create_future()
         request = self.submit(encode_command(command), lambda outcome: _settle(answer, outcome))
+        if len(self._proposed) == 1:
+            self._loop.call_soon(self.flush)
         result: Result = await self._wait(request, answer, timeout_s)
         return result
 
     def submit(self, command: bytes, done: Callable[[Result | Error], None]) -> int:
-        """`propose` for many: never waits, and calls `done` once with what came of it, or why nothing did.
+        """Queue a command for the next `flush`. `done` is called once, with the result or the error.
 
         Returns:
             The request's number.
@@ -218,14 +225,13 @@ class Group:
         """
         request = self._ask(done)
         self._proposed.append(Proposal(request, command))
-        if len(self._proposed) == 1:
-            self._loop.call_soon(self._propose_gathered)
         return request
 
     def flush(self) -> None:
-        """Put what was submitted into the log now, and not at the end of this pass of the loop."""
+        """Put the submitted commands into the log."""
         if self._proposed:
-            self._propose_gathered()
+            proposed, self._proposed = self._proposed, []
+            self._give(Propose(tuple(proposed)))
 
     async def get(self, wanted: Get, timeout_s: float, *, lease: bool = False) -> tuple[KeyValue, ...]:
         """Read what is there, having seen everything that was answered before this was called (linearizable).
@@ -437,11 +443,6 @@ class Group:
             maybe_carried_out=True,
         )
 
-    def _propose_gathered(self) -> None:
-        proposed, self._proposed = self._proposed, []
-        if proposed and not self._closed:
-            self._give(Propose(tuple(proposed)))
-
     def _answer(self, answer: RequestResult) -> None:
         expired = self._expiring.pop(answer.request, None)
         if expired is not None:
@@ -461,27 +462,46 @@ class Group:
     def _give(self, item: Input) -> None:
         if self._closed:
             return
-        if self._has_jumped():  # before a read is served under a lease that ended meanwhile
-            self._hand_in(ClockJumped())
-        self._hand_in(item)
-        self._rearm()
-
-    def _hand_in(self, item: Input) -> None:
-        for effect in _first_to_the_network(self._raft.handle(item, self._loop.time())):
-            self._carry_out(effect)
-
-    def _carry_out(self, effect: Effect) -> None:
-        match effect:
-            case Send(peer=peer, message=message):
-                self._outbox.post(peer, message)
-            case Apply():
+        now = self._loop.time()
+        # Before a read is served under a lease that ended meanwhile.
+        if abs(self._boottime() - now - self._jump) > _JUMP_S:
+            if self._has_jumped():
+                self._give(ClockJumped())
+            now = self._loop.time()
+        effects = self._raft.handle(item, now)
+        if effects and type(first := effects[0]) is Persist:
+            effects = self._persist(first, effects[1:])
+        for effect in effects:
+            if isinstance(effect, Send):
+                self._send(effect.peer, encode(effect.message))
+            elif isinstance(effect, Apply):
                 self._apply(effect)
-            case RequestResult():
+            elif isinstance(effect, RequestResult):
                 self._answer(effect)
-            case Changed():
+            elif isinstance(effect, Changed):
                 self._on_role(effect)
-            case _:
+            else:
                 self._disk.carry_out(effect)
+        self._rearm(now)
+
+    def _persist(self, write: Persist, later: list[Effect]) -> list[Effect]:
+        """Start a write after the messages that follow it, and return the effects that remain.
+
+        Those messages do not depend on the write: a message that needs one comes after `Persisted`.
+        """
+        self._send_leading(later)
+        if not self._disk_wait_s or self._raft.uncommitted != 1:  # concurrent writes gain more from sharing a sync
+            self._disk.carry_out(write)
+        elif self._disk.persist_within(self._disk_wait_s, write):
+            released = self._raft.handle(Persisted(write.token), self._loop.time())
+            self._send_leading(released)  # a follower acknowledges before it applies earlier entries
+            later += released
+        return later
+
+    def _send_leading(self, effects: list[Effect]) -> None:
+        while effects and type(send := effects[0]) is Send:
+            del effects[0]
+            self._send(send.peer, encode(send.message))
 
     def _apply(self, effect: Apply) -> None:
         for entry in effect.entries:
@@ -525,22 +545,23 @@ class Group:
         self._jump = jump
         return True
 
-    def _rearm(self) -> None:
-        armed = self._timer
-        soon_at = self._loop.time() + self._settings.heartbeat_interval_s
-        is_early = armed is not None and armed.when() <= soon_at and not armed.cancelled()
-        if self._leads and is_early and not self._raft.is_behind:
-            return  # a leader does nothing sooner, and to ask it for all that it waits for takes a while
-        deadlines = [at for at in (self._raft.next_deadline(), self._leases.next_deadline()) if at is not None]
-        at = min(deadlines, default=None)
+    def _rearm(self, now: float) -> None:
+        if self._leads and self._timer_at <= now + self._settings.heartbeat_interval_s:
+            at = self._raft.urgent_deadline  # a leader's other deadlines are later, and take longer to find
+        else:
+            at = due if (due := self._raft.next_deadline()) is not None else math.inf
+            if self._leads and (due := self._leases.next_deadline()) is not None:
+                at = min(at, due)
+        if at < self._timer_at and not self._closed:  # an earlier timer stays, and looks again
+            self._arm(at)
+
+    def _arm(self, at: float) -> None:
         if self._timer is not None:
-            if at is not None and self._timer.when() <= at and not self._timer.cancelled():
-                return  # it comes earlier, and looks again then
             self._timer.cancel()
-        self._timer = None if at is None or self._closed else self._loop.call_at(at, self._on_time)
+        self._timer, self._timer_at = self._loop.call_at(at, self._on_time), at
 
     def _on_time(self) -> None:
-        self._timer = None
+        self._timer, self._timer_at = None, math.inf
         now = self._loop.time()
         expired = self._leases.expired(now)
         if expired:
@@ -555,22 +576,11 @@ class Group:
                 # This process did not run: the leader's signs of life may lie in its sockets, unread.
                 self._is_late = True
                 grace_s = min(late_s, self._settings.election_timeout_s / 2)
-                self._timer = self._loop.call_later(grace_s, self._on_time)
+                self._arm(now + grace_s)
                 return
             self._is_late = False
             self._give(Tick())
-        self._rearm()
-
-
-def _first_to_the_network(effects: list[Effect]) -> list[Effect]:
-    """The same, but messages that follow a write leave before it: their receivers' disks are the longer way.
-
-    They do not depend on one another: a message that needs a write comes after `Persisted`.
-    """
-    if len(effects) < 2 or not isinstance(effects[0], Persist):
-        return effects
-    count = next((at for at, it in enumerate(effects[1:]) if not isinstance(it, Send)), len(effects) - 1)
-    return [*effects[1 : count + 1], effects[0], *effects[count + 1 :]]
+        self._rearm(now)
 
 
 def _settle(answer: "asyncio.Future[Any]", outcome: Any) -> None:

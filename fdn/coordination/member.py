@@ -53,6 +53,7 @@ from fdn.errors import BadRequest, Error, NotLeader, to_wire
 from fdn.keys.rules import beginning
 from fdn.messages.reporting import FailureLog
 from fdn.runtime.facts import LeaderChanged
+from fdn.runtime.plane_thread import PlaneLoop
 from fdn.runtime.storage_thread import StorageThread
 from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope
@@ -417,7 +418,9 @@ class ConsensusMember:
                 heartbeat_interval_s=self._settings.consensus.heartbeat_interval_s,
                 election_timeout_s=self._settings.consensus.election_timeout_s,
                 lease_s=_LEASE_BEATS * self._settings.consensus.heartbeat_interval_s,
+                defer_s=self._settings.consensus.defer_s,
             ),
+            disk_wait_s=self._settings.consensus.disk_wait_s if isinstance(self._loop, PlaneLoop) else 0.0,
             boottime=self._boottime,
             on_changed=self._on_changed,
             on_applied=self._on_applied,
@@ -537,7 +540,8 @@ class ConsensusMember:
     def _holds_data(self) -> bool:
         if self.group is None or self.group.is_stopped:
             return False
-        return self._me in self.group.configuration.members and not self._is_witness()
+        known = self.group.configuration
+        return known.may_lead(self._me) or self._me in known.learners
 
     # -- questions
 

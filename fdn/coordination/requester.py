@@ -95,6 +95,7 @@ class Requester:
 
     Attributes:
         on_told: Called behind the `done`s of answers that came together.
+        is_telling: True while a call of `on_told` is about to follow.
         on_overdue: Called every 50 ms while an answer is overdue.
     """
 
@@ -117,6 +118,8 @@ class Requester:
         self._numbers = 0
         self._asked: dict[int, _Asked] = {}
         self._fresh: list[_Asked] = []
+        self._is_corked = False
+        self.is_telling = False
         self._hint = ""  # whom the last one that does not lead has named
         self._timer: asyncio.TimerHandle | None = None
         self._session: SessionRequests | None = None
@@ -141,7 +144,7 @@ class Requester:
             self._loop.call_soon(done, self._refusal())
             return asked
         self._asked[self._numbers] = asked
-        if not self._fresh:
+        if not self._fresh and not self._is_corked:
             self._loop.call_soon(self._send_fresh)
         self._fresh.append(asked)
         self._look_later()
@@ -190,8 +193,13 @@ class Requester:
 
         asked = self._ask(QuestionKind.COMMAND, body, ends_at, answered)
 
+    def cork(self) -> None:
+        """Hold new requests back until `flush`, which saves a pass of the loop."""
+        self._is_corked = True
+
     def flush(self) -> None:
         """Send what was asked now, and not at the end of this pass of the loop."""
+        self._is_corked = False
         if self._fresh:
             self._send_fresh()
 
@@ -199,6 +207,14 @@ class Requester:
 
     def on_answers(self, answers: Iterable[Answer]) -> None:
         """Somebody has answered."""
+        self.is_telling = True
+        try:
+            self._take(answers)
+        finally:
+            self.is_telling = False
+            self.on_told()
+
+    def _take(self, answers: Iterable[Answer]) -> None:
         for answer in answers:
             asked = self._asked.get(answer.id)
             if asked is None:
@@ -217,7 +233,6 @@ class Requester:
                 continue
             del self._asked[answer.id]
             asked.done(error)
-        self.on_told()
 
     def on_leader(self) -> None:
         """Another node leads, or the way to it has changed."""

@@ -87,7 +87,8 @@ class Responder:
 
     def on_applied(self) -> None:
         """The state has changed: whoever asked for that is told, and whoever watches what changed looks again."""
-        self._flush()
+        if self._out:
+            self._flush()
         self._watchers.on_applied()
 
     async def close(self) -> None:
@@ -175,13 +176,14 @@ class Responder:
         outcome: Result | Changes | Copied | LineIs | Error,
         age_s: float = 0.0,
     ) -> None:
+        is_applied = question.about is QuestionKind.COMMAND and not isinstance(outcome, Error)  # `on_applied` follows
         if isinstance(outcome, Error):
             answer = Answer(question.id, error=to_wire(outcome, node=self._node))
         elif type(outcome) is TxnResult and CutRows in map(type, outcome.rows):
             answer = Answer(question.id, outcome, age_s=age_s, totals=outcome.totals)
         else:
             answer = Answer(question.id, outcome, age_s=age_s)  # type: ignore[arg-type]
-        if not self._out:
+        if not self._out and not is_applied:
             self._loop.call_soon(self._flush)
         self._out[requester].append(answer)
 

@@ -41,6 +41,8 @@ class GroupStorage(Protocol):
 
     def write(self, write: Write, done: Callable[[], None] = lambda: None) -> None: ...
 
+    def write_within(self, wait_s: float, write: Write, done: Callable[[], None]) -> bool: ...
+
     def on_files(self, job: Callable[[Storage], _T], done: Callable[[_T | StorageError], None]) -> None: ...
 
 
@@ -60,6 +62,10 @@ class StorageDriver:
         self._limits = limits
         self._give = give
         self._restoring: Snapshot | None = None  # the newest that was to be loaded
+
+    def persist_within(self, wait_s: float, effect: Persist) -> bool:
+        """Start a write. Returns True if it finished within `wait_s`; the caller then tells the core."""
+        return self._storage.write_within(wait_s, effect, lambda: self._give(Persisted(effect.token)))
 
     def carry_out(self, effect: Persist | StoreChunk | Compact | TakeSnapshot | ReadChunk | Restore) -> None:
         """Start the effect without waiting for the disk."""

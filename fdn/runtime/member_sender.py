@@ -14,6 +14,9 @@ from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("MemberSender",)
 
+_CORE = int(Kind.CORE)
+_COORDINATION = Channel.COORDINATION
+
 
 class MemberSender:
     """Chooses the channel and the endpoint for a message. `claims` is the live table of the other members."""
@@ -28,10 +31,8 @@ class MemberSender:
         claim = self._claims.get(NodeId(node))
         if claim is None or not is_live(claim):
             return False
-        envelope = Envelope(Kind.CORE, protocol, body=msgspec.Raw(body))
-        return self._links.send(
-            node, Channel.COORDINATION, envelope, claim.endpoints.get(Channel.COORDINATION.value, "")
-        )
+        envelope = Envelope(_CORE, protocol, 0, 0, None, msgspec.Raw(body))
+        return self._links.send(node, _COORDINATION, envelope, claim.endpoints.get(_COORDINATION, ""))
 
     def send_core(self, peer: NodeId, protocol: str, body: bytes, endpoints: Mapping[str, str] | None = None) -> None:
         """Send a message of a core: at once, or in pieces when it is so long that it would hold up others.

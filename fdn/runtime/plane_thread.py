@@ -8,12 +8,13 @@ import asyncio
 import contextlib
 import contextvars
 import threading
+import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol, TypeVar
 
 from fdn.metrics.interpreter import WatchingSelector
 
-__all__ = ("InlinePlane", "PlaneHost", "PlaneThread")
+__all__ = ("InlinePlane", "PlaneHost", "PlaneLoop", "PlaneThread")
 
 T = TypeVar("T")
 _EMPTY = contextvars.Context()
@@ -56,6 +57,12 @@ class InlinePlane:
 
     async def close(self, timeout_s: float) -> bool:
         return True
+
+
+class PlaneLoop(asyncio.SelectorEventLoop):
+    """The loop of a `PlaneThread`. It runs in real time, and runs no user code."""
+
+    time = staticmethod(time.monotonic)  # saves a Python call several times a message
 
 
 class PlaneThread:
@@ -108,7 +115,7 @@ class PlaneThread:
         return True
 
     def _run(self) -> None:
-        loop = asyncio.SelectorEventLoop(WatchingSelector())
+        loop = PlaneLoop(WatchingSelector())
         self._loop = loop
         loop.call_soon(self._ready.set)
         try:

@@ -2,11 +2,16 @@
 
 Writes that gather while one is under way make the next one together (group commit). Snapshots are read and written on a
 second thread: a large one must not hold up the log.
+
+A report through the loop costs more than a fast disk's sync. The loop may therefore block for a lone write, with a time
+limit. It never touches the disk itself, so a disk that hangs cannot stop it.
 """
 
 import asyncio
-import collections
 import concurrent.futures
+import queue
+import threading
+import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Generic, Protocol, TypeVar
 
@@ -21,6 +26,7 @@ _Write_contra = TypeVar("_Write_contra", contravariant=True)
 _Opened_co = TypeVar("_Opened_co", covariant=True)
 _KEEP_UP_S: Final = 0.05  # after a write, for what nobody waits for
 _TIDY_AFTER_S: Final = 1.0  # without a write: a quiet moment
+_LINGER_S: Final = 0.1  # the thread waits for the next write, which saves an executor job
 
 
 class Disk(Protocol[_Write_contra, _Opened_co]):
@@ -59,9 +65,14 @@ class StorageThread(Generic[_Write, _Opened]):
         self._on_failure = on_failure
         self._log = concurrent.futures.ThreadPoolExecutor(1, thread_name_prefix=name)
         self._files = concurrent.futures.ThreadPoolExecutor(1, thread_name_prefix=f"{name}-files")
-        # Writes, each with whom to tell, and chores.
-        self._queue: collections.deque[tuple[_Write | None, Callable[[], None]]] = collections.deque()
-        self._working: asyncio.Future[list[Callable[[], None]]] | None = None
+        # Writes with their callbacks, and chores. None ends the thread's lingering.
+        self._queue: queue.SimpleQueue[tuple[_Write | None, Callable[[], None]] | None] = queue.SimpleQueue()
+        self._unreported = 0  # writes and chores
+        self._linger_s = 0.0
+        self._write_s = 0.0  # duration of the latest write
+        # Holds a lock while the loop blocks on it. The thread that pops the lock decides how the write is reported.
+        self._blocked: list[threading.Lock] = []
+        self._working: asyncio.Future[None] | None = None
         self._own_services: asyncio.TimerHandle | None = None
         self._tidying: asyncio.TimerHandle | None = None
         self._failed = False
@@ -80,6 +91,25 @@ class StorageThread(Generic[_Write, _Opened]):
             if self._tidying is not None:
                 self._tidying.cancel()
         self._give(write, done)
+
+    def write_within(self, wait_s: float, write: _Write, done: Callable[[], None]) -> bool:
+        """Write, and block the loop for up to `wait_s` real seconds if the disk is idle and has been that fast.
+
+        Returns:
+            True if the write is on the disk; `done` is not called. Otherwise `done` is called as for `write`.
+        """
+        self._linger_s = _LINGER_S
+        if self._unreported or self._write_s > wait_s or self._failed or self._closed:
+            self.write(write, done)
+            return False
+        written = threading.Lock()
+        written.acquire()
+        self._blocked.append(written)
+        self.write(write, done)
+        if not written.acquire(True, wait_s) and self._unblock():
+            return False
+        self._unreported -= 1
+        return True
 
     def on_files(self, job: Callable[[Any], _T], done: Callable[[_T | StorageError], None]) -> None:
         """Do something with snapshots, beside the log; `done` gets what it returned, or why it failed."""
@@ -101,6 +131,8 @@ class StorageThread(Generic[_Write, _Opened]):
         if self._closed:
             return
         while self._working is not None:
+            self._linger_s = 0.0
+            self._queue.put(None)
             await asyncio.wait([self._working])
         self._closed = True
         for timer in (self._own_services, self._tidying):
@@ -112,7 +144,10 @@ class StorageThread(Generic[_Write, _Opened]):
         self._log.shutdown(wait=False)
 
     def _give(self, write: _Write | None, then: Callable[[], None]) -> None:
-        self._queue.append((write, then))
+        if self._failed:
+            return
+        self._unreported += 1
+        self._queue.put((write, then))
         if self._working is None:
             self._work()
 
@@ -120,35 +155,50 @@ class StorageThread(Generic[_Write, _Opened]):
         self._working = self._loop.run_in_executor(self._log, self._work_off)
         self._working.add_done_callback(self._on_rest)
 
-    def _work_off(self) -> list[Callable[[], None]]:
-        """On the storage thread: go on until nothing is left. Returns whom to tell of the last write: the loop hears of
-        both at once, and most writes come one by one.
-        """
-        queue = self._queue
+    def _work_off(self) -> None:
+        """On the storage thread: work until the queue stays empty."""
+        writes: list[_Write] = []
         done: list[Callable[[], None]] = []
-        while queue:
-            if done:
-                self._loop.call_soon_threadsafe(_call_all, done)
-            writes, done = list[_Write](), []
-            while queue and (write := queue[0][0]) is not None:
+        while True:
+            try:
+                write, then = self._queue.get(True, self._linger_s) or (None, None)
+            except queue.Empty:
+                return
+            if write is not None and then is not None:
                 writes.append(write)
-                done.append(queue.popleft()[1])
+                done.append(then)
+                if not self._queue.empty():
+                    continue
             if writes:
+                began = time.monotonic()
                 self._storage.write(writes)
-            else:
-                _, chore = queue.popleft()
-                chore()
-        return done
+                self._write_s = time.monotonic() - began
+                if not self._unblock():
+                    self._loop.call_soon_threadsafe(self._report, len(done), done)
+                writes, done = [], []
+            if write is None and then is not None:
+                then()
+                self._loop.call_soon_threadsafe(self._report, 1, ())
 
-    def _on_rest(self, working: "asyncio.Future[list[Callable[[], None]]]") -> None:
+    def _unblock(self) -> bool:
+        """End the loop's wait. Returns False if there is none, or the other thread has ended it."""
+        try:
+            self._blocked.pop().release()
+        except IndexError:
+            return False
+        return True
+
+    def _report(self, count: int, done: Sequence[Callable[[], None]]) -> None:
+        self._unreported -= count
+        for each in done:
+            each()
+
+    def _on_rest(self, working: "asyncio.Future[None]") -> None:
         self._working = None
         error = None if working.cancelled() else working.exception()
         if error is not None:
             self._fail(error)
-            return
-        if not working.cancelled():
-            _call_all(working.result())  # which may write more
-        if self._queue and self._working is None:
+        elif self._unreported and not self._queue.empty():
             self._work()  # it came just then
 
     def _keep_up(self) -> None:
@@ -161,10 +211,5 @@ class StorageThread(Generic[_Write, _Opened]):
             raise error
         if not self._failed:
             self._failed = True
-            self._queue.clear()
+            self._queue = queue.SimpleQueue()
             self._on_failure(error)
-
-
-def _call_all(done: Sequence[Callable[[], None]]) -> None:
-    for each in done:
-        each()

@@ -240,6 +240,14 @@ class ConsensusSettings:
     # tolerates longer pauses of a busy machine.
     election_timeout_s: Seconds = duration(0.25, 0.01, 600.0)
 
+    # Seconds between appends to a follower outside the majority, during sustained writes. Higher saves processor time,
+    # and lets that follower's log and watches lag by as much. 0 sends every entry to all followers at once.
+    defer_s: Seconds = duration(0.005, 0.0, 0.05)
+
+    # Seconds for which the control plane may block while a lone write syncs, which saves a wake-up of its loop. It does
+    # not block for a disk that is slower than this. 0 never blocks.
+    disk_wait_s: Seconds = duration(0.001, 0.0, 0.01)
+
     # Seconds after which the log names a lock, permit or queue item that this node has not released; 0 for never.
     hold_warn_s: Seconds = duration(60.0, 0.0, 86400.0)
 

@@ -70,7 +70,7 @@ def _gap_s(seed: int, nodes: int, settings: AutopilotSettings, interval_s: float
     """The longest time without a write that is answered, until a while after the last death."""
     simulation, watch = Simulation(seed), RaftWatch()
     names = [f"n{number}" for number in range(nodes)]
-    members = RaftMemberSettings(raft=RaftSettings(), voters=tuple(names))
+    members = RaftMemberSettings(raft=RaftSettings(defer_s=0.005), voters=tuple(names))
     pilots = {name: Autopilot(settings) for name in names}
     for name in names:
         simulation.add(name, functools.partial(RaftMember, members, watch))

@@ -33,6 +33,8 @@ _CLIENTS: Final = 4
 
 # Small, so that what large settings make rare happens all the time.
 _SETTINGS: Final = RaftSettings(
+    defer_s=0.005,
+    defer_after_commits=0,
     append_bytes_max=512,
     append_entries_max=2,
     inflight_messages_max=4,

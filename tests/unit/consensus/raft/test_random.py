@@ -167,7 +167,8 @@ class Storm:
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_storm(seed: int):
-    storm = Storm(seed, LEASES if seed % 2 else SETTINGS)
+    deferring = {"defer_s": 0.02, "defer_after_commits": 0} if seed % 4 > 1 else {}
+    storm = Storm(seed, dataclasses.replace(LEASES if seed % 2 else SETTINGS, **deferring))
     for _ in range(STEPS):
         storm.step()
     storm.calm()

@@ -234,3 +234,55 @@ def test_a_snapshot_installed_after_a_further_compaction_is_followed_by_the_next
         cluster.settle(drop=lambda it: it.sender == "c" or it.receiver == "c")
     cluster.elapse(4.0)
     assert cluster["c"].status().applied_index == cluster["a"].status().applied_index
+
+
+def deferring() -> Cluster:
+    """A cluster whose latest commit needed b and not c."""
+    cluster = led(defer_s=0.005)
+    cluster.elapse(0.01)
+    for _ in range(17):
+        cluster.propose("a")
+        assert appends(cluster, "c"), "a short burst reaches every follower at once"
+        cluster.sync("a")
+        cluster.settle()
+    return cluster
+
+
+def test_a_follower_outside_the_majority_gets_sequential_writes_in_one_append():
+    cluster = deferring()
+    for _ in range(3):
+        cluster.propose("a")
+        assert (len(appends(cluster, "b")), appends(cluster, "c")) == (1, [])
+        cluster.settle()
+        assert cluster["a"].uncommitted == 0
+    assert cluster["a"].next_deadline() == cluster["a"].urgent_deadline == pytest.approx(cluster.now + 0.005)
+    cluster.now += 0.005
+    cluster.give("a", Tick())
+    assert [[len(it.entries) for it in appends(cluster, name)] for name in "bc"] == [[0], [3]]
+    cluster.settle()
+    assert {cluster[name].status().applied_index for name in "abc"} == {cluster["a"].log.last_index}
+
+
+def test_a_silent_follower_delays_one_write_by_defer_s():
+    cluster = deferring()
+    for seconds in (0.0051, 0.0):
+        cluster.propose("a")
+        cluster.settle(lambda letter: letter.receiver == "b")
+        cluster.elapse(seconds, lambda letter: letter.receiver == "b")
+        assert cluster["a"].uncommitted == 0
+
+
+@pytest.mark.parametrize(
+    "act",
+    [lambda it: it.read("c"), lambda it: it.transfer("a", "c"), lambda it: it.propose("a", count=32)],
+    ids=["read", "transfer", "batch"],
+)
+def test_deferred_entries_leave_at_once_when_they_are_wanted(act):
+    cluster = deferring()
+    cluster.propose("a")
+    cluster.settle()
+    last_index = cluster["a"].log.last_index
+    assert cluster["c"].log.last_index < last_index
+    act(cluster)
+    cluster.settle()
+    assert cluster["c"].status().applied_index >= last_index

@@ -132,3 +132,22 @@ def test_files_do_not_wait_for_the_log():
         await thread.close()
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_the_loop_blocks_only_for_a_disk_that_keeps_up(fails):
+    async def main() -> None:
+        storage, reports = Slow(), asyncio.Queue()
+        thread = StorageThread(storage, "test", asyncio.get_running_loop(), reports.put_nowait)
+        storage.may_write.release()
+        assert thread.write_within(60.0, persist(1), lambda: reports.put_nowait(1))
+        assert storage.batches == [[1]]
+        thread._write_s = 0.0  # however busy the machine is
+        assert not thread.write_within(0.001, persist(2), lambda: reports.put_nowait(2)), "the disk hangs"
+        storage.error = StorageFailed("no room") if fails else None
+        storage.may_write.release(2)
+        assert not thread.write_within(60.0, persist(3), lambda: reports.put_nowait(3)), "it must not overtake"
+        await thread.close()
+        assert [reports.get_nowait() for _ in range(reports.qsize())] == ([storage.error] if fails else [2, 3])
+
+    asyncio.run(main())
