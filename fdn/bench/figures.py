@@ -5,7 +5,7 @@ import statistics
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-__all__ = ("INCIDENT_S", "incidents", "latency", "median_of", "percentile", "ratios", "tail")
+__all__ = ("INCIDENT_S", "incidents", "latency", "median_of", "percentile", "ratios", "tail", "to_etcd")
 
 INCIDENT_S: Final = 0.010  # later than this beyond the 99th percentile of an idle connection
 
@@ -44,6 +44,11 @@ def median_of(rounds: Iterable[dict[str, Any]], key: str, digits: int = 0) -> fl
     """The median over rounds of one figure: a round that a busy machine has spoilt does not count."""
     middle: float = statistics.median(item[key] for item in rounds)
     return round(middle, digits or None)
+
+
+def to_etcd(ours: Sequence[dict[str, Any]], theirs: Sequence[dict[str, Any]]) -> float | None:
+    """The median over rounds of fdn's `p50_ms` divided by etcd's; None if etcd has no rounds."""
+    return ratios(zip(ours, theirs, strict=True), ("p50_ms",))["p50_ms"] if theirs else None
 
 
 def ratios(rounds: Iterable[tuple[dict[str, Any], dict[str, Any]]], keys: Iterable[str]) -> dict[str, float]:

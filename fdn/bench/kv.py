@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from fdn.bench import etcd
-from fdn.bench.figures import median_of
+from fdn.bench.figures import median_of, to_etcd
 from fdn.bench.load import LoadPlan, LoadRun
-from fdn.bench.plan import ANSWER_S
+from fdn.bench.plan import ANSWER_S, in_turn
 from fdn.bench.worker import BenchProcess
 
 __all__ = ("KvPlan", "measure_kv")
@@ -53,6 +53,7 @@ def measure_kv(plan: KvPlan) -> dict[str, Any]:
         `p50_ms`, `p99_ms` and `writes_per_s`: medians of the rounds, which are under `rounds`; the same under `etcd`,
         or None, and why under `skipped`. Under `at_half_load` `p50_ms` and `p99_ms` of single writes beside
         `calls_per_s` among the voters, which take the part `busy` of the processor time; None with one voter.
+        `p50_to_etcd` is the ratio of the two latencies, or None without etcd.
     """
     reason = etcd.missing()
     with contextlib.ExitStack() as stack:
@@ -70,7 +71,7 @@ def measure_kv(plan: KvPlan) -> dict[str, Any]:
         rounds: dict[str, list[dict[str, Any]]] = {name: [] for name in writers}
         for number in range(_ROUNDS):
             plan.say(f"round {number + 1} of {_ROUNDS}")
-            for name, worker in writers.items():
+            for name, worker in in_turn(writers.items(), number):
                 rounds[name].append(_round(plan, worker))
         at_half_load = _beside_calls(plan, voters, writer) if plan.voters > 1 else None
     ours = _summary(rounds["fdn"])
@@ -80,6 +81,7 @@ def measure_kv(plan: KvPlan) -> dict[str, Any]:
         "in_flight": plan.in_flight,
         "fsync": True,
         **ours,
+        "p50_to_etcd": to_etcd(rounds["fdn"], rounds.get("etcd", ())),
         "at_half_load": at_half_load,
         "etcd": _summary(rounds["etcd"]) if "etcd" in rounds else None,
         "skipped": {"etcd": reason} if reason else {},

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fdn.bench import etcd
-from fdn.bench.figures import median_of
+from fdn.bench.figures import median_of, to_etcd
 from fdn.bench.plan import ANSWER_S
 from fdn.bench.worker import BenchProcess
 
@@ -56,7 +56,7 @@ def measure_lock(plan: LockPlan) -> dict[str, Any]:
         those of many, with `hand_over` times and `fairness`, the share of grants in the order of requests; under
         `barriers` the time from the last arrival until all go on; `after_death_s` from the end of the holder's process
         to the next grant, which is his `ttl_s` and what it takes to notice. The first two also under `etcd`, or None,
-        and why under `skipped`.
+        and why under `skipped`. `p50_to_etcd` is the ratio of the uncontended latencies, or None without etcd.
     """
     reason = etcd.missing()
     with contextlib.ExitStack() as stack:
@@ -86,6 +86,7 @@ def measure_lock(plan: LockPlan) -> dict[str, Any]:
         "voters": plan.voters,
         "fsync": True,
         **_summary(plan, rounds),
+        "p50_to_etcd": to_etcd(rounds, theirs),
         "barriers": {
             str(size): {
                 key: median_of([it["barriers"][str(size)] for it in rounds], key, 3) for key in ("p50_ms", "p99_ms")

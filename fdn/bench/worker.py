@@ -46,6 +46,8 @@ ROLES: Final[Mapping[str, str]] = {
     "node-sender": "fdn.bench.nodes:sender",
     "overload-client": "fdn.bench.overload_nodes:client",
     "overload-server": "fdn.bench.overload_nodes:server",
+    "raw-asyncio-receiver": "fdn.bench.raw_asyncio:receiver",
+    "raw-asyncio-sender": "fdn.bench.raw_asyncio:sender",
     "raw-receiver": "fdn.bench.raw:receiver",
     "raw-sender": "fdn.bench.raw:sender",
     "service-caller": "fdn.bench.service_nodes:caller",

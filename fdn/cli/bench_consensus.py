@@ -51,7 +51,10 @@ def _kv(invocation: Invocation, /, save: Path | None, duration: float, **load: A
     rows = [{"what": "fdn", **result}] + ([{"what": "etcd", **result["etcd"]}] if result["etcd"] else [])
     if result["at_half_load"]:
         rows.append({"what": "fdn, half busy with calls", **result["at_half_load"]})
-    columns = (Column("what", " "), *(Column(key, show=number) for key in ("p50_ms", "p99_ms", "writes_per_s")))
+    columns = (
+        Column("what", " "),
+        *(Column(key, show=number) for key in ("p50_ms", "p99_ms", "writes_per_s", "p50_to_etcd")),
+    )
     status = Keep(save, None, 0.0).emit(invocation, result, lambda: invocation.emit(rows, *columns))
     if not invocation.is_json:
         for name, reason in result["skipped"].items():

@@ -60,7 +60,8 @@ def _show(invocation: Invocation, result: Mapping[str, Any]) -> None:
         *({"what": f"a barrier of {size}", **taken} for size, taken in result["barriers"].items()),
         {"what": f"after a death, ttl {result['ttl_s']:g} s", "p50_ms": result["after_death_s"] * 1000},
     ]
-    keys = ("locks_per_s", "p50_ms", "p99_ms", "fairness")
+    keys = ("locks_per_s", "p50_ms", "p99_ms", "fairness", "p50_to_etcd")
+    rows[0]["p50_to_etcd"] = result.get("p50_to_etcd")
     invocation.emit(rows, Column("what", " "), *(Column(key, show=_figure) for key in keys))
 
 

@@ -35,7 +35,7 @@ def test_what_there_is_to_measure(capsys: pytest.CaptureFixture[str], monkeypatc
         with pytest.raises(SystemExit) as usage:
             bench.bench(ROOT, arguments)
         assert usage.value.code == 2
-    assert "'pigeons' is none of pyzmq, erlang, zenoh, nats, redis" in capsys.readouterr().err
+    assert "'pigeons' is none of pyzmq, pyzmq-asyncio, erlang, zenoh, nats, redis" in capsys.readouterr().err
     plans: list[SuitePlan] = []
 
     def run(root: Path, plan: SuitePlan, out: Path | None) -> int:
@@ -129,6 +129,8 @@ def result() -> dict[str, Any]:
         row("latency", 64, "fdn def", 100.0, p99_us=250.0),
         row("latency", 64, "fdn spin", 69.0, p99_us=250.0),
         row("latency", 64, "pyzmq", 64.0, p99_us=115.0),
+        row("latency", 64, "pyzmq-asyncio", 81.0, p99_us=115.0),
+        *(row("large", size, "zenoh", 1400.0, sent=5, received=5) for size in SIZES),
         row("calls", 64, "fdn async", 110e3),
         row("calls", 64, "fdn def", 160e3),
         row("large", 64 * kib, "fdn def", 1500.0, sent=5, received=5),
@@ -140,6 +142,9 @@ def result() -> dict[str, Any]:
     return {
         "plan": {"long_s": 10.0},
         "rows": rows,
+        **{part: {"p50_ms": 0.9, "p50_to_etcd": 0.9, "etcd": {"p50_ms": 1.0}} for part in ("kv", "lock")},
+        "imports": {"asyncio_ms": 100.0, "node_ms": 300.0, "help_ms": 150.0},
+        "cluster": {"nodes": 200, "formed_s": 60.0, "agreed_s": 9.0, "idle_cpu": 0.35, "idle_rss_mb": 38.0},
         "mixed": mixed | {"b0": {"incidents": 9}, "erlang": erlang_part},
         "overload": overload | {"async": overload},
         "load": {"quiet": load, "bulk": load},
@@ -168,6 +173,15 @@ def test_a_promise_is_kept_broken_or_not_shown(result: dict[str, Any]) -> None:
     assert [*kept.values()].count("pass") == len(kept)
     assert [*kept.values()].count("fail") == 0
     changes: tuple[tuple[tuple[Any, ...], Any], ...] = (
+        (("rows", 7, "median"), 79.0),
+        (("rows", 11, "median"), 2001.0),
+        (("kv", "p50_to_etcd"), 1.01),
+        (("lock", "p50_to_etcd"), 1.01),
+        (("imports", "node_ms"), 301.0),
+        (("imports", "help_ms"), 151.0),
+        (("cluster", "idle_cpu"), 0.36),
+        (("cluster", "idle_rss_mb"), 38.1),
+        (("cluster", "agreed_s"), None),
         (("mixed", "incidents"), 1),
         (("mixed", "b0", "incidents"), 0),  # blind
         (("mixed", "saturated", "p99_us"), 1300.0),
@@ -202,6 +216,7 @@ def test_a_promise_is_kept_broken_or_not_shown(result: dict[str, Any]) -> None:
 
 def test_what_was_not_measured_or_lost_something_is_not_shown(result: dict[str, Any]) -> None:
     empty = {name: result[name] for name in ("skipped", "versions", "machine")}
+    empty |= {"kv": {"p50_ms": 1.0, "etcd": None}, "cluster": {"nodes": 12, "formed_s": 1.0, "agreed_s": 1.0}}
     assert set(verdicts(empty).values()) == {"not shown"}
     result["rows"][0]["received"] = 4
     lossy = [one for one in budgets.judge(result) if one.verdict == "not shown" and "lost 1" in one.measured]
@@ -276,7 +291,7 @@ def test_a_peer_counts_what_arrives(peer: Contestant) -> None:
 def test_ours_count_what_arrives() -> None:
     peers = ["pyzmq"] if erlang.missing() else ["pyzmq", "erlang"]
     with contestants.everyone(peers, None, 8) as found:
-        assert set(found) == {"fdn def", "fdn async", "fdn call", "fdn spin", *peers}
+        assert set(found) == {"fdn def", "fdn async", "fdn call", "fdn spin", "pyzmq-asyncio", *peers}
         for who in found.values():
             for work in (who.cast, who.large):
                 if work is not None:
@@ -303,11 +318,19 @@ def test_a_server_ends_with_its_block() -> None:
 @pytest.mark.timeout(240)  # a busy machine starts processes slowly
 def test_the_whole_run(tmp_path: Path) -> None:
     out = tmp_path / "results.json"
-    plan = SuitePlan(peers=("pyzmq",), parts=("side_by_side",), rounds=1, round_s=0.02, long_s=0.2)
+    plan = SuitePlan(peers=("pyzmq",), parts=("side_by_side", "imports"), rounds=1, round_s=0.02, long_s=0.2)
     assert suite.run(ROOT, plan, out) == 0
     result = json.loads(out.read_text())
-    assert {row["who"] for row in result["rows"]} == {"fdn def", "fdn async", "fdn call", "fdn spin", "pyzmq"}
+    assert {row["who"] for row in result["rows"]} == {
+        "fdn def",
+        "fdn async",
+        "fdn call",
+        "fdn spin",
+        "pyzmq",
+        "pyzmq-asyncio",
+    }
     assert all(row.get("sent") == row.get("received") for row in result["rows"])
     assert len(result["budgets"]) == len(budgets.BUDGETS)
     assert result["machine"]["others_cores"] >= 0
     assert result["versions"]["pyzmq"]
+    assert set(result["imports"]) == {"asyncio_ms", "node_ms", "help_ms"}

@@ -4,6 +4,7 @@ A row is `pass` or `fail` when all that it compares is in the result, and `not s
 that is not installed, or a part that was not run. One-way figures hold only if nothing was lost.
 """
 
+import contextlib
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
@@ -57,7 +58,7 @@ class _Figures:
     def part(self, *path: str) -> Any:
         found: Any = self._result
         for name in path:
-            if name not in found:
+            if found.get(name) is None:
                 raise _Missing(f"{'.'.join(path)} was not measured")
             found = found[name]
         return found
@@ -82,10 +83,10 @@ def _times(figure: str, size: int, who: str, other: str, least: float) -> _Judge
     return judge
 
 
-def _latency(who: str, key: str, most: float) -> _Judge:
+def _latency(who: str, key: str, most: float, other: str = "pyzmq") -> _Judge:
     def judge(figures: _Figures) -> tuple[str, bool]:
         own = figures.row("latency", 64, who)[key]
-        beside = figures.row("latency", 64, "pyzmq")[key]
+        beside = figures.row("latency", 64, other)[key]
         return f"{own / beside:.2f}x ({own:,.0f} to {beside:,.0f} us)", own <= most * beside
 
     return judge
@@ -98,6 +99,47 @@ def _large(figures: _Figures) -> tuple[str, bool]:
     }
     shown = ", ".join(f"{ratio:.2f}x at {size // _MIB} MiB" for size, ratio in ratios.items())
     return shown, min(ratios.values()) >= 0.95
+
+
+def _lone_call(figures: _Figures) -> tuple[str, bool]:
+    text, good = _latency("fdn def", "median", 1.25, "pyzmq-asyncio")(figures)
+    with contextlib.suppress(_Missing):
+        text += f"; Zenoh {figures.rate('latency', 64, 'zenoh'):,.0f} us"
+    return text, good
+
+
+def _beside_etcd(part: str) -> _Judge:
+    def judge(figures: _Figures) -> tuple[str, bool]:
+        own, beside = figures.part(part, "p50_ms"), figures.part(part, "etcd", "p50_ms")
+        ratio = figures.part(part, "p50_to_etcd")
+        return f"{ratio:.2f}x ({own:.2f} to {beside:.2f} ms)", ratio <= 1
+
+    return judge
+
+
+def _start(key: str, most: float) -> _Judge:
+    def judge(figures: _Figures) -> tuple[str, bool]:
+        own, beside = figures.part("imports", key), figures.part("imports", "asyncio_ms")
+        return f"{own / beside:.2f}x ({own:,.0f} to {beside:,.0f} ms)", own <= most * beside
+
+    return judge
+
+
+def _idle(key: str, most: float, unit: str) -> _Judge:
+    def judge(figures: _Figures) -> tuple[str, bool]:
+        used = figures.part("cluster", key)
+        return f"{used:g} {unit}, among {figures.part('cluster', 'nodes')} nodes", used <= most
+
+    return judge
+
+
+def _agreement(figures: _Figures) -> tuple[str, bool]:
+    nodes, cluster = figures.part("cluster", "nodes"), figures.part("cluster")
+    if nodes < 200:
+        raise _Missing(f"only {nodes} nodes ran")
+    if cluster["agreed_s"] is None:
+        return "not formed" if cluster["formed_s"] is None else "not agreed", False
+    return f"formed in {cluster['formed_s']:g} s, agreed in {cluster['agreed_s']:g} s", True
 
 
 def _shared(figures: _Figures) -> tuple[str, bool]:
@@ -199,12 +241,18 @@ BUDGETS: Final[tuple[tuple[str, str, _Judge], ...]] = (
     ("one way, 100 B, `async def`, Struct", "1.0 M/s", _at_least("cast", 100, "fdn async", 1.0e6, "/s")),
     ("one way, 100 B, beside Zenoh", "1.3x", _times("cast", 100, "fdn def", "zenoh", 1.3)),
     ("one way, 100 B, beside Distributed Erlang", "5x", _times("cast", 100, "fdn def", "erlang", 5.0)),
+    ("lone call, 64 B, p50, beside pyzmq on asyncio", "1.25x at most", _lone_call),
     ("call, 64 B, idle, p50, beside pyzmq", "1.7x at most", _latency("fdn def", "median", 1.7)),
     ("call, 64 B, idle, p99, beside pyzmq", "3x at most", _latency("fdn def", "p99_us", 3.0)),
     ('call, 64 B, latency="spin", p50', "1.1x at most", _latency("fdn spin", "median", 1.1)),
+    ('call, 64 B, latency="spin", p50, beside "sleep"', "1x at most", _latency("fdn spin", "median", 1, "fdn def")),
+    ("lone `kv.put`, 3 voters, synced, p50, beside etcd", "1x at most", _beside_etcd("kv")),
+    ("lone lock, 3 voters, synced, p50, beside etcd", "1x at most", _beside_etcd("lock")),
     ("256 calls under way, `async def`", "100,000/s", _at_least("calls", 64, "fdn async", 100e3, "/s")),
     ("256 calls under way, `def`", "150,000/s", _at_least("calls", 64, "fdn def", 150e3, "/s")),
     ("64 KiB, beside Distributed Erlang", "above", _times("large", 64 * _KIB, "fdn def", "erlang", 1.0)),
+    ("64 KiB, beside Zenoh", "above", _times("large", 64 * _KIB, "fdn def", "zenoh", 1.0)),
+    *((f"{n} MiB, beside Zenoh", "above", _times("large", n * _MIB, "fdn def", "zenoh", 1.0)) for n in (1, 4, 16)),
     ("1 to 16 MiB, tcp, beside pyzmq copy=False", "0.95x", _large),
     ("1 to 16 MiB, same host, every byte read, beside pyzmq ipc", "3x", _shared),
     ("handle pass, 1 MiB to 1 GiB, p50", "flat within 20 %", _handles),
@@ -219,6 +267,11 @@ BUDGETS: Final[tuple[tuple[str, str, _Judge], ...]] = (
     ("accepted and lost at twice the capacity", "0", _lost),
     ("call p99 with half of the processor time in use, 5 nodes", "under 10 ms", _load("quiet")),
     ("call under load and bulk traffic, p99", "under 10 ms", _load("bulk")),
+    ("import of a node, beside `import asyncio`", "3x at most", _start("node_ms", 3.0)),
+    ("`fdn --help`, beside `import asyncio`", "1.5x at most", _start("help_ms", 1.5)),
+    ("idle member, processor time", "0.35 % of a core", _idle("idle_cpu", 0.35, "%")),
+    ("idle member, resident memory", "38 MB", _idle("idle_rss_mb", 38, "MB")),
+    ("200 real nodes, then 50 killed", "form a cluster, and agree", _agreement),
 )
 
 

@@ -19,7 +19,7 @@ from tools.peers import servers
 
 __all__ = ("PEERS", "Contestant", "Work", "everyone")
 
-PEERS: Final = ("pyzmq", "erlang", "zenoh", "nats", "redis")
+PEERS: Final = ("pyzmq", "pyzmq-asyncio", "erlang", "zenoh", "nats", "redis")
 _FOR_EVER_S: Final = 3600.0  # what is counted ends by its count
 
 Work = Callable[[int, int], dict[str, Any]]
@@ -61,6 +61,8 @@ def everyone(peers: Sequence[str], python: Path | None, in_flight: int) -> Itera
         found["fdn spin"] = _spin(stack.enter_context(_spinning()))
         if "pyzmq" in peers:
             found["pyzmq"] = _pyzmq(raw, in_flight)
+        if "pyzmq" in peers or "pyzmq-asyncio" in peers:
+            found["pyzmq-asyncio"] = stack.enter_context(_pyzmq_asyncio())
         if "erlang" in peers:
             receiver, sender = stack.enter_context(erlang_nodes.pair())
             erlang = dataclasses.replace(_ERLANG, version=receiver.ready["otp"])
@@ -146,6 +148,20 @@ def _pyzmq(raw: Pair, in_flight: int) -> Contestant:
         calls=echoed("calls", in_flight=in_flight),
         large=lambda size, count: cast(size, count, "bulk-count", "bulk"),
     )
+
+
+@contextlib.contextmanager
+def _pyzmq_asyncio() -> Iterator[Contestant]:
+    with (
+        BenchProcess("raw-asyncio-receiver", endpoint="tcp://127.0.0.1:*") as receiver,
+        BenchProcess("raw-asyncio-sender", **receiver.ready) as sender,
+    ):
+        yield Contestant(
+            "pyzmq",
+            "`await send(...)` and `await recv()` of `zmq.asyncio`",
+            "bytes from `await recv()`",
+            latency=lambda size, count: sender.ask("latency", ANSWER_S, size=size, count=count, seconds=_FOR_EVER_S),
+        )
 
 
 _ERLANG: Final = Contestant("erlang", "`Pid ! Binary`, held up while the connection is busy", "a binary, in a process")

@@ -25,6 +25,7 @@ REQUIREMENTS: Final[Mapping[str, tuple[str, ...]]] = {
 # A peer's programs, and the package that has them.
 DEBIAN: Final[Mapping[str, tuple[tuple[str, ...], str]]] = {
     "erlang": (("escript", "epmd"), "erlang-base"),
+    "etcd": (("etcd",), "etcd-server"),
     "redis": (("redis-server",), "redis-server"),
 }
 _STAMP: Final = "requirements"

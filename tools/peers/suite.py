@@ -16,13 +16,15 @@ from typing import Any, Final
 
 from fdn import __version__
 from fdn.bench.blob import BlobPlan, measure_blob
+from fdn.bench.kv import KvPlan, measure_kv
 from fdn.bench.large import SIZES
 from fdn.bench.load import LoadPlan, measure_load
+from fdn.bench.lock import LockPlan, measure_lock
 from fdn.bench.mixed import MixedPlan, measure_mixed
 from fdn.bench.overload import OverloadPlan, measure_overload
 from fdn.bench.plan import ROUNDS, in_turn
 from fdn.bench.shared import SharedPlan, measure_shared
-from tools.peers import budgets, environment, machine, servers
+from tools.peers import budgets, environment, footprint, machine, servers
 from tools.peers.contestants import PEERS, Contestant, everyone
 from tools.progress import StepFailedError
 
@@ -30,7 +32,7 @@ __all__ = ("IN_FLIGHT", "PARTS", "SuitePlan", "measure", "measure_side_by_side",
 
 IN_FLIGHT: Final = 256
 _CUTS: Final = 2  # of all connections, on the way of one blob
-PARTS: Final = ("side_by_side", "shared", "blob", "mixed", "overload", "load")
+PARTS: Final = ("side_by_side", "shared", "blob", "mixed", "overload", "load", "consensus", "imports", "cluster")
 _CAST_BYTES: Final = 100
 _CALL_BYTES: Final = 64
 _FIRST_COUNT: Final = 256
@@ -50,6 +52,7 @@ class SuitePlan:
         rounds: How many.
         long_s: Seconds of each figure of the other parts.
         blob_bytes: Of the large object.
+        nodes: Size of the idle cluster.
         say: Told what begins.
     """
 
@@ -59,19 +62,20 @@ class SuitePlan:
     rounds: int = ROUNDS
     long_s: float = 10.0
     blob_bytes: int = 1 << 30
+    nodes: int = 200
     say: Callable[[str], None] = lambda text: None
 
     @classmethod
     def quick(cls, **fields: Any) -> "SuitePlan":
-        """The whole in about two minutes; figures are rough."""
-        return cls(**{"round_s": 0.15, "rounds": 3, "long_s": 1.5, "blob_bytes": 1 << 26, **fields})
+        """The whole in about three minutes; figures are rough."""
+        return cls(**{"round_s": 0.15, "rounds": 3, "long_s": 1.5, "blob_bytes": 1 << 26, "nodes": 12, **fields})
 
 
 def run(root: Path, plan: SuitePlan, out: Path | None) -> int:
     """Install, measure, print the table, and write the result as JSON."""
     if out is not None and not out.resolve().parent.is_dir():
         raise StepFailedError(f"there is no folder {out.resolve().parent} for {out}")
-    python, skipped = environment.ensure_all(root, plan.peers)
+    python, skipped = environment.ensure_all(root, (*plan.peers, "etcd") if "consensus" in plan.parts else plan.peers)
     with machine.watched() as found:
         result = measure(plan, python, skipped)
     versions = {**_versions(python), **result.pop("versions")}
@@ -124,6 +128,14 @@ def measure(plan: SuitePlan, python: Path | None, skipped: Mapping[str, str]) ->
     if "load" in plan.parts:
         load = LoadPlan(duration_s=plan.long_s, rounds=plan.rounds, say=_prefixed(plan, "load"))
         result["load"] = measure_load(load)
+    if "consensus" in plan.parts:
+        result["kv"] = measure_kv(KvPlan(duration_s=plan.long_s / 3, say=_prefixed(plan, "kv")))
+        result["lock"] = measure_lock(LockPlan(duration_s=plan.long_s / 3, parties=(), say=_prefixed(plan, "lock")))
+    if "imports" in plan.parts:
+        plan.say("imports: starting interpreters in turns")
+        result["imports"] = footprint.imports(3 * plan.rounds)
+    if "cluster" in plan.parts:
+        result["cluster"] = footprint.cluster(plan.nodes, 1.5 * plan.long_s)
     return result
 
 
@@ -209,7 +221,7 @@ def table(result: Mapping[str, Any]) -> list[str]:
             more = f"   p99 {row['p99_us']:,.0f}" if "p99_us" in row else ""
             more += "" if row.get("sent") == row.get("received") else f"   LOST {row['sent'] - row['received']:,}"
             spread = f"({row['lowest']:,.0f} to {row['highest']:,.0f})"
-            lines.append(f"  {row['who']:<12}{row['median']:>12,.0f}  {spread:<26}{more}".rstrip())
+            lines.append(f"  {row['who']:<14}{row['median']:>12,.0f}  {spread:<26}{more}".rstrip())
         lines.append("")
     lines += [
         f"{name}: waits for {who['awaits']}; receives {who['reads']}" for name, who in result["contestants"].items()

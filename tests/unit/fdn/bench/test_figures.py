@@ -2,7 +2,7 @@ import random
 
 import pytest
 
-from fdn.bench.figures import incidents, latency, median_of, percentile, ratios, tail
+from fdn.bench.figures import incidents, latency, median_of, percentile, ratios, tail, to_etcd
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 99, 100, 101, 1000])
@@ -40,3 +40,8 @@ def test_ratios_are_of_what_was_measured_side_by_side() -> None:
         ({"a": 9, "b": 9}, {"a": 1, "b": 9}),
     ]
     assert ratios(rounds, ("a", "b")) == {"a": 0.5, "b": 2.0}
+
+
+def test_the_ratio_to_etcd_pairs_the_rounds():
+    ours, theirs = ([{"p50_ms": ms} for ms in rounds] for rounds in ((1, 6, 8), (2, 2, 4)))
+    assert (to_etcd(ours, theirs), to_etcd(ours, [])) == (2, None)

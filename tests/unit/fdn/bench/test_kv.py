@@ -10,7 +10,7 @@ def test_writes_are_counted_beside_etcd_where_it_is() -> None:
     assert json.dumps(result)  # as the command prints it
     assert (result["voters"], result["fsync"]) == (1, True)
     measured = [result] if result["etcd"] is None else [result, result["etcd"]]
-    assert (result["etcd"] is None) == ("etcd" in result["skipped"])
+    assert (result["etcd"] is None) == ("etcd" in result["skipped"]) == (result["p50_to_etcd"] is None)
     for each in measured:
         assert len(each["rounds"]) == 5
         assert 0 < each["p50_ms"] <= each["p99_ms"]
