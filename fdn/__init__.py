@@ -70,6 +70,8 @@ if TYPE_CHECKING:
     from fdn.runtime.ask_all import ClusterAnswers, MissingAnswer
     from fdn.runtime.facts import Fact
     from fdn.runtime.view import Member
+    from fdn.services.consumers.event import DurableEvent
+    from fdn.services.consumers.subscription import DurableSubscription
     from fdn.services.registry.check import Check
     from fdn.services.registry.instance import Health, Instance
     from fdn.services.registry.service import Registry
@@ -109,6 +111,8 @@ __all__ = (
     "Delete",
     "Denied",
     "DrainReport",
+    "DurableEvent",
+    "DurableSubscription",
     "Election",
     "Error",
     "Event",
@@ -203,6 +207,8 @@ _HOMES: Final = {
     "Counter": "fdn.coordination.counter",
     "Delete": "fdn.consensus.machine.commands",
     "DrainReport": "fdn.handlers.draining",
+    "DurableEvent": "fdn.services.consumers.event",
+    "DurableSubscription": "fdn.services.consumers.subscription",
     "Election": "fdn.coordination.election",
     "Event": "fdn.events.subscriptions",
     "Eventual": "fdn.coordination.eventual",

@@ -21,6 +21,7 @@ from fdn.services.registry.description import Description
 
 if TYPE_CHECKING:
     from fdn.node import Node
+    from fdn.services.consumers.moments import Moment
 
 __all__ = ("App", "Declared", "DeclaredSubscription", "DeclaredTimer", "Lifespan")
 
@@ -114,10 +115,14 @@ class App(AppContents):
         concurrency: int = 1,
         ordered_by: OrderedBy | None = None,
         retries: int = 0,
+        durable: str = "",
+        since: "Moment | None" = None,
+        backoff: Duration | None = None,
     ) -> Callable[[H], H]:
         """Declare a handler for the events of a subject or pattern. `fdn.Node.subscribe` describes the options.
 
-        The handler's annotation gives the payload type. `fdn.Context.target` holds the subject.
+        The handler's annotation gives the payload type. `fdn.Context.target` holds the subject. With `durable`, the
+        node starts even if the stream does not exist yet; the subscription logs a warning and waits.
 
         Raises:
             ConfigError: The pattern, the consumer group or the policy is invalid.
@@ -130,8 +135,12 @@ class App(AppContents):
 
         def declare(handler: H) -> H:
             valid_retries(retries, handler)
+            is_durable = durable or since is not None or backoff is not None
+            durability = {"durable": durable, "since": since, "backoff": backoff} if is_durable else None
             self.subscriptions.append(
-                DeclaredSubscription(pattern, handler, queue, policy, queue_max, concurrency, ordered_by, retries)
+                DeclaredSubscription(
+                    pattern, handler, queue, policy, queue_max, concurrency, ordered_by, retries, durability
+                )
             )
             return handler
 

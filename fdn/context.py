@@ -134,6 +134,8 @@ class Context(msgspec.Struct, frozen=True):
         attempt: 1 for the first run; each retransmission, redelivery and retry adds 1.
         parent_id: The `span_id` of the sender; empty at the root of a trace.
         node_id: The unique id of the node that runs the handler.
+        stream: The stream of a durable subscription's event, or empty.
+        sequence: The event's number in `stream`, or 0. Use it to recognise a redelivery.
     """
 
     node: str
@@ -148,6 +150,8 @@ class Context(msgspec.Struct, frozen=True):
     attempt: int = 1
     parent_id: str = ""
     node_id: str = ""
+    stream: str = ""
+    sequence: int = 0
 
     @property
     def node_name(self) -> str:

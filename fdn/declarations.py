@@ -43,6 +43,7 @@ class DeclaredSubscription:
     concurrency: int
     ordered_by: OrderedBy | None
     retries: int = 0
+    durability: dict[str, Any] | None = None  # the arguments `durable`, `since` and `backoff`
 
 
 @dataclass(frozen=True, slots=True)

@@ -195,6 +195,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
 
         - `members`: the members learn of the drain, and send new calls elsewhere.
         - `timers`: running timers finish.
+        - `consumers`: the handlers of durable subscriptions finish. Only a node that uses streams has this stage.
         - `calls`: running calls, casts and streams finish.
         - `clients`: requests that this node forwards for clients finish.
         - `events`: subscription handlers finish.
@@ -369,7 +370,10 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
                 self._add_service(**_fields(service))
             for wish in app.subscriptions:
                 wanted = _fields(wish) | {"handler": given(wish.handler, self._injected)}
-                self._events.add(**wanted, decoder=PLAIN)
+                if durability := wanted.pop("durability"):
+                    (await self._parts.load("consumers")).declare(**wanted, **durability)
+                else:
+                    self._events.add(**wanted, decoder=PLAIN)
             for timer in app.timers:
                 (await self._parts.load("timers")).add(**_fields(timer))
 
@@ -431,7 +435,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
             stages += [
                 Stage(name, functools.partial(parts.drain, name), functools.partial(parts.unfinished, name))
                 for name, declared in parts.declared.items()
-                if declared.drains_before == stage.name
+                if declared.drains_before == stage.name and (parts.get(name) or name == "timers")  # in every report
             ]
             stages.append(stage)
         return tuple(stages)

@@ -146,6 +146,21 @@ PARTS: Final = [
         record_bytes_max=32,
         exports=("fdn.services.streams.part", "fdn.services.streams.led", "fdn.services.streams.records"),
     ),
+    PartOf(
+        "consumers",
+        "fdn.services.consumers.part:ConsumersPart",
+        settings=("fdn.services.consumers.settings:ConsumerSettings",),
+        commands={
+            "stream": ("fdn.cli.stream", "Manage durable streams, their consumers and dead letters."),
+            "events": ("fdn.cli.events", "Follow one business key or trace through all nodes."),
+        },
+        requests={
+            **_each("fdn.stream", "find read join pull settle", Permission("subscribe", "{pattern}")),
+            **_each("fdn.stream", "groups group.delete dead.ls dead.show dead.retry dead.drop", ADMIN),
+        },
+        audited=("fdn.stream.group.delete", "fdn.stream.dead.retry", "fdn.stream.dead.drop"),
+        drains_before="calls",
+    ),
     PartOf("dependencies", "fdn.services.dependencies.service:DependenciesPart", requests={"fdn.node.called": ADMIN}),
     PartOf("timers", "fdn.services.timers.part:TimersPart", drains_before="calls"),
     PartOf(
@@ -168,7 +183,7 @@ PARTS: Final = [
             "trace": ("fdn.cli.trace", "Show the traces of slow and failed calls."),
             "errors": ("fdn.cli.errors", "List the cluster's errors, grouped by exception and place."),
         },
-        requests=_each("fdn.trace", "ls get errors spans", ADMIN),
+        requests=_each("fdn.trace", "ls get errors spans story", ADMIN),
     ),
     PartOf(
         "debug",

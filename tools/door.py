@@ -85,7 +85,9 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
     del root
     from tools import (  # here, because it imports fdn, which is only in .venv
         alerts,
+        consumer_growth,
         cuts,
+        durable,
         half_loss,
         large_cluster,
         large_snapshot,
@@ -103,6 +105,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
     kinds = {
         "cluster": large_cluster.run,
         "alerts": alerts.run,
+        "consumers": consumer_growth.run,
         "cuts": cuts.run,
         "half": half_loss.run,
         "mesh": mesh.run,
@@ -111,6 +114,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
         "power-cuts": power_cuts.run,
         "propagation": propagation.run,
         "snapshot": large_snapshot.run,
+        "streams": durable.run,
         "topologies": topologies.run,
         "traces": traces.run,
         "witness": witness.run,
@@ -154,8 +158,8 @@ VERBS: Final = {
     ),
     "sim": Verb("a scenario in virtual time with many seeds; a failure comes with its replay; --help", _RUN, sim),
     "soak": Verb(
-        "many real nodes; also alerts, cluster, cuts, half, mesh, metrics, "
-        "orders, power-cuts, propagation, snapshot, topologies, "
+        "many real nodes; also alerts, cluster, consumers, cuts, half, mesh, metrics, "
+        "orders, power-cuts, propagation, snapshot, streams, topologies, "
         "traces, witness",
         _RUN,
         soak,

@@ -22,6 +22,7 @@ _COLUMNS: Final = (
     Column("cause"),
     Column("seen_by", wide=True),
     Column("hlc", wide=True),
+    Column("id", wide=True),
 )
 
 

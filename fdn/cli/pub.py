@@ -1,5 +1,7 @@
 """`fdn pub`: publish events from the command line."""
 
+from typing import Any
+
 import click
 
 from fdn.cli.calling import header_option, items_of, items_option, key_option, priority_option, read_payload
@@ -34,6 +36,7 @@ __all__ = ("command",)
     type=click.Choice(["at_least_once", "effectively_once"]),
     help="Return once the node has accepted responsibility for delivering each event.",
 )
+@click.option("--id", "event_id", help="A durable stream stores events with one id once within its window.")
 @click.pass_obj
 def command(
     invocation: Invocation,
@@ -48,6 +51,7 @@ def command(
     delivery: str | None,
     key: str | None,
     priority: int,
+    event_id: str | None,
 ) -> None:
     """Publish events.
 
@@ -59,11 +63,14 @@ def command(
     """
     if items is not None and (body is not None or count > 1 or as_bytes):
         raise click.UsageError("--items gives the payloads: leave BODY, --count and --bytes out")
+    if items is not None and event_id is not None:
+        raise click.UsageError("--id names one event: leave it out with --items")
     payload = read_payload(body, fields, as_bytes)
+    named: dict[str, Any] = {} if event_id is None else {"id": event_id}
     published = 0
     with connected(invocation) as client:
         for each in [payload] * count if items is None else items_of(items):
-            client.publish(subject, each, headers=headers, key=key, priority=priority, delivery=delivery)
+            client.publish(subject, each, headers=headers, key=key, priority=priority, delivery=delivery, **named)
             published += 1
         client.flush()
     invocation.emit({"subject": subject, "published": published})

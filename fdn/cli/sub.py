@@ -1,5 +1,6 @@
 """`fdn sub`: print events as they come."""
 
+import contextlib
 import itertools
 import json
 import sys
@@ -12,6 +13,7 @@ from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Output, Printer, jsonable, note, printable
+from fdn.cli.stream_groups import event_record
 
 __all__ = ("command",)
 
@@ -29,12 +31,13 @@ __all__ = ("command",)
 @click.option(
     "--queue", default="", metavar="GROUP", help="Join a consumer group: each event goes to one of its members."
 )
+@click.option("--durable", default="", metavar="GROUP", help="Join a durable group, and acknowledge what is printed.")
 @click.option("--count", type=click.IntRange(min=1), help="Exit after this number of events.")
 @click.option("--headers-only", is_flag=True, help="Print subject and headers, not the payload.")
 @click.option("--raw", is_flag=True, help="Print only the payload: text without quotes, bytes as they are.")
 @click.pass_obj
 def command(
-    invocation: Invocation, /, subject: str, queue: str, count: int | None, headers_only: bool, raw: bool
+    invocation: Invocation, /, subject: str, queue: str, durable: str, count: int | None, headers_only: bool, raw: bool
 ) -> None:
     """Print the events of a subject or pattern, as they come.
 
@@ -45,6 +48,13 @@ def command(
     if headers_only and raw:
         raise click.UsageError("--raw prints the payload alone, and --headers-only all but it: leave one out")
     with connected(invocation, reconnect=True) as client:
+        if durable:
+            with contextlib.closing(client.subscribe(subject, queue=queue, durable=durable)) as group:
+                note(f"subscribed to {subject} in the durable group {durable}")
+                for stored in itertools.islice(group, count):
+                    _show(invocation, {**event_record(stored), "missed": 0}, headers_only, raw)
+                    group.mark_handled()
+            return
         subscription = client.subscribe(subject, queue=queue)
         note(f"subscribed to {subject} at {client.node['name']}")
         if subscription.unaware:
@@ -52,14 +62,14 @@ def command(
         # Not closed at the end: leaving the client ends it too, and a lost node must not be asked once more.
         for event in itertools.islice(subscription, count):
             told = {**event._asdict(), "headers": dict(event.headers), "payload": jsonable(event.payload)}
-            if headers_only:
-                del told["payload"]
-            _show(invocation, told, raw)
+            _show(invocation, told, headers_only, raw)
             if event._number:
                 subscription.mark_handled()  # the last event of --count has no successor
 
 
-def _show(invocation: Invocation, event: dict[str, Any], raw: bool) -> None:
+def _show(invocation: Invocation, event: dict[str, Any], headers_only: bool, raw: bool) -> None:
+    if headers_only:
+        del event["payload"]
     if invocation.is_json and not raw:
         Printer(Output.NDJSON).emit(event)
         return

@@ -4,7 +4,7 @@ import contextlib
 import functools
 import os
 import time
-from collections.abc import Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
 from fdn.client.driver import Driver
@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from fdn.coordination.queue import Queue
     from fdn.coordination.semaphore import Semaphore
     from fdn.runtime.view import Member
+    from fdn.services.consumers.event import DurableEvent
+    from fdn.services.consumers.moments import Moment
 
 __all__ = ("AgreeingDriver",)
 
@@ -243,6 +245,31 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         from fdn.stream_admin import StreamAdmin
 
         return self._in_our_way(StreamAdmin(lambda *request: resolved(self.call(*request, channel="coordination"))))
+
+    @returns_object
+    def replay(
+        self,
+        pattern: str = ">",
+        *,
+        since: "Moment | None" = None,
+        until: "Moment | None" = None,
+        from_sequence: int | None = None,
+        stream: str = "",
+        speed: float | None = None,
+        follow: bool = False,
+        payload: Any = None,
+    ) -> "AsyncIterator[DurableEvent[Any]]":
+        """Iterate over the events of durable streams. See `fdn.Node.replay`."""
+        from fdn.services.consumers.clients import client_access
+        from fdn.services.consumers.replay import replay
+
+        access = client_access(self.call, self.timeout)
+        return self._in_our_way(replay(access, pattern, since, until, from_sequence, stream, speed, follow, payload))
+
+    @functools.cached_property
+    def _durables(self) -> set[Any]:
+        """The open durable subscriptions."""
+        return set()
 
     async def _ask_node(self, request: str, payload: dict[str, Any], timeout: float | None) -> Any:
         payload["timeout_s"] = node_timeout_s(self.timeout if timeout is None else timeout)

@@ -10,7 +10,7 @@ import os
 import time
 import weakref
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Collection, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from fdn.client.agreement import AgreeingDriver
 from fdn.client.core import StartJob, Stop
@@ -34,6 +34,9 @@ if TYPE_CHECKING:
     from fdn.client.claims import ClaimSteps
     from fdn.client.handlers import Handler
     from fdn.client.held import ClientClaim
+    from fdn.services.consumers.event import DurableEvent
+    from fdn.services.consumers.moments import Moment
+    from fdn.services.consumers.subscription import DurableSubscription
 
 __all__ = ("Client", "ClientService")
 
@@ -119,6 +122,8 @@ class Client(AgreeingDriver["ClientClaim"]):
         if self._loop is None or self._pid != os.getpid():
             return
         try:
+            while self._durables:
+                await self._durables.pop()._abort()
             await self._do(self._verbs.drain())
         finally:  # also when it is cancelled
             await self._end()
@@ -309,6 +314,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         """
         await self._do(self._verbs.flush(timeout))
 
+    @overload
     async def subscribe(
         self,
         pattern: str,
@@ -318,7 +324,36 @@ class Client(AgreeingDriver["ClientClaim"]):
         queue: str = "",
         retries: int = 0,
         timeout: Duration | None = None,
-    ) -> "ClientSubscription":
+    ) -> "ClientSubscription": ...
+
+    @overload
+    async def subscribe(
+        self,
+        pattern: str,
+        handler: Callable[["DurableEvent[Any]"], Any] | None = None,
+        *,
+        payload: Any = None,
+        queue: str = "",
+        retries: int = 0,
+        timeout: Duration | None = None,
+        durable: str,
+        since: "Moment | None" = None,
+        backoff: Duration | None = None,
+    ) -> "DurableSubscription[Any]": ...
+
+    async def subscribe(
+        self,
+        pattern: str,
+        handler: Callable[[Any], Any] | None = None,
+        *,
+        payload: Any = None,
+        queue: str = "",
+        retries: int = 0,
+        timeout: Duration | None = None,
+        durable: str = "",
+        since: "Moment | None" = None,
+        backoff: Duration | None = None,
+    ) -> "ClientSubscription | DurableSubscription[Any]":
         """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`.
 
         A slow reader loses the oldest events. The next event's `missed` counts them.
@@ -332,11 +367,29 @@ class Client(AgreeingDriver["ClientClaim"]):
             retries: The number of reruns after the handler raises. The pauses double from 0.1 s to 5 s.
             timeout: The time limit for the members' confirmations. None uses the node's `events.subscribe_timeout_s`; 0
                 does not wait.
+            durable: The name of a durable group on the streams that store `pattern`. See `fdn.Node.subscribe`.
+            since: Where a new durable group starts. None is the oldest stored event.
+            backoff: A durable subscription's first pause after a failure. None is 0.5 s.
 
         Raises:
             ConfigError: The pattern, the handler or an option is invalid.
             Overloaded: The node has too many subscriptions, or their names exceed its record.
         """
+        if durable or since is not None or backoff is not None:
+            from fdn.services.consumers.clients import subscribe_durably
+
+            return await subscribe_durably(
+                self,
+                pattern,
+                handler,
+                payload=payload,
+                timeout=timeout,
+                queue=queue,
+                retries=retries,
+                durable=durable,
+                since=since,
+                backoff=backoff,
+            )
         valid_retries(retries, handler)
         convert = None if payload is None else converter(payload)
         inbox = await self._do(self._verbs.subscribe(pattern, queue, timeout))

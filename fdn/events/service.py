@@ -116,7 +116,7 @@ class Events:
         self._loop = loop
         self._announce = announce
         self._settings = settings.events
-        self._intercept = compose_dispatch(interceptors, _invoke) if interceptors else None
+        self.intercept = compose_dispatch(interceptors, _invoke) if interceptors else None
         self._here = LocalSubscriptions()
         self._trees = EventTrees(node, generation, plane, settings.events, loop, self._on_spread)
         self._wanted = Interests(node, self.interests)
@@ -159,12 +159,7 @@ class Events:
             Overloaded: There are `events.subscriptions_max` of them.
             Denied: This node may not hear that.
         """
-        if len(self._here) >= self._settings.subscriptions_max:
-            raise Overloaded(
-                f"this node has {len(self._here)} subscriptions (events.subscriptions_max)", hint=_TOO_MANY
-            )
-        if self.object_to is not None and (denied := self.object_to(self._node, "subscribe", pattern)):
-            raise denied
+        self.check_room(pattern, len(self._here))
         valid_retries(retries, handler)
         shape: dict[str, Any] = {
             "queue": queue,
@@ -193,12 +188,19 @@ class Events:
                 retries=retries,
                 node_name=self._node_name,
                 node_id=self._node,
-                intercept=self._intercept,
+                intercept=self.intercept,
                 **shape,
             )
         if self._here.add(subscription):
             self._wanted.own_changed()
         return subscription
+
+    def check_room(self, pattern: str, count: int) -> None:
+        """Raise `Overloaded` or `Denied` unless this node may add a subscription to the `count` that it has."""
+        if count >= self._settings.subscriptions_max:
+            raise Overloaded(f"this node has {count} subscriptions (events.subscriptions_max)", hint=_TOO_MANY)
+        if self.object_to is not None and (denied := self.object_to(self._node, "subscribe", pattern)):
+            raise denied
 
     async def announced(self, subscription: Subscription[Any], timeout_s: float | None = None) -> None:
         """Return when the members know of it, and set its `unaware` to those that do not. Closes it if that fails.

@@ -13,10 +13,12 @@ from fdn.sync.client_streams import ClientService, ClientStream, ClientSubscript
 
 if TYPE_CHECKING:
     from fdn.sync.claims import ClientClaim
+    from fdn.sync.durable import BlockingDurableSubscription
     from fdn.sync.node import Node
     from fdn.sync.node_streams import NodeStream, NodeSubscription
 
 __all__ = (
+    "BlockingDurableSubscription",
     "Client",
     "ClientClaim",
     "ClientService",
@@ -27,7 +29,13 @@ __all__ = (
     "NodeSubscription",
 )
 
-_HOMES = {"ClientClaim": "claims", "Node": "node", "NodeStream": "node_streams", "NodeSubscription": "node_streams"}
+_HOMES = {
+    "BlockingDurableSubscription": "durable",
+    "ClientClaim": "claims",
+    "Node": "node",
+    "NodeStream": "node_streams",
+    "NodeSubscription": "node_streams",
+}
 
 
 def __getattr__(name: str) -> object:

@@ -176,6 +176,19 @@ class BlockingAgreement:
         """Blocking form of `fdn.Node.eventual`: `node.eventual.counter("visits").add()`."""
         return self._agree(lambda: self._node.eventual)
 
+    def replay(self, pattern: str = ">", **options: Any) -> Iterator[Any]:
+        """Blocking form of `fdn.Node.replay`: `for event in node.replay("orders.>", since="2h")`."""
+        from fdn.services.consumers.clients import sleep_blocking
+        from fdn.services.consumers.replay import replay
+
+        access = self._agree(lambda: self._node)._stream_access()
+
+        async def ask(*request: Any) -> Any:  # one visit to the loop for each page
+            return self._do(lambda: access.ask(*request))
+
+        events = replay(access._replace(ask=ask, sleep=sleep_blocking), pattern, **options)
+        return Blocking(AtOnce(), events)._items(events)
+
     def _agree(self, make: Callable[[], Any]) -> Blocking:
         async def there() -> Any:
             return make()

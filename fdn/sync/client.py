@@ -11,7 +11,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from fdn.client.agreement import AgreeingDriver
 from fdn.client.core import StartJob, Stop
@@ -33,7 +33,10 @@ from fdn.sync.workers import WorkerThreads
 if TYPE_CHECKING:
     from fdn.calls.retry import Retry
     from fdn.client.claims import ClaimSteps
+    from fdn.services.consumers.event import DurableEvent
+    from fdn.services.consumers.moments import Moment
     from fdn.sync.claims import ClientClaim
+    from fdn.sync.durable import BlockingDurableSubscription
 
 __all__ = ("Client", "ClientService")
 
@@ -120,6 +123,8 @@ class Client(AgreeingDriver["ClientClaim"]):
         if self._pid != os.getpid() or self._waiter is None:
             return
         try:
+            for subscription in list(self._durables):
+                subscription._abort()
             self._do(self._verbs.drain())
         finally:  # also when it is interrupted
             with self._lock:
@@ -292,6 +297,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         """
         self._do(self._verbs.flush(timeout))
 
+    @overload
     def subscribe(
         self,
         pattern: str,
@@ -301,7 +307,36 @@ class Client(AgreeingDriver["ClientClaim"]):
         queue: str = "",
         retries: int = 0,
         timeout: Duration | None = None,
-    ) -> "ClientSubscription":
+    ) -> "ClientSubscription": ...
+
+    @overload
+    def subscribe(
+        self,
+        pattern: str,
+        handler: Callable[["DurableEvent[Any]"], Any] | None = None,
+        *,
+        payload: Any = None,
+        queue: str = "",
+        retries: int = 0,
+        timeout: Duration | None = None,
+        durable: str,
+        since: "Moment | None" = None,
+        backoff: Duration | None = None,
+    ) -> "BlockingDurableSubscription[Any]": ...
+
+    def subscribe(
+        self,
+        pattern: str,
+        handler: Callable[[Any], Any] | None = None,
+        *,
+        payload: Any = None,
+        queue: str = "",
+        retries: int = 0,
+        timeout: Duration | None = None,
+        durable: str = "",
+        since: "Moment | None" = None,
+        backoff: Duration | None = None,
+    ) -> "ClientSubscription | BlockingDurableSubscription[Any]":
         """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`.
 
         A slow reader loses the oldest events. The next event's `missed` counts them.
@@ -315,11 +350,29 @@ class Client(AgreeingDriver["ClientClaim"]):
             retries: The number of reruns after the handler raises. The pauses double from 0.1 s to 5 s.
             timeout: The time limit for the members' confirmations. None uses the node's `events.subscribe_timeout_s`; 0
                 does not wait.
+            durable: The name of a durable group on the streams that store `pattern`. See `fdn.Node.subscribe`.
+            since: Where a new durable group starts. None is the oldest stored event.
+            backoff: A durable subscription's first pause after a failure. None is 0.5 s.
 
         Raises:
             ConfigError: The pattern, the handler or an option is invalid.
             Overloaded: The node has too many subscriptions, or their names exceed its record.
         """
+        if durable or since is not None or backoff is not None:
+            from fdn.sync.durable import subscribe_client
+
+            return subscribe_client(
+                self,
+                pattern,
+                handler,
+                payload=payload,
+                timeout=timeout,
+                queue=queue,
+                retries=retries,
+                durable=durable,
+                since=since,
+                backoff=backoff,
+            )
         valid_retries(retries, handler)
         convert = None if payload is None else converter(payload)
         inbox = self._do(self._verbs.subscribe(pattern, queue, timeout))

@@ -9,7 +9,7 @@ import threading
 import types
 import weakref
 from collections.abc import AsyncIterable, Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, overload
 
 from fdn import node as async_node
 from fdn.app import App
@@ -42,6 +42,9 @@ if TYPE_CHECKING:
     import numpy
 
     from fdn.runtime.ask_all import ClusterAnswers, MemberSelection, Merge
+    from fdn.services.consumers.event import DurableEvent
+    from fdn.services.consumers.moments import Moment
+    from fdn.sync.durable import BlockingDurableSubscription
 
 __all__ = ("Node",)
 
@@ -301,6 +304,7 @@ class Node(BlockingAgreement):
         """Blocking form of `fdn.Node.proxy`. The protocol may declare plain functions and iterators."""
         return self._node._proxy(self, protocol, name, **options)
 
+    @overload
     def subscribe(
         self,
         pattern: str,
@@ -312,7 +316,40 @@ class Node(BlockingAgreement):
         queue_max: int | None = None,
         retries: int = 0,
         timeout: Duration | None = None,
-    ) -> "NodeSubscription[T]":
+    ) -> "NodeSubscription[T]": ...
+
+    @overload
+    def subscribe(
+        self,
+        pattern: str,
+        handler: Callable[["DurableEvent[Any]"], Any] | None = None,
+        *,
+        payload: type[T] | None = None,
+        queue: str = "",
+        policy: str = "wait",
+        queue_max: int | None = None,
+        retries: int = 0,
+        timeout: Duration | None = None,
+        durable: str,
+        since: "Moment | None" = None,
+        backoff: Duration | None = None,
+    ) -> "BlockingDurableSubscription[T]": ...
+
+    def subscribe(
+        self,
+        pattern: str,
+        handler: Callable[[Any], Any] | None = None,
+        *,
+        payload: type[T] | None = None,
+        queue: str = "",
+        policy: str = "wait",
+        queue_max: int | None = None,
+        retries: int = 0,
+        timeout: Duration | None = None,
+        durable: str = "",
+        since: "Moment | None" = None,
+        backoff: Duration | None = None,
+    ) -> "NodeSubscription[T] | BlockingDurableSubscription[T]":
         """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`.
 
         Args:
@@ -327,7 +364,29 @@ class Node(BlockingAgreement):
             retries: The number of reruns after the handler raises. The pauses double from 0.1 s to 5 s.
             timeout: The time limit for the members' confirmations. None uses the node's `events.subscribe_timeout_s`; 0
                 does not wait.
+            durable: The name of a durable group on the streams that store `pattern`. See `fdn.Node.subscribe`.
+            since: Where a new durable group starts. None is the oldest stored event.
+            backoff: A durable subscription's first pause after a failure. None is 0.5 s.
         """
+        if durable or since is not None or backoff is not None:
+            from fdn.sync.durable import subscribe_node
+
+            return self._do(
+                lambda: subscribe_node(
+                    self._node,
+                    pattern,
+                    handler,
+                    payload=payload,
+                    timeout=timeout,
+                    queue=queue,
+                    retries=retries,
+                    durable=durable,
+                    since=since,
+                    backoff=backoff,
+                    policy=policy,
+                    queue_max=queue_max,
+                )
+            )
 
         async def subscribe() -> Subscription[Any]:
             wanted = self._node.subscribe(

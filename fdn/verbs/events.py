@@ -1,6 +1,7 @@
 """To everybody who wants it: `publish`, `subscribe`, and `flush` for what is to be acknowledged."""
 
-from collections.abc import Awaitable, Callable, Mapping
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Literal, overload
 
@@ -19,6 +20,10 @@ from fdn.runtime.send_options import NO_OPTIONS, Key, SendOptions
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
 
 if TYPE_CHECKING:
+    from fdn.services.consumers.event import DurableEvent
+    from fdn.services.consumers.messages import StreamAccess
+    from fdn.services.consumers.moments import Moment
+    from fdn.services.consumers.subscription import DurableSubscription
     from fdn.stream_admin import StreamAdmin
 
 __all__ = ("EventVerbs",)
@@ -162,6 +167,7 @@ class EventVerbs(Assembly):
         timeout: Duration | None = None,
     ) -> Subscription[Event[T] | Gap]: ...
 
+    @overload
     async def subscribe(
         self,
         pattern: str,
@@ -175,7 +181,28 @@ class EventVerbs(Assembly):
         ordered_by: OrderedBy | None = None,
         retries: int = 0,
         timeout: Duration | None = None,
-    ) -> Subscription[Any]:
+        durable: str,
+        since: "Moment | None" = None,
+        backoff: Duration | None = None,
+    ) -> "DurableSubscription[T]": ...
+
+    async def subscribe(
+        self,
+        pattern: str,
+        handler: Callable[..., Any] | None = None,
+        *,
+        payload: type[T] | None = None,
+        queue: str = "",
+        policy: str = "wait",
+        queue_max: int | None = None,
+        concurrency: int = 1,
+        ordered_by: OrderedBy | None = None,
+        retries: int = 0,
+        timeout: Duration | None = None,
+        durable: str = "",
+        since: "Moment | None" = None,
+        backoff: Duration | None = None,
+    ) -> "Subscription[Any] | DurableSubscription[T]":
         """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`.
 
         The call returns when all reachable members know of the subscription, so later events arrive. The result's
@@ -198,11 +225,34 @@ class EventVerbs(Assembly):
             retries: The number of reruns after the handler raises. The pauses double from 0.1 s to 5 s.
             timeout: The time limit for the members' confirmations. None uses the node's `events.subscribe_timeout_s`; 0
                 does not wait.
+            durable: The name of a durable group on the streams that store `pattern`. Its consumers share the events,
+                and its position survives every restart. After `retries` redeliveries, a failing event becomes a dead
+                letter. See docs/how-to/durable-streams.md.
+            since: Where a new durable group starts: `"now"`, or a moment as in `replay`. None is the oldest event.
+            backoff: A durable subscription's first pause after a failure; the pauses double. None is 0.5 s.
 
         Raises:
             ConfigError: The pattern, the handler or an option is invalid.
             Overloaded: The node has too many subscriptions, or their names exceed its record.
+            NotFound: With `durable`, no stream stores `pattern`.
+            Conflict: The durable group exists with another `pattern` or `ordered_by`.
         """
+        if durable or since is not None or backoff is not None:
+            return await self._subscribe_durably(
+                pattern,
+                handler,
+                payload=payload,
+                timeout=timeout,
+                queue=queue,
+                retries=retries,
+                durable=durable,
+                since=since,
+                backoff=backoff,
+                policy=policy,
+                queue_max=queue_max,
+                concurrency=concurrency,
+                ordered_by=ordered_by,
+            )
         timeout = to_seconds("timeout", timeout, error=ConfigError)
         self._check_running()
         subscription = self._events.add(
@@ -217,6 +267,57 @@ class EventVerbs(Assembly):
             decoder=PLAIN if payload is None else decoder_for(payload),  # type: ignore[arg-type]
         )
         await self._events.announced(subscription, timeout)
+        return subscription
+
+    def replay(
+        self,
+        pattern: str = ">",
+        *,
+        since: "Moment | None" = None,
+        until: "Moment | None" = None,
+        from_sequence: int | None = None,
+        stream: str = "",
+        speed: float | None = None,
+        follow: bool = False,
+        payload: type[T] | None = None,
+    ) -> "AsyncIterator[DurableEvent[T]]":
+        """Iterate over stored events, up to the end that each stream has when the iteration starts.
+
+        Args:
+            pattern: A subject or pattern. The events of several streams are merged by time.
+            since: The start: a time ago such as `"2h"`, a `datetime` or ISO date, seconds since 1970, or a journal
+                entry as `"journal:ID"`. None is the oldest stored event.
+            until: The end, in the forms of `since`.
+            from_sequence: The first sequence number. It needs a pattern within one stream, or `stream`.
+            stream: Read only this stream.
+            speed: 1 keeps the original pauses between events, and 10 is ten times as fast. None is full speed.
+            follow: Go on with new events.
+            payload: The payload type. None yields plain values.
+
+        Raises:
+            NotFound: No stream stores `pattern`, or retention has removed the next event.
+            BadRequest: An argument is invalid, or a payload does not fit.
+        """
+        from fdn.services.consumers.replay import replay
+
+        return replay(self._stream_access(), pattern, since, until, from_sequence, stream, speed, follow, payload)
+
+    def _stream_access(self) -> "StreamAccess":
+        from fdn.services.consumers.messages import StreamAccess
+
+        async def ask(request: str, payload: dict[str, Any], timeout_s: float) -> Any:
+            self._check_running()
+            return await (await self._parts.load("consumers")).access.ask(request, payload, timeout_s)
+
+        self._check_running()
+        return StreamAccess(ask, asyncio.sleep, self._wall, self.settings.calls.timeout_s)
+
+    async def _subscribe_durably(
+        self, pattern: str, handler: Any, timeout: Duration | None, **options: Any
+    ) -> "DurableSubscription[Any]":
+        self._check_running()
+        part, timeout_s = await self._parts.load("consumers"), to_seconds("timeout", timeout, error=ConfigError)
+        subscription: DurableSubscription[Any] = await part.subscribe(pattern, handler, timeout_s, **options)
         return subscription
 
     # -- how they leave

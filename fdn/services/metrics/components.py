@@ -59,6 +59,11 @@ _WORK: Final[_Table] = {
     "timer_failures_total": ("timers.failed", "Timer runs that raised."),
     "blobs_held_bytes": ("blobs.holdings.held_bytes", "Size of the blobs that this node holds."),
 }
+_GROUPS: Final[_Table] = {
+    "consumer_lag_events": ("lag", "Events that a durable group has not finished or examined."),
+    "consumer_dead_letters": ("dead", "Dead letters of a durable group."),
+    "consumer_expired_events": ("expired", "Events that retention removed before a durable group had finished them."),
+}
 _LISTENERS: Final[_Table] = {
     "channel_received_messages_total": ("messages_received", "Messages received by the channel's listener."),
     "channel_received_bytes_total": ("bytes_received", "Bytes received by the channel's listener."),
@@ -119,6 +124,7 @@ def data_readings(stats: Any, services: Mapping[str, Any]) -> Readings:
     instances: dict[Labels, Value] = {(("health", each),): counts[each] for each in ("passing", *counts)}
     return (
         _from_table(_WORK, stats)
+        | _consumer_readings(stats.parts.get("consumers"))
         | _metric("registry_services", "Services in this node's registry.", {(): len(services)})
         | _metric("registry_instances", "Instances in this node's registry.", instances)
     )
@@ -147,6 +153,19 @@ def recorded_readings(kernel: "Kernel") -> Readings:
         "fdn_gc_pause_seconds": MetricValues("histogram", {(): GC.pauses.read()}, "Pauses for garbage collection."),
         "fdn_gil_hold_seconds": MetricValues("histogram", holds, "Long holds of the interpreter lock."),
     }
+
+
+def _consumer_readings(stats: Any) -> Readings:
+    if stats is None:
+        return {}
+    readings = _metric(
+        "consumer_stopped_total", "Durable subscriptions that stopped by themselves.", {(): stats.stopped}
+    )
+    for name, (key, text) in _GROUPS.items():
+        readings |= _metric(
+            name, text, {(("stream", it["stream"]), ("group", it["group"])): it[key] for it in stats.groups}
+        )
+    return readings
 
 
 def _from_table(table: _Table, stats: Any) -> Readings:

@@ -20,7 +20,7 @@ from fdn.runtime.request_fields import read
 from fdn.services.traces.receivers import possible_receivers
 from fdn.services.traces.search import RingSearch
 from fdn.services.traces.store import TraceStore, TraceSummary
-from fdn.services.traces.tree import SpanRecord, assemble
+from fdn.services.traces.tree import SpanRecord, assemble, flatten
 
 __all__ = ("TraceStats", "TracesPart")
 
@@ -59,6 +59,11 @@ class _SpansAnswer(NamedTuple):
 class _GetQuery(ClusterQuery):
     trace_id: str
     records: bool = False
+
+
+class _StoryQuery(ClusterQuery):
+    key: Annotated[str, msgspec.Meta(min_length=1)]
+    trace_ids: tuple[str, ...] = ()
 
 
 class _ListQuery(ClusterQuery):
@@ -116,6 +121,8 @@ class TracesPart(Part):
             return await self._spans(read(payload, _SpansQuery))
         if name == "fdn.trace.get":
             return await self._get(read(payload, _GetQuery))
+        if name == "fdn.trace.story":
+            return await self._story(read(payload, _StoryQuery))
         query = read(payload, _ListQuery)
         if query.local:
             if self._ring.symptoms:
@@ -279,6 +286,22 @@ class TracesPart(Part):
             coverage["records"] = records
         truncated = len(records) == self._settings.trace_spans_max
         return {"trace_id": trace_id, **assemble(records), "truncated": truncated, **coverage}
+
+    async def _story(self, query: _StoryQuery) -> Any:
+        """Find the spans that mention the key, and then the whole traces of these spans and of `trace_ids`."""
+        if query.local:
+            return await self._search.find([query.key])
+        answers, coverage = await gather(self, "fdn.trace.story", query, list[SpanRecord])
+        found = {record for records in answers.values() for record in records}
+        ids = {query.key, *query.trace_ids, *(record.trace_id for record in found)}
+        keys: set[bytes | int] = {bytes.fromhex(each) for each in ids if re.fullmatch("[0-9a-f]{32}", each)}
+        traces, later = await self._fetch(keys, set(answers), query, kept=True)
+        found = found.union(*traces.values())
+        untraced = {record for record in found if not record.span_id and not record.call_id}
+        records = self._bounded(found - untraced)
+        spans = flatten([*records, *sorted(untraced, key=lambda it: it.at)[-self._settings.trace_spans_max :]])
+        truncated = max(len(records), len(untraced)) >= self._settings.trace_spans_max
+        return {"spans": spans, "truncated": truncated, "missing": coverage["missing"] | later["missing"]}
 
     async def _list(self, query: _ListQuery) -> Any:
         if query.local:

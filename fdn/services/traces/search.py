@@ -22,6 +22,7 @@ __all__ = ("RingSearch",)
 
 _PAUSE_PER_ENTRY_S: Final = 1e-5  # between passes: about 50 times the cost of a pass
 _NO_SCOPE: Final = Scope()
+_Key = bytes | int | str  # a trace id, a call id, or a header value or subject token
 
 
 class RingSearch:
@@ -31,8 +32,8 @@ class RingSearch:
         self._kernel = kernel
         self._spans_max = trace_spans_max
         self._offset_s = kernel.wall() - kernel.loop.time()
-        self._wanted: set[bytes | int] = set()
-        self._found: dict[bytes | int, list[RingEntry]] = {}
+        self._wanted: set[_Key] = set()
+        self._found: dict[_Key, list[RingEntry]] = {}
         self._next_at = 0.0
         self._code: dict[tuple[str, int], str] = {}
 
@@ -43,7 +44,7 @@ class RingSearch:
             self._offset_s = offset_s
         return loop_time + self._offset_s
 
-    async def find(self, keys: Collection[bytes | int]) -> list[SpanRecord]:
+    async def find(self, keys: Collection[_Key]) -> list[SpanRecord]:
         """Return the records of these traces. A call id finds both sides of a call that has begun a trace."""
         found, loop = self._found, asyncio.get_running_loop()
         self._wanted.update(keys)
@@ -81,12 +82,17 @@ class RingSearch:
         return msgspec.structs.replace(failure, message=redacted(failure.message), code=self._code.get(place, ""))
 
 
-def _matching(entries: list[RingEntry], wanted: set[bytes | int]) -> dict[bytes | int, list[RingEntry]]:
-    found: dict[bytes | int, list[RingEntry]] = collections.defaultdict(list)
+def _matching(entries: list[RingEntry], wanted: set[_Key]) -> dict[_Key, list[RingEntry]]:
+    found: dict[_Key, list[RingEntry]] = collections.defaultdict(list)
     for entry in entries:
         scope = entry[3] or _NO_SCOPE
         if scope.trace_id in wanted:
             found[trace_id_of(entry)].append(entry)
         if (call_id := entry[5] or scope.call_id) in wanted:
             found[call_id].append(entry)
+    for word in (key for key in wanted if isinstance(key, str)):
+        meters = {
+            it for it in {entry[0] for entry in entries} if it.activity == "event.in" and word in it.target.split(".")
+        }
+        found[word] = [it for it in entries if it[0] in meters or word in ((it[3] or _NO_SCOPE).headers or {}).values()]
     return found

@@ -11,7 +11,7 @@ import msgspec
 
 from fdn.messages.spans import SpanFailure
 
-__all__ = ("SpanRecord", "assemble")
+__all__ = ("SpanRecord", "assemble", "flatten")
 
 
 class SpanRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -80,6 +80,17 @@ def assemble(records: Iterable[SpanRecord]) -> dict[str, Any]:
             if row["error"]
         ],
     }
+
+
+def flatten(records: Sequence[SpanRecord]) -> list[dict[str, Any]]:
+    """Return one row for each hop of any number of traces, in the order of time."""
+    rows = []
+    for hop in _paired(records):
+        row, inner = _row(hop, 0.0, 0.0), hop.handled or hop.outer
+        error = row["error"] and "{type}: {message}".format_map(row["error"])
+        kept = {key: row[key] for key in ("kind", "target", "node", "caller", "duration_ms", "span_id", "parent_id")}
+        rows.append({**kept, "at": hop.at, "trace_id": inner.trace_id, "error": error})
+    return rows
 
 
 def _paired(records: Sequence[SpanRecord]) -> list[_Hop]:

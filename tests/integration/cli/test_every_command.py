@@ -53,6 +53,8 @@ ALONE = ("--alone", "--bind", "tcp://127.0.0.1:0", "--cluster", "other")
 SHOP = ("context", "add", "shop", "SEED")
 KV = (("kv", "put", "color", "red"),)
 LINKED = (("federation", "link", "west", "--export", "who"),)
+STORED = (("stream", "create", "audit", "--copies", "1"), ("pub", "audit.login", "alice"))
+CONSUMED = (*STORED, ("sub", "audit.>", "--durable", "mail", "--count", "1"))
 KEYS = (("keys", "init"), ("keys", "issue", "n1"))
 TOPOLOGIES = Path(__file__).parents[2] / "unit/fdn/discovery/testdata/libcluster/epmd.exs"
 PRINTS = ("--", "sh", "-c", "echo 7")
@@ -131,6 +133,18 @@ PLANS = {
     "queue run": Plan(("jobs", *PRINTS), before=(("queue", "put", "jobs", "two"),)),
     "queue retry": Plan(("jobs",)),
     "queue ls": Plan(),
+    "stream create": Plan(("made",)),
+    "stream update": Plan(("audit", "--keep", "7d"), before=STORED, missing=("nobody", "--keep", "1d")),
+    "stream ls": Plan(),
+    "stream info": Plan(("audit",), before=STORED, missing=("nobody",)),
+    "stream rm": Plan(("gone", "--yes"), before=(("stream", "create", "gone"),), missing=("nobody", "--yes")),
+    "stream get": Plan(("audit", "1"), before=STORED, missing=("nobody", "1")),
+    "stream replay": Plan(("audit", "--count", "1"), before=STORED, missing=("nobody",)),
+    "stream consumer rm": Plan(("audit", "mail", "--yes"), before=CONSUMED, missing=("nobody", "mail", "--yes")),
+    **dict.fromkeys(("stream consumer ls", "stream dead ls"), Plan(missing=("nobody",))),
+    **dict.fromkeys(("stream dead retry", "stream dead drop"), Plan(("--all",), missing=("nobody",))),
+    "stream dead show": Plan(("1",), statuses=(4,), missing=("nobody",)),
+    "events story": Plan(("alice",), before=STORED, missing=("nobody",)),
     "channel ls": Plan(missing=("--node", "nobody")),
     "channel ls --watch": Plan(interrupted=130),
     "channel stat": Plan(("data",), missing=("data", "--node", "nobody")),

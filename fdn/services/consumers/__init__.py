@@ -1,0 +1,3 @@
+"""The reading side of durable streams: consumer groups, dead letters and replay."""
+
+__all__ = ()

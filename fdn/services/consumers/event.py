@@ -1,0 +1,112 @@
+"""A stored event as users receive it, and the keys by which it is ordered and found."""
+
+import hashlib
+from collections.abc import Set
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from fdn.context import unpack_headers, unpack_trace, unpack_tracestate
+from fdn.errors import BadRequest
+from fdn.events.subscriptions import Event
+from fdn.messages.payloads import PLAIN, decode
+from fdn.services.streams.records import StoredEvent
+from fdn.transports.wire.envelope import MetaKey
+
+__all__ = ("DurableEvent", "mentions", "opened", "order_key", "traced_meta", "unpack_events")
+
+T = TypeVar("T")
+_TRACE, _KEY = int(MetaKey.TRACE), int(MetaKey.PARTITION_KEY)
+unpack_events: Final = msgspec.msgpack.Decoder(list[StoredEvent]).decode
+
+
+class DurableEvent(Event[T], frozen=True):
+    """An event from a durable stream. It also has every attribute of `fdn.Event`.
+
+    Attributes:
+        stream: The name of the stream.
+        sequence: The event's number in its stream, from 1. Use it to recognise a redelivery.
+        at: The time at which the stream's leader stored the event, in seconds since 1970.
+        id: The publisher's `id=`, or empty.
+        key: The publisher's `key=`, or None.
+    """
+
+    stream: str = ""
+    sequence: int = 0
+    at: float = 0.0
+    id: str = ""
+    key: str | bytes | None = None
+
+
+def opened(
+    stream: str, event: StoredEvent, decoder: "msgspec.msgpack.Decoder[Any]" = PLAIN, attempt: int = 1
+) -> DurableEvent[Any]:
+    """Decode a stored event.
+
+    Raises:
+        BadRequest: The payload does not fit the decoder's type.
+    """
+    meta, more = event.meta, dict[str, Any]()
+    if meta:
+        trace_id, parent_id = unpack_trace(meta.get(_TRACE))
+        more = {"key": meta.get(_KEY), "headers": unpack_headers(meta.get(MetaKey.HEADERS)) or {}}
+        if trace_id:
+            more |= {"trace_id": trace_id.hex(), "parent_id": parent_id.hex(), "trace_flags": meta[_TRACE][2] & 0xFF}
+            more["tracestate"] = unpack_tracestate(meta.get(MetaKey.TRACESTATE))
+    return DurableEvent(
+        event.subject,
+        decode(event.body, decoder),
+        event.origin,
+        redelivered=attempt > 1,
+        attempt=attempt,
+        stream=stream,
+        sequence=event.sequence,
+        at=event.time,
+        id=event.id,
+        **more,
+    )
+
+
+def traced_meta(event: StoredEvent) -> dict[int, Any]:
+    """Return the event's meta with a trace. An untraced event gets a derived id, which all its handlers share."""
+    meta = event.meta or {}
+    if unpack_trace(meta.get(_TRACE))[0]:
+        return meta
+    digest = hashlib.blake2b(f"{event.subject} {event.sequence} {event.time}".encode(), digest_size=24).digest()
+    return {**meta, _TRACE: (digest[:16], digest[16:], 0)}
+
+
+def order_key(event: StoredEvent, ordered_by: str) -> bytes:
+    """Return a digest of the payload field `ordered_by`, or else of `key=`. Events without the field share a key."""
+    key = event.meta.get(_KEY) if event.meta else None
+    if ordered_by:
+        payload = _payload(event)
+        key = payload.get(ordered_by, key) if isinstance(payload, dict) else key
+    elif key is None:
+        return b""
+    return hashlib.blake2b(key if type(key) is bytes else str(key).encode(), digest_size=8).digest()
+
+
+def mentions(event: StoredEvent, words: Set[str]) -> bool:
+    """Return whether a word equals the event's id, key, trace id, a subject token, or a header or payload value."""
+    meta = traced_meta(event)
+    values = [_payload(event), meta.get(MetaKey.HEADERS), meta.get(_KEY), event.id, meta[_TRACE][0].hex()]
+    values += event.subject.split(".")
+    while values:
+        value = values.pop()
+        if type(value) is dict:
+            values += value.values()
+        elif type(value) is list:
+            values += value
+        elif type(value) is bytes:
+            values.append(value.decode(errors="replace"))
+        elif type(value) in (str, int) and str(value) in words:
+            return True
+    return False
+
+
+def _payload(event: StoredEvent) -> Any:
+    try:
+        return decode(event.body)
+    except BadRequest:
+        return None

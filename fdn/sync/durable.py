@@ -1,0 +1,152 @@
+"""Durable subscriptions for programs with threads. The consumer runs on an event loop, and its handler on a thread."""
+
+import asyncio
+import concurrent.futures
+import contextvars
+import functools
+import inspect
+import threading
+from collections.abc import Awaitable, Callable
+from typing import Any, Generic, Self, TypeVar
+
+from fdn.durations import NO_LIMIT_S, Duration
+from fdn.errors import ConfigError
+from fdn.services.consumers.clients import client_access, client_subscription
+from fdn.services.consumers.event import DurableEvent
+from fdn.services.consumers.subscription import DurableSubscription
+from fdn.sync.workers import WorkerThreads
+
+__all__ = ("BlockingDurableSubscription", "subscribe_client", "subscribe_node")
+
+T = TypeVar("T")
+
+
+class BlockingDurableSubscription(Generic[T]):
+    """Blocking form of `fdn.DurableSubscription`. Read it from one thread; any thread may close it."""
+
+    def __init__(self, subscription: DurableSubscription[T], threads: WorkerThreads) -> None:
+        self._subscription = subscription
+        self._ended: concurrent.futures.Future[Any] = concurrent.futures.Future()
+        self._watching = asyncio.ensure_future(subscription._ended.wait())
+        self._watching.add_done_callback(lambda _: threads.end())
+        self._watching.add_done_callback(self._ended.set_result)
+
+    def __getattr__(self, name: str) -> Any:
+        if name in ("pattern", "durable", "handled", "failed", "error", "pending", "closed", "problem"):
+            return getattr(self._subscription, name)
+        raise AttributeError(name)
+
+    def __repr__(self) -> str:
+        return f"<blocking {self._subscription!r}>"
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._do(lambda: self._subscription.__aexit__(kind, error, traceback))
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> DurableEvent[T]:
+        if (event := self.next(NO_LIMIT_S)) is None:
+            raise StopIteration
+        return event
+
+    def next(self, timeout: Duration) -> DurableEvent[T] | None:
+        """Acknowledge the last event. Return the next event, or None after `timeout` or after `close`."""
+        event: DurableEvent[T] | None = self._do(lambda: self._subscription.next(timeout))
+        if event is None and self._subscription.error is not None:
+            raise self._subscription.error
+        return event
+
+    def mark_handled(self) -> None:
+        """Acknowledge the last event without requesting the next one, for example before `break`."""
+        self._do(self._subscription.mark_handled)
+
+    def mark_failed(self, error: BaseException) -> None:
+        """Fail the last event, as a handler does by raising `error`."""
+        self._do(lambda: self._subscription.mark_failed(error))
+
+    def close(self) -> None:
+        """Let the running handler finish, and give all other events back. Repeated calls are harmless."""
+        self._do(self._subscription.close)
+
+    def wait_closed(self) -> None:
+        """Wait until the subscription has ended. Raises `error` if it has stopped by itself."""
+        self._ended.result()
+        if self._subscription.error is not None:
+            raise self._subscription.error
+
+    def _abort(self) -> None:
+        self._do(self._subscription._abort)
+
+    def _do(self, act: Callable[[], Any]) -> Any:
+        """Run `act` on the loop. Returns None if the subscription has ended, since its loop may end with it."""
+
+        async def there() -> Any:
+            result = act()
+            return await result if inspect.isawaitable(result) else result
+
+        if self._ended.done():
+            return None
+        future = asyncio.run_coroutine_threadsafe(there(), self._subscription._loop)
+        try:
+            concurrent.futures.wait([future, self._ended], return_when=concurrent.futures.FIRST_COMPLETED)
+        except BaseException:
+            future.cancel()
+            raise
+        return future.result() if future.done() and not future.cancelled() else None
+
+
+async def subscribe_node(node: Any, pattern: str, handler: Any, **options: Any) -> BlockingDurableSubscription[Any]:
+    """Subscribe on the loop of a blocking node's `fdn.Node`."""
+    threads = WorkerThreads(f"fdn-sync-{pattern}")
+    opening = node._subscribe_durably(pattern, _threaded(handler, threads), takes_event=True, **options)
+    return BlockingDurableSubscription(await opening, threads)
+
+
+def subscribe_client(client: Any, pattern: str, handler: Any, **options: Any) -> BlockingDurableSubscription[Any]:
+    """Subscribe for a blocking client, on an event loop that lasts as long as the subscription."""
+    threads = WorkerThreads(f"fdn-sync-{pattern}")
+    opened: concurrent.futures.Future[BlockingDurableSubscription[Any]] = concurrent.futures.Future()
+
+    async def run() -> None:
+        try:
+            access = client_access(functools.partial(_on_thread, threads, client.call), client.timeout)
+            inner = await client_subscription(access, lambda _: None, pattern, _threaded(handler, threads), **options)
+        except Exception as error:
+            threads.end()
+            opened.set_exception(error)
+            return
+        subscription = BlockingDurableSubscription(inner, threads)
+        client._durables.add(subscription)
+        opened.set_result(subscription)
+        await subscription._watching
+        client._durables.discard(subscription)
+
+    threading.Thread(target=asyncio.run, args=(run(),), name=f"fdn-durable-{pattern}", daemon=True).start()
+    return opened.result()
+
+
+def _threaded(handler: Any, threads: WorkerThreads) -> Callable[..., Awaitable[Any]] | None:
+    if handler is not None and (inspect.iscoroutinefunction(handler) or not callable(handler)):
+        raise ConfigError(f"handler={handler!r}", hint="pass a plain function: it runs on a thread")
+    return None if handler is None else functools.partial(_on_thread, threads, handler)
+
+
+async def _on_thread(threads: WorkerThreads, function: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    done: concurrent.futures.Future[tuple[Any, BaseException | None]] = concurrent.futures.Future()
+
+    def run() -> None:
+        if done.set_running_or_notify_cancel():
+            try:
+                done.set_result((function(*arguments, **options), None))
+            except BaseException as error:  # as a value, because a future refuses StopIteration
+                done.set_result((None, error))
+
+    threads.submit(functools.partial(contextvars.copy_context().run, run))
+    result, error = await asyncio.wrap_future(done)
+    if error is not None:
+        raise error
+    return result

@@ -1,0 +1,27 @@
+import asyncio
+
+import fdn
+from fdn.testing import Cluster, virtual
+
+
+@virtual
+async def test_an_app_waits_for_its_stream_and_a_stop_repeats_nothing(caplog):
+    app, seen = fdn.App(), []
+
+    @app.subscribe("orders.*.created", durable="billing", retries=5)
+    async def bill(order: int, node: fdn.Node):
+        seen.append(order)
+        await asyncio.sleep(1)
+
+    async with Cluster(1, app=app) as cluster:
+        await cluster.advance(1)
+        assert "durable subscription billing waits: no stream stores" in caplog.text
+        await cluster[0].streams.create("orders", ["orders.>"])
+        for order in range(3):
+            await cluster[0].publish("orders.eu.created", order)
+        await cluster.advance(0.8)
+        await cluster[0].stop()
+        assert seen == [0]
+        await cluster.start("n1")
+        await cluster.advance(6)
+        assert seen == [0, 1, 2]

@@ -1,0 +1,59 @@
+import asyncio
+
+import pytest
+
+import fdn
+from fdn.testing import virtual
+from tests.unit.fdn.services.consumers.orders import ask, collect, group, ordering, refuse
+
+
+@virtual
+async def test_a_stuck_consumer_holds_up_one_event_and_keeps_it():
+    seen, go = [], asyncio.Event()
+
+    async def bill(order):
+        if order == 50:
+            await go.wait()
+        seen.append(order)
+
+    async with ordering(events=range(200), consumers={"timeout_s": 1}) as cluster:
+        stuck = await cluster[0].subscribe("orders.>", bill, durable="billing")
+        await cluster.advance(0.5)
+        assert stuck.pending > 1
+        await cluster[0].subscribe("orders.>", collect(seen), durable="billing")
+        await cluster.advance(5)
+        assert set(range(200)) - set(seen) == {50}
+        go.set()
+        await stuck.close()
+        assert (len(seen), await group(cluster[0], "lag", "redelivered")) == (200, [0, 0])
+
+
+@virtual
+async def test_an_iterator_acknowledges_fails_or_returns_each_event():
+    async with ordering(events=[1, "misfit", 3, 4]) as cluster:
+        async with await cluster[0].subscribe("orders.>", payload=int, durable="billing") as events:
+            assert [(await asyncio.wait_for(anext(events), 1)).payload for _ in range(2)] == [1, 3]
+        events = await cluster[0].subscribe("orders.>", durable="billing")
+        with pytest.raises(ValueError, match="no card for 3"):
+            async with events:
+                refuse((await anext(events)).payload)
+        assert await group(cluster[0], "handled", "dead", "lag") == [1, 2, 1]
+
+
+@virtual
+async def test_a_subscription_follows_its_streams_and_says_when_it_stops(caplog):
+    async with ordering(events=[1]) as cluster:
+        node, seen = cluster[0], []
+        subscription = await node.subscribe("*.new", collect(seen), durable="audit")
+        await node.streams.create("users", ["users.>"])
+        await node.publish("users.old", 0)
+        await node.publish("users.new", 2)
+        await cluster.advance(11)
+        await node.streams.delete("users")
+        await node.publish("orders.new", 3)
+        await cluster.advance(1)
+        assert (seen, subscription.closed) == ([1, 2, 3], False)
+        await ask(node, "group.delete", group="audit")
+        with pytest.raises(fdn.NotFound, match="was removed"):
+            await subscription.wait_closed()
+        assert "durable subscription audit to *.new has stopped" in caplog.text
