@@ -10,13 +10,15 @@ then left us on every way that there is, and the others hold it some hops later.
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import BadRequest, DeadlineExceeded, Error, Overloaded, Unreachable
 from fdn.parts import PARTS
-from fdn.runtime.control_plane import ControlPlane
 from fdn.runtime.view import View
 from fdn.topologies.records import RecordsSettings
+
+if TYPE_CHECKING:
+    from fdn.runtime.control_plane import ControlPlane
 
 __all__ = ("KNOWS", "OFFERS_BYTES_MAX", "RecordAcks")
 
@@ -40,7 +42,7 @@ class RecordAcks:
 
     def __init__(
         self,
-        control: ControlPlane,
+        control: "ControlPlane",
         loop: asyncio.AbstractEventLoop,
         caught_up: Callable[[], Awaitable[None]],
         asked_max: int,
