@@ -227,5 +227,19 @@ PARTS: Final = [
         settings=("http", "dns", "open_catalog"),
         routes={"/livez": "public", "/readyz": "public", "/sd": "public", "/v1/": "public"},
         owns=("fdn.services.http_dns", "fdn.services.http", "fdn.services.dns", "fdn.services.catalog"),
+        exports=("fdn.services.http.listener", "fdn.services.http.ports"),
+    ),
+    PartOf(
+        "dashboard",
+        "fdn.services.dashboard.part:DashboardPart",
+        plane="control",
+        needed=lambda kernel: "dashboard" in kernel.settings.parts and kernel.settings.section("dashboard").listen,
+        settings=("fdn.settings.dashboard:DashboardSettings",),
+        commands={
+            "dashboard": ("fdn.cli.dashboard", "Serve the cluster's web page, until Ctrl-C."),
+            "top": ("fdn.cli.top", "Show the cluster's state, changes, services and nodes, live."),
+        },
+        requests=_each("fdn.dashboard", "overview sample audit", ADMIN),
+        audited=("fdn.dashboard.audit",),
     ),
 ]

@@ -8,6 +8,7 @@ import click
 
 from fdn.cli import (
     bench_consensus,
+    bench_dashboard,
     bench_loads,
     bench_lock,
     bench_lookup,
@@ -84,6 +85,7 @@ for _command in (
     bench_lookup.command,
     bench_switch.command,
     bench_telemetry.command,
+    bench_dashboard.command,
 ):
     command.add_command(_command)
 

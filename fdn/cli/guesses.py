@@ -73,10 +73,7 @@ ADVICE: Final = _each(
         "events, event, tail, monitor": f"{_EVENTS}; `fdn pub SUBJECT BODY` publishes one",
         "watch": f"`fdn members --watch` follows the members; {_WATCH_KEYS}; {_EVENTS}",
         "profile, flamegraph, pprof": "`fdn debug profile --all` writes a flame graph of the cluster",
-        "top, dashboard, ui": (
-            "`fdn service stats` shows call rates and durations; `fdn metrics ls` lists the metrics; "
-            "`fdn channel ls --watch` shows live traffic"
-        ),
+        "ui, web": "`fdn dashboard --open` opens the web page; `fdn top` shows its overview in the terminal",
         "metrics": "`fdn metrics query NAME` shows one metric",
         "slowlog": "`fdn trace slow` lists the slowest calls",
         "trace": "`fdn trace show ID` shows a trace; `fdn debug trace METHOD` prints live calls",

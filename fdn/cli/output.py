@@ -66,7 +66,7 @@ class Printer:
     def __init__(self, output: Output = Output.TABLE, color: bool = False, stream: TextIO | None = None) -> None:
         """Print to `stream`, which is standard output unless given."""
         self._output = output
-        self._color = color
+        self.color = color
         self._stream = stream
 
     @property
@@ -91,7 +91,7 @@ class Printer:
             if isinstance(plain, Mapping):
                 lines = _record_lines(plain, columns)
             else:
-                lines = _table_lines(plain, columns, self._output is Output.WIDE, self._color)
+                lines = _table_lines(plain, columns, self._output is Output.WIDE, self.color)
             stream.writelines(line + "\n" for line in lines)
         # A reader at the other end of a pipe gets the result now, even if the command runs on.
         stream.flush()

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from fdn.cli.contexts import ClusterContext, ContextStore, user_folder
+from fdn.cli.dashboard import DEFAULT_LISTEN
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options
 from fdn.cli.output import Column, Output, Printer, note
@@ -45,6 +46,7 @@ _BASE_PORT_MAX = 65500
 )
 @click.option("--keys", is_flag=True, help="Encrypt everything, with a key for each node and one for commands.")
 @click.option("--restart", is_flag=True, help="Start a node again when it dies.")
+@click.option("--no-dashboard", is_flag=True, help="Serve no web page.")
 @click.option("--name", default="up", show_default=True, help="Name of the context to create for this cluster.")
 @click.pass_obj
 def command(
@@ -56,6 +58,7 @@ def command(
     base_port: int | None,
     keys: bool,
     restart: bool,
+    no_dashboard: bool,
     name: str,
 ) -> int:
     """Run a cluster of N nodes on this machine, until Ctrl-C.
@@ -83,10 +86,11 @@ def command(
         apps=apps,
         keys=_keys(folder / "keys", count) if keys else None,
     )
-    order = UpOptions(plan, count, demo=demo, stay=not end, restart=restart, settings=loaded.settings)
+    page = "" if no_dashboard else "127.0.0.1:0" if base_port == 0 else DEFAULT_LISTEN
+    order = UpOptions(plan, count, demo=demo, stay=not end, restart=restart, settings=loaded.settings, dashboard=page)
     with contextlib.ExitStack() as held:
         face = _Face(invocation, store, name, plan, demo, held)
-        return asyncio.run(up(order, ClusterReporter(face.ready, face.fact, note, face.result)))
+        return asyncio.run(up(order, ClusterReporter(face.ready, face.fact, note, face.result, face.dashboard)))
 
 
 def state_folder(env: Mapping[str, str], name: str) -> Path:
@@ -144,6 +148,10 @@ class _Face:
         self._plan = plan
         self._demo = demo
         self._held = held
+        self._link: str | None = None
+
+    def dashboard(self, link: str) -> None:
+        self._link = link
 
     def ready(self, rows: Sequence[dict[str, Any]], form_s: float) -> None:
         addresses = tuple(row["endpoint"] for row in rows)
@@ -160,13 +168,18 @@ class _Face:
                         "context": self._name,
                         "form_s": form_s,
                         "nodes": rows,
+                        "dashboard": self._link,
                     }
                 )
+            elif self._link:
+                note(f"dashboard: {self._link}")
             return
         columns = [Column("name"), Column("pid"), Column("endpoint"), Column("node", "NODE ID"), Column("log")]
         self._invocation.emit(rows, *columns)
         note(f"{len(rows)} nodes see each other after {form_s:.2f} s")
         note(f'other commands find them (context "{self._name}"), such as: fdn members')
+        if self._link:
+            note(f"dashboard: {self._link}")
 
     def fact(self, text: str) -> None:
         click.echo(text, err=self._invocation.is_json)

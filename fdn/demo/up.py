@@ -38,6 +38,7 @@ class UpOptions:
         stay: Whether to stay up afterwards, until a signal.
         restart: Whether a node that dies is started again.
         settings: For the demonstration's driver.
+        dashboard: The address of the web page; empty for none.
     """
 
     plan: ClusterPlan
@@ -46,6 +47,7 @@ class UpOptions:
     stay: bool = True
     restart: bool = False
     settings: Settings = dataclasses.field(default_factory=Settings)
+    dashboard: str = ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -57,12 +59,14 @@ class ClusterReporter:
         fact: A line of the demonstration.
         note: A line for the person at the terminal.
         result: The demonstration's result, for programs.
+        dashboard: Gets the link to the web page, before `ready`.
     """
 
     ready: Callable[[Sequence[dict[str, Any]], float], None]
     fact: Callable[[str], None]
     note: Callable[[str], None]
     result: Callable[[dict[str, Any]], None]
+    dashboard: Callable[[str], None] = lambda link: None
 
 
 async def up(order: UpOptions, voice: ClusterReporter) -> int:
@@ -76,10 +80,11 @@ async def up(order: UpOptions, voice: ClusterReporter) -> int:
         Error: The cluster could not be started, or the demonstration not be carried through.
     """
     cluster = LocalCluster(_with_app(order))
+    page = contextlib.AsyncExitStack()
     with Interrupt() as interrupt:
         status = INTERRUPTED
         try:
-            work = asyncio.create_task(_work(order, cluster, voice))
+            work = asyncio.create_task(_work(order, cluster, voice, page))
             if await _finished(work, interrupt):
                 status = work.result()
                 if order.stay and not interrupt.first.is_set():
@@ -90,6 +95,7 @@ async def up(order: UpOptions, voice: ClusterReporter) -> int:
         finally:
             if interrupt.first.is_set():
                 voice.note("the nodes drain; Ctrl-C again ends them at once")
+            await page.aclose()
             in_order = await cluster.close(interrupt.second)
         return status if in_order else INTERRUPTED
 
@@ -108,7 +114,9 @@ async def _finished(task: "asyncio.Task[int]", interrupt: Interrupt) -> bool:
                 await task
 
 
-async def _work(order: UpOptions, cluster: LocalCluster, voice: ClusterReporter) -> int:
+async def _work(
+    order: UpOptions, cluster: LocalCluster, voice: ClusterReporter, page: contextlib.AsyncExitStack
+) -> int:
     started = time.monotonic()
     await cluster.start(order.count)
     ids = [node.id for node in cluster.nodes]
@@ -123,6 +131,15 @@ async def _work(order: UpOptions, cluster: LocalCluster, voice: ClusterReporter)
         cluster.plan.key_file(),
     )
     form_s = round(time.monotonic() - started, 3)
+    if order.dashboard:
+        try:
+            from fdn.services.dashboard.server import serve_as_client
+
+            settings = dataclasses.replace(order.settings.section("dashboard"), listen=order.dashboard)
+            serving = serve_as_client(list(endpoints.values()), name, cluster.plan.key_file(), settings)
+            voice.dashboard((await page.enter_async_context(serving)).link())
+        except (Error, ImportError) as error:
+            voice.note(f"the cluster runs without a dashboard: {error}")
     voice.ready([node.describe() for node in cluster.nodes], form_s)
     return await _demonstrate(order, cluster, voice, form_s) if order.demo else 0
 

@@ -1,18 +1,16 @@
 """The part that serves HTTP and DNS. Each library is imported only if the settings name an address for it."""
 
-import dataclasses
 import logging
 import random
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
-from fdn.addresses import parse_listen
-from fdn.errors import ConfigError, Conflict
+from fdn.errors import ConfigError
 from fdn.parts import PartOf
 from fdn.runtime.part import Part
 from fdn.runtime.part_stats import OutsideStats
 from fdn.runtime.view import View
 from fdn.services.catalog import Catalog
+from fdn.services.http.ports import open_first_free
 from fdn.services.registry.service import Registry
 from fdn.transports.endpoint import Endpoint
 
@@ -24,7 +22,6 @@ if TYPE_CHECKING:
 __all__ = ("HttpDns", "OutsideStats")
 
 _log = logging.getLogger("fdn.services.outside")
-_PORTS_TRIED_MAX: Final = 64
 
 
 class HttpDns(Part):
@@ -68,14 +65,14 @@ class HttpDns(Part):
                 self._http = HttpService(
                     self._registry, self._catalog, consul, kernel.is_ready, self._loop, kernel.load
                 )
-                await _open(self._http.open, self._settings.http)
+                await open_first_free(self._http.open, self._settings.http)
                 _log.info("node %s answers HTTP at %s", node, self.http, extra={"node": node_id})
             if self._settings.dns:
                 from fdn.services.dns.answers import DnsZone
                 from fdn.services.dns.service import DnsService
 
                 self._dns = DnsService(self._catalog, DnsZone(self._catalog, random.Random(seed)), self._loop)
-                await _open(self._dns.open, self._settings.dns)
+                await open_first_free(self._dns.open, self._settings.dns)
                 _log.info("node %s answers DNS at %s", node, self.dns, extra={"node": node_id})
         except ModuleNotFoundError as error:
             key = "http" if self._http is None and self._settings.http else "dns"
@@ -110,17 +107,3 @@ class HttpDns(Part):
             dns_answered=0 if dns is None else dns.answered,
             dns_dropped=0 if dns is None else dns.dropped,
         )
-
-
-async def _open(listen: Callable[[Endpoint], Awaitable[None]], where: str) -> None:
-    """Listen at an address of the settings, or at the next port that is free."""
-    bind = parse_listen(where)
-    last = min(bind.port + _PORTS_TRIED_MAX, 65_535) if bind.search else bind.port
-    for port in range(bind.port, last + 1):
-        try:
-            await listen(dataclasses.replace(bind.base, port=port))
-        except Conflict:
-            if port == last:
-                raise
-        else:
-            return

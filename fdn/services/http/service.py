@@ -12,27 +12,23 @@ Other parts add routes in `fdn.parts`.
 
 import asyncio
 import contextlib
-import dataclasses
-import ipaddress
 import logging
 import re
 import time
-import urllib.parse
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from aiohttp import web
 
-from fdn.errors import BadRequest, Conflict, Error
+from fdn.errors import BadRequest, Error
 from fdn.parts import PARTS
 from fdn.services.catalog import Catalog, entry_of
 from fdn.services.http.consul import ConsulApi, ConsulQuery, ConsulRefusal
+from fdn.services.http.listener import HttpListener, is_this_machine, status_of
 from fdn.services.http.prometheus import target_groups
 from fdn.services.http.routes import HttpRoutes
 from fdn.services.registry.service import Registry
-from fdn.transports.endpoint import Endpoint
-from fdn.transports.resolver import addresses_of
 
 if TYPE_CHECKING:
     from multidict import MultiMapping
@@ -40,23 +36,18 @@ if TYPE_CHECKING:
 __all__ = ("HttpService",)
 
 _log = logging.getLogger(__name__)
-_silence = logging.getLogger(f"{__name__}.protocol")  # aiohttp writes a page for each request that is none
-_silence.setLevel(logging.CRITICAL)
 _WAIT_S: Final = 300.0
 _WAIT_MAX_S: Final = 600.0
 _WAITING_MAX: Final = 1024
-_CONNECTIONS_MAX: Final = 2 * _WAITING_MAX
-_SILENT_S: Final = 10.0  # that a connection may take for its first question
 _GATHER_S: Final = 0.05  # changes that come together are told together,
 _SHARE: Final = 20  # and so seldom that telling them takes a twentieth of the loop's time at most
-_STATUS: Final = {"bad_request": 400, "denied": 403, "not_found": 404, "conflict": 409, "overloaded": 429}
 _ANSWERS_KEPT: Final = 32  # for several who ask the same
 _SECONDS: Final = {"ns": 1e-9, "us": 1e-6, "\u00b5s": 1e-6, "\u03bcs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3600}
 _DURATION_PART: Final = re.compile(rf"([0-9]+(?:\.[0-9]*)?|\.[0-9]+)({'|'.join(_SECONDS)})")
 _DURATION: Final = re.compile(rf"[-+ ]?(?:{_DURATION_PART.pattern})+")  # a + in a query arrives as a blank
 
 
-class HttpService:
+class HttpService(HttpListener):
     """See the module.
 
     Args:
@@ -68,7 +59,6 @@ class HttpService:
         load: Returns the part that answers a route, by its name.
 
     Attributes:
-        address: Where it listens, as http://HOST:PORT.
         requests: Those that came so far.
         refused: Those of them that were not understood, or were one too many.
         waiting: Those that will be answered when there is something new.
@@ -83,6 +73,7 @@ class HttpService:
         loop: asyncio.AbstractEventLoop,
         load: Callable[[str], Awaitable[Any]],
     ) -> None:
+        super().__init__(self._answer, "http")
         self._load = load
         self._routes = HttpRoutes(PARTS)
         self._registry = registry
@@ -92,43 +83,15 @@ class HttpService:
         self._loop = loop
         self._news = asyncio.Event()
         self._telling: asyncio.TimerHandle | None = None
-        self._stays_here = False
         self._cost_s = 0.0  # of what was told last
         self._kept: dict[tuple[object, ...], tuple[int, bytes]] = {}  # path and query -> index, answer
-        self._server = _Server(self._answer, access_log=None, logger=_silence)
-        self._runner = web.ServerRunner(self._server, shutdown_timeout=0.1)
-        self.address = ""
         self.requests = self.refused = self.waiting = 0
-
-    async def open(self, at: Endpoint) -> None:
-        """Listen.
-
-        Raises:
-            Conflict: The port is taken, or the address is none of this machine.
-        """
-        if self._runner.server is None:
-            await self._runner.setup()
-        try:
-            # asyncio binds each host, and skips a family that the kernel lacks. Port 0 would differ between families.
-            wildcards = ("0.0.0.0", "::") if at.port else ("0.0.0.0",)
-            hosts: Any = wildcards if at.host == "*" else await addresses_of(at.host)
-            await web.TCPSite(self._runner, hosts, at.port).start()
-        except OSError as error:
-            for site in self._runner.sites:
-                await site.stop()
-            raise Conflict(
-                f"http = {str(at)[6:]}: {error.strerror or error}",
-                hint="give it another port, or append + to take the next free one",
-            ) from error
-        self._stays_here = at.is_loopback
-        port = self._runner.addresses[0][1]
-        self.address = str(dataclasses.replace(at, port=port)).replace("tcp:", "http:", 1)
 
     async def close(self) -> None:
         """Answer no more. Idempotent."""
         if self._telling is not None:
             self._telling.cancel()
-        await self._runner.cleanup()
+        await super().close()
 
     def on_change(self) -> None:
         """The registry has changed."""
@@ -139,12 +102,11 @@ class HttpService:
 
     async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
         self.requests += 1
-        self._server.silent.discard(request.protocol)
         try:
-            if self._stays_here and not _is_this_machine(request.host):
+            if self.is_loopback and not is_this_machine(request.host):
                 # A web page can have its own name lead to this machine, and a browser here then reads for it.
                 raise ConsulRefusal(421, "only this machine may ask, by its address or as localhost")
-            route = self._routes.admit(request.method, request.path, request.headers, on_loopback=self._stays_here)
+            route = self._routes.admit(request.method, request.path, request.headers, on_loopback=self.is_loopback)
             answer = await (await self._load(route.part)).answer_http(route.path, request)
             return answer if isinstance(answer, web.StreamResponse) else _json(msgspec.json.encode(answer))
         except ConsulRefusal as error:
@@ -152,7 +114,7 @@ class HttpService:
             return web.Response(status=error.status, text=f"{error}\n")
         except Error as error:
             self.refused += 1
-            return web.Response(status=_STATUS.get(error.wire_code, 503), text=f"{error}\n")
+            return web.Response(status=status_of(error), text=f"{error}\n")
         except Exception:  # a fault of ours, which aiohttp would tell to nobody
             _log.exception("%s cannot be answered", request.path[:100])
             return web.Response(status=500, text="see the log of this node\n")
@@ -225,40 +187,8 @@ class HttpService:
         self._news = asyncio.Event()
 
 
-class _Server(web.Server):
-    """Keeps no more connections than some, and none over which nothing is asked: aiohttp would wait for ever.
-
-    Attributes:
-        silent: Connections over which no question has come yet.
-    """
-
-    def __init__(self, answer: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]], **options: Any) -> None:
-        super().__init__(answer, **options)
-        self.silent: set[web.RequestHandler] = set()
-
-    def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
-        """See `web.Server`."""
-        super().connection_made(handler, transport)
-        self.silent.add(handler)
-        full = len(self.connections) > _CONNECTIONS_MAX
-        self._loop.call_later(0 if full else _SILENT_S, self._on_silence, handler)
-
-    def _on_silence(self, handler: web.RequestHandler) -> None:
-        if handler in self.silent:
-            self.silent.discard(handler)
-            handler.force_close()
-
-
 def _json(answer: bytes, headers: Mapping[str, str] | None = None) -> web.Response:
     return web.Response(body=answer, content_type="application/json", headers=headers)
-
-
-def _is_this_machine(host: str) -> bool:
-    try:
-        name = urllib.parse.urlsplit(f"//{host}").hostname or ""
-        return name == "localhost" or ipaddress.ip_address(name).is_loopback
-    except ValueError:
-        return False
 
 
 def _whole(written: str) -> int:

@@ -186,6 +186,8 @@ PLANS = {
     **dict.fromkeys(("trace ls", "trace slow", "trace errors", "trace export", "errors"), Plan()),
     "trace show": Plan(("1" * 32,), statuses=(4,), missing=("1" * 32,)),
     "journal": Plan(),
+    "top": Plan(("--once",)),
+    "dashboard": Plan(("--listen", "127.0.0.1:0"), interrupted=0),
     "logs": Plan(missing=("nobody",)),
     "debug loop": Plan(missing=("nobody",)),
     "debug frames": Plan(("0191960502",), talks=False, statuses=(9,)),

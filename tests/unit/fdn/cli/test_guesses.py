@@ -17,7 +17,7 @@ SOURCES = {
         kv rm a > kv del; kv -w ? kv watch; kv ls -w ? kv watch; members -w > members; members rm n1 ? leave;
         members set a b ? config show; queue push q 1 > queue put; lock list > lock ls; help ? members;
         help kv set ? kv put; subscribe ? sub; metrics list > metrics ls; metric ls > metrics ls;
-        metrics x ? metrics query; top ? metrics ls; log -f > logs; service logs x > logs; traces > trace ls;
+        metrics x ? metrics query; ui ? dashboard; log -f > logs; service logs x > logs; traces > trace ls;
         traces slow > trace slow; trace get ab > trace show""",
     "nats": """
         pub x hello > pub; req x 1 > request; server list > members; server ping > rtt; server info > info;
@@ -30,7 +30,7 @@ SOURCES = {
         services deregister a > service deregister; snapshot save ? raft snapshot; event -name=x ? pub""",
     "kubectl": """
         get nodes ? members; get pods ? members; get svc ? service ls; describe node n1 > info; logs n1 > logs;
-        describe service x > service info; top nodes ? service stats; drain n1 ? leave; cordon n1 ? service drain;
+        describe service x > service info; top nodes > top; drain n1 ? leave; cordon n1 ? service drain;
         delete node n1 ? leave; cluster-info > info; config view > config show; config get-contexts > context ls;
         config use-context a > context use; exec n1 ? request""",
     "redis-cli": """

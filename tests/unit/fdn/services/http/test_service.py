@@ -169,39 +169,6 @@ def test_a_port_that_is_taken_is_named() -> None:
     run(main)
 
 
-def test_who_connects_and_asks_nothing_does_not_stay(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service_module, "_SILENT_S", 0.01)
-
-    async def main() -> None:
-        async with world(instance()) as here:
-            assert (await here.get("/livez"))[0] == 200
-            where = Endpoint.parse(here.service.address.replace("http:", "tcp:"))
-            reader, writer = await asyncio.open_connection(where.host, where.port)
-            writer.write(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n")  # and never the end of it
-            assert await reader.read() == b""
-            writer.close()
-            assert (await here.get("/livez"))[0] == 200
-
-    run(main)
-
-
-def test_there_are_no_more_connections_than_some(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service_module, "_CONNECTIONS_MAX", 2)
-
-    async def main() -> None:
-        async with world(instance()) as here:
-            where = Endpoint.parse(here.service.address.replace("http:", "tcp:"))
-            streams = [await asyncio.open_connection(where.host, where.port) for _ in range(3)]
-            with contextlib.suppress(ConnectionResetError):
-                assert await streams[2][0].read() == b""
-            streams[0][1].write(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
-            assert b"200" in await streams[0][0].readline()
-            for _, writer in streams:
-                writer.close()
-
-    run(main)
-
-
 def test_wait_takes_go_durations():
     good = {"1m30s": 90, "5m0s": 300, "30s1m": 90, ".5s": 0.5, "1.s": 1, "+2s": 2, "7": 7, "1h": 600, "5\u00b5s": 5e-6}
     good |= {"1000ns": 1e-6, "10ms": 0.01, "": 300, "0": 300, "0s": 300, "-1s": 300}

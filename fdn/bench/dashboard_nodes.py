@@ -1,0 +1,124 @@
+"""Simulated members for the dashboard. Only the network and the members' figures are made up.
+
+Their encoded answers pass through the real `AskAll`, collector and web server.
+"""
+
+import asyncio
+import collections
+import random
+import time
+import types
+from collections.abc import Callable, Sequence
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from fdn import __version__
+from fdn.errors import NotFound
+from fdn.messages.offers import Offer, Offers, encode_offers
+from fdn.runtime.ask_all import AskAll, ClusterAnswers
+from fdn.runtime.journal import Journal
+from fdn.runtime.plane_thread import InlinePlane
+from fdn.runtime.view import Member, View
+from fdn.services.dashboard.collector import OverviewCollector
+from fdn.services.dashboard.samples import BUCKETS_JOINED, NodeSample, NodeUsage, SampleQuery, ServiceTraffic
+from fdn.settings import CallSettings
+
+__all__ = ("SimulatedMembers",)
+
+_T = TypeVar("_T")
+_SERVICES: Final = 50
+_CHURN_S: Final = 2.0
+
+
+class SimulatedMembers:
+    """Each member serves two of 50 services, with new figures in each answer. Every 2 s one dies, and one returns.
+
+    Attributes:
+        answer_bytes: The size of all answers so far.
+    """
+
+    def __init__(self, count: int) -> None:
+        self._rng = rng = random.Random(count)
+        self._journal = Journal(500, time.time)
+        self._members: dict[str, Member] = {}
+        self._services: dict[str, list[str]] = {}
+        for number in range(count):
+            name, node = f"n{number + 1}", f"n{number + 1}-{number:016x}"
+            endpoints, tags = {"coordination": f"memory://host{number // 8}:7400"}, {"zone": "abc"[number % 3]}
+            self._members[node] = Member(node, name, "alive", (1, 0), endpoints, tags, reachable=True, me=not number)
+            self._services[node] = [f"service{(number + shift) % _SERVICES}" for shift in (0, 7)]
+        self._offers = {
+            node: encode_offers(Offers(tuple(Offer(name, version="1.0") for name in names)))
+            for node, names in self._services.items()
+        }
+        self._traffic = [_traffic(rng) for _ in range(64)]
+        self._view = View(self._members, self._offers)
+        self._churned_at, self._dead = time.monotonic(), ""
+        self.collector = OverviewCollector(self, "simulated", time.time, 16)
+        self.answer_bytes = 0
+
+    async def ask(self, request: str, payload: Any = None, *, node: str | None = None) -> Any:
+        """Answer the overview and the list of members, encoded and decoded as for a real server."""
+        if time.monotonic() - self._churned_at > _CHURN_S and len(self._members) > 1:
+            self._churn()
+        if request == "fdn.node.members":
+            return msgspec.to_builtins(list(self._view.members.values()))
+        if request != "fdn.dashboard.overview":
+            raise NotFound(f"simulated members do not answer {request}")
+        return msgspec.msgpack.decode(msgspec.msgpack.encode(await self.collector.overview(payload)))
+
+    async def subscribe(self, pattern: str) -> Any:
+        """Refuse a subscription."""
+        raise NotFound("simulated members publish no events")
+
+    def view(self) -> View:
+        """Return the members."""
+        return self._view
+
+    async def samples(self, query: SampleQuery, nodes: Sequence[str], timeout_s: float) -> ClusterAnswers:
+        """Ask these members."""
+
+        async def answer(node: str, *_: object) -> msgspec.Raw:
+            body = msgspec.msgpack.encode(msgspec.msgpack.encode(self._sample(node, query)))
+            self.answer_bytes += len(body)
+            return msgspec.Raw(body)
+
+        requests = types.SimpleNamespace(request_encoded=answer, is_closed=False)
+        control: Any = types.SimpleNamespace(last_view=self._view, requests=requests)
+        host = InlinePlane(asyncio.get_running_loop())
+        return await AskAll(control, host, CallSettings(), "fdn.dashboard.sample", query, members=nodes).run()
+
+    async def alerts(self) -> list[dict[str, Any]]:
+        """Return no alerts."""
+        return []
+
+    async def compute(self, work: Callable[[], _T]) -> _T:
+        """Run `work` on this thread, whose processor time the benchmark reads."""
+        await asyncio.sleep(0)
+        return work()
+
+    def _sample(self, node: str, query: SampleQuery) -> NodeSample:
+        rng, now, cursor, step_s = self._rng, time.time(), query.cursors[node], query.step_s
+        starts = range(max(cursor, int(now - query.last_s) // step_s * step_s), int(now), step_s) if step_s else [0]
+        steps = {
+            at: NodeUsage({name: rng.choice(self._traffic) for name in self._services[node]}, rng.random(), 6e7)
+            for at in starts
+        }
+        is_witness = query.changes_max and (query.witnesses is None or node in query.witnesses)
+        return NodeSample(__version__, now, steps, self._journal.entries(cursor) if is_witness else [])
+
+    def _churn(self) -> None:
+        if back := self._dead:
+            self._journal.write("member", back, f"{back} joined", key="joined")
+        victim = self._rng.choice(list(self._members.values())[1:])
+        self._churned_at, self._dead = time.monotonic(), victim.name
+        self._journal.write("member", victim.name, f"{victim.name} died", key="died", level="error")
+        dead = msgspec.structs.replace(victim, status="dead", reachable=False, reason="connection refused")
+        self._view = View(self._members | {dead.node: dead}, self._offers)
+
+
+def _traffic(rng: random.Random) -> ServiceTraffic:
+    rate, median = rng.uniform(50, 500), rng.uniform(-150, -130)  # 1.5 to 3.6 ms
+    buckets = collections.Counter(BUCKETS_JOINED * round(rng.gauss(median, 8)) for _ in range(300))
+    return ServiceTraffic(rate, rate * rng.uniform(0, 0.004), rate, 0.0, dict(buckets))

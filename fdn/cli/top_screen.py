@@ -1,0 +1,142 @@
+"""Draws the overview as lines for a terminal. Each level has a sign as well as a colour."""
+
+import math
+import textwrap
+import unicodedata
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import click
+
+from fdn.cli.gathered import clock
+from fdn.cli.output import printable
+
+__all__ = ("BLOCKS", "draw", "fit")
+
+BLOCKS: Final = ("changes", "services", "nodes", "needs")
+_LEVELS: Final = {"bad": ("x", "red"), "warn": ("!", "yellow"), "ok": ("+", "green"), "gone": ("-", "bright_black")}
+_NAMES_MAX: Final = 50
+_Line = list[tuple[str, str]]  # pieces of text, each with a level, `bold`, or no style
+
+
+def draw(overview: Mapping[str, Any], width: int, height: int | None, only: str = "", *, ascii_only: bool) -> list[str]:
+    """Return the sentence and the blocks. With a `height`, the longest blocks are cut, and say how much they omit."""
+    status, bars = overview["status"], "_.:-=+*#" if ascii_only else "▁▂▃▄▅▆▇█"
+    sentence = textwrap.wrap(f"{_LEVELS[status['level']][0]} {status['sentence']}", width)[:3]
+    head = [[(line, status["level"])] for line in sentence]
+    head.append([(f"{status['coverage']}; cluster {overview['cluster']}, seen from {overview['served_by']}", "")])
+    drawn = _changes(overview, width, bars), _services(overview, bars), _nodes(overview, width), _needs(overview)
+    blocks = [block for name, block in zip(BLOCKS, drawn, strict=True) if only in ("", name)]
+    sizes = [len(block) for block in blocks]
+    while height is not None and len(head) + len(blocks) + sum(sizes) > height and max(sizes) > 2:
+        # The first block begins with three charts, and keeps three more lines than the other blocks.
+        sizes[max(range(len(sizes)), key=lambda index: (sizes[index] > 2, sizes[index] - 3 * (index == 0)))] -= 1
+    for block, size in zip(blocks, sizes, strict=True):
+        head += [
+            [],
+            *(
+                block
+                if size == len(block)
+                else [*block[: size - 1], [(f"  {len(block) - size + 1} more lines", "gone")]]
+            ),
+        ]
+    return [fit(line, width) for line in head[:height]]
+
+
+def fit(line: _Line, width: int) -> str:
+    """Escape control characters, cut the line at `width` columns, and add its colours."""
+    pieces = []
+    for text, style in line:
+        kept = ""
+        for character in printable(text):
+            width -= 1 + (unicodedata.east_asian_width(character) in "WF")
+            if width < 0:
+                break
+            kept += character
+        colour = _LEVELS[style][1] if style in _LEVELS else None
+        pieces.append(click.style(kept, fg=colour, bold=style == "bold") if style else kept)
+    return "".join(pieces)
+
+
+def _changes(overview: Mapping[str, Any], width: int, bars: str) -> list[_Line]:
+    axis, figures = overview["timeline"], overview["figures"]
+    span_s = axis["end"] - axis["start"]
+    columns = max(1, min(width - 20, span_s // axis["step_s"]))
+
+    def column(at: float) -> int:
+        return int(min(columns - 1, max(0, (at - axis["start"]) * columns // span_s)))
+
+    changes = sorted(overview["changes"].values(), key=lambda change: -change["at"])
+    marked = {column(change["at"]) for change in changes}
+    lines = [[(f"{'WHAT CHANGED':<20}", "bold"), ("".join("v" if at in marked else " " for at in range(columns)), "")]]
+    for title, index, text in (
+        ("errors", 1, _share(figures["errors"])),
+        ("p99", 2, _number(figures["p99_ms"], " ms")),
+        ("calls/s", 0, _number(figures["rate"])),
+    ):
+        values: list[float | None] = [None] * columns
+        for at, point in axis["points"].items():
+            values[column(int(at))] = max(values[column(int(at))] or 0, point[index] or 0)
+        lines.append([(f"  {title:<7}{text:>10} {_spark(values, bars)}", "")])
+    for change in changes:
+        cause = f" ({change['cause']})" if change["cause"] else ""
+        lines.append(_signed(change["level"], f"{clock(change['at']).partition('.')[0]}  {change['text']}{cause}"))
+    return lines
+
+
+def _services(overview: Mapping[str, Any], bars: str) -> list[_Line]:
+    services = overview["services"]
+    row = (
+        f"{{:<{min(40, max(map(len, ['SERVICE', *services])))}}} {{:>10}} {{:>8}} {{:>7}} {{:>9}} {{:>9}}  {{}}".format
+    )
+    lines = [[(row("SERVICE", "INSTANCES", "CALLS/S", "ERRORS", "P50", "P99", "").replace(" ", "   ", 1), "bold")]]
+    for name, it in services.items():
+        figures = _number(it["rate"]), _share(it["errors"]), _number(it["p50_ms"], " ms"), _number(it["p99_ms"], " ms")
+        tail = it["reason"] or _spark(it["spark"][-16:], bars)
+        lines.append(_signed(it["level"], row(name, f"{it['up']} of {it['instances']}", *figures, tail)))
+    if omitted := overview["services_total"] - len(services):
+        lines.append([(f"  {omitted} more services: fdn service ls", "")])
+    return lines if services else [*lines, [("  No service is offered.", "")]]
+
+
+def _nodes(overview: Mapping[str, Any], width: int) -> list[_Line]:
+    nodes, lines = overview["nodes"], [[("NODES", "bold")]]
+    worst_first = sorted(nodes, key=lambda name: list(_LEVELS).index(nodes[name]["level"]))
+    if len(nodes) > _NAMES_MAX:
+        cells = [(_LEVELS[nodes[name]["level"]][0], nodes[name]["level"]) for name in worst_first]
+    else:
+        texts = {name: f"{_LEVELS[nodes[name]['level']][0]} {name} {_state(nodes[name])}" for name in worst_first}
+        cells = [(text.ljust(max(map(len, texts.values())) + 2), nodes[name]["level"]) for name, text in texts.items()]
+    count = max(1, width // len(cells[0][0]))
+    return lines + [cells[index : index + count] for index in range(0, len(cells), count)]
+
+
+def _state(node: Mapping[str, Any]) -> str:
+    if node["status"] != "alive" or not node.get("memory"):
+        return str(node["status"])
+    return f"cpu {node['cpu'] or 0:.0%} {node['memory'] / 1e6:,.0f} MB{' leader' * (node['role'] == 'leader')}"
+
+
+def _needs(overview: Mapping[str, Any]) -> list[_Line]:
+    lines = [[("NEEDS YOU", "bold")]]
+    for need in overview["needs"].values():
+        lines.append(_signed(need["level"], f"{need['title']}  [{need['look']}]  {need['reason']}"))
+        lines += [[(f"    {text}", "")] for text in need.get("below", ())]
+    return lines if overview["needs"] else [*lines, [("  Nothing.", "")]]
+
+
+def _signed(level: str, text: str) -> _Line:
+    return [(f"{_LEVELS[level][0]} ", level), (text, "")]
+
+
+def _spark(values: Sequence[float | None], bars: str) -> str:
+    top = max(filter(None, values), default=1)
+    return "".join(" " if value is None else bars[math.ceil(value / top * (len(bars) - 1))] for value in values)
+
+
+def _number(value: float | None, unit: str = "") -> str:
+    return "-" if value is None else f"{value:,.0f}{unit}" if value >= 100 else f"{round(value, 3):g}{unit}"
+
+
+def _share(value: float) -> str:
+    return _number(100 * value, " %")

@@ -1,0 +1,120 @@
+"""Tokens and roles of the dashboard.
+
+The cookie and the CSRF token are two different HMACs of the token. So the server stores no sessions, a sign-in survives
+its restart, and removing a token ends all sessions of that token.
+"""
+
+import hmac
+import logging
+import os
+import re
+import secrets
+from collections.abc import Mapping, Sequence
+from typing import Final, Literal, NamedTuple
+
+from fdn.addresses import parse_listen
+from fdn.errors import ConfigError
+from fdn.keys.rules import split_comment
+from fdn.settings.dashboard import DashboardSettings
+from fdn.text_files import read_text
+
+__all__ = ("DashboardAdmission", "DashboardUser", "is_cross_site")
+
+_log = logging.getLogger(__name__)
+_LINE: Final = re.compile(r"(reader|operator)\s+([\w.@-]{1,64})\s+([\w.~+/=-]{20,200})", re.ASCII)
+_KEY: Final = "dashboard.tokens_file"
+_HINT: Final = "write lines `reader NAME TOKEN` or `operator NAME TOKEN`; `openssl rand -hex 24` makes a token"
+_Purpose = Literal["token", "cookie", "csrf"]
+
+
+class DashboardUser(NamedTuple):
+    """The holder of one token."""
+
+    role: str
+    name: str
+    token: str
+
+    def secret(self, purpose: _Purpose) -> str:
+        """Return the token, or a value derived from it."""
+        return self.token if purpose == "token" else hmac.digest(self.token.encode(), purpose.encode(), "sha256").hex()
+
+    def owns(self, purpose: _Purpose, presented: str) -> bool:
+        """Compare a secret in constant time."""
+        return presented.isascii() and hmac.compare_digest(presented, self.secret(purpose))
+
+
+class DashboardAdmission:
+    """The users of one dashboard. Without users and without a file, every client is the operator `local`.
+
+    Attributes:
+        generated: Users that exist for this run only.
+        anonymous: The user of a dashboard that needs no token; otherwise None.
+    """
+
+    def __init__(self, generated: Sequence[DashboardUser] = (), path: str = "") -> None:
+        self.generated = generated
+        self.anonymous = None if generated or path else _new_user("operator", "local")
+        self._path = path and os.path.abspath(path)
+        self._stamp = _stamp(self._path)
+        self._users = _read_users(self._path) if path else generated
+
+    @classmethod
+    def of(cls, settings: DashboardSettings, *, has_keys: bool, may_generate: bool) -> "DashboardAdmission":
+        """Require tokens beyond loopback, and where other users of this machine would gain the rights of a key.
+
+        Raises:
+            ConfigError: The tokens are missing or invalid.
+        """
+        if settings.tokens_file or (parse_listen(settings.listen).base.is_loopback and not has_keys):
+            return cls(path=settings.tokens_file)
+        if may_generate:
+            return cls([_new_user(role, role) for role in ("operator", "reader")])
+        why = "acts with this node's key" if has_keys else "can be reached from other machines"
+        raise ConfigError(f"the dashboard at {settings.listen} {why}, and needs {_KEY}", hint=_HINT, key=_KEY)
+
+    def find(self, purpose: _Purpose, presented: str) -> DashboardUser | None:
+        """Return the user that a token or cookie belongs to. A change of the file applies at once."""
+        if self._path and (stamp := _stamp(self._path)) != self._stamp:
+            self._stamp, self._users = stamp, ()
+            try:
+                self._users = _read_users(self._path)
+            except ConfigError as error:
+                _log.error("the dashboard admits no client until its tokens are valid: %s", error)
+        return next((user for user in self._users if user.owns(purpose, presented)), self.anonymous)
+
+
+def is_cross_site(headers: Mapping[str, str]) -> bool:
+    """Whether a page of another origin made the request. `Sec-Fetch-Site` also holds behind a reverse proxy."""
+    if "Sec-Fetch-Site" in headers:
+        return headers["Sec-Fetch-Site"] not in ("none", "same-origin")
+    return "Origin" in headers and headers["Origin"].partition("://")[2] != headers.get("Host")
+
+
+def _new_user(role: str, name: str) -> DashboardUser:
+    return DashboardUser(role, name, secrets.token_hex(24))
+
+
+def _stamp(path: str) -> object:
+    try:
+        found = os.stat(path)
+    except OSError:
+        return None
+    return found.st_ino, found.st_size, found.st_ctime_ns
+
+
+def _read_users(path: str) -> list[DashboardUser]:
+    try:
+        lines = read_text(path).splitlines()
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"{path} cannot be read: {error}", hint=_HINT, key=_KEY) from None
+    users: dict[str, DashboardUser] = {}
+    for number, line in enumerate(lines, 1):
+        if text := split_comment(line)[0].strip():
+            found = _LINE.fullmatch(text)
+            if found is None or found[3] in users:
+                why = "expected a role, a name, and a unique token of 20 to 200 characters"
+                raise ConfigError(f"{path}, line {number}: {why}", hint=_HINT, key=_KEY)
+            users[found[3]] = DashboardUser(*found.groups())
+    if not users:
+        raise ConfigError(f"{path} holds no token", hint=_HINT, key=_KEY)
+    return list(users.values())

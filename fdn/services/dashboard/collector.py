@@ -1,0 +1,327 @@
+"""Builds the overview from the current membership and from the members' latest samples.
+
+A request starts a round of collection if the last round is old. So all viewers share one collection, and nothing runs
+without a viewer. No request waits long for a round: a silent member does not delay the news of a death.
+"""
+
+import asyncio
+import collections
+import functools
+import math
+from collections.abc import Callable, Coroutine, Hashable, Mapping, Sequence
+from typing import Annotated, Any, Final, Protocol, TypeVar
+
+import msgspec
+
+from fdn.errors import BadRequest, Error, Overloaded
+from fdn.runtime.ask_all import ClusterAnswers, MissingAnswer
+from fdn.runtime.journal import JournalEntry
+from fdn.runtime.view import Member, View
+from fdn.services.dashboard.periods import PeriodFigures, TimeAxis, most_moved
+from fdn.services.dashboard.samples import NodeSample, NodeUsage, SampleQuery, ServiceTraffic
+from fdn.services.dashboard.verdicts import LEVELS, needs_of, node_row, service_row, status_of
+from fdn.services.journal.merging import merge_journals
+from fdn.services.registry.directory import RegistryDirectory
+
+__all__ = ("OverviewCollector", "SampledCluster")
+
+_T = TypeVar("_T")
+_RECENT_S: Final = 20.0  # the history adds up to 10 s
+_SMALL_CLUSTER: Final = 50
+_MEMBERS_PER_S: Final = 200  # asked for their recent figures
+_BATCH: Final = 50
+_BATCHES_AT_ONCE: Final = 4
+_PATIENCE_S: Final = 0.4  # of a page, for a round without a recent predecessor
+_CHANGES_MAX: Final = 200
+_SERVICES_MAX: Final = 500
+_WITNESSES: Final = 5
+_Time = Annotated[float, msgspec.Meta(ge=1, le=1e11)]
+
+
+class SampledCluster(Protocol):
+    """The members, as the collector reaches them."""
+
+    def view(self) -> View: ...
+
+    async def samples(self, query: SampleQuery, nodes: Sequence[str], timeout_s: float) -> ClusterAnswers:
+        """Return the encoded `NodeSample` of each of these node ids."""
+
+    async def alerts(self) -> list[dict[str, Any]]: ...
+
+    async def compute(self, work: Callable[[], _T]) -> _T:
+        """Run arithmetic where it delays no heartbeat."""
+
+
+class _OverviewQuery(msgspec.Struct, frozen=True):
+    last: Annotated[float, msgspec.Meta(ge=10, le=31 * 86400)] = 900.0
+    start: _Time | None = msgspec.field(name="from", default=None)
+    end: _Time | None = msgspec.field(name="to", default=None)
+    service: str = ""
+    node: str = ""
+    wait_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] = _PATIENCE_S
+
+
+class _Rounds:
+    """One repeated collection. `collect` gets the previous value, and returns the next value."""
+
+    def __init__(self, collect: Callable[[Any], Coroutine[Any, Any, Any]], value: Any) -> None:
+        self._collect = collect
+        self.value = value
+        self.task: asyncio.Task[None] | None = None
+        self._ended_at = -math.inf
+
+    def refresh(self, interval_s: float) -> list["asyncio.Task[None]"]:
+        """Begin a round if one is due. Return its task if the value is too old to be shown."""
+        age_s = asyncio.get_running_loop().time() - self._ended_at
+        if self.task is None and age_s >= interval_s:
+            self.task = asyncio.create_task(self._run(), name="fdn-dashboard-round")
+        return [self.task] if self.task is not None and age_s > interval_s + 3 else []
+
+    async def _run(self) -> None:
+        try:
+            self.value = await self._collect(self.value)
+        finally:
+            self.task, self._ended_at = None, asyncio.get_running_loop().time()
+
+
+class _Recent(msgspec.Struct):
+    figures: PeriodFigures = PeriodFigures({})
+    versions: dict[str, str] = {}
+    missing: dict[str, MissingAnswer] = {}
+    journals: dict[str, list[JournalEntry]] = {}
+    cursors: dict[str, int] = {}
+    changes: list[dict[str, Any]] = []
+    at: float | None = None
+
+
+class OverviewCollector:
+    """Answers `fdn.dashboard.overview`. It belongs to one event loop."""
+
+    def __init__(self, cluster: SampledCluster, name: str, wall: Callable[[], float], periods_max: int) -> None:
+        self._cluster = cluster
+        self._name = name
+        self._wall = wall
+        self._periods_max = periods_max
+        self._directory = RegistryDirectory()
+        self._recent = _Rounds(self._collect_recent, _Recent())
+        self._alerts = _Rounds(self._collect_alerts, [])
+        self._periods: dict[Hashable, _Rounds] = {}  # the most recently used last
+        self._computing = asyncio.Lock()
+
+    async def overview(self, payload: Any) -> dict[str, Any]:
+        """Return the overview. Numbers in the payload may be text.
+
+        Raises:
+            BadRequest: The payload is invalid.
+            Overloaded: `periods_max` other periods are being collected.
+        """
+        query = _read_query(payload)
+        count = len(self._cluster.view().members)
+        interval_s = max(1.0, count / _MEMBERS_PER_S)
+        late = self._recent.refresh(interval_s) + self._alerts.refresh(1.0)
+        empty = TimeAxis(query.last, 180 if query.node or count <= 4 * _SMALL_CLUSTER else 30)
+        axis = self._period((query.last, query.node), functools.partial(self._collect_axis, query.node), empty)
+        late += axis.refresh(max(2 * interval_s, axis.value.step_s / 5))
+        selection = None
+        if query.start is not None and query.end is not None:
+            collect = functools.partial(self._collect_selection, query.start, query.end)
+            selection = self._period((query.start, query.end), collect, ())
+            late += selection.refresh(interval_s * (5 if query.end > self._wall() - 20 else 60))
+        if late:
+            await asyncio.wait(late, timeout=query.wait_s)
+        return await self._compute(lambda: self._build(query, axis.value, selection and selection.value))
+
+    async def close(self) -> None:
+        """End the rounds under way."""
+        tasks = [each.task for each in (self._recent, self._alerts, *self._periods.values()) if each.task]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _period(self, key: Hashable, collect: Callable[[Any], Coroutine[Any, Any, Any]], first: Any) -> _Rounds:
+        rounds = self._periods.pop(key, None) or _Rounds(collect, first)
+        if len(self._periods) >= self._periods_max:
+            idle = next((other for other, each in self._periods.items() if each.task is None), None)
+            if idle is None:
+                raise Overloaded(f"{self._periods_max} periods are being collected", hint="raise dashboard.periods_max")
+            del self._periods[idle]
+        self._periods[key] = rounds
+        return rounds
+
+    async def _compute(self, work: Callable[[], _T]) -> _T:
+        async with self._computing:
+            return await self._cluster.compute(work)
+
+    # -- rounds
+
+    async def _collect_alerts(self, previous: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        try:
+            return await self._cluster.alerts()
+        except Error:
+            return previous  # an alert that cannot be read is not resolved
+
+    async def _collect_recent(self, previous: _Recent) -> _Recent:
+        members, recent, usage = _by_name(self._cluster.view()), _Recent(), {}
+        recent.journals = {name: held for name, held in previous.journals.items() if name in members}
+        recent.cursors = {each.node: previous.cursors.get(each.node, 0) for each in members.values()}
+        query = SampleQuery(_RECENT_S, cursors=recent.cursors, changes_max=_CHANGES_MAX)
+        if len(members) > _SMALL_CLUSTER:
+            witnesses = [each.node for each in members.values() if each.reachable][:_WITNESSES]
+            query = msgspec.structs.replace(query, witnesses=witnesses)
+
+        def take(member: Member, sample: NodeSample) -> None:
+            usage[member.name], recent.versions[member.name] = sample.steps.get(0, NodeUsage()), sample.version
+            if sample.changes:
+                recent.cursors[member.node] = sample.changes[-1].hlc
+                recent.journals[member.name] = (recent.journals.get(member.name, []) + sample.changes)[-_CHANGES_MAX:]
+
+        def merge() -> None:
+            recent.figures, recent.changes, recent.at = PeriodFigures(usage), previous.changes, self._wall()
+            if recent.cursors != previous.cursors:
+                recent.changes = merge_journals(recent.journals)[-_CHANGES_MAX:]
+                oldest = recent.changes[0]["hlc"] if recent.changes else 0
+                recent.journals = {of: [it for it in held if it.hlc >= oldest] for of, held in recent.journals.items()}
+
+        # A member imports the code for its first answer.
+        recent.missing = await self._ask(query, take, 2.0 if previous.at else 3.0)
+        await self._compute(merge)
+        return recent
+
+    async def _collect_axis(self, node: str, axis: TimeAxis) -> TimeAxis:
+        query = SampleQuery(axis.last_s, step_s=axis.step_s, cursors=axis.cursors)
+        await self._ask(query, lambda member, sample: axis.add(member.node, sample), 5.0, node)
+        await self._compute(lambda: axis.finish_round(self._wall()))
+        return axis
+
+    async def _collect_selection(self, start: float, end: float, previous: object) -> Sequence[PeriodFigures]:
+        async def collect(since: float, until: float) -> PeriodFigures:
+            usage = {}
+
+            def take(member: Member, sample: NodeSample) -> None:
+                if 0 in sample.steps:
+                    usage[member.name] = sample.steps[0]
+
+            await self._ask(SampleQuery(until - since - 4, max(1, until - 2)), take, 5.0)  # no neighbouring interval
+            return await self._compute(lambda: PeriodFigures(usage))
+
+        first = round(start, -1)  # the history has intervals of 10 s
+        last = max(first + 10, round(end, -1))
+        return await asyncio.gather(collect(first - max(60, last - first), first), collect(first, last))
+
+    async def _ask(
+        self, query: SampleQuery, take: Callable[[Member, NodeSample], None], timeout_s: float, only: str = ""
+    ) -> dict[str, MissingAnswer]:
+        """Ask the living members in batches, which bounds the memory for answers. Returns the missing answers."""
+        members = [
+            it for it in _by_name(self._cluster.view()).values() if it.status == "alive" and only in ("", it.name)
+        ]
+        missing: dict[str, MissingAnswer] = {}
+        window = asyncio.Semaphore(_BATCHES_AT_ONCE)
+
+        def merge(batch: list[Member], answers: Mapping[str, Any]) -> None:
+            for member in (each for each in batch if each.name in answers):
+                try:
+                    sample = msgspec.msgpack.decode(answers[member.name], type=NodeSample)
+                except (ValueError, TypeError, RecursionError) as error:
+                    missing[member.name] = MissingAnswer("failed", f"the answer cannot be read: {error}")
+                else:
+                    take(member, sample)
+
+        async def ask(batch: list[Member]) -> None:
+            cursors = {member.node: query.cursors.get(member.node, 0) for member in batch}
+            async with window:
+                asked = msgspec.structs.replace(query, cursors=cursors)
+                result = await self._cluster.samples(asked, list(cursors), timeout_s)
+                missing.update(result.missing)
+                await self._compute(lambda: merge(batch, result.answers))
+
+        await asyncio.gather(*(ask(members[index : index + _BATCH]) for index in range(0, len(members), _BATCH)))
+        return missing
+
+    # -- the answer
+
+    def _build(self, query: _OverviewQuery, axis: TimeAxis, selected: Sequence[PeriodFigures] | None) -> dict[str, Any]:
+        recent: _Recent = self._recent.value
+        view, now = self._cluster.view(), self._wall()
+        self._directory.on_view(view)
+        me = next(member.name for member in view.members.values() if member.me)
+        period = recent.figures if selected is None else selected[1] if selected else PeriodFigures({})
+        shown = period.narrowed(query.node)
+        nodes, current = self._nodes(view, recent, period, query.node), self._services(recent.figures, "")
+        services = current if shown is recent.figures else self._services(shown, query.node)
+        listed = [name for name in services if query.service in ("", name)][:_SERVICES_MAX]
+        needs = needs_of(me, nodes, current, self._alerts.value)
+        total = sum(row["status"] != "left" for row in nodes.values())
+        answered = sum(row["status"] == "alive" and name in recent.versions for name, row in nodes.items())
+        status = status_of(needs, nodes, current, recent.changes, now)
+        if recent.at is None and not needs:
+            status["sentence"] = "The nodes are being asked for their figures."
+        status |= {"coverage": f"{answered} of {total} nodes answered", "answered": answered, "total": total}
+        start = now - query.last
+        return {
+            "cluster": self._name,
+            "served_by": me,
+            "at": round(now, 1),
+            "collected_at": recent.at and round(recent.at, 1),
+            "status": status,
+            "figures": shown.services.get(query.service, ServiceTraffic().figures()) if query.service else shown.total,
+            "timeline": {
+                "start": math.ceil(start),
+                "end": math.ceil(now),
+                "step_s": axis.step_s,
+                "points": axis.points(query.service),
+            },
+            "changes": {each["id"]: _change_row(each) for each in recent.changes if each["at"] >= start},
+            "services": {name: services[name] | {"spark": axis.spark(name)} for name in listed},
+            "services_total": len(services),
+            "nodes": nodes,
+            "needs": needs,
+            "moved": most_moved(selected[0].narrowed(query.node), shown, query.service) if selected else None,
+        }
+
+    def _nodes(self, view: View, recent: _Recent, period: PeriodFigures, detailed: str) -> dict[str, dict[str, Any]]:
+        offered = collections.defaultdict(list)
+        for instance in self._directory.index.every():
+            offered[instance.node].append(instance.service)
+        members, rows = _by_name(view), {}
+        for name, member in members.items():
+            row = rows[name] = node_row(member, recent.missing.get(name))
+            row["version"], row["services"] = recent.versions.get(name), sorted(offered[member.node])[:50]
+            if name in period.nodes and (len(members) <= _SMALL_CLUSTER or name == detailed):
+                row |= period.of_node(name)
+        return rows
+
+    def _services(self, period: PeriodFigures, node: str) -> dict[str, dict[str, Any]]:
+        """Return the services of the cluster or of one node, the worst first."""
+        instances: dict[str, list[Any]] = {name: [] for name in period.services if not node and name[:1] != "("}
+        for instance in self._directory.index.every():
+            if node in ("", instance.node_name):
+                instances.setdefault(instance.service, []).append(instance)
+        idle = ServiceTraffic().figures()
+        rows = {name: service_row(found, period.services.get(name, idle)) for name, found in instances.items()}
+        return dict(sorted(rows.items(), key=lambda it: (LEVELS.index(it[1]["level"]), -it[1]["errors"], it[0])))
+
+
+def _read_query(payload: Any) -> _OverviewQuery:
+    try:
+        query = msgspec.convert(payload or {}, _OverviewQuery, strict=False)
+    except msgspec.ValidationError as error:
+        raise BadRequest(f"the request cannot be read: {error}", hint="give last, from and to in seconds") from None
+    if (query.start or query.end) and not (query.start and query.end and 0 <= query.end - query.start <= 31 * 86400):
+        raise BadRequest(f"from={query.start}, to={query.end}", hint="give both, in order, at most 31 days apart")
+    return query
+
+
+def _by_name(view: View) -> dict[str, Member]:
+    """Return the members in the order of their names. A restarted node hides its predecessor."""
+    ordered = sorted(view.members.values(), key=lambda it: (len(it.name), it.name, it.status in ("alive", "suspect")))
+    return {member.name: member for member in ordered}
+
+
+def _change_row(change: Mapping[str, Any]) -> dict[str, Any]:
+    about = {"member": "subject", "deployment": "subject", "leader": "subject", "service": "actor"}.get(change["kind"])
+    return {
+        **{key: change[key] for key in ("at", "kind", "subject", "text", "actor", "cause")},
+        "level": {"error": "bad", "warning": "warn"}.get(change["level"], "ok"),
+        "node": about and change[about],
+    }

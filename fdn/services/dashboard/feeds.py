@@ -1,0 +1,166 @@
+"""Feeds: JSON maps that are kept current while a viewer watches them, and the patches between their states."""
+
+import asyncio
+import contextlib
+import itertools
+import logging
+import reprlib
+import time
+import urllib.parse
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from fdn.client.inbox import ClientEvent
+from fdn.client.scopes import handling
+from fdn.context import scope_var
+from fdn.errors import BadRequest, Error, NotFound, Overloaded
+from fdn.runtime.pausing import pause
+from fdn.runtime.redaction import redacted
+from fdn.services.dashboard.details import FEEDS
+from fdn.services.dashboard.sources import DashboardSource
+
+__all__ = ("FeedHub", "LiveFeed", "as_error", "merge_patch")
+
+_log = logging.getLogger(__name__)
+_OVERVIEW_S: Final = 0.5
+_DETAIL_S: Final = 2.0
+_EVENTS_MAX: Final = 200
+_EVENTS_PER_UPDATE: Final = 25
+_PAYLOAD_CHARACTERS: Final = 500
+_SHORT: Final = reprlib.Repr()
+_SHORT.maxlevel, _SHORT.maxdict, _SHORT.maxlist, _SHORT.maxstring, _SHORT.maxother = 3, 12, 12, 1200, 1200
+
+
+def merge_patch(before: Mapping[Any, Any], after: Mapping[Any, Any]) -> dict[Any, Any]:
+    """Return the RFC 7386 patch from one map to the next. None counts as absent."""
+    patch: dict[Any, Any] = dict.fromkeys(before.keys() - after.keys())
+    for key, value in after.items():
+        if (old := before.get(key)) != value:
+            patch[key] = merge_patch(old if isinstance(old, dict) else {}, value) if isinstance(value, dict) else value
+    return patch
+
+
+def as_error(error: Exception) -> Error:
+    """Turn the failure of a feed or an action into an error for the page."""
+    if isinstance(error, Error):
+        return error
+    if isinstance(error, ValueError | KeyError | TypeError | OverflowError | RecursionError):
+        return BadRequest(f"a parameter is missing or invalid: {str(error)[:200]}")
+    _log.error("the dashboard failed", exc_info=error)
+    return Error("the dashboard failed", hint="see the log of its process")
+
+
+class LiveFeed:
+    """One feed with one set of parameters.
+
+    Attributes:
+        state: The latest map or error; None before the first. A map is never changed in place.
+        viewers: Events that are set with each new state.
+    """
+
+    def __init__(self, source: DashboardSource, spelled: str) -> None:
+        self._source = source
+        self._name, _, query = spelled.partition("?")
+        self._parameters = dict(urllib.parse.parse_qsl(query))
+        self.state: dict[str, Any] | Error | None = None
+        self.viewers: set[asyncio.Event] = set()
+        self.task = asyncio.create_task(self._run(), name="fdn-dashboard-feed")
+
+    async def _run(self) -> None:
+        name, ask = self._name, self._source.ask
+        while self.viewers:
+            try:
+                if name == "events":
+                    await self._follow_events()
+                elif name == "overview":
+                    self._publish(await ask("fdn.dashboard.overview", self._parameters))
+                elif name in FEEDS:
+                    self._publish(await FEEDS[name](ask, self._parameters))
+                else:
+                    self._publish(
+                        NotFound(f"there is no feed {name!r}", hint=f"use overview, events, {', '.join(FEEDS)}")
+                    )
+            except Exception as error:
+                self._publish(as_error(error))
+            await pause(asyncio.get_running_loop(), _OVERVIEW_S if name == "overview" else _DETAIL_S)
+
+    async def _follow_events(self) -> None:
+        loop, numbers, skipped = asyncio.get_running_loop(), itertools.count(1), 0
+        rows: list[tuple[str, dict[str, Any]]] = []
+        async with await self._source.subscribe(self._parameters.get("subject", ">")) as subscription:
+            while self.viewers:
+                del rows[:-_EVENTS_MAX]
+                self._publish({"events": dict(rows), "skipped": skipped})
+                due_at, room = loop.time() + _OVERVIEW_S, len(rows) + _EVENTS_PER_UPDATE
+                while (left_s := due_at - loop.time()) > 0 and (event := await subscription.next(left_s)) is not None:
+                    skipped += max(0, getattr(event, "missed", 0))
+                    if not hasattr(event, "payload"):  # a node's `Gap`
+                        skipped += event.count
+                    elif len(rows) < room:
+                        rows.append((str(next(numbers)), _event_row(event)))
+                    else:
+                        skipped += 1
+                await pause(loop, max(0.0, due_at - loop.time()))  # a closed subscription returns at once
+
+    def _publish(self, state: dict[str, Any] | Error) -> None:
+        self.state = state
+        for viewer in self.viewers:
+            viewer.set()
+
+
+class FeedHub:
+    """Runs each feed once for all its viewers, and ends it with its last viewer."""
+
+    def __init__(self, source: DashboardSource, feeds_max: int) -> None:
+        self._source = source
+        self._feeds_max = feeds_max
+        self._feeds: dict[str, LiveFeed] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    @contextlib.contextmanager
+    def watch(self, spelled: str, changed: asyncio.Event) -> Iterator[LiveFeed]:
+        """Keep the feed `NAME?PARAMETERS` running, and set `changed` whenever it has a new state.
+
+        Raises:
+            Overloaded: Too many different feeds run.
+        """
+        feed = self._feeds.get(spelled)
+        if feed is None:
+            if len(self._feeds) >= self._feeds_max:
+                raise Overloaded(f"{self._feeds_max} feeds are running", hint="raise dashboard.viewers_max")
+            feed = self._feeds[spelled] = LiveFeed(self._source, spelled)
+            self._tasks.add(feed.task)
+            feed.task.add_done_callback(self._tasks.discard)
+        elif feed.state is not None:
+            changed.set()
+        feed.viewers.add(changed)
+        try:
+            yield feed
+        finally:
+            feed.viewers.remove(changed)
+            if not feed.viewers:
+                self._feeds.pop(spelled).task.cancel()
+
+    async def close(self) -> None:
+        """End all feeds."""
+        for feed in self._feeds.values():
+            feed.task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+
+def _event_row(event: Any) -> dict[str, Any]:
+    payload = event.payload[:_PAYLOAD_CHARACTERS] if isinstance(event.payload, str | bytes) else event.payload
+    return {
+        "at": round(time.time(), 3),
+        "subject": event.subject,
+        "node": event.node_name,
+        "payload": redacted((payload if isinstance(payload, str) else _SHORT.repr(payload))[:_PAYLOAD_CHARACTERS]),
+        "trace_id": _trace_id(event),
+    }
+
+
+def _trace_id(event: Any) -> str:
+    if not isinstance(event, ClientEvent):
+        return str(event.trace_id)
+    with handling(event._traced):
+        return scope.trace_id.hex() if event._traced and (scope := scope_var.get()) else ""

@@ -1,0 +1,125 @@
+"""The dashboard as a part of a node: it sends samples, builds the overview, and may serve the page itself."""
+
+import asyncio
+import importlib
+import logging
+from collections.abc import Callable, Coroutine, Sequence
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
+
+import msgspec
+
+from fdn import __version__
+from fdn.metrics.query import MetricsQuery
+from fdn.runtime.ask_all import ClusterAnswers
+from fdn.runtime.part import Part
+from fdn.runtime.request_fields import read
+from fdn.runtime.view import View
+from fdn.services.dashboard.collector import OverviewCollector
+from fdn.services.dashboard.samples import NodeSample, SampleQuery, usage_of
+from fdn.transports.offload import offload
+
+if TYPE_CHECKING:
+    from fdn.services.dashboard.server import DashboardServer
+
+__all__ = ("DashboardPart",)
+
+_log = logging.getLogger(__name__)
+_T = TypeVar("_T")
+_SAMPLE: Final = "fdn.dashboard.sample"
+_TRAFFIC: Final = ["fdn_messages_total", "fdn_message_errors_total", "fdn_message_duration_seconds"]
+_RESOURCES: Final = ["fdn_process_cpu_seconds_total", "fdn_process_rss_bytes"]
+_ALWAYS_STORED: Final = ["fdn_swim_health_score"]  # tells an idle step from a step in which the node did not run
+_SEEN_BY_ALL: Final = ("member", "service")
+
+
+class _OperatorAction(msgspec.Struct):
+    outcome: Literal["requested", "failed", "denied"]
+    actor: str
+    action: str
+    detail: str = ""
+
+
+class DashboardPart(Part):
+    """Collects on the control plane. The web server runs on the user's loop, where no client can delay a heartbeat."""
+
+    server: "DashboardServer | None" = None
+
+    async def start(self) -> None:
+        kernel, settings = self.kernel, self.kernel.settings.section("dashboard")
+        self._collector = OverviewCollector(self, kernel.settings.cluster, kernel.wall, settings.periods_max)
+        if settings.listen:
+            await offload(importlib.import_module, "aiohttp.web")
+            await self._on_user_loop(self._serve())
+
+    async def close(self) -> None:
+        if self.server is not None:
+            await self._on_user_loop(self.server.close())
+        await self._collector.close()
+
+    async def answer(self, name: str, payload: Any) -> Any:
+        if name == _SAMPLE:
+            return await self._sample(read(payload, SampleQuery))
+        if name == "fdn.dashboard.overview":
+            return await self._collector.overview(payload)
+        self._audit(read(payload, _OperatorAction))
+        return None
+
+    def view(self) -> View:
+        """Return the current members, on any thread."""
+        return self.kernel.control.last_view
+
+    async def samples(self, query: SampleQuery, nodes: Sequence[str], timeout_s: float) -> ClusterAnswers:
+        """Ask these members for a sample."""
+        return await self.ask_all(_SAMPLE, query, members=nodes, timeout_s=timeout_s)
+
+    async def alerts(self) -> list[dict[str, Any]]:
+        """Return the cluster's alerts."""
+        return list((await self.kernel.control.requests.answer_here("fdn.alerts.ls", {}))["alerts"])
+
+    async def compute(self, work: Callable[[], _T]) -> _T:
+        """Run `work` on a thread, unless both planes share one loop, as in virtual time."""
+        return work() if self.kernel.host.loop is self.kernel.loop else await offload(work)
+
+    async def _sample(self, query: SampleQuery) -> bytes:
+        kernel, me, metrics = self.kernel, self.kernel.identity.node, await self.kernel.load("metrics")
+        now, cursor = kernel.wall(), query.cursors.get(me, 0)
+        asked = MetricsQuery(
+            _TRAFFIC + (_ALWAYS_STORED if query.step_s else _RESOURCES),
+            by=["service", "kind", "direction"],
+            last_s=min(query.last_s, max(1.0, now - cursor)) if query.step_s else query.last_s,
+            until=query.until,
+            step_s=query.step_s or None,
+        )
+        series = await metrics.read(asked)
+
+        def encode() -> bytes:
+            changes, limit = kernel.journal.entries(cursor) if query.changes_max else [], query.changes_max
+            if query.witnesses is not None and me not in query.witnesses:
+                changes, limit = [each for each in changes if each.kind not in _SEEN_BY_ALL], limit // 10 + 1
+            steps = usage_of(series, in_steps=query.step_s > 0)
+            return msgspec.msgpack.encode(NodeSample(__version__, now, steps, changes[-limit:]))
+
+        return await self.compute(encode)
+
+    def _audit(self, done: _OperatorAction) -> None:
+        kernel, text, is_allowed = self.kernel, f"{done.action} {done.detail}".strip(), done.outcome != "denied"
+        if kernel.audit is not None:
+            kernel.audit(f"dashboard action {done.outcome}", done.actor, text, always=is_allowed)
+        if is_allowed:
+            level = "info" if done.outcome == "requested" else "warning"
+            text = f"{done.outcome}: {text}"
+            kernel.journal.write("operator", done.action, text, cause="dashboard", actor=done.actor, level=level)
+
+    async def _serve(self) -> None:
+        from fdn.services.dashboard.admission import DashboardAdmission
+        from fdn.services.dashboard.server import DashboardServer
+        from fdn.services.dashboard.sources import NodeSource
+
+        kernel, settings = self.kernel, self.kernel.settings.section("dashboard")
+        admission = DashboardAdmission.of(settings, has_keys=bool(kernel.settings.key_file), may_generate=False)
+        self.server = DashboardServer(NodeSource(kernel), admission, settings)
+        await self.server.open()
+        _log.info("node %s serves the dashboard at %s", kernel.identity.name, self.server.url)
+
+    async def _on_user_loop(self, work: Coroutine[Any, Any, None]) -> None:
+        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self.kernel.loop))

@@ -1,0 +1,138 @@
+"""Merges the members' samples: over one period, and along a time axis. Pure."""
+
+import collections
+import itertools
+import math
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from fdn.services.dashboard.samples import NodeSample, NodeUsage, ServiceTraffic, rounded
+
+__all__ = ("PeriodFigures", "TimeAxis", "most_moved")
+
+_SETTLE_S: Final = 2.0  # after the end of a step, until a member has stored it
+_SPARK_POINTS: Final = 30
+_MOVED_MAX: Final = 12
+_MOVED_RATIO_MIN: Final = 1.2
+_NOISE: Final = {"rate": 1.0, "errors": 0.002, "p99_ms": 1.0, "cpu": 0.05, "memory": 20e6}
+_Services = dict[str, ServiceTraffic]
+
+
+class PeriodFigures:
+    """The usage of each node over one period, and the figures of each service and of all services."""
+
+    def __init__(self, nodes: Mapping[str, NodeUsage]) -> None:
+        self.nodes = nodes
+        traffic = _summed(usage.services for usage in nodes.values())
+        self.services = {name: each.figures() for name, each in traffic.items()}
+        self.total = ServiceTraffic.total(traffic.values()).figures()
+        self._by_node: dict[tuple[str, str], dict[str, float | None]] = {}
+
+    def narrowed(self, node: str) -> "PeriodFigures":
+        """Return the figures of one node, or all figures for an empty name."""
+        return PeriodFigures({node: self.nodes.get(node, NodeUsage())}) if node else self
+
+    def of_node(self, node: str, service: str = "") -> dict[str, float | None]:
+        """Return a node's resources, and its traffic of one service or of all services."""
+        if (node, service) not in self._by_node:
+            usage = self.nodes[node]
+            self._by_node[node, service] = _figures(usage.services, service) | {
+                "cpu": usage.cpu and round(usage.cpu, 2),
+                "memory": usage.memory and int(rounded(usage.memory)),
+            }
+        return self._by_node[node, service]
+
+
+class TimeAxis:
+    """Traffic by step and service. A member sends each finished step once, and its share stays after its death.
+
+    Attributes:
+        cursors: The start of each member's first unfinished step, by node id.
+    """
+
+    def __init__(self, last_s: float, points_max: int) -> None:
+        stored_s = 10 if last_s <= 3600 else 1800  # the intervals of the history of metrics
+        self.last_s = last_s
+        self.step_s = stored_s * math.ceil(last_s / points_max / stored_s)
+        self.cursors: dict[str, int] = {}
+        self._finished: dict[int, _Services] = {}
+        self._unfinished: dict[str, dict[int, NodeUsage]] = {}
+        self._steps: dict[int, _Services] = {}
+        self._points: dict[str, dict[str, list[float | None]]] = {}
+
+    def add(self, node: str, sample: NodeSample) -> None:
+        """Take one member's steps."""
+        known = self.cursors.get(node, 0)
+        cursor = self.cursors[node] = max(known, int((sample.at - _SETTLE_S) // self.step_s * self.step_s))
+        self._unfinished[node] = {at: usage for at, usage in sample.steps.items() if at == cursor}
+        for at, usage in sample.steps.items():
+            if known <= at < cursor:
+                _add(self._finished.setdefault(at, {}), usage.services)
+
+    def finish_round(self, now: float) -> None:
+        """Drop the steps that have left the axis, and publish the remaining steps."""
+        start = now - self.last_s
+        self._finished = {at: step for at, step in self._finished.items() if start <= at <= now + self.last_s}
+        self.cursors = {node: at for node, at in self.cursors.items() if at >= start - self.step_s}
+        self._unfinished = {node: self._unfinished[node] for node in self.cursors}
+        shares = collections.defaultdict(list, {at: [step] for at, step in self._finished.items()})
+        for at, usage in itertools.chain.from_iterable(map(dict.items, self._unfinished.values())):
+            shares[at].append(usage.services)
+        self._steps = {at: _summed(shares[at]) for at in sorted(shares) if at <= now}
+        self._points = {}
+
+    def points(self, service: str) -> dict[str, list[float | None]]:
+        """Return rate, error share and p99 of one service, or of all services, by the start of the step."""
+        if service not in self._points:
+            steps = ((at, _figures(step, service)) for at, step in self._steps.items())
+            self._points[service] = {str(at): [it["rate"], it["errors"], it["p99_ms"]] for at, it in steps}
+        return self._points[service]
+
+    def spark(self, service: str) -> list[float]:
+        """Return a service's rate along the axis, in at most 30 points."""
+        rates = [step[service].handled if service in step else 0.0 for step in self._steps.values()]
+        width = math.ceil(len(rates) / _SPARK_POINTS) or 1
+        groups = (rates[index : index + width] for index in range(0, len(rates), width))
+        return [rounded(sum(group) / len(group), 2) for group in groups]
+
+
+def most_moved(before: PeriodFigures, during: PeriodFigures, service: str) -> list[dict[str, Any]]:
+    """Rank the figures by their ratio between two periods. A floor for each metric keeps tiny values from winning."""
+    idle = ServiceTraffic().figures()
+    pairs = [
+        ("service", name, before.services.get(name, idle), during.services.get(name, idle))
+        for name in sorted(before.services.keys() | during.services.keys())
+        if service in ("", name)
+    ] + [
+        ("node", name, before.of_node(name, service), during.of_node(name, service))
+        for name in sorted(before.nodes.keys() & during.nodes.keys())
+        if not service or service in before.nodes[name].services or service in during.nodes[name].services
+    ]
+    ranked = []
+    for (kind, name, first, second), (metric, noise) in itertools.product(pairs, _NOISE.items()):
+        old, new = first.get(metric), second.get(metric)
+        if old is not None and new is not None:
+            ratio = (max(old, new) + noise) / (min(old, new) + noise)
+            if ratio >= _MOVED_RATIO_MIN:
+                ranked.append((ratio, {kind: name, "metric": metric, "before": old, "during": new}))
+    return [row for _, row in sorted(ranked, key=lambda pair: -pair[0])[:_MOVED_MAX]]
+
+
+def _figures(services: _Services, only: str) -> dict[str, float | None]:
+    return (services.get(only, ServiceTraffic()) if only else ServiceTraffic.total(services.values())).figures()
+
+
+def _summed(shares: Iterable[_Services]) -> _Services:
+    total: _Services = {}
+    for share in shares:
+        _add(total, share)
+    return total
+
+
+def _add(total: _Services, share: _Services) -> None:
+    for name, traffic in share.items():
+        if name in total:
+            total[name].add(traffic)
+        else:
+            rates = traffic.handled, traffic.handled_failed, traffic.sent, traffic.sent_failed
+            total[name] = ServiceTraffic(*rates, traffic.durations.copy())

@@ -1,0 +1,123 @@
+"""The compact figures that one member sends to the node that builds the overview, and their arithmetic. Pure."""
+
+from collections.abc import Iterable
+from typing import Annotated, Final
+
+import msgspec
+
+from fdn.metrics.distribution import Distribution
+from fdn.metrics.query import MetricSeries
+from fdn.runtime.journal import JournalEntry
+
+__all__ = ("BUCKETS_JOINED", "NodeSample", "NodeUsage", "SampleQuery", "ServiceTraffic", "rounded", "usage_of")
+
+BUCKETS_JOINED: Final = 4  # quantiles are within 2.8 %
+_Amount = Annotated[float, msgspec.Meta(ge=0, le=1e18)]
+_Bucket = Annotated[int, msgspec.Meta(ge=-10_000, le=10_000)]
+
+
+class SampleQuery(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The payload of `fdn.dashboard.sample`.
+
+    Attributes:
+        last_s: The length of the period.
+        until: The end of the period; None for the present.
+        step_s: The length of the steps; 0 for one sum.
+        cursors: By node id: the first step that the collector lacks; without steps, its last journal entry.
+        changes_max: Number of journal entries to send.
+        witnesses: Node ids that also send the entries which every member records. None selects all members.
+    """
+
+    last_s: Annotated[float, msgspec.Meta(ge=0.001, le=1e8)]
+    until: Annotated[float, msgspec.Meta(ge=1, le=1e11)] | None = None
+    step_s: Annotated[int, msgspec.Meta(ge=0)] = 0
+    cursors: dict[str, int] = {}
+    changes_max: Annotated[int, msgspec.Meta(ge=0, le=1000)] = 0
+    witnesses: list[str] | None = None
+
+
+class ServiceTraffic(msgspec.Struct, array_like=True):
+    """Calls and casts per second, at the handlers and at the callers, and the handlers' durations by bucket."""
+
+    handled: _Amount = 0.0
+    handled_failed: _Amount = 0.0
+    sent: _Amount = 0.0
+    sent_failed: _Amount = 0.0
+    durations: dict[_Bucket, int] = {}
+
+    @classmethod
+    def total(cls, parts: Iterable["ServiceTraffic"]) -> "ServiceTraffic":
+        """Return the sum of `parts`."""
+        total = cls()
+        for part in parts:
+            total.add(part)
+        return total
+
+    def add(self, other: "ServiceTraffic") -> None:
+        """Add another node's or service's traffic."""
+        self.handled += other.handled
+        self.handled_failed += other.handled_failed
+        self.sent += other.sent
+        self.sent_failed += other.sent_failed
+        durations = self.durations
+        for index, count in other.durations.items():
+            durations[index] = durations.get(index, 0) + count
+
+    def figures(self) -> dict[str, float | None]:
+        """Return rate, error share and quantiles. Only callers see the failures of calls that reach no handler."""
+        attempts, failed = max(self.handled, self.sent), max(self.handled_failed, self.sent_failed)
+        durations = Distribution(sum(self.durations.values()), positive=self.durations)
+        p50, p99 = durations.quantile(0.5), durations.quantile(0.99)
+        return {
+            "rate": rounded(self.handled),
+            "errors": rounded(min(1.0, failed / attempts), 2) if attempts else 0.0,
+            "p50_ms": p50 and rounded(p50 * 1000, 2),
+            "p99_ms": p99 and rounded(p99 * 1000, 2),
+        }
+
+
+class NodeUsage(msgspec.Struct, array_like=True):
+    """One node over one period: traffic by service, processor cores, and resident bytes."""
+
+    services: dict[str, ServiceTraffic] = {}
+    cpu: _Amount | None = None
+    memory: _Amount | None = None
+
+
+class NodeSample(msgspec.Struct):
+    """The answer to `fdn.dashboard.sample`. `steps` are keyed by their start, or by 0 for one sum."""
+
+    version: str
+    at: _Amount
+    steps: dict[int, NodeUsage]
+    changes: list[JournalEntry] = []
+
+
+def usage_of(found: Iterable[MetricSeries], *, in_steps: bool) -> dict[int, NodeUsage]:
+    """Reduce one node's series, grouped by `service`, `kind` and `direction`."""
+    steps: dict[int, NodeUsage] = {}
+    for series in found:
+        service, is_in = series.labels.get("service", ""), series.labels.get("direction") == "in"
+        counts = series.labels.get("kind") in ("call", "cast") and service.partition(".")[0] != "fdn"
+        for point in series.points if in_steps else [series]:
+            usage, rate = steps.setdefault(int(point.at) if in_steps else 0, NodeUsage()), point.rate or 0.0
+            if series.name == "fdn_process_cpu_seconds_total":
+                usage.cpu = rate
+            elif series.name == "fdn_process_rss_bytes":
+                usage.memory = point.value
+            elif counts and point.value:
+                traffic = usage.services.setdefault(service, ServiceTraffic())
+                if series.name == "fdn_messages_total":
+                    traffic.add(ServiceTraffic(handled=rate) if is_in else ServiceTraffic(sent=rate))
+                elif point.distribution is None:
+                    traffic.add(ServiceTraffic(handled_failed=rate) if is_in else ServiceTraffic(sent_failed=rate))
+                elif is_in:
+                    for index, count in point.distribution.positive.items():
+                        middle = (index - 1) // BUCKETS_JOINED * BUCKETS_JOINED + BUCKETS_JOINED // 2
+                        traffic.durations[middle] = traffic.durations.get(middle, 0) + count
+    return steps
+
+
+def rounded(value: float, digits: int = 3) -> float:
+    """Keep a few significant digits, so that a steady figure is not sent again."""
+    return float(f"{value:.{digits}g}")

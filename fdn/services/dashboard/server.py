@@ -1,0 +1,262 @@
+"""The dashboard's web server. It identifies the client before it looks at the method or the path."""
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+from aiohttp import web
+
+from fdn.errors import BadRequest, Denied, Error, NotFound, Overloaded
+from fdn.runtime.redaction import redacted
+from fdn.services.dashboard.admission import DashboardAdmission, DashboardUser, is_cross_site
+from fdn.services.dashboard.details import ACTIONS
+from fdn.services.dashboard.feeds import FeedHub, as_error, merge_patch
+from fdn.services.dashboard.sources import ClientSource, DashboardSource
+from fdn.services.http.listener import HttpListener, is_this_machine, status_of
+from fdn.services.http.ports import open_first_free
+from fdn.settings.dashboard import DashboardSettings
+
+__all__ = ("DashboardServer", "serve_as_client")
+
+_HEADERS: Final = {
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; "
+    "connect-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'",
+    "Cache-Control": "no-store",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Referrer-Policy": "same-origin",
+    "X-Content-Type-Options": "nosniff",
+}
+_TYPES: Final = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
+_LOGIN: Final = """<!doctype html><html lang="en"><meta name="viewport" content="width=device-width">
+<meta name="color-scheme" content="light dark"><link rel="icon" href="data:,"><title>fdn: sign in</title>
+<main><h1>This dashboard needs a valid token</h1>
+<form><label>Token <input name="token" type="password" required autofocus></label> <button>Sign in</button></form>
+<p>Use a token from the tokens file, or the link that <code>fdn dashboard</code> printed.</p></main></html>
+"""
+_FEEDS_PER_VIEWER: Final = 8
+# These fields name the object of an action. Other fields may hold a secret.
+_AUDITED_FIELDS: Final = ("key", "path", "release", "node", "match", "duration", "stream", "group", "sequence")
+_TRANSFER_S: Final = 30.0  # for a request's body, and for a viewer that does not read
+_encode = msgspec.json.Encoder(enc_hook=repr).encode
+
+
+class DashboardServer:
+    """Serves the page, its feeds and its actions at `settings.listen`, on the current event loop."""
+
+    def __init__(self, source: DashboardSource, admission: DashboardAdmission, settings: DashboardSettings) -> None:
+        self._source = source
+        self._admission = admission
+        self._settings = settings
+        self._hub = FeedHub(source, _FEEDS_PER_VIEWER * settings.viewers_max)
+        self._listener = HttpListener(self._answer, "dashboard.listen", handler_cancellation=True, keepalive_timeout=15)
+        self._viewers = 0
+        self._tickets: dict[str, str] = {}
+        files = (path for path in Path(__file__).with_name("static").iterdir() if path.suffix in _TYPES)
+        self._files = {f"/{path.name}": (path.read_bytes(), _TYPES[path.suffix]) for path in files}
+        self._files["/"] = self._files["/index.html"]
+
+    @property
+    def url(self) -> str:
+        """The page's address on this machine."""
+        address = self._listener.address
+        for wildcard, own in (("*", "127.0.0.1"), ("0.0.0.0", "127.0.0.1"), ("[::]", "[::1]")):
+            address = address.replace(f"//{wildcard}:", f"//{own}:")
+        return f"{address}/"
+
+    def link(self, role: str = "operator") -> str:
+        """Return the page's address, with the generated token of a role if there is one."""
+        return self.url + "".join(f"?token={user.token}" for user in self._admission.generated if user.role == role)
+
+    def one_time_link(self) -> str:
+        """Return an operator's link that works once. Other users of a machine can read a browser's command line."""
+        self._tickets = {secrets.token_hex(24): user.token for user in self._admission.generated[:1]}
+        return self.url + "".join(f"?token={ticket}" for ticket in self._tickets)
+
+    async def open(self) -> None:
+        """Listen.
+
+        Raises:
+            Conflict: The port is taken.
+        """
+        await open_first_free(self._listener.open, self._settings.listen)
+
+    async def close(self) -> None:
+        """Close the listener and all connections."""
+        await self._listener.close()
+        await self._hub.close()
+
+    async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
+        if self._admission.anonymous is not None and not is_this_machine(request.host):  # DNS rebinding
+            return _refusal(
+                Denied("without tokens, the dashboard answers only to localhost or a loopback address"), 421
+            )
+        if (request.method, request.path) == ("GET", "/") and "token" in request.query:
+            return self._sign_in(request)
+        if (user := self._user(request)) is None:
+            return _unauthorised(request)
+        try:
+            return await self._route(request, user)
+        except Exception as error:
+            return _refusal(as_error(error))
+
+    def _cookie_name(self) -> str:
+        return f"fdn-dashboard-{self._listener.address.rpartition(':')[2]}"
+
+    def _user(self, request: web.BaseRequest) -> DashboardUser | None:
+        if token := _bearer(request):
+            return self._admission.find("token", token)
+        return self._admission.find("cookie", request.cookies.get(self._cookie_name(), ""))
+
+    def _sign_in(self, request: web.BaseRequest) -> web.Response:
+        token = request.query["token"].strip().replace(" ", "+")
+        user = self._admission.find("token", self._tickets.pop(token, token))
+        if user is None:
+            return _unauthorised(request)
+        response = web.Response(status=303, headers={**_HEADERS, "Location": "./"})
+        secure = request.headers.get("X-Forwarded-Proto") == "https"
+        response.set_cookie(self._cookie_name(), user.secret("cookie"), httponly=True, samesite="Lax", secure=secure)
+        return response
+
+    async def _route(self, request: web.BaseRequest, user: DashboardUser) -> web.StreamResponse:
+        path, (folder, _, name) = request.path, request.path.rpartition("/")
+        allowed = ("POST",) if folder == "/api/action" else ("GET",) if path == "/api/live" else ("GET", "HEAD")
+        if request.method not in allowed:
+            return _refusal(BadRequest(f"this path takes only {' and '.join(allowed)}"), 405, Allow=", ".join(allowed))
+        if path in self._files:
+            return _response(*self._files[path])
+        if folder == "/api/action" and name in ACTIONS:
+            await self._act(request, user, name)
+            return _response(b"{}")
+        if is_cross_site(request.headers):
+            raise Denied("the dashboard takes no request from a page of another site")
+        if path == "/api/session":
+            return _response(_encode({"role": user.role, "name": user.name, "csrf": user.secret("csrf")}))
+        if path == "/api/live":
+            return await self._stream(request, list(dict.fromkeys(request.query.getall("feed", ()))))
+        if folder == "/api/feed":
+            changed = asyncio.Event()
+            with self._hub.watch(f"{name}?{request.rel_url.raw_query_string}".rstrip("?"), changed) as feed:
+                await changed.wait()
+            state = feed.state or {}
+            return _refusal(state) if isinstance(state, Error) else _response(_encode(merge_patch({}, state)))
+        raise NotFound("the dashboard has no such path")
+
+    async def _act(self, request: web.BaseRequest, user: DashboardUser, action: str) -> None:
+        actor = f"{user.name}@{request.remote}"
+
+        async def audit(outcome: str, detail: str) -> None:
+            entry = {"outcome": outcome, "actor": actor, "action": action, "detail": redacted(detail[:500])}
+            await self._source.ask("fdn.dashboard.audit", entry)
+
+        if why := _objection(request, user):
+            with contextlib.suppress(Error):
+                await audit("denied", why)
+            raise Denied(why)
+        try:
+            async with asyncio.timeout(_TRANSFER_S):
+                fields = msgspec.json.decode(await request.read(), type=dict[str, Any])
+        except (web.HTTPRequestEntityTooLarge, web.RequestPayloadError, TimeoutError, ConnectionError):
+            raise BadRequest("the body is incomplete, or exceeds 1 MiB") from None
+        detail = " ".join(f"{key}={str(fields[key])[:200]!r}" for key in _AUDITED_FIELDS if fields.get(key))
+        await audit("requested", detail)  # first, so that no change goes unrecorded
+        try:
+            await ACTIONS[action](self._source.ask, {**fields, "actor": actor})
+        except Exception as error:
+            with contextlib.suppress(Error):
+                await audit("failed", f"{detail} ({type(error).__name__})")
+            raise
+
+    async def _stream(self, request: web.BaseRequest, names: Sequence[str]) -> web.StreamResponse:
+        """Send patches as server-sent events. A slow viewer skips states, so nothing queues up for it."""
+        if not 0 < len(names) <= _FEEDS_PER_VIEWER:
+            raise BadRequest(f"{len(names)} feeds were named", hint=f"give feed= 1 to {_FEEDS_PER_VIEWER} times")
+        if self._viewers >= self._settings.viewers_max:
+            raise Overloaded(f"{self._viewers} pages are open", hint="close one, or raise dashboard.viewers_max")
+        response = web.StreamResponse(
+            headers={**_HEADERS, "Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
+        )
+        changed = asyncio.Event()
+        seen: dict[str, object] = {}
+        sent: dict[str, dict[str, Any]] = {}
+        with contextlib.ExitStack() as watching:
+            feeds = {name: watching.enter_context(self._hub.watch(name, changed)) for name in names}
+            self._viewers += 1
+            try:
+                await response.prepare(request)
+                await response.write(b"retry: 1000\n\n")
+                while await changed.wait() and self._user(request) is not None:
+                    changed.clear()
+                    updates = []
+                    for name, feed in feeds.items():
+                        if (state := feed.state) is None or state is seen.get(name):
+                            continue
+                        seen[name] = state
+                        if isinstance(state, Error):
+                            updates.append({"feed": name, "error": {"message": state.message, "hint": state.hint}})
+                        else:
+                            updates.append({"feed": name, "patch": merge_patch(sent.get(name, {}), state)})
+                            sent[name] = state
+                    async with asyncio.timeout(_TRANSFER_S):
+                        await response.write(b"".join(b"data: %b\n\n" % _encode(update) for update in updates))
+            except (ConnectionError, TimeoutError):
+                if request.transport is not None:
+                    request.transport.abort()
+            finally:
+                self._viewers -= 1
+        return response
+
+
+@contextlib.asynccontextmanager
+async def serve_as_client(
+    seeds: Sequence[str], cluster: str, key_file: str, settings: DashboardSettings, timeout_s: float = 5.0
+) -> AsyncIterator[DashboardServer]:
+    """Serve the dashboard from a process that is no member."""
+    from fdn.client.client import Client
+
+    admission = DashboardAdmission.of(settings, has_keys=bool(key_file), may_generate=True)
+    client = Client(*seeds, cluster=cluster, key_file=key_file, timeout=timeout_s)
+    async with contextlib.aclosing(ClientSource(client)) as source:
+        server = DashboardServer(source, admission, settings)
+        try:
+            await server.open()
+            await client.connect()  # learns the other members, for a failover
+            yield server
+        finally:
+            await server.close()
+
+
+def _bearer(request: web.BaseRequest) -> str:
+    scheme, _, token = request.headers.get("Authorization", "").partition(" ")
+    return token.strip() if scheme.lower() == "bearer" else ""
+
+
+def _objection(request: web.BaseRequest, user: DashboardUser) -> str:
+    if user.role != "operator":
+        return f"{user.name} is a {user.role}, and a change needs the role operator"
+    if is_cross_site(request.headers):
+        return "the request comes from a page of another site"
+    if not user.owns("token", _bearer(request)) and not user.owns("csrf", request.headers.get("X-CSRF-Token", "")):
+        return "the header X-CSRF-Token is missing or out of date; reload the page"
+    return ""
+
+
+def _response(body: bytes, kind: str = "application/json", status: int = 200, /, **headers: str) -> web.Response:
+    return web.Response(body=body, status=status, content_type=kind, charset="utf-8", headers=_HEADERS | headers)
+
+
+def _refusal(error: Error, status: int = 0, /, **headers: str) -> web.Response:
+    body = _encode({"message": error.message, "hint": error.hint})
+    return _response(body, "application/json", status or status_of(error), **headers)
+
+
+def _unauthorised(request: web.BaseRequest) -> web.Response:
+    challenge = {"WWW-Authenticate": 'Bearer realm="fdn"'}
+    if request.path == "/":
+        return _response(_LOGIN.encode(), "text/html", 401, **challenge)
+    return _refusal(
+        Denied("a valid token is required", hint="reload the page, or send a bearer token"), 401, **challenge
+    )

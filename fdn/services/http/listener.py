@@ -1,0 +1,110 @@
+"""An HTTP listener with a bounded number of connections, shared by the catalog and the dashboard."""
+
+import asyncio
+import dataclasses
+import ipaddress
+import logging
+import urllib.parse
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from aiohttp import web
+
+from fdn.errors import Conflict, Error
+from fdn.transports.endpoint import Endpoint
+from fdn.transports.resolver import addresses_of
+
+__all__ = ("HttpListener", "is_this_machine", "status_of")
+
+_silence = logging.getLogger("fdn.services.http.service.protocol")  # aiohttp logs each malformed request
+_silence.setLevel(logging.CRITICAL)
+_CONNECTIONS_MAX: Final = 2048
+_SILENT_S: Final = 10.0  # that a connection may take for its first request
+_STATUS: Final = {"bad_request": 400, "denied": 403, "not_found": 404, "conflict": 409, "overloaded": 429}
+
+
+class HttpListener:
+    """Passes each request to `answer`. `setting` names the address in errors, and `options` go to `web.Server`.
+
+    Attributes:
+        address: Where it listens, as http://HOST:PORT.
+    """
+
+    def __init__(
+        self, answer: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]], setting: str, **options: Any
+    ) -> None:
+        async def on_request(request: web.BaseRequest) -> web.StreamResponse:
+            server.silent.discard(request.protocol)
+            return await answer(request)
+
+        server: _Server = _Server(on_request, access_log=None, logger=_silence, **options)
+        self._runner = web.ServerRunner(server, shutdown_timeout=0.1)
+        self._setting = setting
+        self.address = ""
+        self.is_loopback = False
+
+    async def open(self, at: Endpoint) -> None:
+        """Listen.
+
+        Raises:
+            Conflict: The port is taken, or the address is none of this machine.
+        """
+        if self._runner.server is None:
+            await self._runner.setup()
+        try:
+            # asyncio binds each host, and skips a family that the kernel lacks. Port 0 would differ between families.
+            wildcards = ("0.0.0.0", "::") if at.port else ("0.0.0.0",)
+            hosts: Any = wildcards if at.host == "*" else await addresses_of(at.host)
+            await web.TCPSite(self._runner, hosts, at.port).start()
+        except OSError as error:
+            for site in self._runner.sites:
+                await site.stop()
+            raise Conflict(
+                f"{self._setting} = {str(at)[6:]}: {error.strerror or error}",
+                hint="give it another port, or append + to take the next free one",
+            ) from error
+        self.is_loopback = at.is_loopback
+        port = self._runner.addresses[0][1]
+        self.address = str(dataclasses.replace(at, port=port)).replace("tcp:", "http:", 1)
+
+    async def close(self) -> None:
+        """Close the listener and its connections. Idempotent."""
+        await self._runner.cleanup()
+
+
+class _Server(web.Server):
+    """Keeps no more connections than some, and none over which nothing is asked: aiohttp would wait for ever.
+
+    Attributes:
+        silent: Connections over which no question has come yet.
+    """
+
+    def __init__(self, answer: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]], **options: Any) -> None:
+        super().__init__(answer, **options)
+        self.silent: set[web.RequestHandler] = set()
+
+    def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
+        """See `web.Server`."""
+        super().connection_made(handler, transport)
+        self.silent.add(handler)
+        full = len(self.connections) > _CONNECTIONS_MAX
+        self._loop.call_later(0 if full else _SILENT_S, self._on_silence, handler)
+
+    def _on_silence(self, handler: web.RequestHandler) -> None:
+        if handler in self.silent:
+            self.silent.discard(handler)
+            handler.force_close()
+
+
+def is_this_machine(host: str) -> bool:
+    """Whether a `Host` header names localhost or a loopback address."""
+    try:
+        name = urllib.parse.urlsplit(f"//{host}").hostname or ""
+        return name == "localhost" or ipaddress.ip_address(name).is_loopback
+    except ValueError:
+        return False
+
+
+def status_of(error: Error) -> int:
+    """Return the HTTP status for an error."""
+    return _STATUS.get(error.wire_code, 503)

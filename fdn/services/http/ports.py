@@ -1,0 +1,27 @@
+"""Opens a listener at an address of the settings, where a trailing `+` takes the next free port."""
+
+import dataclasses
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from fdn.addresses import parse_listen
+from fdn.errors import Conflict
+from fdn.transports.endpoint import Endpoint
+
+__all__ = ("open_first_free",)
+
+_PORTS_TRIED_MAX: Final = 64
+
+
+async def open_first_free(listen: Callable[[Endpoint], Awaitable[None]], where: str) -> None:
+    """Listen at an address of the settings, or at the next port that is free."""
+    bind = parse_listen(where)
+    last = min(bind.port + _PORTS_TRIED_MAX, 65_535) if bind.search else bind.port
+    for port in range(bind.port, last + 1):
+        try:
+            await listen(dataclasses.replace(bind.base, port=port))
+        except Conflict:
+            if port == last:
+                raise
+        else:
+            return
