@@ -1,7 +1,7 @@
 """Builds the kernel of a node: two planes, messaging, the registry, and the host of the parts in `fdn.parts`.
 
-`fdn.verbs` holds the methods that users call, and `fdn.node` the life cycle. The control plane and the modules that
-need it are imported at the start, so that a program which only declares an app does not load them.
+`fdn.verbs` holds the methods that users call, and `fdn.node` the life cycle. The large components are imported
+where they are built, so that a program which starts no node does not load them.
 """
 
 import asyncio
@@ -23,17 +23,11 @@ from fdn.blobs.blobs import Blobs
 from fdn.blobs.holdings import blob_requests
 from fdn.call_site import call_site
 from fdn.calls.caller import Caller
-from fdn.calls.client_probe import ClientProbe
-from fdn.calls.client_services import ClientServices
 from fdn.calls.frame_router import FrameRouter, by_channel
-from fdn.calls.gateway import Gateway
 from fdn.calls.retry import Retry
 from fdn.calls.stream_calls import StreamCaller
 from fdn.errors import Error
-from fdn.events.delivery.courier import Courier
 from fdn.events.delivery.frames import HANDLED
-from fdn.events.gateway import EventGateway
-from fdn.events.service import Events
 from fdn.handlers.dispatch import Dispatcher
 from fdn.log_ring import LOG_RING
 from fdn.messages.interceptors import Interceptor
@@ -58,13 +52,9 @@ from fdn.runtime.send_options import MATCH, NO_OPTIONS
 from fdn.runtime.sessions import Session
 from fdn.runtime.sharing import SHM, Sharing
 from fdn.runtime.view import EMPTY_VIEW, View
-from fdn.services.balancing.service import Balancing
-from fdn.services.registry.announcer import Announcer
 from fdn.services.registry.directory import RegistryDirectory
 from fdn.services.registry.index import Change
-from fdn.services.registry.own_services import OwnServices
 from fdn.services.registry.service import Registry
-from fdn.services.resilience.service import Resilience
 from fdn.services.system.change_recorder import ChangeRecorder
 from fdn.services.system.topology import topology_answers
 from fdn.settings import Settings
@@ -115,6 +105,8 @@ class Assembly:
         wall: Callable[[], float],
         injected: Mapping[type, object],
     ) -> None:
+        from fdn.services.registry.announcer import Announcer
+
         self.settings = settings
         self._interceptors = interceptors
         self._observer = observer
@@ -343,6 +335,12 @@ class Assembly:
     # -- messaging
 
     def _put_requests_on_top(self, kept: NodeIdentity) -> None:
+        from fdn.calls.client_probe import ClientProbe
+        from fdn.calls.client_services import ClientServices
+        from fdn.calls.gateway import Gateway
+        from fdn.services.balancing.service import Balancing
+        from fdn.services.resilience.service import Resilience
+
         settings = self.settings
         self._dispatcher = Dispatcher(
             kept.name,
@@ -396,6 +394,10 @@ class Assembly:
         self._dispatcher.add(blob_requests(self._blobs.service))
 
     def _put_events_on_top(self, kept: NodeIdentity) -> None:
+        from fdn.events.delivery.courier import Courier
+        from fdn.events.gateway import EventGateway
+        from fdn.events.service import Events
+
         self._events = Events(
             kept.node,
             kept.name,
@@ -442,6 +444,7 @@ class Assembly:
 
     def _put_registry_on_top(self, kept: NodeIdentity) -> None:
         from fdn.services.registry.answers import registry_answers
+        from fdn.services.registry.own_services import OwnServices
 
         self._own_services = OwnServices(
             self.settings.registry,

@@ -53,7 +53,7 @@ def settle_process() -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
     # A full collection looks at every object, and no other thread runs meanwhile: 27 ms with what fdn alone has
     # imported, 1 ms without. What is there now stays anyway.
-    importlib.import_module("fdn.kernel")  # which a node would import at its start
+    importlib.import_module("fdn.kernel")  # most of what a node would import at its start
     gc.collect()
     gc.freeze()
     if sys.platform == "linux":

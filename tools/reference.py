@@ -21,7 +21,9 @@ from typing import Any, Final
 import click
 
 import fdn
+import fdn.events.delivery.courier
 import fdn.runtime.control_interface
+import fdn.services.resilience.service
 from fdn import config_file, errors, settings, units
 from fdn.cli import exit_codes
 from fdn.cli.examples import examples_of

@@ -12,8 +12,6 @@ from fdn.blobs.blobs import BlobsStats
 from fdn.calls.caller import CallerStats
 from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, NotFound
-from fdn.events.delivery.courier import CourierStats
-from fdn.events.service import EventsStats
 from fdn.handlers.dispatch import DispatchStats
 from fdn.messages.offers import Offer
 from fdn.runtime.data_plane import DataPlaneStats
@@ -21,14 +19,16 @@ from fdn.runtime.facts import Fact
 from fdn.runtime.part_stats import OutsideStats, TimersStats
 from fdn.runtime.view import Member
 from fdn.services.registry.service import Registry
-from fdn.services.resilience.service import ServicesStats
 from fdn.services.system.topology import Topology
 from fdn.tables import TableTuple
 from fdn.transports.channel import Channel
 from fdn.transports.shm.pool import PoolStats
 
 if TYPE_CHECKING:
+    import fdn.events.delivery.courier
+    import fdn.events.service
     import fdn.runtime.control_interface
+    import fdn.services.resilience.service
     from fdn.metrics.api import Metrics
     from fdn.metrics.query import MetricsQuery, MetricsResult
     from fdn.runtime.ask_all import ClusterAnswers, MemberSelection, Merge
@@ -40,16 +40,17 @@ __all__ = ("MemberVerbs", "NodeStats")
 class NodeStats:
     """One frozen snapshot of every component's counters."""
 
-    control: "fdn.runtime.control_interface.ControlPlaneStats"  # loaded with the control plane
+    # The quoted types load when a node starts. Their full names let `get_type_hints` find them.
+    control: "fdn.runtime.control_interface.ControlPlaneStats"
     data: DataPlaneStats
     calls: CallerStats
     dispatch: DispatchStats
-    events: EventsStats
+    events: "fdn.events.service.EventsStats"
     timers: TimersStats
     blobs: BlobsStats
-    delivery: CourierStats
+    delivery: "fdn.events.delivery.courier.CourierStats"
     shared: PoolStats
-    services: ServicesStats
+    services: "fdn.services.resilience.service.ServicesStats"
     outside: OutsideStats
     parts: Mapping[str, Any] = dataclasses.field(default_factory=dict)  # counters of the loaded parts, by name
 

@@ -5,7 +5,6 @@ spread evenly without anybody counting them, each knows where to go when its ser
 server takes an equal share from every other while nobody else moves.
 """
 
-import hashlib
 import math
 import random
 
@@ -13,12 +12,17 @@ from fdn._dataclass import dataclass
 from fdn.topologies.client_server.settings import ClientServerSettings
 from fdn.topologies.identity import NodeId
 
+try:
+    from _blake2 import blake2b  # what `hashlib` exports, without initialising OpenSSL: 0.6 MB
+except ImportError:
+    from hashlib import blake2b
+
 __all__ = ("Homes", "preference")
 
 
 def preference(client: NodeId, server: NodeId) -> int:
     """How well this server suits this client; all who compute it agree."""
-    return int.from_bytes(hashlib.blake2b(f"{client}\0{server}".encode(), digest_size=8).digest(), "big")
+    return int.from_bytes(blake2b(f"{client}\0{server}".encode(), digest_size=8).digest(), "big")
 
 
 @dataclass(slots=True)

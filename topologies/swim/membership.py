@@ -13,7 +13,6 @@ up believing the same one. Departures from the paper:
   term, or two nodes would hand each other the same grave for ever.
 """
 
-import hashlib
 import heapq
 import operator
 from collections.abc import Callable, Mapping
@@ -25,6 +24,11 @@ from fdn.topologies.identity import Incarnation, NodeId
 from fdn.topologies.swim.interface import MemberChanged
 from fdn.topologies.swim.messages import COUNTER_MAX, GENERATION_MAX, MemberClaim, Status
 from fdn.topologies.swim.settings import SwimSettings
+
+try:
+    from _blake2 import blake2b  # what `hashlib` exports, without initialising OpenSSL: 0.6 MB
+except ImportError:
+    from hashlib import blake2b
 
 __all__ = ("Membership", "outranks")
 
@@ -113,7 +117,7 @@ class Membership:
             self._order = sorted((me.subject, *table))
         claims = [me if subject == me.subject else table[subject] for subject in self._order]
         believed = [(claim.subject, claim.incarnation, claim.status) for claim in claims]
-        return hashlib.blake2b(msgspec.msgpack.encode(believed), digest_size=_SUMMARY_BYTES).digest()
+        return blake2b(msgspec.msgpack.encode(believed), digest_size=_SUMMARY_BYTES).digest()
 
     def dated(self, claim: MemberClaim, now: float) -> MemberClaim:
         """A held claim as it should be sent now."""

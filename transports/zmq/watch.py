@@ -79,10 +79,11 @@ class TransportWatch:
         self._not_before = ended + _SHARE * (ended - began)
 
     def _run(self) -> None:
-        looked_at_s = 0.0  # in processor time
+        looked_at_s = before_s = used_s = 0.0  # in processor time
         while True:
-            time.sleep(_PAUSE_S)
-            used_s = time.process_time()
+            is_idle = 0 < used_s - before_s < _STEP_CPU_S
+            time.sleep(2 * _PAUSE_S if is_idle else _PAUSE_S)
+            before_s, used_s = used_s, time.process_time()
             if used_s - looked_at_s < _STEP_CPU_S and self._watched:
                 continue
             looked_at_s = used_s
