@@ -161,7 +161,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
             self._closers.append(self._lifespans.leave)
             if not self._lifespans:  # else what they set up comes first
                 await self._add_declared()
-            if self.settings.joins:
+            if self.settings.joins or self._identity.cluster_id:
                 self._events.gate.hold()
             self._open_requests()
             self._open_events()
@@ -341,7 +341,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
         if self.settings.joins:
             await self._host.run(self._control.wait_settled(_SETTLE_S))
         self._on_view(await self._host.call(self._control.view))
-        self._events.gate.joined(self._view)
+        self._events.gate.joined(self._view, was_member=bool(kept.cluster_id))
 
     async def _begin_work(self) -> None:
         """Enter the lifespans, as a member that can call others; offer what the apps serve only then.

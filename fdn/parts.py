@@ -108,7 +108,7 @@ PARTS: Final = [
             **_each("fdn.raft", "change digest peers snapshot status transfer", ADMIN),
         },
         protocols=("fdn.raft", "fdn.consensus", "fdn.detour", "fdn.acknowledged"),
-        exports=("fdn.coordination.singleton_timer",),
+        exports=("fdn.coordination.kv", "fdn.coordination.singleton_timer"),
     ),
     PartOf(
         "leaderless",
@@ -141,8 +141,12 @@ PARTS: Final = [
             kernel.settings.streams or (kernel.identity.folder and (kernel.identity.folder / "streams.db").exists())
         ),
         settings=("streams", "fdn.settings.streaming:StreamingSettings"),
-        requests=_each("fdn.stream", "create update delete info ls known rows", ADMIN),
-        audited=("fdn.stream.update", "fdn.stream.delete"),
+        requests={
+            **_each("fdn.stream", "create update purge delete info ls", ADMIN),
+            "fdn.stream.known": Permission("write", "fdn.streams/>"),
+            "fdn.stream.rows": FREE,  # a member that cannot learn the streams could publish nothing
+        },
+        audited=("fdn.stream.update", "fdn.stream.purge", "fdn.stream.delete"),
         record_bytes_max=32,
         exports=("fdn.services.streams.part", "fdn.services.streams.led", "fdn.services.streams.records"),
     ),

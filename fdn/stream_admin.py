@@ -101,6 +101,14 @@ class StreamAdmin:
         """
         return await self._declare("update", {"name": name, **settings})
 
+    async def purge(self, name: str) -> StreamInfo:
+        """Remove all events of a stream. Its settings, sequence numbers, positions and dead letters stay.
+
+        Raises:
+            NotFound: There is no such stream.
+        """
+        return _info(await self._ask("fdn.stream.purge", {"name": name}))
+
     async def delete(self, name: str) -> None:
         """Delete a stream with its events, positions and dead letters.
 

@@ -27,6 +27,7 @@ ROLES: Final[Mapping[str, str]] = {
     "b0-sender": "fdn.bench.one_connection:sender",
     "blob-holder": "fdn.bench.blob_nodes:holder",
     "blob-taker": "fdn.bench.blob_nodes:taker",
+    "durable-publisher": "fdn.bench.durable_nodes:publisher",
     "etcd-locker": "fdn.bench.etcd_lock:locker",
     "etcd-writer": "fdn.bench.etcd:writer",
     "event-publisher": "fdn.bench.event_nodes:publisher",

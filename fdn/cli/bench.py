@@ -13,6 +13,7 @@ from fdn.cli import (
     bench_lock,
     bench_lookup,
     bench_services,
+    bench_streams,
     bench_switch,
     bench_telemetry,
 )
@@ -83,6 +84,7 @@ for _command in (
     *bench_services.COMMANDS,
     bench_lock.command,
     bench_lookup.command,
+    bench_streams.command,
     bench_switch.command,
     bench_telemetry.command,
     bench_dashboard.command,

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 __all__ = ("PART", "EventSink", "StreamGate")
 
 PART: Final = "streaming"
+_ALONE_S: Final = 5.0  # for which a restarted member waits for its former cluster
 
 
 class EventSink(Protocol):
@@ -56,6 +57,7 @@ class StreamGate:
         self._load: Callable[[], None] = lambda: None
         self._is_joining = self._lacks_records = self._has_streams = self._is_unsure = self._is_closed = False
         self._changed = asyncio.Event()
+        self._alone: asyncio.TimerHandle | None = None
 
     def attach(self, control: "ControlPlane", host: PlaneHost, greeter: Greeter, load: Callable[[str], None]) -> None:
         """Tell clients which subjects they must wait for. `load` starts a part, on the control plane's loop."""
@@ -76,8 +78,15 @@ class StreamGate:
         self._is_joining = self._lacks_records = True
         self.changed()
 
-    def joined(self, view: View) -> None:
-        """Hold all events until the members' records show whether the cluster has streams."""
+    def joined(self, view: View, was_member: bool = False) -> None:
+        """Hold all events until the members' records show whether the cluster has streams.
+
+        Args:
+            view: The members after the attempt to join.
+            was_member: Whether the node belonged to a cluster with consensus before this start.
+        """
+        if was_member:
+            self._alone = self._loop.call_later(_ALONE_S, self._stay_alone)
         self._is_joining, self._lacks_records = False, True
         self.on_view(view)
 
@@ -91,6 +100,13 @@ class StreamGate:
             silent = [each for each in others if each.standing is None]
             # A member that died before it sent its record must not hold up ordinary events.
             self._lacks_records = any(each.reachable or len(silent) == len(others) for each in silent)
+            if self._alone is not None:
+                roles = [each.standing.role for each in view.members.values() if each.me and each.standing]
+                if others or "leader" in roles:
+                    self._alone.cancel()
+                    self._alone = None
+                else:
+                    self._lacks_records = True
         if self._is_unsure != self._doubts():
             self.changed()
 
@@ -106,6 +122,8 @@ class StreamGate:
     def close(self) -> None:
         """Fail the events that are held."""
         self._is_closed = True
+        if self._alone is not None:
+            self._alone.cancel()
         self._changed.set()
 
     def captures(self, subject: str) -> bool:
@@ -154,6 +172,10 @@ class StreamGate:
                 f"no stream stores {subject!r}, and id= needs one", hint="create it with `fdn stream create`"
             )
         return True
+
+    def _stay_alone(self) -> None:
+        self._alone, self._lacks_records = None, False
+        self.changed()
 
     def _doubts(self) -> bool:
         return self._lacks_records or (self._has_streams if self.sink is None else self.sink.is_behind)

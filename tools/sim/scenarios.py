@@ -12,6 +12,7 @@ from tools.sim.plumtree_study import PLUMTREE
 from tools.sim.raft_deaths import RAFT_DEATHS
 from tools.sim.report import Scenario
 from tools.sim.sites_study import SITES
+from tools.sim.stream_scenario import STREAMS
 from tools.sim.study import Study
 from tools.sim.swim_study import SWIM
 
@@ -26,6 +27,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         *register_scenarios.SCENARIOS,
         *eventual_scenarios.SCENARIOS,
         FOUNDING,
+        STREAMS,
     )
 }
 

@@ -42,10 +42,20 @@ class StreamDeclarations:
         self._catalog = part.catalog
         self._turn = asyncio.Lock()
         self._warned: set[str] = set()
+        self._refused: set[str] = set()
         self.pending = dict.fromkeys(part.kernel.settings.streams, "consensus has not answered")
 
+    def planned(self) -> dict[str, tuple[str, ...]]:
+        """Return the subjects of the pending streams that the cluster does not store yet, and has not refused."""
+        return {
+            name: declared.subjects
+            for name, declared in self._part.kernel.settings.streams.items()
+            if name in self.pending and name not in self._refused
+            if set(declared.subjects) - set(self._catalog.row(name).policy.subjects)
+        }
+
     async def answer(self, verb: str, fields: Mapping[str, Any]) -> Any:
-        """Answer `ls`, `info`, `create`, `update` or `delete`."""
+        """Answer `ls`, `info`, `create`, `update`, `purge` or `delete`."""
         await self._part.settled()
         name, after, limit = fields.get("name"), fields.get("after", ""), fields.get("limit")
         if verb == "ls":
@@ -60,10 +70,13 @@ class StreamDeclarations:
             await self._create(name, _policy(checked_stream(name, options)), replaces=False)
         elif name not in self._catalog:
             raise no_such_stream(name)
+        elif verb == "purge":
+            await self._purge(name)
         elif verb != "info":
             async with self._turn:
                 await self._catalog.declare(name, lambda row: self._changed(row, options if verb == "update" else None))
         if verb != "info":
+            self._part.kernel.journal.write("stream", name, f"stream {name} was {verb}d", key=str(self._catalog.serial))
             await self._tell_members()
         return None if verb == "delete" else await self._info(name)
 
@@ -77,13 +90,15 @@ class StreamDeclarations:
                     await self._create(name, _policy(part.kernel.settings.streams[name]), replaces=True)
                 except Error as error:
                     self.pending[name] = error.message
-                    is_final = isinstance(error, Conflict | Denied)
+                    if is_final := isinstance(error, Conflict | Denied):
+                        self._refused.add(name)
                     if name not in warned and (is_final or part.kernel.loop.time() > warns_at):
                         warned.add(name)
                         _log.error("[streams.%s] is not in force: %s", name, error, extra={"stream": name})
                 else:
                     del self.pending[name]
                     part.route(name)
+            part.announce_planned()
             await asyncio.sleep(_ASK_S if warned else _RETRY_S)
 
     async def _create(self, name: str, policy: StreamPolicy, *, replaces: bool) -> None:
@@ -118,6 +133,13 @@ class StreamDeclarations:
 
         async with self._turn:
             await catalog.declare(name, decide)
+
+    async def _purge(self, name: str) -> None:
+        uid, last = self._catalog.row(name).uid, (await self._part.ask(name, "info", None))["last"]
+        async with self._turn:
+            await self._catalog.declare(
+                name, lambda row: row.changed(purged=last) if row.uid == uid and row.purged < last else row
+            )
 
     def _changed(self, row: StreamRow, options: Mapping[str, Any] | None) -> StreamRow:
         """Return the row with other settings, or without `options` the row of a deleted stream."""

@@ -16,7 +16,7 @@ from fdn.services.streams.disk import StreamDisk
 from fdn.services.streams.led import LedStream
 from fdn.services.streams.messages import CopyMessage
 from fdn.services.streams.placement import CopyHealth, is_majority
-from fdn.services.streams.records import StreamPolicy, StreamRow, node_of
+from fdn.services.streams.records import StreamRow, node_of
 from fdn.services.streams.replication import LogWrite, StreamCopy
 from fdn.settings.streaming import StreamingSettings
 
@@ -36,6 +36,7 @@ class CopyHolder:
     Attributes:
         copies: This node's copies by stream name.
         led: The streams that this node leads.
+        on_leading: Called when a leadership is ready for requests.
     """
 
     def __init__(
@@ -59,11 +60,12 @@ class CopyHolder:
         self._loop = asyncio.get_running_loop()
         self.copies: dict[str, StreamCopy] = {}
         self.led: dict[str, LedStream] = {}
+        self.on_leading: Callable[[LedStream], object] = lambda led: None
         self._health = CopyHealth()
         self._busy: dict[str, StreamCopy] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._sweeps_at: dict[str, float] = {}  # wall time by stream name
-        self._swept: dict[str, tuple[int, StreamPolicy]] = {}  # the inputs of the last sweep
+        self._swept: dict[str, tuple[StreamRow, int]] = {}  # the inputs of the last sweep
         self._has_work = asyncio.Event()
         self._fetches = asyncio.Semaphore(_FETCHES_MAX)
         spawn(self._sweep_forever())
@@ -135,7 +137,10 @@ class CopyHolder:
 
     def on_commit(self, copy: StreamCopy) -> None:
         if (led := self.led.get(copy.row.name)) is not None:
+            was_ready = led.is_ready
             led.on_progress()
+            if led.is_ready and not was_ready:
+                self.on_leading(led)
 
     async def _fetch(self, copy: StreamCopy, to: str, round: int, after: int) -> None:
         with contextlib.suppress(Error):  # the copy asks again
@@ -184,7 +189,7 @@ class CopyHolder:
         for name, copy in busy.items():
             if copy.tend(self._health, now) or copy.synced < copy.last:
                 self._touch(copy)
-            if self._swept.get(name) != (copy.settled, copy.row.policy):
+            if self._swept.get(name) != (copy.row, copy.settled):
                 self._sweeps_at[name] = 0.0
                 self._has_work.set()
 
@@ -209,11 +214,11 @@ class CopyHolder:
 
     async def _sweep(self, names: list[str]) -> None:
         copies = [self.copies[name] for name in names if name in self.copies]
-        logs = [(copy.row.uid, copy.settled, copy.row.policy) for copy in copies]
+        logs = [(copy.row, copy.settled) for copy in copies]
         swept = await self.disk.run(self.disk.store.sweep, logs, self._wall())
         for copy, log, (base, due_at) in zip(copies, logs, swept, strict=True):
             if self.copies.get(name := copy.row.name) is copy:
-                self._swept[name] = log[1:]
-                self._sweeps_at[name] = due_at if log[1:] == (copy.settled, copy.row.policy) else 0.0
+                self._swept[name] = log
+                self._sweeps_at[name] = due_at if log == (copy.row, copy.settled) else 0.0
                 if name in self.led:
                     self.led[name].on_swept(base)

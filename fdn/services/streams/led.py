@@ -87,7 +87,8 @@ class LedStream:
     @property
     def first(self) -> int:
         """The oldest retained sequence number; `last + 1` in an empty stream."""
-        return max(self.base.last, self.last - (self.copy.row.policy.events_max or self.last)) + 1
+        row = self.copy.row
+        return max(self.base.last, row.purged, self.last - (row.policy.events_max or self.last)) + 1
 
     @property
     def size(self) -> int:

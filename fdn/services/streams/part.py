@@ -6,6 +6,7 @@ import contextvars
 import itertools
 import logging
 import secrets
+import zlib
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final
 
@@ -22,6 +23,7 @@ from fdn.runtime.part import Part
 from fdn.runtime.view import NodeState, View
 from fdn.services.streams.admin import StreamDeclarations, no_such_stream
 from fdn.services.streams.catalog import PREFIX, StreamCatalog
+from fdn.services.streams.catch_up import CatalogCatchUp
 from fdn.services.streams.disk import StreamDisk
 from fdn.services.streams.holder import CopyHolder
 from fdn.services.streams.led import LedStream
@@ -55,18 +57,16 @@ _CORE: Final = int(Kind.CORE)
 _RETRY_S: Final = 0.5
 _POLL_S: Final = 0.02
 _PULL_S: Final = 2.0
-_PULL_ROWS: Final = 200
 _encode = msgspec.msgpack.Encoder().encode
 _messages: "msgspec.msgpack.Decoder[StreamMessage]" = msgspec.msgpack.Decoder(StreamMessage)
 
 
 class _StoreRecord(msgspec.Struct, array_like=True, frozen=True):
-    """A member's gossip: its catalog's serial, its store's id, whether its disk is full, and `streaming.stores`."""
-
-    serial: int
-    store: str
+    serial: int  # of the member's catalog
+    store: str  # the id of its store; empty without a data directory
     is_full: bool
-    stores: bool
+    stores: bool  # its setting `streaming.stores`
+    planned: int  # a digest of the streams that its settings are about to create, or 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,8 +114,10 @@ class StreamsPart(Part):
         self._health = CopyHealth()
         self._unfit_since: dict[str, float] = {}
         self._repair_timer: asyncio.TimerHandle | None = None
-        self._serials: dict[str, int] = {}  # of the other living members
+        self._catch_up = CatalogCatchUp(self.catalog, kernel.rng, self._ask_for_rows, self.route)
+        self._planned = 0
         self._serial_changed = asyncio.Event()
+        self._has_streams = asyncio.Event()
         self._pulling: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
         self._dropped = FailureLog(self._loop, "%d stream message(s) were dropped, the last with %s: %s")
@@ -140,7 +142,7 @@ class StreamsPart(Part):
                 _log.error("this node stores no streams until its next start: %s", error)
         kernel.data.protocols[PROTOCOL] = self._on_envelope
         self._gate.sink = self
-        self._gossip()
+        self.announce_planned()
         self._gate.changed()
         self._spawn(self._run())
 
@@ -188,9 +190,8 @@ class StreamsPart(Part):
                             await self._serial_changed.wait()
                 return self._holder.me if self._holder and self._holder.me in self._health.fit else ""
             case "rows", {"after": str(after)}:
-                names = sorted(name for name in self.catalog.rows if name > after)[:_PULL_ROWS]
-                return self.catalog.serial, [self.catalog.rows[name] for name in names]
-            case ("ls" | "info" | "create" | "update" | "delete") as verb, dict(fields):
+                return self._catch_up.page(after, self._declarations.planned())
+            case ("ls" | "info" | "create" | "update" | "purge" | "delete") as verb, dict(fields):
                 return await self._declarations.answer(verb, fields)
         raise BadRequest(f"the payload does not fit {request}", hint="docs/spec/0003-streams.md lists the fields")
 
@@ -270,7 +271,7 @@ class StreamsPart(Part):
         """Describe why a stream does not answer."""
         row, up = self.catalog.row(name), self._health.up
         if not row.uid:
-            return f"it is not created yet: {self._declarations.pending.get(name, 'it was deleted')}"
+            return f"it is not created yet: {self._declarations.pending.get(name, 'see the log of its node')}"
         if not is_majority(up - self._health.full, row.copies):
             return f"it needs a majority of its {len(row.copies)} copies, and {self._shortfall(row)}"
         if row.leader in up:
@@ -278,12 +279,18 @@ class StreamsPart(Part):
         return "it has no leader, and a failover needs a majority of the consensus voters"
 
     def route(self, name: str) -> None:
-        """Capture a stream's subjects, and those that this node's settings are about to give it."""
-        subjects = set(self.catalog.row(name).policy.subjects)
+        """Capture a stream's subjects, and those that a member's settings are about to give it."""
+        subjects = {*self.catalog.row(name).policy.subjects, *self._catch_up.planned(name)}
         if name in self._declarations.pending:
             subjects.update(self.kernel.settings.streams[name].subjects)
         if self.catalog.route(name, tuple(sorted(subjects))) and self._gate.sink is self:
             self._gate.changed()
+
+    def announce_planned(self) -> None:
+        """Tell the members which streams of this node's settings do not exist yet."""
+        planned = self._declarations.planned()
+        self._planned = zlib.crc32(_encode(planned)) | 1 if planned else 0
+        self._gossip()
 
     # -- the catalog
 
@@ -297,6 +304,7 @@ class StreamsPart(Part):
         holder = self._holder = CopyHolder(
             disk, self.settings, self.kernel.wall, self._send, self.catalog.propose, self._spawn, self.name_of
         )
+        holder.on_leading = lambda led: self._spawn(self._resume_consumers(led))
         for row in rows:
             if holder.me in row.holders:
                 holder.restore(row, *shapes[row.uid])
@@ -306,41 +314,22 @@ class StreamsPart(Part):
             await asyncio.sleep(_POLL_S)
         self._spawn(self.catalog.propose_forever())
         self._spawn(self._declarations.declare_own())
-        while not self.catalog.serial and not self.catalog.rows:  # a cluster without streams needs no consensus
-            await self._serial_changed.wait()
+        await self._has_streams.wait()  # a cluster without streams needs no consensus
         while True:
             with contextlib.suppress(Error):
                 await self.catalog.follow()
-            await self._pull()  # consensus has no majority, or this member may not read its keys
+            await self._catch_up.pull()  # consensus has no majority, or this member may not read its keys
             await asyncio.sleep(_RETRY_S)
 
-    async def _catch_up(self) -> None:
-        if self.catalog.serial:
-            await asyncio.sleep(5 * _POLL_S)  # the watch usually brings the change
-        while self.is_behind:
-            await self._pull()
-            await asyncio.sleep(5 * _POLL_S)
-
-    async def _pull(self) -> None:
-        """Copy the catalog from one of the members that know the most."""
-        if not self._serials:
-            return
-        kernel, newest = self.kernel, max(self._serials.values())
-        node = kernel.rng.choice([node for node, serial in self._serials.items() if serial == newest])
-        after, serials = "", []
-        with contextlib.suppress(Error, ValueError):
-            while True:
-                page = await kernel.host.run(kernel.control.ask(node, "fdn.stream.rows", {"after": after}, _PULL_S))
-                serial, rows = msgspec.convert(page, tuple[int, list[StreamRow]])
-                serials.append(serial)
-                self.catalog.learn(rows, serials[0] if len(rows) < _PULL_ROWS else 0)
-                if len(rows) < _PULL_ROWS:
-                    return
-                after = rows[-1].name
+    async def _ask_for_rows(self, node: str, payload: Any) -> Any:
+        return await self.kernel.host.run(self.kernel.control.ask(node, "fdn.stream.rows", payload, _PULL_S))
 
     def _on_row(self, former: StreamRow, row: StreamRow) -> None:
         self.route(row.name)
+        self._has_streams.set()
         if self._holder is not None:
+            if row.leader == self._holder.me:
+                self._note(former, row)
             self._holder.on_row(row)
             if self._holder.me in row.holders and not self._health.fit.union(self._unfit_since).issuperset(row.copies):
                 self._review()
@@ -352,6 +341,14 @@ class StreamsPart(Part):
             self._requests.on_leader(row.name)
         for callback in self.on_change:
             self._loop.call_soon(callback, row.name)
+
+    def _note(self, former: StreamRow, row: StreamRow) -> None:
+        """Write a leader's failovers and repairs to the journal."""
+        write, names = self.kernel.journal.write, ", ".join(sorted(map(self.name_of, row.copies)))
+        if row.leader != former.leader and row.epoch > 1:
+            write("stream", row.name, f"{self.name_of(row.leader)} leads stream {row.name} in epoch {row.epoch}")
+        elif row.uid == former.uid and row.copies != former.copies:
+            write("stream", row.name, f"stream {row.name} has its copies on {names}")
 
     def _on_serial(self) -> None:
         if self._holder is not None:
@@ -365,16 +362,16 @@ class StreamsPart(Part):
     def _record(self) -> _StoreRecord:
         holder = self._holder
         store, is_full = (holder.me.partition("/")[2], bool(holder.disk.problem)) if holder else ("", False)
-        return _StoreRecord(self.catalog.serial, store, is_full, self.settings.stores)
+        return _StoreRecord(self.catalog.serial, store, is_full, self.settings.stores, self._planned)
 
     def _gossip(self) -> None:
         if self._gate.sink is self and not self._is_closed:
-            if self.catalog.serial:
-                self.publish_record(_encode(self._record()))
+            self.publish_record(_encode(self._record()) if self.catalog.serial or self._planned else b"")
             self._review()
 
     def _review(self) -> None:
-        self.on_view(self.kernel.view())
+        if not self._is_closed:
+            self.on_view(self.kernel.view())
 
     def on_view(self, view: View) -> None:
         records = {}
@@ -384,12 +381,19 @@ class StreamsPart(Part):
                     records[node] = msgspec.msgpack.decode(data, type=_StoreRecord)
         serving = {node for node in records if view.members[node].status == "alive"}
         serving = {node for node in serving if view.members[node].state is NodeState.SERVING}
-        self._serials = {node: record.serial for node, record in records.items() if node != self._node}
-        if self.is_behind != (max(self._serials.values(), default=0) > self.catalog.serial):
+        others = {node: record for node, record in records.items() if node != self._node}
+        self._catch_up.on_gossip(
+            {node: record.serial for node, record in others.items()},
+            {node: record.planned for node, record in others.items() if record.planned},
+        )
+        if self._catch_up.wanted:
+            self._has_streams.set()
+        if self.is_behind != self._catch_up.is_behind:
             self.is_behind = not self.is_behind
             self._gate.changed()
         if self.is_behind and (self._pulling is None or self._pulling.done()):
-            self._pulling = self._spawn(self._catch_up())
+            self._pulling = self._spawn(self._catch_up.run())
+            self._pulling.add_done_callback(lambda _: self._review())
         stores = {f"{node}/{record.store}": record for node, record in records.items() if record.store}
         full = frozenset(copy for copy, record in stores.items() if record.is_full)
         fit = frozenset(copy for copy, record in stores.items() if record.stores and node_of(copy) in serving) - full
@@ -474,6 +478,14 @@ class StreamsPart(Part):
         if part is None or not hasattr(part, "answer_stream"):
             raise NotFound(f"the leader of stream {led.name} has no request {request[:100]!r}", hint="upgrade the node")
         return await part.answer_stream(led, sender, request, body)
+
+    async def _resume_consumers(self, led: LedStream) -> None:
+        """Let the consumers part report the lag of stored groups, also while no consumer runs."""
+        if not all(key.startswith("fdn.") for key in led.state):
+            with contextlib.suppress(Unreachable):
+                consumers = await self.kernel.load("consumers")
+                if not led.ended:
+                    consumers.on_leading(led)
 
     def _spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         # An empty context: the task must not inherit a publisher's deadline.

@@ -101,6 +101,7 @@ class StreamRow(msgspec.Struct, frozen=True, omit_defaults=True):
         sealed: The index at which the previous epoch ended.
         copies: The copies whose majority commits and seals.
         moving_to: The copies that will replace `copies`; empty outside a repair.
+        purged: The sequence number up to which an operator has removed the events.
     """
 
     name: str
@@ -113,6 +114,7 @@ class StreamRow(msgspec.Struct, frozen=True, omit_defaults=True):
     sealed: int = 0
     copies: tuple[str, ...] = ()
     moving_to: tuple[str, ...] = ()
+    purged: int = 0
 
     @property
     def holders(self) -> tuple[str, ...]:

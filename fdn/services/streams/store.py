@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from fdn.errors import ConfigError, Corrupt
-from fdn.services.streams.records import EventBatch, LogBase, StreamPolicy, StreamRow
+from fdn.services.streams.records import EventBatch, LogBase, StreamRow
 from fdn.services.streams.replication import LogWrite
 from fdn.services.streams.sequencer import apply_changes
 
@@ -140,7 +140,7 @@ class StreamStore:
         start = max(start, before.last + 1)
         return base.last + 1, start, self._batches(slot, before.index, commit, start + limit - 1)
 
-    def sweep(self, logs: Sequence[tuple[str, int, StreamPolicy]], wall: float) -> list[tuple[EventBatch, float]]:
+    def sweep(self, logs: Sequence[tuple[StreamRow, int]], wall: float) -> list[tuple[EventBatch, float]]:
         """Fold state changes and apply retention, for each log up to a committed index.
 
         Returns:
@@ -268,11 +268,11 @@ class StreamStore:
                     break
         return batches
 
-    def _sweep(self, uid: str, commit: int, policy: StreamPolicy, wall: float) -> tuple[EventBatch, float]:
-        slot, old, applied = self._log(uid)
+    def _sweep(self, row: StreamRow, commit: int, wall: float) -> tuple[EventBatch, float]:
+        (slot, old, applied), policy = self._log(row.uid), row.policy
         tip = self._header(slot, old, commit)
         keep_s = policy.keep or math.inf
-        sequence = tip.last - (policy.events_max or math.inf)
+        sequence = max(row.purged or -1, tip.last - (policy.events_max or math.inf))
         size = tip.total_bytes - (policy.bytes_max or math.inf)
         base = self._search(
             slot, old, tip.index, lambda it: it.time <= wall - keep_s or it.last <= sequence or it.total_bytes <= size

@@ -92,6 +92,9 @@ async def test_declarations_and_their_errors():
         await node.kv.delete("", prefix=True)
         await node.kv.put("fdn.streams/junk", "junk")
         assert (await streams.update("orders", subjects=["orders.>", "more"])).events == 1
+        assert (await streams.purge("orders")).first == 2
+        await cluster.advance(3)
+        assert (await streams.info("orders")).bytes == 0
         await streams.delete("orders")
         await node.publish("orders.new", 2)
         assert await streams.list() == []
@@ -135,7 +138,7 @@ async def test_acknowledged_events_survive_a_dead_leader_a_cut_and_the_death_of_
 async def test_lost_copies_are_made_anew_with_the_state_that_retention_left():
     async with Cluster(3, expect=3, parts={"streaming": {"repair_after_s": 1}}) as cluster:
         leader = (await cluster[0].streams.create("orders", "orders.>", events_max=3)).leader
-        await part(cluster[leader])._holder.led["orders"].write({"position": b"7"})
+        await part(cluster[leader])._holder.led["orders"].write({"fdn.test": b"7"})
         for value in range(10):
             await cluster[0].publish("orders.new", value, id=str(value))
         for name, damage in zip(("n1", "n2", "n3"), (Path.unlink, Path.unlink, spoil), strict=True):
@@ -150,7 +153,7 @@ async def test_lost_copies_are_made_anew_with_the_state_that_retention_left():
         assert (info.holders, info.problem, set(info.behind.values())) == (["n1", "n2", "n4"], "", {0})
         await cluster[2].publish("orders.new", "duplicate", id="0")
         assert await stored(cluster[2]) == [7, 8, 9]
-        assert part(cluster[info.leader])._holder.led["orders"].state["position"] == b"7"
+        assert part(cluster[info.leader])._holder.led["orders"].state["fdn.test"] == b"7"
         await cluster[0].streams.update("orders", copies=1)
         await until(lambda: sum(part(each).stats().copies for each in cluster.nodes) == 1)
 
@@ -183,7 +186,23 @@ async def test_a_declared_stream_that_cannot_be_created_acknowledges_nothing():
         with pytest.raises(fdn.DeadlineExceeded, match="needs 3 nodes with a data_dir"), fdn.deadline(1):
             await cluster[0].publish("orders.new", 1)
         await cluster[0].publish("other")
+        plain = await cluster.start(streams={}, data_dir="")
+        with pytest.raises(fdn.DeadlineExceeded, match="not created yet"), fdn.deadline(1):
+            await plain.publish("orders.new", 1)
+        await plain.publish("other")
         await cluster.start()
-        await cluster[0].publish("orders.new", 2)
+        await plain.publish("orders.new", 2)
         assert await stored(cluster[1]) == [2]
         assert (await cluster[0].streams.info("orders")).problem == "only 2 of 3 copies exist"
+
+
+@virtual
+async def test_a_member_that_restarts_without_seeds_learns_of_a_stream_before_it_publishes():
+    async with Cluster(3, expect=3) as cluster:
+        await cluster[0].kv.put("consensus", "runs")
+        await cluster.advance(1)
+        cluster.kill(0)
+        await cluster.advance(2)
+        await cluster[1].streams.create("orders", "orders.>")
+        await (await cluster.start(0, join=())).publish("orders.new", 1)
+        assert await stored(cluster[1]) == [1]

@@ -1,0 +1,92 @@
+"""The publishing member of `fdn bench streams`. It stores nothing, so every event crosses the network."""
+
+import asyncio
+import time
+from typing import Any, Final
+
+import msgspec
+
+from fdn.bench.jetstream import timed_publishing
+from fdn.bench.kv_nodes import all_vote, settings_of
+from fdn.bench.nodes import CLUSTER, run_loop
+from fdn.bench.worker import orders_on_loop
+from fdn.client.client import Client
+from fdn.node import Node
+from fdn.services.streams.messages import Submission
+from fdn.services.streams.records import NewEvent
+from fdn.settings import CallSettings
+
+__all__ = ("StreamLoad", "publisher")
+
+_FILL_EVENTS: Final = 1024  # in each batch
+_TIMEOUT_S: Final = 120.0
+
+
+class StreamLoad:
+    """The orders of the publishing member. Each stream has its name as its only subject."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+
+    async def carry_out(self, order: dict[str, Any]) -> dict[str, Any]:
+        """Run the method that the order names, and add its duration as `seconds`."""
+        started = time.perf_counter()
+        answer = await getattr(self, order.pop("order"))(**order)
+        return {**(answer or {}), "seconds": time.perf_counter() - started}
+
+    async def create(self, names: list[str], copies: int) -> None:
+        """Create streams one after the other."""
+        for name in names:
+            await self._node.streams.create(name, name, copies=copies)
+
+    async def info(self, name: str) -> dict[str, Any]:
+        """Return a stream's number of events, and its leader's process id and endpoint."""
+        info = await self._node.streams.info(name)
+        leader = next(member for member in self._node.members() if member.name == info.leader)
+        return {"events": info.events, "pid": leader.pid, "endpoint": leader.endpoints["coordination"]}
+
+    async def publish(self, **load: Any) -> dict[str, Any]:
+        """Measure `node.publish`."""
+        return await timed_publishing(self._node.publish, **load)
+
+    async def publish_as_client(self, **load: Any) -> dict[str, Any]:
+        """Measure `client.publish` at the stream's leader."""
+        async with Client((await self.info(load["subject"]))["endpoint"], cluster=CLUSTER) as client:
+            await client.publish(load["subject"])
+            return await timed_publishing(client.publish, **load)
+
+    async def burst(self, names: list[str], each: int, size: int) -> None:
+        """Publish `each` events to every stream, all at once."""
+        await asyncio.gather(*(self._node.publish(name, bytes(size)) for name in names for _ in range(each)))
+
+    async def fill(self, name: str, start: int, stop: int, size: int) -> None:
+        """Store many events in ready-made submissions, which is faster than `publish`."""
+        streams = await self._node._parts.load("streaming")
+        event = NewEvent(name, msgspec.Raw(msgspec.msgpack.encode(bytes(size))))
+        for done in range(start, stop, _FILL_EVENTS):
+            await streams.ask(name, "submit", Submission(0, done, [event] * min(_FILL_EVENTS, stop - done)))
+
+    async def replay(self, name: str, seconds: float) -> dict[str, Any]:
+        """Count the events that `node.replay` yields within `seconds`."""
+        count, ends_at = 0, time.perf_counter() + seconds
+        async for _ in self._node.replay(name):
+            count += 1
+            if not count % _FILL_EVENTS and time.perf_counter() > ends_at:
+                break
+        return {"events": count}
+
+    async def messages(self) -> dict[str, Any]:
+        """Return the number of stream messages that all members have sent."""
+        answers = (await self._node.ask_all("fdn.node.work")).answers.values()
+        return {"sent": sum(answer["parts"]["streaming"]["messages"] for answer in answers)}
+
+
+def publisher(endpoint: str, join: str, voters: int) -> None:
+    """Join the storing nodes, and carry out orders."""
+
+    async def run() -> None:
+        async with Node(settings=settings_of(endpoint, join, voters, calls=CallSettings(timeout_s=_TIMEOUT_S))) as node:
+            await all_vote(node, voters)
+            await orders_on_loop({"endpoint": node.endpoint}, StreamLoad(node).carry_out)
+
+    run_loop(run)
