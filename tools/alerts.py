@@ -115,7 +115,7 @@ def _plant_faults(cluster: ProcessCluster, receiver: Receiver, disk: Path | None
     _say("running without faults")
     time.sleep(_AFTERMATH_S)
     seconds: dict[str, float | None] = {}
-    planted = set()
+    planted: set[str] = set()
 
     def expect(**alerts: str) -> None:
         _say(f"planted {', '.join(alerts)}")
@@ -143,6 +143,7 @@ def _plant_faults(cluster: ProcessCluster, receiver: Receiver, disk: Path | None
     (first := _notifier(cluster)).kill()  # its successor inherits the alerts that still fire
     expect(dead_node=f"node_gone:{first.name}")
     second = _notifier(cluster)
+    time.sleep(1)  # a notification from the majority's last moment may be repeated, marked "perhaps twice"
     for node in [second, *(each for each in cluster.nodes if each not in (first, second))][:3]:
         node.kill()
         planted.add(f"node_gone:{node.name}")

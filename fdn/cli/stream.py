@@ -15,6 +15,7 @@ from fdn.cli.gathered import clock, echo
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, Output, Printer
 from fdn.cli.stream_groups import GROUP_COLUMNS, ask_each, ask_stream, consumer, dead, event_record
+from fdn.cli.stream_match import command as match
 from fdn.errors import NotFound
 from fdn.units import format_duration, format_size
 
@@ -46,7 +47,7 @@ _COLUMNS: Final = (
     "fdn stream replay orders --since 2h",
     "fdn stream dead ls",
 )
-@click.group("stream", commands=[consumer, dead])
+@click.group("stream", commands=[consumer, dead, match])
 def command() -> None:
     """Manage durable streams, their consumers and dead letters."""
 

@@ -70,7 +70,8 @@ class PatternWatch:
             for index, subject in enumerate(dict.fromkeys(step.subject for step in self._form.steps)):
                 await held.enter_async_context(await self._node.subscribe(subject, self._handler(index)))
             self._held = held.pop_all()
-        if len(self._node.reachable()) == 1:  # the cut may be older than this watch
+        if not any(each.standing and each.standing.role == "leader" for each in self._node.reachable()):
+            # Nothing shows that this side is the majority, and a cut may be older than this watch.
             self._members = {member.name: self._now() for member in self._node.members()}
         self._check_members(())
         self._ticks = asyncio.create_task(self._tick(), name="fdn-pattern", context=contextvars.Context())

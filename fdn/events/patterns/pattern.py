@@ -44,7 +44,7 @@ class Pattern:
     def __init__(self, text: str, *, name: str = "", state_max: int = STATE_MAX) -> None:
         self._form = parse_pattern(text)
         least = max(1, self._form.times)
-        if not isinstance(state_max, int) or state_max < least:
+        if type(state_max) is not int or state_max < least:
             raise ConfigError(f"state_max={state_max!r}", hint=f"this pattern needs at least {least}")
         self._state_max = state_max
         self.text = text

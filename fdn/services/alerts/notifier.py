@@ -30,7 +30,8 @@ __all__ = ("Notifier",)
 _log = logging.getLogger(__name__)
 _COPIES: Final = 5  # nodes that follow the ledger
 _MATCHERS: Final = 2  # nodes that match patterns, so that open windows survive the notifier
-_GAP_S: Final = 1.0  # between two rounds, however often the cluster changes
+_GAP_S: Final = 1.0  # between two evaluations, however often the cluster changes
+_FOLLOW_S: Final = 0.05  # between two reads of a standby, whose copy is all that it has once the majority is lost
 _PATIENCE_S: Final = 5.0  # without a majority, before a node notifies alone; an election takes less
 
 
@@ -102,7 +103,6 @@ class Notifier:
         self._woken.set()
 
     async def _loop(self) -> None:
-        gap_s = min(_GAP_S, self.settings.interval_s)
         while self._now() < self._ends_at:
             self._woken.clear()
             try:
@@ -111,6 +111,8 @@ class Notifier:
                 _log.exception("an evaluation of the alerts failed")
                 wait_s = self.settings.interval_s
             self.has_looked.set()
+            is_following = self.role is NotifierRole.STANDBY and wait_s > 0
+            gap_s = _FOLLOW_S if is_following else min(_GAP_S, self.settings.interval_s)
             await asyncio.sleep(gap_s)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait_s - gap_s):
@@ -161,6 +163,7 @@ class Notifier:
                 return False
             if is_first and self.role is not NotifierRole.ALONE:
                 _log.warning("this node sends alerts without the lease, perhaps twice: %s", error)
+                await store.read_replica()
             self._become(NotifierRole.ALONE if is_first else NotifierRole.STANDBY)
             return True
         self._failing_since = math.inf

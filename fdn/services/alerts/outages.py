@@ -66,22 +66,25 @@ def gone_services(
 ) -> Iterator[AlertFinding]:
     """Find the services without a working instance. One that was stopped in order counts only if it is still needed."""
     needed = {name for each in vitals.values() for names in (each.wanted, *each.callees.values()) for name in names}
-    for name, hosts in ledger.services.items():
+    first_on: dict[tuple[str, ...], str] = {}  # the services of one dead node share a notification
+    for name, hosts in sorted(ledger.services.items(), key=lambda it: (it[0] not in needed, it[0])):
         found, known = instances.get(name, ()), ledger.alerts.get(f"service_gone:{name}")
-        if any(each.is_well for each in found):
+        if any(each.is_well or (each.status == "suspect" and known is None) for each in found):
             continue
+        causes = broken_callees(name, vitals)
         if broken := [each for each in found if each.health == "critical"]:
             reason = f"on {broken[0].node_name}: {why_not(broken[0])}"
         elif dead := [host for host in hosts if host in members and members[host].status == "dead"]:
             reason = f"it ran on {', '.join(dead)}, which died"
+            first = first_on.setdefault(hosts, name)
+            causes += [] if name in needed else [f"service_gone:{first}"]
         elif name in needed:
             reason = f"it stopped on {', '.join(hosts)}, and still has callers"
         elif known is not None:
             reason = known.reason
         else:
             continue
-        text, look = f"service {name} has no working instance", f"fdn service deps {name}"
-        causes = broken_callees(name, vitals)
+        text, look = f"service {name} has no working instance", f"fdn journal {name}"
         yield finding("service_gone", name, text, reason, look, service=name, hold_s=hold_s, causes=causes)
 
 

@@ -4,12 +4,13 @@ The lease is an ephemeral key. Each write compares the ledger's revision, which 
 """
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 import msgspec
 
-from fdn.errors import Conflict, Corrupt
+from fdn.errors import Conflict, Corrupt, Error
 from fdn.services.alerts.ledger import AlertLedger
 
 __all__ = ("LedgerStore",)
@@ -54,7 +55,7 @@ class LedgerStore:
         async with self._lock:
             holder, leased = await self._get(_LEASE)
             if whole or not leased or leased != self._leased:
-                await self._read_ledger()
+                self._adopt(*await self._get(_LEDGER))
             self.holder, self._leased = holder.decode(errors="replace"), leased
 
     async def write(self, *, lease: bool) -> None:
@@ -78,8 +79,15 @@ class LedgerStore:
             if lease:
                 self.holder, self._leased = self._me, self._revision
 
-    async def _read_ledger(self) -> None:
-        value, revision = await self._get(_LEDGER)
+    async def read_replica(self) -> None:
+        """Read the ledger without a majority, if this node holds a replica that is newer than the copy."""
+        with contextlib.suppress(Error):
+            async with self._lock:
+                value, revision = await self._get(_LEDGER, "local")
+                if revision > self._revision:
+                    self._adopt(value, revision)
+
+    def _adopt(self, value: bytes, revision: int) -> None:
         if revision == self._revision:
             return
         try:
@@ -93,6 +101,7 @@ class LedgerStore:
             self.ledger = self.ledger.rebased(self._base, stored)
         self._base, self._revision = stored, revision
 
-    async def _get(self, key: str) -> tuple[bytes, int]:
-        rows = (await self._ask("fdn.kv.get", {"key": key, "timeout_s": _TIMEOUT_S}, _TIMEOUT_S))["rows"]
+    async def _get(self, key: str, consistency: str = "linearizable") -> tuple[bytes, int]:
+        query = {"key": key, "consistency": consistency, "timeout_s": _TIMEOUT_S}
+        rows = (await self._ask("fdn.kv.get", query, _TIMEOUT_S))["rows"]
         return (bytes(rows[0]["value"]), rows[0]["modified"]) if rows else (b"", 0)

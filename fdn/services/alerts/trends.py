@@ -19,6 +19,7 @@ _FALL: Final = 0.03  # a level from which usage falls by this share of the limit
 _PEAK_MEMORY_S: Final = 8 * 86_400
 _STILL_S: Final = 3600  # without a new high, after which a forecast is withdrawn
 _RESOLUTION: Final = 16  # samples of age `a` are kept about `a / 16` apart
+_GAP_MAX_S: Final = 300  # between two samples; the errors of a longer gap may be long past, and are left out
 _THIN_EVERY: Final = 64
 
 
@@ -55,11 +56,14 @@ class ErrorWindows:
     """Turns the totals of calls and errors, which were 0 at `began`, into counts over `BURN_WINDOWS_S`."""
 
     def __init__(self, began: float) -> None:
-        self._calls, self._errors = _Samples(BURN_WINDOWS_S[-1]), _Samples(BURN_WINDOWS_S[-1])
+        self._sampled_at = -math.inf
         self.add(began, 0, 0)
 
     def add(self, now: float, calls: int, errors: int) -> list[tuple[float, float]]:
         """Take the totals, and return the calls and errors in each window."""
+        if now - self._sampled_at > _GAP_MAX_S:
+            self._calls, self._errors = _Samples(BURN_WINDOWS_S[-1]), _Samples(BURN_WINDOWS_S[-1])
+        self._sampled_at = now
         self._calls.add(now, calls)
         self._errors.add(now, errors)
         return [(calls - self._calls.at(now - span), errors - self._errors.at(now - span)) for span in BURN_WINDOWS_S]

@@ -135,6 +135,7 @@ PLANS = {
     "queue ls": Plan(),
     "stream create": Plan(("made",)),
     "stream update": Plan(("audit", "--keep", "7d"), before=STORED, missing=("nobody", "--keep", "1d")),
+    "stream match": Plan(("audit.* 1 time within 1m",), before=STORED, missing=("nobody 2 times within 1m",)),
     "stream ls": Plan(),
     "stream info": Plan(("audit",), before=STORED, missing=("nobody",)),
     "stream rm": Plan(("gone", "--yes"), before=(("stream", "create", "gone"),), missing=("nobody", "--yes")),

@@ -38,3 +38,13 @@ async def test_missing_is_not_said_while_the_node_is_cut_off(cut_s):
             cluster.kill("n2")
             await cluster.advance(8)
         assert await keys_of(watch) == ["missing"]
+
+
+@virtual
+async def test_a_watch_that_starts_in_a_minority_is_cut_off():
+    async with Cluster(4) as cluster:
+        cluster.partition(["n1", "n2"])
+        await cluster.advance(40)
+        async with fdn.Pattern("a without b within 1s").watch(cluster[0]) as watch:
+            assert watch.cut_off
+        cluster.heal()

@@ -26,9 +26,12 @@ async def test_real_calls_raise_one_alert_for_the_cause_and_one_for_a_slow_insta
         for target in ["orders"] * 20 + ["search@n1", "search@n2"] * 20:
             with contextlib.suppress(fdn.RemoteError):
                 await cluster[0].call(target)
+        for name in ("mail", "print"):
+            cluster[1].serve(name, lambda: None)
         await cluster.advance(5)
         assert hook.told() == ["error_budget:stock", "instance_worse:search@n2"]
         assert hook.requests[0][2]["dependants"] == ["orders fails 100.0% of its calls"]
         cluster.kill("n2")
         await cluster.advance(15)
         assert (await states(cluster[0]))["instance_worse:search@n2"] == "unknown"
+        assert [each for each in hook.told() if each.startswith("service_gone")] == ["service_gone:mail"]

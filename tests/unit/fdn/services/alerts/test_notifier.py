@@ -1,4 +1,4 @@
-from fdn.testing import virtual
+from fdn.testing import until, virtual
 from tests.unit.fdn.services.alerts.watching import ask, states, watched
 
 
@@ -10,7 +10,8 @@ async def test_each_alert_is_told_once_while_notifiers_die():
         await cluster.advance(2)
         await ask(first, "ack", match="deep", by="ann")
         cluster.kill(first)
-        await cluster.advance(20)
+        await until(lambda: len(hook.told()) == 2, "the successor tells", 30)
+        await cluster.advance(0.3)
         second = cluster[(await ask(next(it for it in cluster.nodes if it is not first)))["notifier"]]
         deep = f"deep:node={first.name}"
         assert hook.told() == [deep, f"node_gone:{first.name}"]

@@ -18,6 +18,9 @@ async def test_a_replaced_writer_is_fenced_and_its_changes_are_merged():
             await old.write(lease=True)
         await old.read(whole=False)
         assert (old.holder, sorted(old.ledger.alerts)) == ("b", ["node_gone:x", "node_gone:y"])
+        late = LedgerStore("c", old._ask)
+        await late.read_replica()
+        assert late.ledger == new.ledger
         for value in ("[", '{"version": 2}', '{"alerts": {"a": {"id": "b"}}}'):
             await cluster[0].kv.put("fdn.alerts/ledger", value)
             with pytest.raises(fdn.Corrupt):

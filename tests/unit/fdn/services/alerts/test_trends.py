@@ -31,3 +31,4 @@ def test_windows_stay_exact_and_small_for_a_steady_rate():
     counts = [windows.add(now, 10 * now, now) for now in range(10, 40_000, 10)][-1]
     assert counts == [pytest.approx((10 * span, span)) for span in BURN_WINDOWS_S]
     assert len(windows._calls.times) < 300
+    assert set(windows.add(90_000, 10**7, 10**6)) == {(0, 0)}

@@ -13,7 +13,7 @@ def test_faults_of_callers_spend_no_budget_and_an_old_batch_expires():
     assert (vitals.errors[0].windows[0], vitals.callees) == ((50, 2), {"eu.shop": ["db"]})
     assert vitals.batches["eu.shop.buy"].calls == 50
     later = tracker.sample(700, [meter], {}, [], {})
-    assert (later.batches, later.errors[0].windows[0], list(later.resources)) == ({}, (0, 0), ["disk"])
+    assert (later.batches, later.errors, list(later.resources)) == ({}, [], ["disk"])
 
 
 def test_resources_of_this_process(tmp_path):
