@@ -70,6 +70,8 @@ if TYPE_CHECKING:
     from fdn.runtime.ask_all import ClusterAnswers, MissingAnswer
     from fdn.runtime.facts import Fact
     from fdn.runtime.view import Member
+    from fdn.services.config.api import ClusterConfig, ConfigRelease, LiveConfig
+    from fdn.services.config.declaring import Config, Secret, in_share, option
     from fdn.services.consumers.event import DurableEvent
     from fdn.services.consumers.subscription import DurableSubscription
     from fdn.services.registry.check import Check
@@ -100,9 +102,12 @@ __all__ = (
     "ClientStream",
     "ClientSubscription",
     "ClusterAnswers",
+    "ClusterConfig",
     "Compacted",
     "Compare",
+    "Config",
     "ConfigError",
+    "ConfigRelease",
     "Conflict",
     "Context",
     "Corrupt",
@@ -135,6 +140,7 @@ __all__ = (
     "Latch",
     "Leader",
     "LeaseState",
+    "LiveConfig",
     "Lock",
     "Member",
     "Metrics",
@@ -161,6 +167,7 @@ __all__ = (
     "RemoteError",
     "Retry",
     "RwLock",
+    "Secret",
     "Semaphore",
     "Sequence",
     "Settings",
@@ -179,7 +186,9 @@ __all__ = (
     "deadline",
     "headers",
     "idempotent",
+    "in_share",
     "keep_trace",
+    "option",
     "trace",
 )
 
@@ -230,6 +239,13 @@ _HOMES: Final = {
     "Latch": "fdn.coordination.latch",
     "Leader": "fdn.coordination.election",
     "LeaseState": "fdn.coordination.lease",
+    "ClusterConfig": "fdn.services.config.api",
+    "ConfigRelease": "fdn.services.config.api",
+    "LiveConfig": "fdn.services.config.api",
+    "Config": "fdn.services.config.declaring",
+    "Secret": "fdn.services.config.declaring",
+    "in_share": "fdn.services.config.declaring",
+    "option": "fdn.services.config.declaring",
     "Lock": "fdn.coordination.lock",
     "Member": "fdn.runtime.view",
     "Metrics": "fdn.metrics.api",

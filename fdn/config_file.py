@@ -14,7 +14,7 @@ error.
 import dataclasses
 import difflib
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,7 +28,18 @@ from fdn.settings.node import part_sections
 from fdn.text import unprintable, unquote
 from fdn.toml_file import read_toml
 
-__all__ = ("CONTEXT_KEYS", "DEFAULT_FILES", "OTHER_VARIABLES", "Loaded", "field_of", "load", "read_toml", "variable_of")
+__all__ = (
+    "CONTEXT_KEYS",
+    "DEFAULT_FILES",
+    "OTHER_VARIABLES",
+    "Loaded",
+    "checked_value",
+    "field_of",
+    "live_values",
+    "load",
+    "read_toml",
+    "variable_of",
+)
 
 DEFAULT_FILES: Final = (Path("fdn.toml"), Path("/etc/fdn/fdn.toml"))
 # What a context file holds beside settings: who made it.
@@ -138,13 +149,51 @@ def load(
     return Loaded(_assemble(values, origins), origins, tuple(ignored), tuple(paths))
 
 
+def checked_value(key: str, raw: object, where: str) -> object:
+    """Return the value of one setting, given as typed data or as text.
+
+    Raises:
+        ConfigError: The key is unknown, or the value does not fit.
+    """
+    return _value(_Found(key, raw, where))
+
+
+def live_values(
+    tables: Collection[str], files: Sequence[Path], env: Mapping[str, str]
+) -> Iterator[tuple[str, str, object, str]]:
+    """Yield layer, path, value and source from `[config.SECTION]` and `FDN_CONFIG__SECTION__*`, weakest first.
+
+    Args:
+        tables: The name of an `fdn.Config` section, and the paths of its nested classes.
+        files: Configuration files, strongest first.
+        env: The environment.
+    """
+
+    def leaves(prefix: str, tree: object) -> Iterator[tuple[str, object]]:
+        for name, value in tree.items() if isinstance(tree, Mapping) else ():
+            if prefix + name in tables and isinstance(value, Mapping):
+                yield from leaves(f"{prefix}{name}.", value)
+            elif prefix:
+                yield prefix + name, value
+
+    for file in reversed(files):
+        tree, text = read_toml(file)
+        lines = _lines_of_keys(text)
+        for path, value in leaves("", tree.get("config")):
+            yield "file", path, value, f"{file}:{lines.get(f'config.{path}', '')}".rstrip(":")
+    for variable, written in sorted(env.items()):
+        path = variable.removeprefix("FDN_CONFIG__").lower().replace("__", ".")
+        if variable.startswith("FDN_CONFIG__") and path.partition(".")[0] in tables and unquote(written):
+            yield "environment", path, unquote(written), variable
+
+
 def _from_file(path: Path, source: str, also: frozenset[str] = frozenset()) -> Iterator[_Found]:
     tree, text = read_toml(path)
     lines = _lines_of_keys(text)
     for key, raw in _leaves(tree):
         line = lines.get(key) or lines.get(key.partition(".")[0])
         where = f"{source}:{line}" if line else source
-        if key in also:
+        if key in also or (key.startswith("config.") and isinstance(raw, Mapping)):  # see `live_values`
             continue
         if field_of(key) is None and key != _ENVIRONMENT:
             raise _unknown(key, raw, where, path=str(path), line=line or 0)
@@ -161,6 +210,8 @@ def _from_env(env: Mapping[str, str], ignored: list[str]) -> Iterator[_Found]:
         key = _ALIASES.get(variable) or variable.removeprefix("FDN_").lower().replace("__", ".")
         if field_of(key) is not None or key == _ENVIRONMENT:
             yield _Found(key, raw, variable)
+        elif key.startswith("config.") and key.count(".") > 1:
+            continue  # see `live_values`
         elif "." in key:
             raise _unknown(key, raw, variable, spell=variable_of)
         else:

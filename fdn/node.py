@@ -39,6 +39,7 @@ from fdn.settings import Settings
 from fdn.tracing import carry_through_executors
 from fdn.transports.wire.handshake import Identity
 from fdn.verbs.agreement import AgreementVerbs
+from fdn.verbs.config import ConfigVerbs
 from fdn.verbs.events import EventVerbs
 from fdn.verbs.members import MemberVerbs, NodeStats
 from fdn.verbs.objects import ObjectVerbs
@@ -58,7 +59,7 @@ _CLOSE_LEAST_S = 0.5  # what each part gets to close when another has used up `s
 _running: "weakref.WeakSet[Node]" = weakref.WeakSet()
 
 
-class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
+class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, MemberVerbs):
     """A cluster member that runs on the current event loop.
 
     ```python
@@ -117,6 +118,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
             wall=wall,
             injected={Node: self},
         )
+        self._open_config()
         self._apps = apps
         self._lifespans = Lifespans(apps, self, self._begin_stop)
         self._endings: set[asyncio.Task[None]] = set()  # of services that were not accepted
@@ -170,6 +172,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
             self._closers.append(AddressWatch((*bound.values(), *self._endpoints.values()), self._loop).close)
             await self._open()
             self._changes.on_joined(self.name, self.settings, self._apps)
+            await self._join_config()
             await self._begin_work()
         except BaseException as error:
             if isinstance(error, Error) and (site := raise_site(error)) not in error.message:
@@ -303,6 +306,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
             self._endings.add(ending)
             ending.add_done_callback(self._endings.discard)
             raise
+        self._compare_version(name, version)
 
     async def withdraw(self, name: str) -> None:
         """Stop serving `name`, and cancel its running handlers.
@@ -363,6 +367,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, AgreementVerbs, MemberVerbs):
             await self._host.call(lambda: self._control.leave("did not start"))
             raise
         self._parts.on_ready()
+        for service in (service for app in self._apps for service in app.services):
+            self._compare_version(service.name, service.version)
 
     async def _add_declared(self) -> None:
         for app in self._apps:

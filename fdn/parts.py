@@ -41,6 +41,7 @@ class PartOf(NamedTuple):
         owns: Packages and modules of the part. Empty means the package of `module`.
         exports: Modules of the part that other parts may import.
         audited: Requests that are written to the audit log also when they are allowed.
+        follows_members: Whether the part starts as soon as a member gossips a record of it.
     """
 
     name: str
@@ -57,6 +58,7 @@ class PartOf(NamedTuple):
     owns: tuple[str, ...] = ()
     exports: tuple[str, ...] = ()
     audited: tuple[str, ...] = ()
+    follows_members: bool = False
 
 
 def resolve(reference: str) -> Any:
@@ -164,6 +166,23 @@ PARTS: Final = [
         },
         audited=("fdn.stream.group.delete", "fdn.stream.dead.retry", "fdn.stream.dead.drop"),
         drains_before="calls",
+    ),
+    PartOf(
+        "config",
+        "fdn.services.config.part:ConfigPart",
+        plane="control",
+        settings=("fdn.services.config.settings:ConfigSettings",),
+        requests={
+            **_each("fdn.config", "get explain status history diff drift suggest", Permission("admin", "config.read")),
+            **_each("fdn.config", "set rollback promote keep fix learn", Permission("admin", "config.set")),
+            **_each("fdn.config", "override drop", Permission("admin", "config.override")),
+            "fdn.config.reveal": Permission("admin", "secrets.{path}"),
+            "fdn.config.member": Permission("admin", "secrets.>"),
+        },
+        record_bytes_max=28,
+        exports=("fdn.services.config.desired",),
+        audited=("fdn.config.reveal",),
+        follows_members=True,
     ),
     PartOf("dependencies", "fdn.services.dependencies.service:DependenciesPart", requests={"fdn.node.called": ADMIN}),
     PartOf("timers", "fdn.services.timers.part:TimersPart", drains_before="calls"),

@@ -28,6 +28,7 @@ ROLES: Final[Mapping[str, str]] = {
     "blob-holder": "fdn.bench.blob_nodes:holder",
     "blob-taker": "fdn.bench.blob_nodes:taker",
     "durable-publisher": "fdn.bench.durable_nodes:publisher",
+    "config-member": "fdn.bench.config:member",
     "etcd-locker": "fdn.bench.etcd_lock:locker",
     "etcd-writer": "fdn.bench.etcd:writer",
     "event-publisher": "fdn.bench.event_nodes:publisher",

@@ -7,6 +7,7 @@ from typing import Any, Final, TypeVar
 import click
 
 from fdn.cli import (
+    bench_config,
     bench_consensus,
     bench_dashboard,
     bench_loads,
@@ -87,6 +88,7 @@ for _command in (
     bench_streams.command,
     bench_switch.command,
     bench_telemetry.command,
+    bench_config.command,
     bench_dashboard.command,
 ):
     command.add_command(_command)

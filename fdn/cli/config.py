@@ -1,4 +1,4 @@
-"""`fdn config`: the settings in force here, and where each came from."""
+"""`fdn config`: the settings in force here, and the live configuration of a cluster."""
 
 import difflib
 from pathlib import Path
@@ -6,12 +6,13 @@ from typing import Any, Final
 
 import click
 
+from fdn.cli import config_changes, config_live
 from fdn.cli.completing import complete_settings
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, output_options
+from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, note
 from fdn.config_file import Loaded, field_of, variable_of
-from fdn.errors import NotFound
+from fdn.errors import DeadlineExceeded, NotFound, Unreachable
 from fdn.settings import Settings, setting_fields, value_of
 
 __all__ = ("command",)
@@ -31,11 +32,16 @@ _config_option = click.option(
 @examples("fdn config show --changed", "fdn config explain calls.timeout_s", "fdn config validate fdn.toml")
 @click.group("config")
 def command() -> None:
-    """Show the settings in force here, and where each came from.
+    """Show, explain and change the settings and the live configuration.
 
-    Precedence, highest first: flag, FDN_* variable, context, ./fdn.toml, /etc/fdn/fdn.toml, the defaults of
-    `environment`, default.
+    `show` and `validate` read the settings of this machine, strongest first:
+    flag, FDN_* variable, context, ./fdn.toml, /etc/fdn/fdn.toml, the defaults of
+    `environment`, default. The other commands ask a running cluster.
     """
+
+
+for _live in (*config_live.COMMANDS, *config_changes.COMMANDS):
+    command.add_command(_live)
 
 
 @examples("fdn config show", "fdn config show --changed -o wide", "fdn config show --config shop.toml --json")
@@ -59,15 +65,39 @@ def show(invocation: Invocation, /, config: Path | None, changed: bool) -> None:
     )
 
 
-@examples("fdn config explain calls.timeout_s", "fdn config explain bind --json")
+@examples(
+    "fdn config explain calls.timeout_s",
+    "fdn config explain bind --json",
+    "fdn config explain shop.timeout_s --node n2",
+)
 @command.command("explain")
 @output_options
 @_config_option
+@target_options
+@config_live.node_option
 @click.argument("key", shell_complete=complete_settings)
 @click.pass_obj
-def explain(invocation: Invocation, /, key: str, config: Path | None) -> None:
-    """Show the value of setting KEY, its source and its allowed values."""
+def explain(invocation: Invocation, /, key: str, config: Path | None, node: str) -> None:
+    """Show the value of KEY, its source and its allowed values.
+
+    A setting, such as calls.timeout_s, is read here. A path of the live configuration, such as shop.timeout_s or
+    fdn.calls.timeout_s, is read from a running node, with its release, author, reason and lower layers.
+    """
     field = field_of(key)
+    if node or (field is None and "." in key):
+        try:
+            config_live.explain(invocation, key if field is None else f"fdn.{key}", node)
+        except (NotFound, Unreachable, DeadlineExceeded) as error:
+            names = [name for name, _ in setting_fields()]
+            is_setting = any(name.startswith(f"{key.partition('.')[0]}.") for name in names)
+            is_slip = is_setting or difflib.get_close_matches(key, names, n=1, cutoff=0.9)
+            if node or key.startswith("fdn.") or (not is_slip and (invocation.join or isinstance(error, NotFound))):
+                raise
+            if not is_slip:
+                hint = f"a path of the live configuration needs a running node: {error}"
+                raise NotFound(f'there is no setting "{key}"', hint=hint, key=key) from None
+        else:
+            return
     if field is None:
         fields = dict(setting_fields())
         near = difflib.get_close_matches(key, fields, n=1, cutoff=0.6) or [

@@ -53,7 +53,7 @@ ALIASES: Final = _each(
         "ctx": "context",
         "config use-context": "context use",
         "config current-context": "context show",
-        "config get, explain": "config explain",
+        "explain": "config explain",
         "validate": "config validate",
     }
 )

@@ -162,6 +162,7 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
     services = [load_app(name) for name in apps]
     settle_process()
     node = Node(*services, settings=loaded.settings)
+    node._loaded = loaded  # for `fdn config explain`
     return run_node(
         node,
         on_ready=lambda node: _ready(invocation, node),

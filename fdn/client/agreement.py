@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from fdn.coordination.queue import Queue
     from fdn.coordination.semaphore import Semaphore
     from fdn.runtime.view import Member
+    from fdn.services.config.api import ClusterConfig
+    from fdn.services.config.declaring import Config
     from fdn.services.consumers.event import DurableEvent
     from fdn.services.consumers.moments import Moment
 
@@ -270,6 +272,14 @@ class AgreeingDriver(Driver, Generic[_Claim]):
     def _durables(self) -> set[Any]:
         """The open durable subscriptions."""
         return set()
+
+    @returns_object
+    def config(self, section: "type[Config]") -> "ClusterConfig[Any]":
+        """Return a section of the live configuration. A client reads it with `get` or `watch`, and has no `now`."""
+        from fdn.services.config.api import ClusterConfig
+        from fdn.services.config.schema import ConfigSchema
+
+        return self._in_our_way(ClusterConfig(ConfigSchema(section), self._ask_node))
 
     async def _ask_node(self, request: str, payload: dict[str, Any], timeout: float | None) -> Any:
         payload["timeout_s"] = node_timeout_s(self.timeout if timeout is None else timeout)

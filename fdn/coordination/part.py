@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from fdn.coordination.member import ConsensusMember
+from fdn.keys.sealed import check_transaction, mask_rows
 from fdn.parts import PartOf
 from fdn.runtime.part import Part
 from fdn.runtime.view import View
@@ -38,7 +39,12 @@ class ConsensusPart(Part):
         self._member.on_view()
 
     async def answer(self, name: str, payload: Any) -> Any:
-        return await self._member.answer(name, payload)
+        if name == "fdn.kv.txn":
+            check_transaction(payload)
+        answer = await self._member.answer(name, payload)
+        if name.startswith("fdn.kv."):
+            mask_rows(answer)
+        return answer
 
     def on_message(self, sender: str, protocol: str, body: msgspec.Raw | bytearray) -> None:
         self._member.on_message(sender, protocol, body)

@@ -176,6 +176,9 @@ class PartHost:
     def on_view(self, view: View) -> None:
         """Pass a view to the parts on the control plane."""
         self._tell_view("control", view)
+        for name, each in self.declared.items():
+            if each.follows_members and name not in self._loading and any(name in it for it in view.parts.values()):
+                self.begin_loading(name)
 
     async def _answer(self, name: str, request: str, payload: Any) -> Any:
         part = self._started.get(name) or await self.load(name)

@@ -1,7 +1,9 @@
 """What the cluster agrees on, for programs with threads: the objects of `fdn.Node`, without the `await`s."""
 
 import contextlib
+import functools
 import inspect
+import operator
 import threading
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
@@ -100,6 +102,15 @@ class Blocking:
                 self._node._do(close)
 
 
+class _BlockingConfig(Blocking):
+    """A `LiveConfig` whose `now` skips the wrapping, and which a worker process can receive."""
+
+    now = property(operator.attrgetter("_thing.now"))
+
+    def __reduce__(self) -> Any:
+        return self._thing.__reduce__()
+
+
 class BlockingAgreement:
     """`fdn.verbs.agreement.AgreementVerbs` for a blocking node: the same names, arguments and promises."""
 
@@ -188,6 +199,15 @@ class BlockingAgreement:
 
         events = replay(access._replace(ask=ask, sleep=sleep_blocking), pattern, **options)
         return Blocking(AtOnce(), events)._items(events)
+
+    def config(self, section: type) -> Any:
+        """Blocking form of `fdn.Node.config`: `node.config(Shop).set(timeout_s=3, why="slow database")`."""
+        handle: Any = self._node.config(section)
+        return self._configs.get(section) or self._configs.setdefault(section, _BlockingConfig(self, handle))
+
+    @functools.cached_property
+    def _configs(self) -> dict[type, Blocking]:
+        return {}
 
     def _agree(self, make: Callable[[], Any]) -> Blocking:
         async def there() -> Any:

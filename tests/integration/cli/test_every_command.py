@@ -52,6 +52,7 @@ class Plan:
 ALONE = ("--alone", "--bind", "tcp://127.0.0.1:0", "--cluster", "other")
 SHOP = ("context", "add", "shop", "SEED")
 KV = (("kv", "put", "color", "red"),)
+LEVEL = "fdn.log.level=info"
 LINKED = (("federation", "link", "west", "--export", "who"),)
 STORED = (("stream", "create", "audit", "--copies", "1"), ("pub", "audit.login", "alice"))
 CONSUMED = (*STORED, ("sub", "audit.>", "--durable", "mail", "--count", "1"))
@@ -178,6 +179,20 @@ PLANS = {
     "audit verify": Plan(("/dev/null",), talks=False),
     "config show": Plan(talks=False),
     "config explain": Plan(("bind",), talks=False, missing=("nothing",)),
+    "config get": Plan(("fdn.log",), missing=("nobody",)),
+    **dict.fromkeys(("config status", "config history", "config diff"), Plan()),
+    "config drift": Plan(statuses=(0, 9)),
+    "config watch": Plan(("fdn.log.level",), interrupted=130),
+    "config set": Plan((LEVEL,), missing=("no.path=1",)),
+    "config unset": Plan(("fdn.log.level",), missing=("no.path",)),
+    "config edit": Plan(("nobody",), statuses=(4,)),
+    "config rollback": Plan(before=(("config", "set", LEVEL),), missing=("999",)),
+    "config promote": Plan(statuses=(4,)),
+    "config override": Plan((LEVEL,), missing=("no.path=1",)),
+    "config keep": Plan(("fdn.log",), before=(("config", "override", LEVEL),), missing=("no.path",)),
+    "config drop": Plan(("fdn.log",), before=(("config", "override", LEVEL),), missing=("no.path",)),
+    "config learn": Plan(("--stop",), missing=("no.path",)),
+    "config suggest": Plan(("no.path",), statuses=(4,)),
     "config validate": Plan(talks=False),
     "bench switch": Plan(("--nodes", "2", "--rounds", "1"), talks=False, statuses=(0, 10)),  # two are no client-server
     "doctor": Plan(talks=False, statuses=(0, 9)),  # this machine need not be fit
@@ -219,7 +234,7 @@ LEAVES = [path for path, command in COMMANDS.items() if not isinstance(command, 
 MEASURING = {path for path in LEAVES if path.startswith("bench ") and path != "bench switch"}
 GROUPS = [path for path in COMMANDS if path not in LEAVES]
 WATCHED = [
-    f"{path} --watch" for path in LEAVES if any("--watch" in parameter.opts for parameter in COMMANDS[path].params)
+    f"{path} --watch" for path in LEAVES if any("--watch" in it.opts and it.is_flag for it in COMMANDS[path].params)
 ]
 # Those without a plan fail in the first test, which says so better.
 ENDING = [path for path in LEAVES if path in PLANS and PLANS[path].interrupted is None]

@@ -35,7 +35,7 @@ SOURCES = {
         config use-context a > context use; exec n1 ? request""",
     "redis-cli": """
         get a > kv get; SET a -1 > kv put; del a > kv del; keys * ? kv ls; scan 0 ? kv ls; PING > rtt; INFO > info;
-        psubscribe a.* > sub; cluster nodes > members; config get name > config explain; lpush q 1 ? queue put;
+        psubscribe a.* > sub; cluster nodes > members; lpush q 1 ? queue put;
         blpop q 0 ? queue run; incr a ? kv txn; shutdown ? leave; slowlog get ? trace slow""",
 }
 GUESSES = [re.split(r" ([>?]) ", each.strip()) for text in SOURCES.values() for each in text.split(";")]

@@ -1,0 +1,152 @@
+"""The live configuration on real nodes with data directories: the time to spread, the cost of a read, and trials.
+
+The spread runs from the call of `set` until the last node's program has seen the snapshot, by the machine's one clock.
+In a trial each node handles 20 calls a second. A harmful value fails 5 % of them at random, or doubles their time.
+"""
+
+import asyncio
+import contextlib
+import math
+import random
+import tempfile
+import time
+import timeit
+from collections.abc import Callable
+from typing import Any, Final
+
+from fdn.bench.kv_nodes import all_vote, settings_of
+from fdn.bench.nodes import run_loop
+from fdn.bench.worker import BenchProcess, orders_on_loop
+from fdn.errors import BadRequest, Error
+from fdn.node import Node
+from fdn.services.config.declaring import Config
+
+__all__ = ("measure_config", "member")
+
+_ANSWER_S: Final = 90.0
+_CALLS_PER_S: Final = 20
+_WORK_S: Final = 0.1
+_READS: Final = 200_000
+
+
+class _Bench(Config):
+    mark: int = 0
+    failing: float = 0.0
+    work_s: float = _WORK_S
+
+
+def measure_config(nodes: int, changes: int, trials: int, watch_s: float, say: Callable[[str], None]) -> dict[str, Any]:
+    """Start the nodes, release `changes` values through each in turn, and run `trials` trials of each kind."""
+    with contextlib.ExitStack() as stack:
+        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-bench-"))
+        members: list[BenchProcess] = []
+        for number in range(nodes):
+            say(f"node {number + 1} of {nodes} starts")
+            join = members[0].ready["endpoint"] if members else ""
+            given: dict[str, Any] = {"join": join, "voters": 3 if nodes > 2 else 1, "data_dir": f"{folder}/{number}"}
+            members.append(stack.enter_context(BenchProcess("config-member", **given)))
+        for each in members:
+            each.ask("warm_up", _ANSWER_S)
+        say(f"{changes} changes")
+        spreads_ms = []
+        for mark in range(1, changes + 1):
+            began = members[mark % nodes].ask("set", _ANSWER_S, mark=mark)["at"]
+            spreads_ms.append(1000 * (max(it.ask("seen", _ANSWER_S, mark=mark)["at"] for it in members) - began))
+        spreads_ms.sort()
+        result: dict[str, Any] = {"nodes": nodes, "changes": changes}
+        result |= {f"spread_p{q}_ms": round(spreads_ms[math.ceil(q * changes / 100) - 1], 2) for q in (50, 99)}
+        result |= members[0].ask("read", _ANSWER_S)
+        return result | _trials(members, trials, watch_s, say) if trials else result
+
+
+def _trials(members: list[BenchProcess], trials: int, watch_s: float, say: Callable[[str], None]) -> dict[str, Any]:
+    for each in members:
+        each.ask("load", _ANSWER_S)
+    harmful, harmless = [], []
+    for number in range(trials):
+        harm = {"work_s": 2 * _WORK_S} if number % 2 else {"failing": 0.05}
+        harmful.append(members[0].ask("trial", watch_s + _ANSWER_S, values=harm, watch_s=watch_s))
+        harmless.append(members[0].ask("trial", watch_s + _ANSWER_S, values={"mark": -number}, watch_s=watch_s))
+        say(f"trial {number + 1} of {trials}: harmful {harmful[-1]['state']}, harmless {harmless[-1]['state']}")
+    reverted_s = [it["took_s"] for it in harmful if it["state"] == "reverted" and it["took_s"] <= watch_s]
+    return {
+        "trials": trials,
+        "watch_s": watch_s,
+        "harmful_reverted": len(reverted_s),
+        "harmless_kept": sum(it["state"] == "stable" for it in harmless),
+        "revert_max_s": round(max(reverted_s, default=0.0), 2),
+    }
+
+
+def member(join: str, voters: int, data_dir: str) -> None:
+    """Run one node until there are no more orders."""
+
+    async def run() -> None:
+        async with Node(settings=settings_of("tcp://127.0.0.1:0", join, voters, data_dir=data_dir)) as node:
+            orders = _Orders(node)
+            await orders_on_loop({"endpoint": node.endpoint}, lambda it: getattr(orders, it.pop("order"))(**it))
+
+    run_loop(run)
+
+
+class _Orders:
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._config = node.config(_Bench)
+        self._seen: dict[int, float] = {}
+        self._tasks = [asyncio.create_task(self._follow())]
+        node.serve("work", self._work, concurrency=64)
+
+    async def warm_up(self) -> dict[str, Any]:
+        await self._node.kv.put("bench", "", timeout=30)
+        await all_vote(self._node, self._node.settings.consensus.voters_target)
+        return await self.set(0)
+
+    async def set(self, mark: int) -> dict[str, Any]:
+        began = time.monotonic()
+        await self._config.set(mark=mark)
+        return {"at": began}
+
+    async def seen(self, mark: int) -> dict[str, Any]:
+        while mark not in self._seen:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        return {"at": self._seen.pop(mark)}
+
+    async def read(self) -> dict[str, Any]:
+        names = {"node": self._node, "Shop": _Bench}
+        runs = timeit.repeat("node.config(Shop).now.work_s", "", time.thread_time, 9, _READS, names)
+        return {"read_ns": round(sorted(runs)[4] / _READS * 1e9, 1)}
+
+    async def load(self) -> dict[str, Any]:
+        self._tasks.append(asyncio.create_task(self._call_steadily()))
+        return {}
+
+    async def trial(self, values: dict[str, Any], watch_s: float) -> dict[str, Any]:
+        began, release = time.monotonic(), await self._config.set(values, first=0.2, watch=watch_s)
+        while release.state == "trial":
+            await asyncio.sleep(0.1)
+            (release,) = await self._config.history(1)
+        took_s = time.monotonic() - began
+        await self._config.rollback(0)
+        await asyncio.sleep(3 * _WORK_S)  # calls that began with the tried value end
+        return {"state": release.state, "took_s": took_s}
+
+    async def _follow(self) -> None:
+        async for now in self._config.watch():
+            self._seen[now.mark] = time.monotonic()
+
+    async def _work(self) -> None:
+        now = self._config.now
+        await asyncio.sleep(now.work_s)
+        if random.random() < now.failing:
+            raise BadRequest("the tried value fails this call")
+
+    async def _call_steadily(self) -> None:
+        async def call() -> None:
+            with contextlib.suppress(Error):
+                await self._node.call("work")
+
+        async with asyncio.TaskGroup() as calls:
+            while True:
+                calls.create_task(call())
+                await asyncio.sleep(-time.monotonic() % (1 / _CALLS_PER_S))

@@ -1,0 +1,286 @@
+"""The subcommands of `fdn config` that read the live configuration of a running cluster."""
+
+import json
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import click
+
+from fdn.cli.connection import ask, connected
+from fdn.cli.examples import examples
+from fdn.cli.exit_codes import ExitCode
+from fdn.cli.options import Invocation, duration, output_options, target_options
+from fdn.cli.output import Column, Output, Printer, note, printable
+from fdn.config_file import field_of
+from fdn.errors import DeadlineExceeded, NotFound, Unreachable
+from fdn.units import format_duration
+
+__all__ = ("COMMANDS", "RELEASE", "author", "emit_rows", "explain", "node_option", "request", "tell_silent", "written")
+
+RELEASE: Final = click.IntRange(0, 2**32 - 1)
+node_option = click.option("--node", default="", metavar="NAME", help="Address only this node.")
+_VALUES: Final = ("value", "before", "after", "running", "expected")
+_ORIGIN: Final = ("value", "layer", "source", "author", "why")
+
+
+def request(invocation: Invocation, verb: str, **payload: Any) -> Any:
+    """Send one `fdn.config.*` request."""
+    with connected(invocation) as client:
+        return _ask(client, verb, **payload)
+
+
+def author(invocation: Invocation) -> str:
+    """Return the user and host that run this command."""
+    import socket
+
+    return f"{invocation.env.get('USER') or invocation.env.get('LOGNAME') or 'operator'}@{socket.gethostname()}"
+
+
+def written(value: Any) -> str:
+    """Return a value as JSON on one line."""
+    return json.dumps(value, ensure_ascii=False)
+
+
+def emit_rows(invocation: Invocation, rows: Sequence[Mapping[str, Any]], *keys: str) -> None:
+    """Print a table, if there are rows. A missing value is a dash."""
+    if invocation.is_json:
+        invocation.emit(rows)
+    elif rows:
+        invocation.emit([{key: _cell(key, row) for key in keys} for row in rows], *map(Column, keys))
+
+
+def tell_silent(answer: Mapping[str, Any], consequence: str = "") -> None:
+    """Name the members that did not answer."""
+    if answer["silent"]:
+        note(printable(f"note: no answer from {', '.join(answer['silent'])}{consequence}"))
+
+
+def explain(invocation: Invocation, path: str, node: str) -> None:
+    """Print the value of a path, and all its layers."""
+    row = request(invocation, "explain", path=path, node=node)
+    if invocation.is_json:
+        invocation.emit({"key": path} | row)
+        return
+    signs = {"gt": ">", "ge": ">=", "lt": "<", "le": "<=", "unit": "in", "eventual": "merged by", "choices": "one of"}
+    facts = [row["type"], *(f"{sign} {row[key]}" for key, sign in signs.items() if key in row)]
+    click.echo(printable(f"{path} = {written(row['value'])} on {row['node']} ({', '.join(facts)})"))
+    for key in ("description", "note"):
+        if key in row:
+            click.echo(printable(row[key]))
+    emit_rows(invocation, [row, *row["below"]], "layer", "value", "source", "author", "at", "why")
+
+
+@examples("fdn config get", "fdn config get shop.timeout_s", "fdn config get shop.api_key --reveal")
+@click.command("get")
+@output_options
+@target_options
+@node_option
+@click.argument("path", default="")
+@click.option("--reveal", is_flag=True, help="Print a secret. With keys, this needs the rule `admin secrets.PATH`.")
+@click.pass_obj
+def get(invocation: Invocation, /, path: str, node: str, reveal: bool) -> None:
+    """Print the running value of PATH, or list the values under it. The section `fdn` holds a node's settings."""
+    if reveal:
+        rows = [{"path": path, "value": request(invocation, "reveal", path=path, node=node)}]
+    else:
+        try:
+            answer = request(invocation, "get", path=path, node=node)
+        except (NotFound, Unreachable) as error:
+            if field_of(path) is None:
+                raise
+            if isinstance(error, Unreachable):
+                error.hint = f"`fdn config explain {path}` reads this setting without a node"
+                raise
+            answer = request(invocation, "get", path=(path := f"fdn.{path}"), node=node)
+        tell_silent(answer)
+        rows = answer["values"]
+    if not rows:
+        note("no node declares an fdn.Config; `fdn config get fdn` lists a node's own settings")
+    if not rows or rows[0]["path"] != path:
+        emit_rows(invocation, rows, "path", *_ORIGIN)
+    elif invocation.is_json:
+        invocation.emit(rows[0])
+    else:
+        value = rows[0]["value"]
+        click.echo("\n".join(map(printable, value.split("\n") if isinstance(value, str) else [written(value)])))
+
+
+@examples("fdn config status", "fdn config status --json")
+@click.command("status")
+@output_options
+@target_options
+@click.pass_obj
+def status(invocation: Invocation, /) -> None:
+    """Show the release that each node runs, the trial, and the overrides."""
+    answer = request(invocation, "status")
+    if invocation.is_json:
+        invocation.emit(answer)
+        return
+    emit_rows(invocation, answer["nodes"], "node", "release", "digest")
+    lines = [f"release {answer['release']} is stable" if answer["release"] else "there is no stable release"]
+    if trial := answer["trial"]:
+        ends = _time(trial["at"] + trial["watch_s"])
+        lines.append(f"release {trial['release']} is on trial on {', '.join(trial['nodes'])} until {ends}")
+    lines += [f"{answer['learning']} is being learned"] if answer["learning"] else []
+    lines += [f"{it['path']} = {written(it['value'])} waits for a majority" for it in answer["pending"]]
+    for line in (*lines, *_offers(answer)):
+        click.echo(printable(line))
+
+
+@examples("fdn config history", "fdn config history shop.timeout_s --limit 5")
+@click.command("history")
+@output_options
+@target_options
+@click.argument("path", default="")
+@click.option("--limit", type=click.IntRange(1, 10_000), default=20, show_default=True, help="Releases to list.")
+@click.pass_obj
+def history(invocation: Invocation, /, path: str, limit: int) -> None:
+    """List the releases that changed PATH, newest first, with the evidence of trials and both values of merges."""
+    rows = request(invocation, "history", path=path, limit=limit)
+    if invocation.is_json:
+        invocation.emit(rows)
+        return
+    if not rows:
+        note("there is no release; `fdn config set` makes one")
+    for row in rows:
+        title = f"release {row['number']}  {row['state']}  {_time(row['at'])}  {row['author']}  {row['why']}"
+        lines = [f"{it['path']}: {_side(it, 'before')} -> {_side(it, 'after')}" for it in row["changes"]]
+        for it in row["conflicts"]:
+            sides = f"cluster {_side(it, 'ours')}, cut-off side {_side(it, 'theirs')}"
+            lines.append(f"conflict at {it['path']}: {sides}; {it['policy']} kept {_side(it, 'kept')}")
+        click.echo("\n  ".join(map(printable, filter(None, (title.rstrip(), *lines, row["evidence"])))))
+
+
+@examples("fdn config diff", "fdn config diff 17 18")
+@click.command("diff")
+@output_options
+@target_options
+@click.argument("old", type=RELEASE, required=False)
+@click.argument("new", type=RELEASE, required=False)
+@click.pass_obj
+def diff(invocation: Invocation, /, old: int | None, new: int | None) -> None:
+    """Show the changes from release OLD to NEW. NEW defaults to the stable release, and OLD to the one before."""
+    rows = request(invocation, "diff", old=old, new=new)
+    if not rows:
+        note("no value differs")
+    emit_rows(invocation, rows, "path", "before", "after")
+
+
+@examples("fdn config watch", "fdn config watch shop --json")
+@click.command("watch")
+@output_options
+@target_options
+@node_option
+@click.argument("path", default="")
+@click.option("--count", type=click.IntRange(1), help="End after this number of lines.")
+@click.pass_obj
+def watch(invocation: Invocation, /, path: str, node: str, count: int | None) -> None:
+    """Print the running values under PATH, then each change, until Ctrl-C."""
+    token, seen, lines = "", dict[str, Any](), 0
+    with connected(invocation, reconnect=True) as client:
+        while True:
+            try:
+                answer = _ask(client, "get", path=path, node=node, after=token)
+            except (Unreachable, DeadlineExceeded, NotFound) as error:
+                if not token:
+                    raise
+                note(printable(f"note: {error.message}; trying again"))
+                time.sleep(1)
+                continue
+            token = answer["token"]
+            for row in answer["values"]:
+                if seen.get(row["path"]) != (origin := (row["value"], row["layer"], row["at"])):
+                    seen[row["path"]] = origin
+                    if invocation.is_json:
+                        Printer(Output.NDJSON).emit([row])
+                    else:
+                        why = ", ".join(filter(None, (row[key] for key in _ORIGIN[1:])))
+                        click.echo(printable(f"{row['path']} = {written(row['value'])}  ({why})"))
+                    if (lines := lines + 1) == count:
+                        return
+
+
+@examples("fdn config drift", "fdn config drift shop --fix", "fdn config drift --unread 7d")
+@click.command("drift")
+@output_options
+@target_options
+@click.argument("path", default="")
+@click.option(
+    "--fix", is_flag=True, help="Reload drifting nodes; release the majority's value where they still differ."
+)
+@click.option("--unread", type=duration, help="List the paths without a read for this time (default 60d).")
+@click.pass_obj
+def drift(invocation: Invocation, /, path: str, fix: bool, unread: float | None) -> int:
+    """Name each node and path that runs an unexpected value. Exit status 9 on drift or a silent node."""
+    fixed = request(invocation, "fix", path=path, author=author(invocation))["fixed"] if fix else []
+    answer = request(invocation, "drift", path=path, unread_s=unread)
+    answer |= {"fixed": fixed, "overrides": request(invocation, "status")["overrides"]}
+    if invocation.is_json:
+        invocation.emit(answer)
+    else:
+        emit_rows(invocation, answer["drift"], "node", "path", "running", "expected", "reason")
+        lines = [f"mended {it['path']} on {it['node']}" for it in fixed] + ([] if answer["drift"] else ["no drift"])
+        for it in answer["unread"]:
+            since = f" for {format_duration(it['unread_s'])}" if it["unread_s"] else ""
+            lines.append(f"unread: {it['path']}: {it['reason']}{since}")
+        for line in (*lines, *_offers(answer)):
+            click.echo(printable(line))
+    tell_silent(answer)
+    return ExitCode.DEGRADED if answer["drift"] or answer["silent"] else ExitCode.OK
+
+
+@examples("fdn config suggest", "fdn config suggest shop.batch --json")
+@click.command("suggest")
+@output_options
+@target_options
+@click.argument("path", default="")
+@click.pass_obj
+def suggest(invocation: Invocation, /, path: str) -> None:
+    """Show the experiments with PATH, and the value to try next. It changes nothing."""
+    path = path or request(invocation, "status")["learning"]
+    if not path:
+        raise click.UsageError("no path is being learned; name a PATH that is a bounded number")
+    answer = request(invocation, "suggest", path=path)
+    if invocation.is_json:
+        invocation.emit(answer)
+        return
+    emit_rows(invocation, answer["experiments"], "load", "before", "tried", "kept", "evidence")
+    advice = "no neighbouring value was better" if answer["next"] is None else f"try {answer['next']} next"
+    click.echo(f"{path} = {answer['value']} at {answer['calls_per_s']:g} calls a second and node: {advice}")
+    if not answer["experiments"]:
+        note(f"note: nothing is measured yet; `fdn config learn {path}` runs the experiments")
+
+
+def _ask(client: Any, verb: str, **payload: Any) -> Any:
+    try:
+        return ask(client, f"fdn.config.{verb}", payload | {"timeout_s": 0.8 * client.timeout})
+    except NotFound as error:
+        if f"fdn.config.{verb}" not in error.message:
+            raise
+        raise NotFound("this node's version has no live configuration", hint="name a newer node with --join") from None
+
+
+def _offers(answer: Mapping[str, Any]) -> list[str]:
+    return [
+        f"override {it['path']} = {written(it['value'])} on {', '.join(it['nodes'])} by {it['author']} "
+        f"{'ends' if it['active'] else 'ended'} {_time(it['ends_at'])}: `fdn config keep {it['path']}`, or `drop`"
+        for it in answer["overrides"]
+    ]
+
+
+def _cell(key: str, row: Mapping[str, Any]) -> Any:
+    if key in _VALUES and key in row:
+        return written(row[key])
+    return _time(row[key]) if key == "at" and row[key] else None if row.get(key) == "" else row.get(key)
+
+
+def _side(row: Mapping[str, Any], key: str) -> str:
+    return written(row[key]) if key in row else "(unset)"
+
+
+def _time(at: float) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(at))
+
+
+COMMANDS: Final = (get, status, history, diff, watch, drift, suggest)

@@ -1,0 +1,58 @@
+"""Marks the secrets in configuration data, so that code without the types can mask them. A seal is not encryption."""
+
+import base64
+import re
+from typing import Any, Final
+
+import msgspec
+
+from fdn.errors import Denied
+
+__all__ = ("MASK", "ROWS", "check_transaction", "is_sealed", "mask_rows", "masked", "seal", "unseal")
+
+MASK: Final = "***"
+ROWS: Final = "fdn.config/"  # the prefix of the configuration's keys
+_MARK: Final = "$secret"
+
+
+def seal(value: Any) -> dict[str, str]:
+    """Mark a plain value as secret."""
+    return {_MARK: base64.b64encode(msgspec.json.encode(value, order="sorted")).decode()}
+
+
+def is_sealed(value: Any) -> bool:
+    """Return whether `value` came from `seal`."""
+    return isinstance(value, dict) and len(value) == 1 and isinstance(value.get(_MARK), str)
+
+
+def unseal(value: Any) -> Any:
+    """Return the content of a sealed value. Any other value is returned unchanged."""
+    return msgspec.json.decode(base64.b64decode(value[_MARK])) if is_sealed(value) else value
+
+
+def masked(value: Any) -> Any:
+    """Copy plain data, with `MASK` in place of each sealed value."""
+    if isinstance(value, dict):
+        return MASK if is_sealed(value) else {key: masked(each) for key, each in value.items()}
+    return [masked(each) for each in value] if isinstance(value, list | tuple) else value
+
+
+def mask_rows(answer: dict[str, Any]) -> None:
+    """Mask the secrets in the answer to an `fdn.kv.*` request, in place."""
+    for rows in answer.get("rows") or [[each["now"], each["before"]] for each in answer.get("changes", ())]:
+        for row in rows if isinstance(rows, list) else (rows,):
+            if row is not None and row["key"].startswith(ROWS):
+                row["value"] = re.sub(rb'\{"\$secret":"[^"]*"\}', b'"***"', row["value"])
+
+
+def check_transaction(payload: Any) -> None:
+    """Refuse to write or compare the value of a configuration row. Comparisons would disclose its secrets.
+
+    Raises:
+        Denied: The payload of `fdn.kv.txn` does either.
+    """
+    for branch in payload.values() if isinstance(payload, dict) else ():
+        for step in branch if isinstance(branch, list | tuple) else ():
+            is_ours = isinstance(step, dict) and str(step.get("key")).startswith(ROWS)
+            if is_ours and (step["op"] in ("put", "add") if "op" in step else step.get("value") is not None):
+                raise Denied(f"the keys under {ROWS} hold the live configuration", hint="use `fdn config set`")

@@ -1,0 +1,281 @@
+"""The objects that `node.config(Shop)` and `client.config(Shop)` return."""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
+from typing import Any, Generic, Literal, TypeAlias, TypeVar
+
+import msgspec
+
+from fdn.durations import Duration, to_seconds
+from fdn.errors import BadRequest, ConfigError, Error
+from fdn.services.config.declaring import Config, Secret, report_reads
+from fdn.services.config.mirror import WorkerMirror
+from fdn.services.config.model import MergeConflict, ValueChange
+from fdn.services.config.schema import ConfigSchema, plain
+
+__all__ = ("ClusterConfig", "ConfigRelease", "LiveConfig")
+
+_log = logging.getLogger(__name__)
+_C = TypeVar("_C", bound=Config)
+_Ask: TypeAlias = Callable[[str, dict[str, Any], float | None], Awaitable[Any]]
+
+
+class ConfigRelease(msgspec.Struct, frozen=True):
+    """One change of the configuration. Its secrets are masked.
+
+    Attributes:
+        number: The release number; 0 for a pending edit or an override.
+        state: `stable`, `trial`, `reverted`, `pending` (eventual paths, set without a majority) or `override`.
+        at: The time of the change, in seconds since 1970.
+        author: The name of the key that made the change. Without keys, the caller's own description.
+        why: The author's reason.
+        evidence: The reason why a trial ended, with its figures.
+        changes: Each `path` with `before` and `after`. `msgspec.UNSET` means that the layer has no value.
+        conflicts: Each merged `path` with its `policy`, and the values `ours`, `theirs` and `kept`.
+        nodes: The nodes that got the change. Empty in the history.
+        silent: The members that did not answer. They check the change before they apply it.
+        notes: Reasons why the change is not in force, or not on the disk, everywhere.
+    """
+
+    number: int
+    state: Literal["stable", "trial", "reverted", "pending", "override"]
+    at: float
+    author: str
+    why: str
+    evidence: str
+    changes: tuple[ValueChange, ...]
+    conflicts: tuple[MergeConflict, ...]
+    nodes: tuple[str, ...] = ()
+    silent: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+
+
+class ClusterConfig(Generic[_C]):
+    """Reads and changes one section of the live configuration: `client.config(Shop)`. Paths may omit the section."""
+
+    def __init__(self, schema: ConfigSchema, ask: _Ask) -> None:
+        self._schema = schema
+        self._ask = ask
+
+    def __repr__(self) -> str:
+        return f"<config {self._schema.name!r}>"
+
+    async def get(self) -> _C:
+        """Return a snapshot of the values that a node runs. A client gets the secrets masked."""
+        snapshot: _C = self._schema.build(_values(await self._request("get", path=self._schema.name)))
+        return snapshot
+
+    async def watch(self) -> AsyncIterator[_C]:
+        """Yield the current snapshot, then the newest snapshot after each change."""
+        token, last = "", None
+        while True:
+            answer = await self._request("get", path=self._schema.name, after=token)
+            token, values = answer["token"], _values(answer)
+            if values != last:
+                yield self._schema.build(last := values)
+
+    async def set(
+        self,
+        values: Mapping[str, Any] | None = None,
+        /,
+        *,
+        why: str = "",
+        unset: Collection[str] = (),
+        node: str = "",
+        base: int | None = None,
+        first: float | None = None,
+        watch: Duration | None = None,
+        **fields: Any,
+    ) -> ConfigRelease:
+        """Make one release of all given values. Returns when the nodes that answer run it, and have it on disk.
+
+        Args:
+            values: Values by path, for nested fields and for fields that are named like a parameter.
+            why: The reason, which `explain` and the history show.
+            unset: Paths that return to their lower layers.
+            node: The name of the only node that gets the values, in its node layer.
+            base: The release that the caller has read. A path that has changed since then is refused.
+            first: The share of the nodes that try the release first; 0.2 if only `watch` is given.
+            watch: The length of the trial; 10 minutes if only `first` is given.
+            **fields: Values by field name.
+
+        Raises:
+            ConfigError: A value does not fit the type on some node.
+            NotFound: No node declares a path.
+            Conflict: A path has changed since `base`, or is on trial.
+            NoQuorum: There is no majority, and a path is not `eventual`.
+        """
+        options = {"why": why, "unset": unset, "node": node, "base": base, "first": first, "watch": watch}
+        paths = list(map(self._schema.path, [unset] if isinstance(unset, str) else unset))
+        payload = {"values": self._written(values, fields, options), "unset": paths, "base": base, "first": first}
+        return await self._write("set", why=why, node=node, watch_s=to_seconds("watch", watch), **payload)
+
+    async def override(
+        self,
+        values: Mapping[str, Any] | None = None,
+        /,
+        *,
+        ttl: Duration = 3600.0,
+        why: str = "",
+        node: str = "",
+        **fields: Any,
+    ) -> ConfigRelease:
+        """Set values above all layers for `ttl`, on the reachable nodes or on `node`. This needs no majority."""
+        written = self._written(values, fields, {"ttl": ttl, "why": why, "node": node})
+        return await self._write("override", values=written, ttl_s=to_seconds("ttl", ttl), why=why, node=node)
+
+    async def rollback(self, release: int | None = None, *, why: str = "") -> ConfigRelease:
+        """Return all sections to a release. Without a number, revert the trial or undo the last release."""
+        return await self._write("rollback", release=release, why=why)
+
+    async def promote(self, *, why: str = "") -> ConfigRelease:
+        """Give the release on trial to all nodes at once."""
+        return await self._write("promote", why=why)
+
+    async def history(self, limit: int = 20) -> list[ConfigRelease]:
+        """Return the releases that changed this section, newest first."""
+        return msgspec.convert(await self._request("history", path=self._schema.name, limit=limit), list[ConfigRelease])
+
+    async def diff(self, old: int, new: int | None = None) -> list[ValueChange]:
+        """Return this section's changes between two releases. `new` defaults to the stable release."""
+        return msgspec.convert(await self._request("diff", path=self._schema.name, old=old, new=new), list[ValueChange])
+
+    async def explain(self, path: str, *, node: str = "") -> dict[str, Any]:
+        """Return a path's `value`, `layer`, `source`, `release`, `author` and `why`, and the layers `below`."""
+        return dict(await self._request("explain", path=self._schema.path(path), node=node))
+
+    async def reveal(self, path: str) -> Any:
+        """Return a secret as plain data. With keys, the caller needs the rule `admin secrets.PATH`."""
+        return await self._request("reveal", path=self._schema.path(path))
+
+    def _written(self, values: Any, fields: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
+        schema, written = self._schema, {}
+        for name, given in options.items():
+            if values is None and given not in (None, "", ()) and schema.path(name) in schema.fields:
+                raise BadRequest(f"{name} is both a field and a parameter", hint="pass the fields in a dict")
+        if not isinstance(values, Mapping | None):
+            raise BadRequest(f"the values are a {type(values).__name__}", hint="pass name=value, or a dict by path")
+        for path, value in schema.flatten({**(values or {}), **fields}):
+            facts = schema.fields[path].facts if path in schema.fields else {}
+            if isinstance(value, Secret) and facts and not facts["secret"]:
+                raise ConfigError(f"{path} would show the secret", hint="declare the field as fdn.Secret")
+            if facts.get("unit") == "s" and hasattr(value, "total_seconds"):
+                value = f"{value.total_seconds():f}s"
+            try:
+                written[path] = plain(value)
+            except (TypeError, ValueError, OverflowError, RecursionError) as error:
+                raise ConfigError(f"{path}: {error}") from None
+        return dict(schema.flatten(written))
+
+    async def _write(self, verb: str, **payload: Any) -> ConfigRelease:
+        return msgspec.convert(await self._request(verb, **payload), ConfigRelease)
+
+    async def _request(self, verb: str, **payload: Any) -> Any:
+        return await self._ask(f"fdn.config.{verb}", payload, None)
+
+
+class LiveConfig(ClusterConfig[_C]):
+    """One section of the live configuration on a node: `node.config(Shop)`. It has all methods of `ClusterConfig`.
+
+    Pass it to a forked or spawned worker process, and `now` stays current there.
+
+    Attributes:
+        now: The current immutable snapshot, readable from any thread. Keep it in a variable to read several values
+            of one release.
+    """
+
+    now: _C
+
+    def __init__(self, schema: ConfigSchema, ask: _Ask, mirror: WorkerMirror) -> None:
+        super().__init__(schema, ask)
+        self._mirror = mirror
+        self._values: dict[str, Any] = {}
+        self._watchers: dict[asyncio.Event, asyncio.AbstractEventLoop] = {}
+        self._is_closed = False
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _attach, (self._schema.kind, self._mirror.address, self._values)
+
+    async def get(self) -> _C:
+        """Return `now`."""
+        return self.now
+
+    async def watch(self) -> AsyncIterator[_C]:
+        """Yield the current snapshot, then the newest snapshot after each change, until the node stops."""
+        changed, last = asyncio.Event(), None
+        self._watchers[changed] = asyncio.get_running_loop()
+        try:
+            while not self._is_closed:
+                if self.now is not last:
+                    yield (last := self.now)
+                await changed.wait()
+                changed.clear()
+        finally:
+            del self._watchers[changed]
+
+    # -- called by the node
+
+    def _publish(self, values: dict[str, Any], snapshot: _C) -> None:
+        if not self._is_closed:
+            self._mirror.write(values)
+            self._values, self.now = values, snapshot
+            self._wake()
+
+    def _close(self) -> None:
+        self._is_closed = True
+        self._mirror.close()
+        self._wake()
+
+    def _wake(self) -> None:
+        for changed, loop in self._watchers.copy().items():
+            with contextlib.suppress(RuntimeError):  # its loop is closed
+                loop.call_soon_threadsafe(changed.set)
+
+    def _follow_mirror(self) -> None:
+        """Become a worker's handle."""
+        if not self._is_closed:
+            vars(self).update(_ask=_refuse, _counter=self._mirror.counter, _latest=(-1, self.now))
+            self.__class__ = _WorkerConfig
+
+
+class _WorkerConfig(LiveConfig[_C]):
+    _counter: memoryview
+    _latest: tuple[int, _C]
+
+    @property
+    def now(self) -> _C:  # type: ignore[override]
+        seen, snapshot = self._latest
+        if seen != self._counter[0] and (found := self._mirror.read()) is not None:
+            seen, self._values = found
+            try:
+                snapshot = report_reads(self._schema.build(self._values), self._schema.name, self._mirror.mark)
+            except ConfigError as error:
+                _log.error("this worker keeps its configuration: %s", error)
+            self._latest = seen, snapshot
+        return snapshot
+
+    async def watch(self) -> AsyncIterator[_C]:
+        yield await _refuse()
+
+
+def _attach(kind: type[_C], address: tuple[str, int], values: dict[str, Any]) -> LiveConfig[_C]:
+    schema = ConfigSchema(kind)
+    try:
+        mirror = WorkerMirror(list(values), address)
+    except OSError as error:
+        _log.warning("this worker gets no changes of %s, because its node is out of reach: %s", schema.name, error)
+        mirror = WorkerMirror(list(values))
+    handle = LiveConfig[_C](schema, _refuse, mirror)
+    handle._values, handle.now = values, schema.build(values)
+    handle._follow_mirror()
+    return handle
+
+
+async def _refuse(*request: Any) -> Any:
+    raise Error("a worker process can only read `now`", hint="use the node's process, or an fdn.Client")
+
+
+def _values(answer: Mapping[str, Any]) -> dict[str, Any]:
+    return {row["path"]: row["value"] for row in answer["values"]}

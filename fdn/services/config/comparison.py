@@ -1,0 +1,141 @@
+"""Compares the errors and latency of two groups of nodes, method by method. Pure.
+
+A difference counts if it is large enough, and unlikely to be chance by Fisher's exact test. The observed difference
+may be somewhat below the threshold: a change that lies exactly on it measures lower half of the time.
+"""
+
+import math
+from collections.abc import Iterable, Mapping
+from typing import Final, Literal, NamedTuple, TypeAlias
+
+import msgspec
+
+from fdn.metrics.distribution import Distribution, bound
+from fdn.services.config.settings import ConfigSettings
+from fdn.units import format_duration
+
+__all__ = ("CallSample", "GroupComparison", "Samples", "compare", "pooled", "since")
+
+_CALLS_MIN: Final = 20
+_CHANCE_EARLY: Final = 0.0001  # stricter, because a trial is examined many times
+_CHANCE_LATE: Final = 0.002
+_ERRORS_MARGIN: Final = 0.5
+_P99_MARGIN: Final = 0.75
+_BETTER_MEAN: Final = 0.95
+_BETTER_SIGMAS: Final = 3.0
+
+
+class CallSample(msgspec.Struct, array_like=True):
+    """The failures and durations of one method."""
+
+    errors: int = 0
+    seconds: Distribution = msgspec.field(default_factory=Distribution)
+
+
+Samples: TypeAlias = dict[str, CallSample]  # by "ACTIVITY TARGET"
+
+
+class GroupComparison(NamedTuple):
+    """The result for the changed group, with its figures as a sentence."""
+
+    outcome: Literal["worse", "same", "better", "unknown"]
+    evidence: str
+
+
+def since(now: Samples, before: Samples) -> Samples:
+    """Return the calls between two readings of one node's totals."""
+    pairs = ((name, each, before.get(name) or CallSample()) for name, each in now.items())
+    return {
+        name: CallSample(each.errors - old.errors, each.seconds.since(old.seconds))
+        for name, each, old in pairs
+        if each.seconds.count > old.seconds.count
+    }
+
+
+def pooled(nodes: Iterable[Mapping[str, CallSample]]) -> Samples:
+    """Add the samples of several nodes."""
+    total: Samples = {}
+    for samples in nodes:
+        for name, each in samples.items():
+            into = total.setdefault(name, CallSample())
+            into.errors += each.errors
+            into.seconds.merge(each.seconds)
+    return total
+
+
+def compare(changed: Samples, others: Samples, settings: ConfigSettings, *, is_late: bool) -> GroupComparison:
+    """Compare the methods that both groups ran. `is_late` accepts weaker evidence near the end of the watch."""
+    pairs = {name: (changed[name], others[name]) for name in sorted(changed.keys() & others.keys())}
+    ours, theirs = (pooled({"": it[side]} for it in pairs.values()).get("", CallSample()) for side in (0, 1))
+    if min(ours.seconds.count, theirs.seconds.count) < _CALLS_MIN:
+        counts = f"{ours.seconds.count} against {theirs.seconds.count}"
+        return GroupComparison("unknown", f"too few calls to compare: {counts}")
+    chance = (_CHANCE_LATE if is_late else _CHANCE_EARLY) / len(pairs)
+    for name, (one, other) in pairs.items():
+        if _fails_more(one, other, settings, chance) or _is_slower(one.seconds, other.seconds, settings, chance):
+            return GroupComparison("worse", f"{name}: {_figures(one)}, against {_figures(other)}")
+    evidence = f"{_figures(ours)}, against {_figures(theirs)}"
+    # Failures may be spread thinly over many methods. Another mix of methods alone must not count as worse.
+    excess = sum(one.errors - _failed(other) * one.seconds.count for one, other in pairs.values()) / ours.seconds.count
+    if excess >= _ERRORS_MARGIN * settings.worse_errors and _fails_more(ours, theirs, settings, chance):
+        return GroupComparison("worse", evidence)
+    is_better = _is_faster(pairs.values()) or (excess < 0 and _fails_more(theirs, ours, settings, chance))
+    return GroupComparison("better" if is_better else "same", evidence)
+
+
+def _failed(sample: CallSample) -> float:
+    return min(1.0, sample.errors / sample.seconds.count)
+
+
+def _fails_more(one: CallSample, other: CallSample, settings: ConfigSettings, chance: float) -> bool:
+    is_large = _failed(one) - _failed(other) >= _ERRORS_MARGIN * settings.worse_errors
+    return is_large and _fisher(one.errors, one.seconds.count, other.errors, other.seconds.count) < chance
+
+
+def _is_slower(one: Distribution, other: Distribution, settings: ConfigSettings, chance: float) -> bool:
+    usual = other.quantile(0.99) or 0.0
+    limit = usual + max(usual * (settings.worse_p99 - 1) * _P99_MARGIN, settings.worse_p99_min_s)
+    if (one.quantile(0.99) or 0.0) < limit:
+        return False
+    # A few very slow calls show at the limit. A shift of all calls shows sooner at the other group's p99.
+    return any(_fisher(_above(one, it), one.count, _above(other, it), other.count) < chance for it in (limit, usual))
+
+
+def _above(samples: Distribution, seconds: float) -> int:
+    return sum(count for index, count in samples.positive.items() if bound(index - 0.5) > seconds)
+
+
+def _is_faster(pairs: Iterable[tuple[CallSample, CallSample]]) -> bool:
+    """Return whether the calls took clearly less time than the other group needs for such calls."""
+    spent = expected = variance = 0.0
+    for one, other in pairs:
+        calls = one.seconds.count
+        spent += one.seconds.sum
+        expected += calls * (other.seconds.mean or 0.0)
+        for each in (one.seconds, other.seconds):
+            squares = sum(n * (bound(index - 0.5) - (each.mean or 0.0)) ** 2 for index, n in each.positive.items())
+            variance += squares * (calls / each.count) ** 2
+    return spent < min(_BETTER_MEAN * expected, expected - _BETTER_SIGMAS * math.sqrt(variance))
+
+
+def _fisher(hits: int, count: int, other_hits: int, other_count: int) -> float:
+    """Return the probability of at least `hits` in the first group if both groups are alike."""
+    hits, other_hits = min(hits, count), min(other_hits, other_count)
+    if hits * other_count <= other_hits * count:
+        return 1.0
+    both, total = hits + other_hits, 0.0
+    for k in range(hits, min(both, count) + 1):
+        term = math.exp(_log_ways(count, k) + _log_ways(other_count, both - k) - _log_ways(count + other_count, both))
+        total += term
+        if term <= total * 1e-4:
+            break
+    return total
+
+
+def _log_ways(n: int, k: int) -> float:
+    return math.lgamma(n + 1) - math.lgamma(k + 1) - math.lgamma(n - k + 1)
+
+
+def _figures(sample: CallSample) -> str:
+    mean, p99 = (format_duration(it or 0.0) for it in (sample.seconds.mean, sample.seconds.quantile(0.99)))
+    return f"{100 * _failed(sample):.1f} % errors in {sample.seconds.count} calls, mean {mean}, p99 {p99}"

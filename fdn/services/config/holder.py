@@ -1,0 +1,126 @@
+"""A node's configuration outside the event loops: its file in the data directory, its tree, and the program's handles.
+
+It exists before the part starts, so a service's `__init__` reads the last release, and so do the node's own settings.
+"""
+
+import logging
+import os
+import threading
+from collections.abc import Callable, Collection
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from fdn.config_file import DEFAULT_FILES, Loaded
+from fdn.errors import ConfigError, Error
+from fdn.runtime.fork import ForkGuard
+from fdn.runtime.identity import replace_file
+from fdn.services.config.api import LiveConfig
+from fdn.services.config.declaring import Config
+from fdn.services.config.layers import Layers, local_layers
+from fdn.services.config.mirror import WorkerMirror
+from fdn.services.config.schema import ConfigSchema, imported_sections
+from fdn.services.config.tree import ConfigTree, SavedTree
+from fdn.settings import Settings
+
+__all__ = ("ConfigHolder",)
+
+_log = logging.getLogger(__name__)
+
+
+class ConfigHolder:
+    """Usable from any thread.
+
+    Attributes:
+        loaded: The sources of the node's settings, if the command line loaded them.
+    """
+
+    def __init__(self, file: Path | None, settings: Settings, wall: Callable[[], float]) -> None:
+        self.loaded: Loaded | None = None
+        self._file = file
+        self._values_file = settings.section("config").values_file
+        self.tree = ConfigTree(_load(file) or SavedTree(node=settings.name), settings, wall, self._read_local)
+        self._handles: dict[str, LiveConfig[Any]] = {}
+        self._writing = threading.Lock()
+        self._written = self.tree.encode()
+        self._unusable: set[str] = set()
+        self._guard = ForkGuard("this node")
+        self._guard.on_fork = self._on_fork
+
+    def declare(self, kind: type[Config], ask: Any) -> LiveConfig[Any]:
+        """Return the handle of a section.
+
+        Raises:
+            ConfigError: The class or its local values are invalid, or another class has its section's name.
+        """
+        schema = ConfigSchema(kind)
+        with self.tree.lock:
+            if (handle := self._handles.get(schema.name)) is None:
+                section, mirror = self.tree.declare(schema), WorkerMirror(list(schema.fields))
+                handle = LiveConfig(schema, ask, mirror)
+                handle._publish({path: it[-1].value for path, it in section.layers.items()}, section.snapshot)
+                section.on_change, section.more_reads = handle._publish, mirror.take_marks
+                self._handles[schema.name] = handle
+            elif self.tree.sections[schema.name].schema.kind is not kind:
+                raise ConfigError(
+                    f"two classes declare the section {schema.name}",
+                    hint=f'name one of them: class {kind.__name__}(fdn.Config, name="...")',
+                )
+        return handle
+
+    def adopt(self, names: Collection[str]) -> bool:
+        """Declare imported classes before their first use, so that they check releases. Returns whether any is new.
+
+        A process that the command line started adopts all classes. Another process adopts the sections in `names`.
+        """
+        with self.tree.lock:
+            before = len(self.tree.sections)
+            for name, kind in imported_sections().items():
+                if (self.loaded or name in names) and name not in self.tree.sections and name not in self._unusable:
+                    try:
+                        self.tree.declare(ConfigSchema(kind))
+                    except Error as error:
+                        self._unusable.add(name)
+                        _log.error("section %s cannot be used: %s", name, error)
+            return len(self.tree.sections) > before
+
+    def save(self) -> str:
+        """Write the tree if it has changed. Blocks, and returns the problem or an empty string."""
+        with self._writing:
+            if self._file is not None and (data := self.tree.encode()) != self._written:
+                try:
+                    replace_file(self._file, data)
+                except OSError as error:
+                    _log.error("%s cannot be written: %s", self._file, error)
+                    return f"cannot store the release: {error.strerror}"
+                self._written = data
+        return ""
+
+    def close(self) -> None:
+        """Stop updating the handles. They keep their last snapshots."""
+        with self.tree.lock:
+            self._file = None
+            self.tree.own.set_level([])
+            while self._handles:
+                name, handle = self._handles.popitem()
+                self.tree.sections[name].more_reads = tuple
+                handle._close()
+
+    def _read_local(self, schema: ConfigSchema) -> Layers:
+        files = self.loaded.files if self.loaded else [path for path in DEFAULT_FILES if path.exists()]
+        return local_layers(schema, [Path(self._values_file)] if self._values_file else files, os.environ)
+
+    def _on_fork(self) -> None:
+        for handle in self._handles.values():
+            handle._follow_mirror()
+
+
+def _load(file: Path | None) -> SavedTree | None:
+    try:
+        return None if file is None else msgspec.json.decode(file.read_bytes(), type=SavedTree)
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError, RecursionError, msgspec.DecodeError) as error:
+        _log.error("%s cannot be read, so the node has no release until a member answers: %s", file, error)
+        return None

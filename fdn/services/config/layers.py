@@ -1,0 +1,102 @@
+"""The layers of one node: default < file < environment < cluster < node < override."""
+
+import difflib
+import logging
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import msgspec
+
+from fdn.config_file import live_values
+from fdn.errors import ConfigError
+from fdn.services.config.merge import merge_edits
+from fdn.services.config.model import ConfigState, path_of, with_trial
+from fdn.services.config.schema import ConfigSchema
+
+__all__ = ("LayerValue", "Layers", "local_layers", "nearest", "override_layers", "released_layers", "stacked", "tops")
+
+_log = logging.getLogger(__name__)
+
+
+class LayerValue(msgspec.Struct, frozen=True):
+    """The stored value of a path in one layer, with its origin."""
+
+    layer: str
+    value: Any
+    source: str = ""
+    release: int | None = None
+    author: str = ""
+    why: str = ""
+    at: float | None = None
+
+
+Layers: TypeAlias = dict[str, list[LayerValue]]  # by path, weakest first
+
+
+def local_layers(schema: ConfigSchema, files: Sequence[Path], env: Mapping[str, str]) -> Layers:
+    """Read a section's defaults, files and variables.
+
+    Raises:
+        ConfigError: A file is unreadable, or a value does not fit.
+    """
+    layers = {path: [LayerValue("default", it, schema.kind.__name__)] for path, it in schema.defaults.items()}
+    by_lower = {path.lower(): path for path in layers}
+    for layer, name, written, source in live_values(schema.groups, files, env):
+        if (path := name if name in layers else by_lower.get(name)) is None:
+            # Not an error: during a deployment, old and new code share one file.
+            _log.warning("%s: %s is ignored, because it is no field; %s", source, name, nearest(name, layers))
+            continue
+        try:
+            layers[path].append(LayerValue(layer, schema.fields[path].stored(written), source))
+        except ConfigError as error:
+            raise ConfigError(f"{source}: {error.message}", hint=error.hint, key=path) from None
+    return layers
+
+
+def released_layers(state: ConfigState, node: str) -> Layers:
+    """Return the cluster and node layers that `node` should run, with its trial and the unmerged edits."""
+    head, trial = state.head, state.head.trial
+    values = (merge_edits(head, state.edits) if state.edits else head).stable.values
+    if trial is not None and node in trial.nodes:
+        values = with_trial(values, trial.release)
+    layers: Layers = {}
+    for key, it in sorted(values.items()):
+        path, _, only = key.partition("@")
+        if only in ("", node):
+            number = it.release if it.release <= head.last else None
+            source = f"release {number}" if number else "cut-off edit, not merged yet"
+            source += ", on trial" if trial is not None and number == trial.release.number else ""
+            found = LayerValue(
+                "node" if only else "cluster", it.value, source, number, it.by.author, it.by.why, it.by.at
+            )
+            layers.setdefault(path, []).append(found)
+    return layers
+
+
+def override_layers(state: ConfigState, node: str, wall: float) -> Layers:
+    """Return the overrides in force on `node`."""
+    layers: Layers = {}
+    for it in sorted(state.overrides.values(), key=lambda it: it.by.at):
+        if node in it.nodes and wall < it.ends_at and not it.dropped:
+            source = f"override for {max(0.0, it.ends_at - it.by.at):.0f} s"
+            found = LayerValue("override", it.value, source, None, it.by.author, it.by.why, it.by.at)
+            layers.setdefault(path_of(it.path), []).append(found)
+    return layers
+
+
+def stacked(lowest: Layers, *higher: Layers) -> Layers:
+    """Put layers on top of each other. Only the paths of `lowest` count."""
+    return {path: own + [it for each in higher for it in each.get(path, ())] for path, own in lowest.items()}
+
+
+def tops(layers: Layers) -> dict[str, Any]:
+    """Return the value in force at each path."""
+    return {path: each[-1].value for path, each in layers.items()}
+
+
+def nearest(path: str, known: Iterable[str]) -> str:
+    """Return the hint for an unknown path."""
+    paths = sorted(known)
+    near = [it for it in paths if it.endswith(f".{path}")] or difflib.get_close_matches(path[:200], paths, 1, 0.75)
+    return f"did you mean {near[0]}?" if near else "`fdn config get` lists the paths that running nodes declare"

@@ -1,0 +1,58 @@
+"""Chooses the next value to try for a bounded number: hill climbing, with one memory for each load class. Pure."""
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from fdn.errors import BadRequest
+from fdn.services.config.model import Experiment
+
+__all__ = ("best_values", "load_class", "next_value")
+
+_STEPS: Final = 10  # across the range
+
+
+def load_class(calls_per_s: float) -> int:
+    """Return the nearest power of 4, or 0 below one call a second."""
+    return 0 if calls_per_s < 1 else int(4 ** round(math.log(calls_per_s, 4)))
+
+
+def best_values(experiments: Sequence[Experiment]) -> dict[int, float]:
+    """Return the winner of the last experiment in each load class."""
+    return {each.load: each.tried if each.kept else each.before for each in experiments}
+
+
+def next_value(field: Mapping[str, Any], load: int, experiments: Sequence[Experiment]) -> float | None:
+    """Return the value to try at this load, or None if both neighbours of the current value have lost.
+
+    Args:
+        field: The path's row from `fdn.config.get`.
+        load: The load class.
+        experiments: The experiments with this path, oldest first.
+
+    Raises:
+        BadRequest: The path is not a number with two bounds.
+    """
+    value, low, high = field["value"], field.get("ge", field.get("gt")), field.get("le", field.get("lt"))
+    if low is None or high is None or not isinstance(value, int | float) or field["path"].startswith("fdn."):
+        raise BadRequest(
+            f"{field['path']} is not a bounded number of an fdn.Config", hint="declare fdn.option(ge=..., le=...)"
+        )
+    if low > 0 and high >= _STEPS * low:
+        factor = min(2.0, (high / low) ** (1 / _STEPS))
+        up, down = value * factor, value / factor
+    else:
+        up, down = value + (high - low) / _STEPS, value - (high - low) / _STEPS
+    if field["type"] == "int":
+        up, down = max(round(up), value + 1), min(round(down), value - 1)
+    else:
+        up, down = float(f"{up:.6g}"), float(f"{down:.6g}")
+    here = [each for each in experiments if each.load == load]
+    if (remembered := best_values(here).get(load, value)) != value and low <= remembered <= high:
+        return remembered
+    losers = [it.before if it.kept else it.tried for it in here if (it.tried if it.kept else it.before) == value]
+    for candidate in (min(up, high), max(down, low)):
+        has_lost = candidate != value and any(0 < (it - value) / (candidate - value) < 1.5 for it in losers)
+        if not has_lost and candidate not in (value, field.get("gt"), field.get("lt")):
+            return candidate  # type: ignore[no-any-return]
+    return None

@@ -1,0 +1,226 @@
+"""The stored data of the live configuration, and the steps from one release to the next. Pure.
+
+A key is a path in the cluster layer, or `path@NODE` in the node layer. `UNSET` stands for a key without a value.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Literal
+
+import msgspec
+from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
+
+from fdn.keys.sealed import is_sealed, seal
+
+__all__ = (
+    "AssignedValue",
+    "Authorship",
+    "ConfigHead",
+    "ConfigOverride",
+    "ConfigState",
+    "ConfigTrial",
+    "EventualEdit",
+    "Experiment",
+    "LearningPlan",
+    "MergeConflict",
+    "StoredRelease",
+    "ValueChange",
+    "changes_between",
+    "end_trial",
+    "next_release",
+    "path_of",
+    "value_at",
+    "with_trial",
+)
+
+
+class Authorship(msgspec.Struct, frozen=True):
+    """The author, reason and wall time of a change, and the number of nodes that the author reached."""
+
+    author: str = ""
+    why: str = ""
+    at: float = 0.0
+    reached: int = 0
+
+
+class AssignedValue(msgspec.Struct, frozen=True):
+    """A stored value, and the release that set it."""
+
+    value: Any
+    release: int
+    by: Authorship
+
+
+class ValueChange(msgspec.Struct, frozen=True):
+    """The difference between two releases at one key."""
+
+    path: str
+    before: Any | UnsetType = UNSET
+    after: Any | UnsetType = UNSET
+
+
+class MergeConflict(msgspec.Struct, frozen=True):
+    """Two concurrent values of an eventual path: `ours` is the cluster's, `theirs` is the cut-off side's."""
+
+    path: str
+    policy: str
+    ours: Any | UnsetType = UNSET
+    theirs: Any | UnsetType = UNSET
+    kept: Any | UnsetType = UNSET
+
+
+class StoredRelease(msgspec.Struct, frozen=True):
+    """All values of the cluster and node layers. `parent` is the release that was stable before."""
+
+    number: int = 0
+    parent: int = 0
+    by: Authorship = Authorship()
+    values: dict[str, AssignedValue] = {}
+    changes: tuple[ValueChange, ...] = ()
+    conflicts: tuple[MergeConflict, ...] = ()
+    state: Literal["stable", "trial", "reverted"] = "stable"
+    evidence: str = ""
+
+
+class Experiment(msgspec.Struct, frozen=True):
+    """One step of learning, at a load class in calls a second and node."""
+
+    path: str
+    load: int
+    before: int | float
+    tried: int | float
+    kept: bool = False
+    evidence: str = ""
+
+
+class ConfigTrial(msgspec.Struct, frozen=True):
+    """A release that only `nodes` run. `nodes` maps each name to its boot, and `others` is the control group."""
+
+    release: StoredRelease
+    nodes: dict[str, str]
+    others: tuple[str, ...]
+    watch_s: float
+    experiment: Experiment | None = None
+
+
+class LearningPlan(msgspec.Struct, frozen=True):
+    """The path that is being learned, and the trial of each step."""
+
+    path: str
+    first: float
+    watch_s: float
+
+
+class ConfigHead(msgspec.Struct, frozen=True):
+    """The desired state: the one row that every node follows.
+
+    Attributes:
+        version: Grows with every write of the row.
+        last: The highest release number.
+        merged: The sequence number of the last merged `EventualEdit` of each boot.
+    """
+
+    version: int = 0
+    last: int = 0
+    stable: StoredRelease = msgspec.field(default_factory=StoredRelease)
+    trial: ConfigTrial | None = None
+    merged: dict[str, int] = {}
+    learning: LearningPlan | None = None
+    experiments: tuple[Experiment, ...] = ()
+
+
+class ConfigOverride(msgspec.Struct, frozen=True):
+    """A value that `nodes` run until `ends_at`, outside any release. `path` is a key."""
+
+    path: str
+    value: Any
+    nodes: tuple[str, ...]
+    by: Authorship
+    ends_at: float
+    dropped: bool = False
+
+
+class EventualEdit(msgspec.Struct, frozen=True):
+    """A change of an eventual key without a majority. `below` is the value of the lower layers."""
+
+    boot: str
+    sequence: int
+    change: ValueChange
+    policy: str
+    by: Authorship
+    below: Any = None
+
+
+class ConfigState(msgspec.Struct, frozen=True):
+    """Everything that nodes copy from each other. Overrides are keyed by a unique id."""
+
+    head: ConfigHead = msgspec.field(default_factory=ConfigHead)
+    overrides: dict[str, ConfigOverride] = {}
+    edits: tuple[EventualEdit, ...] = ()
+
+    def joined(self, other: "ConfigState", forget_before: float) -> "ConfigState":
+        """Return the union of two states, without merged edits and without overrides that ended long ago."""
+        head = other.head if other.head.version > self.head.version else self.head
+        overrides = self.overrides | other.overrides | {key: it for key, it in self.overrides.items() if it.dropped}
+        edits = {(it.by.at, it.boot, it.sequence): it for it in (*self.edits, *other.edits)}
+        return ConfigState(
+            head,
+            {key: it for key, it in sorted(overrides.items()) if it.ends_at > forget_before},
+            tuple(it for _, it in sorted(edits.items()) if it.sequence > head.merged.get(it.boot, 0)),
+        )
+
+
+def path_of(key: str) -> str:
+    """Return a key without its node."""
+    return key.partition("@")[0]
+
+
+def value_at(values: Mapping[str, AssignedValue], key: str) -> Any:
+    """Return the stored value of a key, or `UNSET`."""
+    return values[key].value if key in values else UNSET
+
+
+def changes_between(
+    old: Mapping[str, AssignedValue], new: Mapping[str, AssignedValue], keys: Iterable[str] | None = None
+) -> tuple[ValueChange, ...]:
+    """Return the changes at `keys`, or at all keys that differ. If one side is a secret, both are sealed."""
+    if keys is None:
+        keys = (key for key in {*old, *new} if value_at(old, key) != value_at(new, key))
+    changes = []
+    for key in sorted(keys):
+        sides = [value_at(old, key), value_at(new, key)]
+        if any(map(is_sealed, sides)):
+            sides = [it if it is UNSET or is_sealed(it) else seal(it) for it in sides]
+        changes.append(ValueChange(key, *sides))
+    return tuple(changes)
+
+
+def next_release(head: ConfigHead, changes: Mapping[str, Any], by: Authorship) -> StoredRelease:
+    """Return the release that applies `changes` to the stable one."""
+    number, old = head.last + 1, head.stable.values
+    values = old | {key: AssignedValue(value, number, by) for key, value in changes.items()}
+    values = {key: it for key, it in values.items() if it.value is not UNSET}
+    return StoredRelease(number, head.stable.number, by, values, changes_between(old, values, changes))
+
+
+def with_trial(values: Mapping[str, AssignedValue], trial: StoredRelease) -> dict[str, AssignedValue]:
+    """Apply a trial's changes to `values`, which may come from a later release."""
+    keys = {change.path for change in trial.changes}
+    tried = {key: it for key, it in trial.values.items() if key in keys}
+    return {key: it for key, it in values.items() if key not in keys} | tried
+
+
+def end_trial(head: ConfigHead, keep: bool, evidence: str) -> tuple[ConfigHead, list[StoredRelease]]:
+    """Promote or revert the trial. Returns the new head, and the releases to store."""
+    assert head.trial is not None
+    ended = replace(head.trial.release, state="stable" if keep else "reverted", evidence=evidence)
+    head = replace(head, trial=None)
+    if not keep:
+        return head, [ended]
+    if ended.parent == head.stable.number:
+        return replace(head, stable=ended), [ended]
+    # Other releases came during the trial. The combination gets its own number, so that a rollback can name it.
+    by = replace(ended.by, why=f"promote release {ended.number}: {ended.by.why}", at=head.stable.by.at)
+    values = with_trial(head.stable.values, ended)
+    both = StoredRelease(head.last + 1, head.stable.number, by, values, changes_between(head.stable.values, values))
+    return replace(head, stable=both, last=both.number), [ended, both]

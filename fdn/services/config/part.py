@@ -1,0 +1,231 @@
+"""The live configuration as a part. It runs on the control plane, so a blocked program cannot stop a rollback."""
+
+import asyncio
+import contextlib
+import contextvars
+import logging
+import random
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from fdn.errors import BadRequest
+from fdn.keys.sealed import ROWS, masked
+from fdn.parts import PartOf
+from fdn.runtime.control_requests import asking
+from fdn.runtime.part import Part
+from fdn.runtime.pausing import pause
+from fdn.runtime.request_fields import TIMEOUT_MAX_S, read
+from fdn.runtime.view import Member, View
+from fdn.services.config.comparison import CallSample, Samples
+from fdn.services.config.holder import ConfigHolder
+from fdn.services.config.releases import Releaser
+from fdn.services.config.replica import ConfigReplica, MemberQuestion
+from fdn.services.config.reports import ConfigReports
+from fdn.services.config.requests import ConfigQuery, ConfigWrite
+from fdn.services.config.rollout import RolloutJudge
+from fdn.transports.offload import offload
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("ConfigPart",)
+
+_log = logging.getLogger(__name__)
+_MEMBER: Final = "fdn.config.member"
+_COMPARED: Final = ("call.in", "call.out", "cast.in", "event.in")
+_RESTART_S: Final = 5.0
+_DEPLOYMENTS_MAX: Final = 32
+
+
+class ConfigPart(Part):
+    """Answers the `fdn.config.*` requests, and is the `ConfigPort` of a real node."""
+
+    def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
+        super().__init__(kernel, declared)
+        self.boot = f"{kernel.identity.node}/{kernel.identity.generation}/{kernel.wall():.0f}"
+        self.rng = random.Random(kernel.rng.getrandbits(64))
+        self._holder: ConfigHolder = kernel.node._config_holder()
+        self._holder.tree.saved.node = kernel.identity.name
+        self._replica = replica = ConfigReplica(self, self._holder.tree, kernel.settings.section("config"))
+        releaser = Releaser(replica)
+        reports = ConfigReports(replica, releaser)
+        self._judge = RolloutJudge(replica, releaser, reports)
+        reads = (reports.get, reports.explain, reports.reveal, reports.status, reports.history, reports.diff)
+        writes = (releaser.set, releaser.rollback, releaser.promote, releaser.override, releaser.keep, releaser.drop)
+        self._reads: dict[str, Any] = {it.__name__: it for it in (*reads, reports.drift, self._judge.suggest)}
+        self._writes: dict[str, Any] = {it.__name__: it for it in (*writes, reports.fix, self._judge.learn)}
+        self._members: dict[str, Member] = {}
+        self._records: dict[str, bytes] = {}
+        self._waiting: dict[asyncio.Future[None], Callable[[], object]] = {}
+        self._saving = asyncio.Lock()
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def start(self) -> None:
+        replica = self._replica
+        self._holder.adopt(())
+        self.refresh()
+        for loop in (replica.follow_store, replica.follow_members, replica.follow_clock, replica.keep_saved):
+            self._spawn(self._forever(loop))
+        self._spawn(self._forever(self._judge.run))
+
+    async def leave(self) -> None:
+        self._holder.tree.collect_reads()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self.kernel.settings.stop_timeout_s / 4):
+                await self.save()
+
+    async def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def on_view(self, view: View) -> None:
+        records, foreign = self.records(view), self.kernel.consensus.foreign
+        living = (it for it in view.members.values() if it.status in ("alive", "suspect") and it.node not in foreign)
+        self._members = {it.name: it for it in living}
+        self._records = {name: records.get(it.node, b"") for name, it in self._members.items() if not it.me}
+        self._wake()
+
+    async def answer(self, name: str, payload: Any) -> Any:
+        verb = name.rpartition(".")[2]
+        if name == _MEMBER:
+            question = read(payload, MemberQuestion)
+            if self._holder.adopt({it.partition(".")[0] for it in (question.path, *question.values, *question.unset)}):
+                self.refresh()
+            return await self._replica.answer(question)
+        asked = read(payload, ConfigWrite if verb in self._writes else ConfigQuery)
+        asked.timeout_s = min(asked.timeout_s, TIMEOUT_MAX_S)
+        if verb in self._writes:
+            asked.author = self._author(asked.author)
+        try:
+            result = await (self._writes | self._reads)[verb](asked)
+        except RecursionError:
+            raise BadRequest("a value is nested too deeply") from None
+        return result if verb == "reveal" else masked(msgspec.to_builtins(result))
+
+    # -- called by the node
+
+    def refresh(self) -> None:
+        """Gossip the digest again, after a section was declared."""
+        self._replica.run(self._replica.state)
+
+    async def catch_up(self) -> None:
+        """Wait for the current release, before the node serves."""
+        await self.until(self._replica.is_current, self._replica.settings.start_timeout_s)
+        if not self._replica.is_current():
+            _log.warning(
+                "the node starts with release %d, which the cluster has not confirmed", self._holder.tree.release
+            )
+
+    def watch_deployment(self, service: str, version: str, others: Mapping[str, str]) -> None:
+        """Compare this node's service with the nodes in `others`, which map to their versions."""
+
+        async def watch() -> None:
+            result = await self._judge.watch_deployment(service, others)
+            if result.outcome != "unknown":
+                is_worse, theirs = result.outcome == "worse", ", ".join(sorted(set(others.values())))
+                text = f"{service} {version} on {self._replica.name} is {'' if is_worse else 'no '}worse than {theirs}"
+                level = "warning" if is_worse else "info"
+                _log.log(logging.WARNING if is_worse else logging.INFO, "%s: %s", text, result.evidence)
+                self.kernel.journal.write("deployment", service, text, cause=result.evidence, level=level)
+
+        if len(self._tasks) < _DEPLOYMENTS_MAX:
+            self._spawn(watch())
+        else:
+            _log.info("%s %s is not compared: too many deployments are being watched", service, version)
+
+    # -- ConfigPort
+
+    def now(self) -> float:
+        return self.kernel.host.loop.time()
+
+    def wall(self) -> float:
+        return self.kernel.wall()
+
+    async def until(self, condition: Callable[[], object], timeout_s: float | None) -> None:
+        if not condition():
+            met = self.kernel.host.loop.create_future()
+            self._waiting[met] = condition
+            try:
+                await asyncio.wait([met], timeout=timeout_s)
+            finally:
+                del self._waiting[met]
+
+    async def sleep(self, seconds: float) -> None:
+        await pause(self.kernel.host.loop, seconds)
+
+    def has_store(self) -> bool:
+        return bool(self.kernel.identity.cluster_id)
+
+    async def kv(self, request: str, payload: dict[str, Any]) -> Any:
+        return await (await self.kernel.consensus.member()).answer(request, payload)
+
+    async def ask(
+        self, question: Any, members: Collection[str] | None, timeout_s: float
+    ) -> tuple[Mapping[str, Any], Mapping[str, str]]:
+        asked = await self.ask_all(_MEMBER, question, members=members, timeout_s=timeout_s)
+        return asked.answers, {name: why.reason for name, why in asked.missing.items()}
+
+    def gossip(self, record: bytes) -> None:
+        self.publish_record(record)
+        self._wake()
+
+    def peers(self) -> Mapping[str, bytes]:
+        return self._records
+
+    def trusts(self, member: str) -> bool:
+        found, restrict = self._members.get(member), self.kernel.consensus.restrict
+        object_to = restrict(found.node) if found and restrict else None
+        acts = (("write", f"{ROWS}head"), ("admin", "config.set"), ("admin", "config.override"))
+        return found is not None and not (object_to and any(object_to(*act) for act in acts))
+
+    def decides(self) -> bool:
+        able = [it for name, it in self._members.items() if (it.me or self._records[name]) and self.trusts(name)]
+        leaders = [it for it in able if it.standing is not None and it.standing.role == "leader"]
+        return any(it.me for it in leaders or sorted(able, key=lambda it: it.name)[:1])
+
+    async def save(self) -> str:
+        async with self._saving:
+            return await offload(self._holder.save) if self.kernel.settings.data_dir else ""
+
+    def samples(self) -> Samples:
+        return {
+            f"{meter.activity} {meter.target}": CallSample(sum(meter.errors.copy().values()), seconds)
+            for meter in self.kernel.recorder.meters()
+            if meter.activity in _COMPARED and not meter.target.startswith("fdn.") and (seconds := meter.read()).count
+        }
+
+    def blocked_s(self) -> float:
+        return self.kernel.control.stats().data_lag_s
+
+    def journal(self, subject: str, text: str, **details: Any) -> None:
+        _log.log(logging.WARNING if details.get("level") == "warning" else logging.INFO, "%s", text)
+        self.kernel.journal.write("config", subject, text, **details)
+
+    def _author(self, claimed: str) -> str:
+        """Name the requester. With keys, the key's name comes first, because the requester cannot choose it."""
+        requester = asking.get()
+        if isinstance(requester, str):
+            return claimed or requester or self._replica.name
+        key = self.kernel.node._access.keyring.authorized.owner(requester)
+        return f"{key.name if key else 'a revoked key'} ({claimed})".removesuffix(" ()")
+
+    def _wake(self) -> None:
+        for met, condition in self._waiting.items():
+            if not met.done() and condition():
+                met.set_result(None)
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work, name="fdn-config", context=contextvars.Context())
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _forever(self, loop: Callable[[], Awaitable[None]]) -> None:
+        while True:
+            try:
+                await loop()
+            except Exception as error:
+                self.kernel.host.loop.call_exception_handler({"message": "part config failed", "exception": error})
+                await self.sleep(_RESTART_S)

@@ -1,0 +1,412 @@
+"""Changes the configuration: read the head, let every node check the change, and write if the head is unchanged."""
+
+import dataclasses
+import math
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from typing import Any, Final, TypeAlias
+
+import msgspec
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from fdn.errors import BadRequest, ConfigError, Conflict, DeadlineExceeded, NoQuorum, NotFound, Overloaded, Unreachable
+from fdn.keys.sealed import ROWS, is_sealed, unseal
+from fdn.services.config.desired import DesiredRow
+from fdn.services.config.layers import nearest
+from fdn.services.config.merge import merge_edits
+from fdn.services.config.model import (
+    Authorship,
+    ConfigHead,
+    ConfigOverride,
+    ConfigState,
+    ConfigTrial,
+    EventualEdit,
+    Experiment,
+    StoredRelease,
+    ValueChange,
+    changes_between,
+    end_trial,
+    next_release,
+    path_of,
+    value_at,
+)
+from fdn.services.config.own_settings import LOG_LEVEL
+from fdn.services.config.replica import ConfigReplica, shown
+from fdn.services.config.requests import ConfigWrite
+
+__all__ = ("CUT_OFF", "FIRST", "WATCH_S", "Releaser", "Step", "release_row")
+
+FIRST: Final = 0.2
+WATCH_S: Final = 600.0
+CUT_OFF: Final = (NoQuorum, DeadlineExceeded, Unreachable)
+_CONTROLS_MAX: Final = 32
+Step: TypeAlias = tuple[ConfigHead, Sequence[StoredRelease]]  # the next head, and the releases to store with it
+
+
+@dataclasses.dataclass(slots=True)
+class _Checked:
+    """The members' answers to the check of one change."""
+
+    answers: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    silent: set[str] = dataclasses.field(default_factory=set)
+    known: dict[str, dict[str, Any]] = dataclasses.field(default_factory=dict)
+
+    def changes(self, keys: Collection[str]) -> dict[str, Any]:
+        return {key: self.known.get(key, {}).get("value", UNSET) for key in keys}
+
+
+class Releaser:
+    """The writing side of one node. Any number of nodes may write at once."""
+
+    def __init__(self, replica: ConfigReplica) -> None:
+        self._replica = replica
+        self._port = replica.port
+        self._sequence = 0
+
+    async def set(self, asked: ConfigWrite, experiment: Experiment | None = None) -> dict[str, Any]:
+        """Make one release, or one trial. Without a majority, change eventual paths on the reachable nodes."""
+        changes, checked = _changes(asked), _Checked()
+        is_staged = asked.first is not None or asked.watch_s is not None
+        if is_staged and (_at_next_start(changes) or any("@" in key for key in changes)):
+            raise BadRequest(
+                "a value for one node, or for the next start, cannot be staged", hint="omit first and watch"
+            )
+
+        async def step(head: ConfigHead) -> Step:
+            if experiment is None:
+                head, ended = _without_learning(head, changes, is_staged)
+            elif head.learning is None or head.learning.path != experiment.path:
+                raise Conflict(f"learning of {experiment.path} has stopped")
+            else:
+                ended = []
+            if head.trial and (is_staged or any(it.path in changes for it in head.trial.release.changes)):
+                raise Conflict(
+                    f"release {head.trial.release.number} is on trial",
+                    hint="wait, or end the trial with `fdn config promote` or `fdn config rollback`",
+                )
+            await self._check(head, changes, checked, is_staged=is_staged)
+            release = next_release(head, checked.changes(changes), self._by(asked, checked))
+            if asked.base is not None:
+                _refuse_overlap(await self.stored(asked.base, asked.timeout_s), head.stable, release)
+            self._limit(release.values, head.stable.values, "the release")
+            if not is_staged:
+                return replace(head, last=release.number, stable=release), [*ended, release]
+            trial = self._trial(replace(release, state="trial"), asked, checked, experiment)
+            return replace(head, last=release.number, trial=trial), [*ended, trial.release]
+
+        try:
+            head, releases = await self.change(step, asked.timeout_s)
+        except CUT_OFF as error:
+            if checked.answers or is_staged:  # a write was sent, and may still take effect
+                raise
+            await self._check(self._local_head(), changes, checked)
+            if asked.base is not None or not all(checked.known.get(key, {}).get("eventual") for key in changes):
+                hint = "nothing has changed; `fdn config override` sets a temporary value on the reachable nodes"
+                raise NoQuorum(error.message, hint=hint) from None
+            return await self._edit_cut_off(asked, checked.changes(changes), checked)
+        return await self._spread(releases[-1], checked, head.trial.nodes if is_staged and head.trial else None)
+
+    async def rollback(self, asked: ConfigWrite) -> dict[str, Any]:
+        """Release the values of an earlier release. Without a number, end the trial or undo the last release."""
+        checked = _Checked()
+        first_seen: list[tuple[int, bool]] = []
+
+        async def step(head: ConfigHead) -> Step:
+            first_seen.append((head.last, head.trial is None))
+            if asked.release is None and first_seen[0] != first_seen[-1]:
+                raise Conflict("the configuration has just changed", hint="name the release to return to")
+            if not head.last:
+                raise NotFound("there is no release to undo")
+            head, ended = replace(head, learning=None), list[StoredRelease]()
+            if head.trial is not None:
+                head, ended = end_trial(head, False, f"rolled back by {asked.author}: {asked.why}".removesuffix(": "))
+                if asked.release in (None, head.stable.number):
+                    return head, ended
+            target = await self.stored(head.stable.parent if asked.release is None else asked.release, asked.timeout_s)
+            if target.state != "stable":
+                raise Conflict(f"release {target.number} has not passed its trial", hint="name a stable release")
+            changes = {it.path: it.after for it in changes_between(head.stable.values, target.values)}
+            await self._check(head, changes, checked, is_stored=True)
+            why = f"rollback to release {target.number}: {asked.why}".removesuffix(": ")
+            changes |= checked.changes(checked.known)
+            release = next_release(head, changes, replace(self._by(asked, checked), why=why))
+            return replace(head, last=release.number, stable=release), [*ended, release]
+
+        return await self._spread((await self.change(step, asked.timeout_s))[1][-1], checked)
+
+    async def promote(self, asked: ConfigWrite) -> dict[str, Any]:
+        """Give the release on trial to all nodes."""
+
+        async def step(head: ConfigHead) -> Step:
+            if head.trial is None:
+                raise NotFound("no release is on trial", hint="`fdn config history` shows how the last trial ended")
+            return end_trial(head, True, f"promoted by {asked.author}: {asked.why}".removesuffix(": "))
+
+        return await self._spread((await self.change(step, asked.timeout_s))[1][-1], _Checked())
+
+    async def override(self, asked: ConfigWrite) -> dict[str, Any]:
+        """Set temporary values on the nodes that answer. This needs no majority."""
+        changes, checked = _changes(asked), _Checked()
+        if asked.unset or _at_next_start(changes):
+            raise BadRequest("an override needs values that take effect at once", hint="use `fdn config set`")
+        await self._check(self._local_head(), changes, checked)
+        by, changes, overrides = self._by(asked, checked), checked.changes(changes), {}
+        for key, value in changes.items():
+            nodes = tuple(name for name in checked.answers if key.partition("@")[2] in ("", name))
+            if not nodes:
+                raise Unreachable(f"the node of {key} does not answer", hint="connect to that node with --join")
+            for name, it in self._replica.state.overrides.items():
+                if it.path == key and {*it.nodes} <= {*nodes}:
+                    overrides[name] = replace(it, dropped=True, value=None)
+            self._sequence += 1
+            ends_at = self._port.wall() + asked.ttl_s
+            overrides[f"{self._port.boot}/{self._sequence}"] = ConfigOverride(key, value, nodes, by, ends_at)
+        self._take_unreleased(ConfigState(overrides=overrides), changes, by, f"override for {asked.ttl_s:g} s")
+        release = replace(next_release(self._local_head(), changes, by), number=0)
+        return await self._spread(release, checked, [asked.node] if asked.node else None) | {"state": "override"}
+
+    async def keep(self, asked: ConfigWrite) -> dict[str, Any]:
+        """Release the values of the overrides under a path, and end those overrides."""
+        chosen = self._overrides(asked.path)
+        ordered = sorted(chosen.values(), key=lambda it: it.by.at)
+        why = asked.why or f"keep the override by {ordered[-1].by.author}: {ordered[-1].by.why}"
+        row = await self.set(replace(asked, values={it.path: it.value for it in ordered}, why=why))
+        await self._drop(chosen, asked)
+        return row | {"notes": [note for note in row["notes"] if not note.startswith("an override")]}
+
+    async def drop(self, asked: ConfigWrite) -> dict[str, Any]:
+        """End the overrides under a path."""
+        return await self._drop(self._overrides(asked.path), asked)
+
+    async def change(self, step: Callable[[ConfigHead], Awaitable[Step]], timeout_s: float) -> Step:
+        """Commit `step` of the current head, after merging all known edits. Repeat it if another writer was faster."""
+        replica, port = self._replica, self._port
+        gives_up_at, pause_s = port.now() + timeout_s, 0.005
+        while True:
+            found, revision = await replica.row.read(timeout_s / 2)
+            if found is not None:
+                replica.take(ConfigState(found))
+            head, edits = replica.state.head, replica.state.edits  # this node's copy replaces a deleted row
+            if edits:
+                after = merge_edits(head, edits)
+                releases: Sequence[StoredRelease] = [after.stable]
+            else:
+                after, releases = await step(head)
+                if after == found:
+                    return after, releases
+            # With the wall time in it, a version also outranks those of a store that was lost.
+            after = replace(after, version=max(head.version + 1, int(port.wall() * 1000)))
+            rows: dict[str, Any] = {_key(it.number): it for it in releases}
+            for number in (after.last, *(it.number + replica.settings.releases_max for it in releases)):
+                if replica.settings.releases_max < number <= after.last:
+                    rows[_key(number - replica.settings.releases_max)] = None
+            if await replica.row.replace(after, revision, rows, timeout_s / 2):
+                replica.take(ConfigState(after))
+                for release in releases:
+                    replica.note_release(release)
+                if not edits:
+                    return after, releases
+            elif port.now() >= gives_up_at:
+                raise Overloaded(f"other writers kept changing the configuration for {timeout_s:g} s", hint="try again")
+            else:
+                await port.sleep(port.rng.uniform(0, pause_s))
+                pause_s = min(2 * pause_s, 0.25)
+
+    async def stored(self, number: int, timeout_s: float, consistency: str = "linearizable") -> StoredRelease:
+        """Return a release. Release 0 has no values.
+
+        Raises:
+            NotFound: The release does not exist, or has left the history.
+        """
+        head = self._replica.state.head
+        for known in (StoredRelease(), head.stable, *([head.trial.release] if head.trial else [])):
+            if known.number == number:
+                return known
+        if number <= head.last:
+            found, _ = await DesiredRow(self._port, _key(number), StoredRelease).read(timeout_s, consistency)
+            if found is not None:
+                return found
+        raise NotFound(f"there is no release {number}", hint="`fdn config history` lists the releases that are kept")
+
+    async def _check(
+        self,
+        head: ConfigHead,
+        changes: Mapping[str, Any],
+        checked: _Checked,
+        *,
+        is_staged: bool = False,
+        is_stored: bool = False,
+    ) -> None:
+        """Fill `checked`. A repeated check does not wait for the silent members again."""
+        values = {key: it for key, it in changes.items() if it is not UNSET}
+        self._limit(values, {}, "the change")
+        unset = tuple(key for key in changes if key not in values)
+        answers, missing = await self._replica.ask(
+            "check",
+            list(checked.answers) or None,
+            state=ConfigState(head),
+            values=values,
+            unset=unset,
+            trial=+is_staged,
+        )
+        checked.answers, checked.known = answers, {}
+        checked.silent |= {name for name, reason in missing.items() if reason != "left"}
+        if refusing := [name for name, it in answers.items() if "misfit" in it]:
+            first = answers[refusing[0]]
+            raise ConfigError(f"{first['misfit']} (refused by {', '.join(refusing[:10])})", hint=first["hint"])
+        for name, answer in answers.items():
+            for key, facts in answer["known"].items():
+                agreed = checked.known.setdefault(key, facts)
+                if unseal(agreed.get("value")) != unseal(facts.get("value")):
+                    raise ConfigError(f"{key} has another type on {name}", hint="finish the deployment first")
+                if is_sealed(facts.get("value")):
+                    checked.known[key] = facts
+        for key in () if is_stored else changes:
+            if key in unset and key in head.stable.values:
+                continue
+            if key not in checked.known:
+                described, _ = await self._replica.ask("describe", list(answers)[:_CONTROLS_MAX])
+                rows = [*self._replica.tree.describe("fdn"), *(row for each in described.values() for row in each)]
+                hint = nearest(path_of(key), {row["path"] for row in rows})
+                silent = f" (silent: {', '.join(sorted(checked.silent))})" if checked.silent else ""
+                raise NotFound(f"no node that answered declares {path_of(key)}{silent}", hint=hint)
+            if "@" in key and (node := key.partition("@")[2]) not in (*answers, *missing, *checked.silent):
+                raise NotFound(f"no member is named {node!r}", hint="`fdn members` lists them")
+
+    def _trial(
+        self, release: StoredRelease, asked: ConfigWrite, checked: _Checked, experiment: Experiment | None
+    ) -> ConfigTrial:
+        names = [
+            name
+            for name, answer in checked.answers.items()
+            if any(f"{key}@{name}" not in release.values for key in answer["known"])
+        ]
+        busy = [name for name in names if checked.answers[name]["busy"]]
+        names = busy if len(busy) > 1 else names
+        if len(names) < 2:
+            raise BadRequest(
+                f"a trial needs two nodes that use the values, not {len(names)}", hint="omit first and watch"
+            )
+        self._port.rng.shuffle(names)
+        count = max(1, min(len(names) - 1, math.floor((asked.first or FIRST) * len(names) + 0.5)))
+        nodes = {name: checked.answers[name]["boot"] for name in sorted(names[:count])}
+        return ConfigTrial(release, nodes, tuple(names[count:][:_CONTROLS_MAX]), asked.watch_s or WATCH_S, experiment)
+
+    async def _edit_cut_off(self, asked: ConfigWrite, changes: Mapping[str, Any], checked: _Checked) -> dict[str, Any]:
+        head, by, edits = self._local_head(), self._by(asked, checked), []
+        for key, value in changes.items():
+            self._sequence += 1
+            change, facts = ValueChange(key, value_at(head.stable.values, key), value), checked.known[key]
+            edits.append(EventualEdit(self._port.boot, self._sequence, change, facts["eventual"], by, facts["below"]))
+        self._take_unreleased(ConfigState(edits=tuple(edits)), changes, by, "edit without a majority")
+        await self._port.save()
+        return await self._spread(replace(next_release(head, changes, by), number=0), checked) | {"state": "pending"}
+
+    def _take_unreleased(self, more: ConfigState, changes: Mapping[str, Any], by: Authorship, what: str) -> None:
+        state = self._replica.state.joined(more, 0.0)
+        self._limit((state.overrides, state.edits), (), "the list of overrides and unmerged edits")
+        self._replica.take(more)
+        for key, value in changes.items():
+            self._port.journal(key, f"{what}: {key} = {shown(value)}", cause=by.why, actor=by.author, level="warning")
+
+    async def _spread(
+        self, release: StoredRelease, checked: _Checked, nodes: Collection[str] | None = None
+    ) -> dict[str, Any]:
+        """Wait until the members run the change and have it on their disks. Returns the answer to the request."""
+        answers, missing = await self._replica.ask("sync", list(checked.answers) or None)
+        keys = [it.path for it in release.changes]
+        notes = [f"{name} {problem}" for name, problems in answers.items() for problem in problems]
+        notes += [f"{key} takes effect at the next start of each node with a data_dir" for key in _at_next_start(keys)]
+        notes += [f"{key} hides the new value" for key in release.values if key not in keys and path_of(key) in keys]
+        for it in self._replica.state.overrides.values():
+            if release.number and path_of(it.path) in keys and not it.dropped and it.ends_at > self._port.wall():
+                notes.append(f"an override hides {it.path} on {', '.join(it.nodes)}")
+        silent = sorted(checked.silent | {name for name, reason in missing.items() if reason != "left"})
+        return release_row(release) | {"nodes": sorted(nodes or answers), "silent": silent, "notes": notes}
+
+    def _overrides(self, path: str) -> dict[str, ConfigOverride]:
+        chosen = {
+            name: it
+            for name, it in self._replica.state.overrides.items()
+            if not it.dropped and (it.path == path or f"{path_of(it.path)}.".startswith(f"{path}."))
+        }
+        if not chosen:
+            raise NotFound(f"there is no override of {path!r}", hint="`fdn config status` lists the overrides")
+        return chosen
+
+    async def _drop(self, chosen: Mapping[str, ConfigOverride], asked: ConfigWrite) -> dict[str, Any]:
+        dropped = {name: replace(it, dropped=True, value=None) for name, it in chosen.items()}
+        self._replica.take(ConfigState(overrides=dropped))
+        self._port.journal(asked.path, f"the override of {asked.path} is removed", cause=asked.why, actor=asked.author)
+        silent = (await self._spread(StoredRelease(), _Checked()))["silent"]
+        return {"dropped": sorted({it.path for it in chosen.values()}), "silent": silent}
+
+    def _local_head(self) -> ConfigHead:
+        state = self._replica.state
+        return merge_edits(state.head, state.edits) if state.edits else state.head
+
+    def _by(self, asked: ConfigWrite, checked: _Checked) -> Authorship:
+        """Date a change after all changes that this node has seen, whatever its clock says."""
+        state = self._replica.state
+        seen = [state.head.stable.by, *(it.by for it in state.edits), *(it.by for it in state.overrides.values())]
+        at = max(self._port.wall(), *(it.at + 0.001 for it in seen))
+        return Authorship(asked.author, asked.why, at, len(checked.answers))
+
+    def _limit(self, data: Any, before: Any, what: str) -> None:
+        size, limit = len(_encoded(data)), self._replica.settings.release_bytes_max
+        if size > limit and size > len(_encoded(before)):
+            raise BadRequest(
+                f"{what} would have {size} bytes; config.release_bytes_max is {limit}",
+                hint="keep large data in node.kv or in a blob",
+            )
+
+
+def release_row(release: StoredRelease) -> dict[str, Any]:
+    """Return a release as the history shows it."""
+    by = release.by
+    row = {"number": release.number, "state": release.state, "at": by.at, "author": by.author, "why": by.why}
+    return row | {"evidence": release.evidence, "changes": release.changes, "conflicts": release.conflicts}
+
+
+def _key(number: int) -> str:
+    return f"{ROWS}releases/{number:010}"
+
+
+def _encoded(data: Any) -> bytes:
+    try:
+        return msgspec.json.encode(data)
+    except (TypeError, ValueError, RecursionError) as error:
+        raise BadRequest(f"a value is not JSON data: {error}") from None
+
+
+def _changes(asked: ConfigWrite) -> dict[str, Any]:
+    if both := sorted(asked.values.keys() & {*asked.unset}):
+        raise BadRequest(f"{both[0]} is both set and unset")
+    if not asked.values and not asked.unset:
+        raise BadRequest("the change is empty", hint="give at least one path with its value")
+    return {asked.key(path): value for path, value in (asked.values | dict.fromkeys(asked.unset, UNSET)).items()}
+
+
+def _at_next_start(keys: Collection[str]) -> list[str]:
+    return [key for key in keys if key.startswith("fdn.") and path_of(key) != LOG_LEVEL]
+
+
+def _without_learning(head: ConfigHead, keys: Collection[str], is_staged: bool) -> Step:
+    """An operator's change of the learned path stops learning, and an operator's trial displaces an experiment."""
+    if head.learning is not None and head.learning.path in keys:
+        head = replace(head, learning=None)
+    if head.trial is not None and head.trial.experiment is not None and (is_staged or head.learning is None):
+        return end_trial(head, False, "displaced by an operator's change")
+    return head, []
+
+
+def _refuse_overlap(base: StoredRelease, current: StoredRelease, release: StoredRelease) -> None:
+    for change in release.changes:
+        now = current.values.get(change.path)
+        if now != base.values.get(change.path) and change.before != change.after:
+            how = f"release {now.release} by {now.by.author} set it to {shown(change.before)}" if now else "it is unset"
+            raise Conflict(
+                f"{change.path} has changed since release {base.number}: {how}",
+                hint="edit the current release",
+                path=change.path,
+            )

@@ -1,0 +1,260 @@
+"""One node's copy of the configuration: it follows the store, copies from members, and answers their questions.
+
+Members only pull. A node asks a member for its state when that member's gossiped record shows something new.
+"""
+
+import hashlib
+import struct
+from collections.abc import Collection, Mapping
+from typing import Any, Final, Literal
+
+import msgspec
+
+from fdn.errors import ConfigError
+from fdn.keys.sealed import ROWS, masked
+from fdn.services.config.comparison import Samples, since
+from fdn.services.config.desired import DesiredRow
+from fdn.services.config.model import ConfigHead, ConfigState, StoredRelease
+from fdn.services.config.port import ConfigPort
+from fdn.services.config.settings import ConfigSettings
+from fdn.services.config.tree import ConfigTree
+
+__all__ = ("RECORD", "ConfigReplica", "MemberQuestion", "NodeMeasurement", "shown")
+
+RECORD: Final = struct.Struct(">Q8sI8s")  # head version, digest of overrides and edits, release, digest of values
+_STATE_BYTES: Final = 16  # the start of a record, which identifies a `ConfigState`
+_READS_S: Final = 60.0
+_SAVE_READS_S: Final = 3600.0
+_BLOCKED_S_MAX: Final = 15.0
+_METHODS_MAX: Final = 128
+
+
+class MemberQuestion(msgspec.Struct, omit_defaults=True):
+    """The payload of `fdn.config.member`. `sender` and `record` name a state that the member should have first."""
+
+    op: Literal["state", "check", "sync", "describe", "drift", "mend", "measure"]
+    sender: str = ""
+    record: bytes = b""
+    state: ConfigState | None = None
+    values: dict[str, Any] = {}
+    unset: tuple[str, ...] = ()
+    path: str = ""
+    trial: int = 0
+
+
+class NodeMeasurement(msgspec.Struct):
+    """A node's calls in the `elapsed_s` since it learned of a trial, or since its start."""
+
+    boot: str
+    elapsed_s: float
+    samples: Samples
+    problem: str = ""
+
+
+class ConfigReplica:
+    """Keeps a `ConfigTree` at the newest state that this node can learn.
+
+    Attributes:
+        is_confirmed: Whether the store has answered since this node started.
+    """
+
+    def __init__(self, port: ConfigPort, tree: ConfigTree, settings: ConfigSettings) -> None:
+        self.port = port
+        self.tree = tree
+        self.settings = settings
+        self.name = tree.saved.node
+        self.row = DesiredRow(port, f"{ROWS}head", ConfigHead)
+        self.is_confirmed = False
+        self.record = b""
+        self._saved = tree.saved.state
+        self._copied: set[bytes] = set()
+        self._trial: tuple[int, float, Samples] = (0, 0.0, {})  # its number, and the time and totals at its start
+        self._problems: dict[str, str] = {}
+
+    @property
+    def state(self) -> ConfigState:
+        """The newest known state."""
+        return self.tree.saved.state
+
+    def take(self, other: ConfigState) -> None:
+        """Join a state with this node's, and run the result."""
+        state = self.state.joined(other, self.port.wall() - self.settings.offer_s)
+        if state != self.state:
+            self.run(state)
+
+    def run(self, state: ConfigState) -> None:
+        """Apply a state, and gossip what the node then runs."""
+        tree, trial = self.tree, state.head.trial
+        tree.apply(state)
+        if (number := trial.release.number if trial else 0) != self._trial[0]:
+            self._trial = number, self.port.now(), self.port.samples() if trial else {}
+        problems = {name: it.problem for name, it in tree.sections.items() if it.problem}
+        for name, problem in problems.items():
+            if problem != self._problems.get(name):
+                self.port.journal(name, f"{self.name} keeps its last good values", cause=problem, level="error")
+        self._problems = problems
+        ids = [(key, it.dropped) for key, it in state.overrides.items()], [(it.boot, it.sequence) for it in state.edits]
+        unreleased = hashlib.blake2b(msgspec.msgpack.encode(ids), digest_size=8).digest()
+        release = min((it.release for it in tree.sections.values()), default=tree.release)
+        self.record = RECORD.pack(state.head.version, unreleased, release, tree.digest())
+        self.port.gossip(self.record if tree.sections or state != ConfigState() else b"")
+
+    def records(self) -> dict[str, bytes]:
+        """Return the valid records of the other living members."""
+        return {name: it[: RECORD.size] for name, it in self.port.peers().items() if len(it) >= RECORD.size}
+
+    def is_current(self) -> bool:
+        """Return whether this node has the newest state that it can expect to get."""
+        return not self._ahead() and bool(self.is_confirmed or self.state.head.version or not self.port.has_store())
+
+    async def ask(
+        self, op: Any, members: Collection[str] | None = None, **fields: Any
+    ) -> tuple[Mapping[str, Any], Mapping[str, str]]:
+        """Ask members, or all of them. Returns their answers, and the reason of each missing member."""
+        question = MemberQuestion(op, self.name, self.record, **fields)
+        return await self.port.ask(question, members, self.settings.check_timeout_s)
+
+    async def measure(
+        self, members: Collection[str], **fields: Any
+    ) -> tuple[dict[str, NodeMeasurement], Mapping[str, str]]:
+        """Ask members for their calls: since the start of `trial`, or all calls of the service `path`."""
+        answers, missing = await self.ask("measure", members, **fields)
+        return {name: msgspec.convert(it, NodeMeasurement) for name, it in answers.items() if it}, missing
+
+    async def answer(self, asked: MemberQuestion) -> Any:
+        """Answer a member."""
+        tree = self.tree
+        if asked.op == "state":
+            return self.state
+        if asked.op == "check":
+            try:
+                known = tree.check(asked.state or self.state, asked.values, asked.unset)
+            except ConfigError as error:
+                return {"misfit": error.message, "hint": error.hint}
+            return {"known": known, "boot": self.port.boot, "busy": bool(asked.trial and self.port.samples())}
+        if asked.op == "drift":
+            tree.collect_reads()
+            unread = {path: self.port.wall() - at for path, at in tree.saved.read_at.items()}
+            rows = [row | {"below": (), "unread_s": unread.get(row["path"], 0.0)} for row in tree.describe("")]
+            return {"drift": tree.drift(self.state.joined(asked.state or self.state, 0.0)), "values": rows}
+        if self._is_news(asked.sender, asked.record):
+            await self._copy(asked.sender, asked.record)
+        if asked.op == "describe":
+            return tree.describe(asked.path)
+        if asked.op == "measure":
+            return self._measurement(asked)
+        if asked.op == "mend":
+            tree.reload()
+            self.run(self.state)
+        late = "has not received the change" if self._is_news(asked.sender, asked.record, is_trusted=True) else ""
+        return [it for it in (late, await self.port.save(), *self._problems.values()) if it]
+
+    def note_release(self, release: StoredRelease) -> None:
+        """Write a release and its conflicts to the journal."""
+        subject, by, state = f"release {release.number}", release.by, release.state
+        changes = ", ".join(f"{it.path} = {shown(it.after)}" for it in release.changes[:5]) or "no change"
+        changes += f" and {len(release.changes) - 5} more" if release.changes[5:] else ""
+        verb = {"trial": "is on trial", "reverted": "is reverted", "stable": "is in force"}[state]
+        level = "warning" if state == "reverted" else "info"
+        details = {"cause": release.evidence or by.why, "actor": by.author}
+        self.port.journal(subject, f"{subject} {verb}: {changes}", key=f"{state} {by.at}", level=level, **details)
+        for it in release.conflicts:
+            text = f"{it.path}: {shown(it.ours)} met the cut-off edit {shown(it.theirs)}; kept {shown(it.kept)}"
+            self.port.journal(it.path, text, cause=f"policy {it.policy}, {subject}", level="warning")
+
+    # -- loops that run as long as the node
+
+    async def follow_store(self) -> None:
+        """Apply each head that the store commits."""
+
+        def take(head: ConfigHead | None) -> None:
+            if head is not None:
+                self.take(ConfigState(head))
+            if not self.is_confirmed:
+                self.is_confirmed = True
+                self.run(self.state)
+
+        await self.row.follow(take)
+
+    async def follow_members(self) -> None:
+        """Copy from members that know more. This carries overrides and edits, and releases without a majority."""
+        while True:
+            await self.port.until(self._ahead, None)
+            if (ahead := self._ahead()) and not await self._copy(*self.port.rng.choice(ahead)):
+                await self.port.sleep(self.settings.check_timeout_s / 2)
+
+    async def follow_clock(self) -> None:
+        """End overrides, and date reads."""
+        port, collected_at = self.port, self.port.now()
+        while True:
+            overrides = self.state.overrides
+            active = [it for it in overrides.values() if it.ends_at > port.wall() and not it.dropped]
+            self.run(self.state.joined(self.state, port.wall() - self.settings.offer_s))
+            wait_s = max(0.001, min([_READS_S, *(it.ends_at - port.wall() for it in active)]))
+            await port.until(lambda: self.state.overrides != overrides, wait_s)  # noqa: B023
+            for it in active:
+                if it.ends_at <= port.wall() and self.name in it.nodes:
+                    hint = f"`fdn config keep {it.path}` releases its value"
+                    port.journal(it.path, f"the override of {it.path} has ended", cause=hint, key=f"end {it.by.at}")
+            if port.now() - collected_at >= _READS_S / 2:
+                collected_at = port.now()
+                self.tree.collect_reads()
+
+    async def keep_saved(self) -> None:
+        """Write each new state to the disk, and the times of reads once an hour."""
+        while True:
+            await self.port.until(lambda: self.state != self._saved, _SAVE_READS_S)
+            state = self.state
+            if await self.port.save():
+                await self.port.sleep(10 * self.settings.check_timeout_s)
+            else:
+                self._saved = state
+
+    def _ahead(self) -> list[tuple[str, bytes]]:
+        return [(name, record) for name, record in self.records().items() if self._is_news(name, record)]
+
+    def _is_news(self, member: str, record: bytes, *, is_trusted: bool = False) -> bool:
+        differs = record[:8] > self.record[:8] or record[8:_STATE_BYTES] != self.record[8:_STATE_BYTES]
+        if not differs or member in ("", self.name) or record[:_STATE_BYTES] in self._copied:
+            return False
+        return is_trusted or self.port.trusts(member)
+
+    async def _copy(self, member: str, record: bytes) -> bool:
+        answers, _ = await self.ask("state", [member])
+        if member not in answers:
+            return False
+        state = msgspec.convert(answers[member], ConfigState)
+        before = self.state
+        self.take(state)
+        for key, it in self.state.overrides.items():
+            if key not in before.overrides and self.name not in it.nodes and not it.dropped:
+                text = f"{', '.join(it.nodes)} got the override {it.path} = {shown(it.value)}"
+                hint = f"`fdn config keep {it.path}` releases it, `fdn config drop {it.path}` discards it"
+                self.port.journal(it.path, text, cause=hint, actor=it.by.author, key=f"offer {key}", level="warning")
+        if state.head.version < int.from_bytes(record[:8]):
+            return False  # the member has restarted with less than its record says
+        self._copied &= {it[:_STATE_BYTES] for it in self.records().values()}
+        self._copied.add(record[:_STATE_BYTES])
+        self.run(self.state)
+        return True
+
+    def _measurement(self, asked: MemberQuestion) -> NodeMeasurement | None:
+        number, began, before = self._trial if asked.trial else (0, 0.0, {})
+        if number != asked.trial:
+            return None
+        samples = since(self.port.samples(), before)
+        names = [it for it in samples if not asked.path or f".in {asked.path}." in f"{it}."]
+        names.sort(key=lambda it: (-samples[it].errors, -samples[it].seconds.count))
+        trial = self.state.head.trial
+        sections = {it.path.partition(".")[0] for it in trial.release.changes} if trial else set()
+        problem = next((it for name, it in self._problems.items() if name in sections), "")
+        if trial and self.port.blocked_s() > min(_BLOCKED_S_MAX, max(1.0, trial.watch_s / 2)):
+            problem = "has a blocked event loop"  # it finishes no call that could be compared
+        busiest = {it: samples[it] for it in names[:_METHODS_MAX]}
+        return NodeMeasurement(self.port.boot, self.port.now() - began, busiest, problem)
+
+
+def shown(value: Any) -> str:
+    """Return a stored value as short text, with its secrets masked."""
+    text = "(unset)" if value is msgspec.UNSET else msgspec.json.encode(masked(value)).decode()
+    return text if len(text) <= 60 else f"{text[:57]}..."

@@ -1,0 +1,200 @@
+"""Answers questions about the cluster's configuration: values, history, status and drift. They need no majority."""
+
+import collections
+import contextlib
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from fdn.errors import NotFound, Unreachable
+from fdn.keys.sealed import MASK, is_sealed, unseal
+from fdn.services.config.layers import nearest
+from fdn.services.config.model import ConfigState, ValueChange, changes_between, path_of
+from fdn.services.config.releases import CUT_OFF, Releaser, release_row
+from fdn.services.config.replica import RECORD, ConfigReplica
+from fdn.services.config.requests import ConfigQuery, ConfigWrite
+
+__all__ = ("ConfigReports",)
+
+_LOCAL: Final = ("default", "file", "environment")
+
+
+class ConfigReports:
+    """The reading side of one node. Its answers hold sealed secrets, which the part masks."""
+
+    def __init__(self, replica: ConfigReplica, releaser: Releaser) -> None:
+        self._replica = replica
+        self._releaser = releaser
+
+    async def get(self, asked: ConfigQuery) -> dict[str, Any]:
+        """Return the running values under a path with their layers. With `after`, first wait for a change."""
+        replica, path = self._replica, asked.path
+        await replica.port.until(lambda: replica.record.hex() != asked.after, asked.timeout_s / 2)
+        token, release = replica.record.hex(), replica.state.head.stable.number
+        # Members with equal digests run equal values, so one of them answers for all.
+        kinds = {record[-8:]: name for name, record in {**replica.port.peers(), replica.name: replica.record}.items()}
+        groups: list[list[str] | None] = [[replica.name], list(kinds.values()), None]
+        for members in [[asked.node]] if asked.node else groups if path else groups[1:2]:
+            answers, missing = await replica.ask("describe", members, path=path)
+            names = sorted(answers, key=lambda name: name == replica.name)
+            if rows := {row["path"]: row for name in names for row in answers[name]}:
+                break
+        if asked.node and (reason := missing.get(asked.node)):
+            kind = NotFound if reason == "unknown" else Unreachable
+            raise kind(f"node {asked.node} does not answer: {reason}", hint="`fdn members` lists the nodes")
+        if path and not rows:
+            known = [*(await self.get(ConfigQuery(node=asked.node)))["values"], *replica.tree.describe("fdn")]
+            raise NotFound(f"no node that answered declares {path}", hint=nearest(path, (it["path"] for it in known)))
+        values = [rows[key] for key in sorted(rows)]
+        return {"release": release, "values": values, "silent": _silent(missing), "token": token}
+
+    async def explain(self, asked: ConfigQuery) -> dict[str, Any]:
+        """Return the row of exactly one path."""
+        rows: list[dict[str, Any]] = (await self.get(asked))["values"]
+        if not rows or rows[0]["path"] != asked.path:
+            raise NotFound(f"{asked.path!r} is not the path of one value", hint="`fdn config get` lists the paths")
+        return rows[0]
+
+    async def reveal(self, asked: ConfigQuery) -> Any:
+        """Return the value of one path, unmasked."""
+        return unseal((await self.explain(asked))["value"])
+
+    async def status(self, asked: ConfigQuery) -> dict[str, Any]:
+        """Return the release, the trial, the overrides and what each node runs, from gossip alone."""
+        replica, state = self._replica, self._replica.state
+        records = {name: RECORD.unpack(it) for name, it in {**replica.records(), replica.name: replica.record}.items()}
+        trial = None
+        if (it := state.head.trial) is not None:
+            trial = {"release": it.release.number, "nodes": list(it.nodes), "watch_s": it.watch_s}
+            trial |= release_row(it.release)
+        return {
+            "release": state.head.stable.number,
+            "trial": trial,
+            "nodes": [{"node": name, "release": it[2], "digest": it[3].hex()} for name, it in sorted(records.items())],
+            "overrides": [
+                {"path": it.path, "value": it.value, "nodes": it.nodes, "author": it.by.author, "why": it.by.why}
+                | {"ends_at": it.ends_at, "active": it.ends_at > replica.port.wall()}
+                for it in state.overrides.values()
+                if not it.dropped
+            ],
+            "pending": [
+                {"path": it.change.path, "author": it.by.author, "why": it.by.why}
+                | {"value": None if it.change.after is msgspec.UNSET else it.change.after}
+                for it in state.edits
+            ],
+            "learning": state.head.learning.path if state.head.learning else "",
+        }
+
+    async def history(self, asked: ConfigQuery) -> list[dict[str, Any]]:
+        """Return the releases that touch a path, newest first. `new` is the number to start from."""
+        consistency, rows = await self._refresh(), list[dict[str, Any]]()
+        last = self._replica.state.head.last
+        oldest = max(0, last - self._replica.settings.releases_max)
+        for number in range(min(last, last if asked.new is None else asked.new), oldest, -1):
+            with contextlib.suppress(NotFound):
+                release = await self._releaser.stored(number, asked.timeout_s / 2, consistency)
+                keys = [it.path for it in release.changes] + [it.path for it in release.conflicts]
+                if not asked.path or any(_is_under(key, asked.path) for key in keys):
+                    rows.append(release_row(release) | {"changes": list(map(self._guarded, release.changes))})
+            if len(rows) == asked.limit:
+                break
+        return rows
+
+    async def diff(self, asked: ConfigQuery) -> list[ValueChange]:
+        """Return the changes from `old` to `new`. They default to the parent of `new`, and to the stable release."""
+        consistency, stored = await self._refresh(), self._releaser.stored
+        number = self._replica.state.head.stable.number if asked.new is None else asked.new
+        new = await stored(number, asked.timeout_s / 2, consistency)
+        old = await stored(new.parent if asked.old is None else asked.old, asked.timeout_s / 2, consistency)
+        return [self._guarded(it) for it in changes_between(old.values, new.values) if _is_under(it.path, asked.path)]
+
+    async def drift(self, asked: ConfigQuery) -> dict[str, Any]:
+        """Return each node and path that differs from the desired value or from the other nodes, and unread paths."""
+        replica = self._replica
+        await self._refresh()
+        answers, missing = await replica.ask("drift", state=replica.state, path=asked.path)
+        by_path = collections.defaultdict(list)
+        for answer in answers.values():
+            for row in answer["values"]:
+                by_path[row["path"]].append(row)
+        found = [it for rows in by_path.values() for it in _outliers(rows)]
+        found += [it for answer in answers.values() for it in answer["drift"]]
+        drift = {(it["node"], it["path"]): it for it in found if _is_under(it["path"], asked.path)}
+        limit_s = replica.settings.unread_s if asked.unread_s is None else asked.unread_s
+        unread = [
+            {"path": path, "unread_s": idle_s, "reason": "no program has read it"}
+            for path, rows in sorted(by_path.items())
+            if (idle_s := min(row["unread_s"] for row in rows)) > limit_s
+        ]
+        unread += [
+            {"path": key, "unread_s": None, "reason": "no node that answered declares it"}
+            for key in sorted(replica.state.head.stable.values)
+            if path_of(key) not in by_path and not replica.tree.own.knows(path_of(key))
+        ]
+        unread = [it for it in unread if _is_under(it["path"], asked.path)]
+        return {"drift": [drift[key] for key in sorted(drift)], "unread": unread, "silent": _silent(missing)}
+
+    async def fix(self, asked: ConfigWrite) -> dict[str, Any]:
+        """Let drifting nodes reload, and release the majority's value where local layers still differ."""
+        query = ConfigQuery(path=asked.path)
+        report = before = await self.drift(query)
+        if before["drift"]:
+            await self._replica.ask("mend", sorted({it["node"] for it in before["drift"]}))
+            report = await self.drift(query)
+        if values := {it["path"]: it["expected"] for it in report["drift"] if it.get("majority")}:
+            why, base = asked.why or "mend drift with the value of most nodes", self._replica.state.head.stable.number
+            await self._releaser.set(replace(asked, values=values, why=why, base=base))
+            report = await self.drift(query)
+        left = {(it["node"], it["path"]) for it in report["drift"]}
+        fixed = [it for it in before["drift"] if (it["node"], it["path"]) not in left]
+        if fixed:
+            text = "drift is mended: " + ", ".join(f"{it['path']} on {it['node']}" for it in fixed[:10])
+            self._replica.port.journal("drift", text, cause=asked.why, actor=asked.author)
+        return report | {"fixed": fixed}
+
+    async def _refresh(self) -> str:
+        """Read the head if a majority answers. Returns the consistency that further reads can have."""
+        replica = self._replica
+        if replica.port.has_store():
+            with contextlib.suppress(*CUT_OFF):
+                head, _ = await replica.row.read(replica.settings.check_timeout_s)
+                replica.take(ConfigState(head or replica.state.head))
+                return "linearizable"
+        return "local"
+
+    def _guarded(self, change: ValueChange) -> ValueChange:
+        """Mask the old values of a path that has become a secret."""
+        path, current = path_of(change.path), self._replica.state.head.stable.values.get(change.path)
+        fields = (it.schema.fields[path] for it in self._replica.tree.sections.values() if path in it.schema.fields)
+        if not (current and is_sealed(current.value)) and not any(it.facts["secret"] for it in fields):
+            return change
+        return ValueChange(change.path, *(it if it is msgspec.UNSET else MASK for it in (change.before, change.after)))
+
+
+def _outliers(rows: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+    """Yield the nodes whose local layers give one path another value than on most nodes."""
+    if any(row["layer"] == "cluster" or row.get("per_node") for row in rows):
+        return
+    rows = [row for row in rows if row["layer"] in _LOCAL]
+    texts = [msgspec.json.encode(row["value"], order="sorted") for row in rows]
+    for usual, count in collections.Counter(texts).most_common(1):
+        for row, text in zip(rows, texts, strict=True):
+            if text != usual:
+                yield {
+                    "node": row["node"],
+                    "path": row["path"],
+                    "running": row["value"],
+                    "expected": rows[texts.index(usual)]["value"],
+                    "reason": f"its {row['layer']} ({row['source']}) differs from {count} of {len(rows)} nodes",
+                    "majority": 2 * count > len(rows),
+                }
+
+
+def _is_under(key: str, prefix: str) -> bool:
+    return not prefix or f"{path_of(key)}.".startswith(f"{prefix}.")
+
+
+def _silent(missing: Mapping[str, str]) -> list[str]:
+    return [name for name, reason in missing.items() if reason != "left"]

@@ -1,0 +1,182 @@
+"""The decisions that need no operator: end a trial, merge cut-off edits, try the next value, judge a deployment."""
+
+import logging
+from collections.abc import Collection, Mapping
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from fdn.errors import BadRequest, ConfigError, Conflict, Error
+from fdn.services.config.comparison import GroupComparison, Samples, compare, pooled, since
+from fdn.services.config.learning import best_values, load_class, next_value
+from fdn.services.config.model import ConfigHead, ConfigTrial, Experiment, LearningPlan, end_trial
+from fdn.services.config.releases import FIRST, WATCH_S, Releaser, Step
+from fdn.services.config.replica import ConfigReplica, NodeMeasurement
+from fdn.services.config.reports import ConfigReports
+from fdn.services.config.requests import ConfigQuery, ConfigWrite
+
+__all__ = ("RolloutJudge",)
+
+_log = logging.getLogger(__name__)
+_LOOKS: Final = 20  # in one watch
+_LOOK_S_MIN: Final = 0.1
+_LOOK_S_MAX: Final = 5.0
+_LATE: Final = 0.8  # of the watch
+_STORE_S: Final = 4.0
+_RETRY_S: Final = 1.0
+_EXPERIMENTS_MAX: Final = 128
+_SAMPLED_NODES_MAX: Final = 16
+
+
+class RolloutJudge:
+    """Runs on every node, and acts on the node that decides. All its state is in the head, so any node can go on."""
+
+    def __init__(self, replica: ConfigReplica, releaser: Releaser, reports: ConfigReports) -> None:
+        self._replica = replica
+        self._releaser = releaser
+        self._reports = reports
+        self._port = replica.port
+
+    async def run(self) -> None:
+        """Act whenever there is a trial, an unmerged edit or a path to learn. Never returns."""
+        replica, port = self._replica, self._port
+
+        def has_work() -> bool:
+            state = replica.state
+            return bool(state.edits or state.head.trial or state.head.learning) and port.decides()
+
+        while True:
+            await port.until(has_work, None)
+            try:
+                head, _ = await self._releaser.change(self._judge, _STORE_S)
+                wait_s = _look_s(head.trial.watch_s) if head.trial else _RETRY_S
+                if head.learning is not None and head.trial is None:
+                    await self._experiment(head.learning)
+                    wait_s = max(_RETRY_S, head.learning.watch_s)
+                await port.until(lambda: replica.state.edits or replica.state.head != head, wait_s)  # noqa: B023
+            except Error as error:
+                _log.debug("the rollout waits: %s", error)
+                await port.sleep(_RETRY_S)
+
+    async def learn(self, asked: ConfigWrite) -> dict[str, Any]:
+        """Start learning a path. An empty path stops learning."""
+        plan = LearningPlan(asked.path, asked.first or FIRST, asked.watch_s or WATCH_S) if asked.path else None
+        if plan is not None:
+            next_value(await self._reports.explain(ConfigQuery(path=plan.path)), 0, ())
+
+        async def step(head: ConfigHead) -> Step:
+            if plan and head.learning and head.learning.path != plan.path:
+                raise Conflict(f"{head.learning.path} is being learned", hint="run `fdn config learn --stop` first")
+            head = replace(head, learning=plan)
+            if plan is None and head.trial is not None and head.trial.experiment is not None:
+                return end_trial(head, False, f"learning was stopped by {asked.author}")
+            return head, []
+
+        await self._releaser.change(step, asked.timeout_s)
+        text = f"learning of {plan.path} begins" if plan else "learning is stopped"
+        self._port.journal("learning", text, cause=asked.why, actor=asked.author)
+        return {"learning": asked.path}
+
+    async def suggest(self, asked: ConfigQuery, sample_s: float = 1.0) -> dict[str, Any]:
+        """Return the value that learning would try at the current load, and the evidence so far."""
+        replica = self._replica
+        field = await self._reports.explain(asked)
+        shared = (it for it in (field, *field["below"]) if it["layer"] not in ("node", "override"))
+        stable = replica.state.head.stable.values.get(asked.path)
+        field["value"] = stable.value if stable else next(it["value"] for it in shared if it["layer"] != "cluster")
+        before, _ = await replica.measure(
+            [field["node"], *sorted(replica.records())[:_SAMPLED_NODES_MAX], replica.name]
+        )
+        await self._port.sleep(sample_s)
+        after, _ = await replica.measure(list(before))
+        rates = [
+            calls / (after[name].elapsed_s - before[name].elapsed_s)
+            for name, samples in _between(before, after).items()
+            if (calls := sum(it.seconds.count for method, it in samples.items() if ".in " in method))
+        ]
+        rate = sum(rates) / max(1, len(rates))
+        experiments = [it for it in replica.state.head.experiments if it.path == asked.path]
+        return {
+            "path": asked.path,
+            "value": field["value"],
+            "calls_per_s": round(rate, 1),
+            "load": load_class(rate),
+            "next": next_value(field, load_class(rate), experiments),
+            "best": [{"load": load, "value": value} for load, value in sorted(best_values(experiments).items())],
+            "experiments": experiments,
+        }
+
+    async def watch_deployment(self, service: str, others: Collection[str]) -> GroupComparison:
+        """Compare this node's service with its instances on `others`, until it is worse or the watch has ended."""
+        replica, port = self._replica, self._port
+        watch_s, began = replica.settings.deployment_watch_s, port.now()
+        first: dict[str, NodeMeasurement] = {}
+        calls: dict[str, Samples] = {}  # a replaced instance still counts with its last figures
+        result = GroupComparison("unknown", "no instance of another version has answered")
+        while result.outcome != "worse" and port.now() - began < watch_s:
+            await port.sleep(_look_s(watch_s))  # the first pause also lets the new code warm up
+            now, _ = await replica.measure([replica.name, *sorted(others)[:_SAMPLED_NODES_MAX]], path=service)
+            first = now | first
+            calls |= _between(first, now)
+            theirs = pooled(it for name, it in calls.items() if name != replica.name)
+            is_late = port.now() - began >= watch_s
+            result = compare(calls.get(replica.name, {}), theirs, replica.settings, is_late=is_late)
+        return result
+
+    async def _judge(self, head: ConfigHead) -> Step:
+        trial = head.trial
+        if trial is None or (result := await self._examine(trial)) is None:
+            return head, []
+        keep = result.outcome == "better" if trial.experiment else result.outcome != "worse"
+        words = {"same": "no better" if trial.experiment else "no worse", "unknown": "not measured"}
+        evidence = (
+            f"{words.get(result.outcome, result.outcome)} on {', '.join(list(trial.nodes)[:5])}: {result.evidence}"
+        )
+        if trial.experiment is not None and result.outcome != "unknown":
+            head = _remember(head, replace(trial.experiment, kept=keep, evidence=evidence))
+        return end_trial(head, keep, evidence)
+
+    async def _examine(self, trial: ConfigTrial) -> GroupComparison | None:
+        """Return the result of a trial, or None while it has to go on."""
+        replica = self._replica
+        found, missing = await replica.measure([*trial.nodes, *trial.others, replica.name], trial=trial.release.number)
+        progress = max((it.elapsed_s for it in found.values()), default=0.0) / trial.watch_s
+        for name, boot in trial.nodes.items():
+            if name in found and (found[name].problem or found[name].boot != boot):
+                return GroupComparison("worse", f"{name} {found[name].problem or 'has restarted'}")
+            if name not in found and (progress >= 1 or missing.get(name) in ("dead", "left")):
+                return GroupComparison("worse", f"{name} does not answer ({missing.get(name, 'behind')})")
+        ours, theirs = (pooled(found[it].samples for it in side if it in found) for side in (trial.nodes, trial.others))
+        result = compare(ours, theirs, replica.settings, is_late=progress >= _LATE)
+        return result if result.outcome == "worse" or progress >= 1 else None
+
+    async def _experiment(self, plan: LearningPlan) -> None:
+        try:
+            found = await self.suggest(ConfigQuery(path=plan.path), max(1.0, _look_s(plan.watch_s)))
+            if found["next"] is None or not found["load"]:
+                return
+            experiment = Experiment(plan.path, found["load"], found["value"], found["next"])
+            why = f"learning at about {experiment.load} calls a second and node"
+            asked = ConfigWrite({plan.path: experiment.tried}, why=why, author="fdn", first=plan.first)
+            await self._releaser.set(replace(asked, watch_s=plan.watch_s), experiment)
+        except BadRequest as error:
+            await self.learn(ConfigWrite(author="fdn", why=error.message))
+        except ConfigError as error:
+            refused = replace(experiment, evidence=error.message)
+
+            async def step(head: ConfigHead) -> Step:
+                return _remember(head, refused), []
+
+            await self._releaser.change(step, _STORE_S)
+
+
+def _remember(head: ConfigHead, experiment: Experiment) -> ConfigHead:
+    return replace(head, experiments=(*head.experiments, experiment)[-_EXPERIMENTS_MAX:])
+
+
+def _look_s(watch_s: float) -> float:
+    return max(_LOOK_S_MIN, min(_LOOK_S_MAX, watch_s / _LOOKS))
+
+
+def _between(before: Mapping[str, NodeMeasurement], after: Mapping[str, NodeMeasurement]) -> dict[str, Samples]:
+    return {name: since(it.samples, before[name].samples) for name, it in after.items() if it.boot == before[name].boot}

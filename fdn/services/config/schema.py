@@ -1,0 +1,241 @@
+"""The paths of a `Config` class, and the conversions between written, stored and typed values.
+
+A stored value is plain JSON data. It is sealed if its type contains `Secret`.
+"""
+
+import contextlib
+import dataclasses
+import math
+import os
+import pathlib
+import typing
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+import msgspec
+import msgspec.inspect
+
+from fdn.errors import ConfigError
+from fdn.keys.sealed import MASK, is_sealed, seal, unseal
+from fdn.services.config.declaring import Config, Secret, declared_subclasses, frozen
+from fdn.text import unquote
+from fdn.units import parse_duration, parse_number, parse_size
+
+__all__ = ("ConfigField", "ConfigSchema", "imported_sections", "plain")
+
+_BOOLEANS: Final = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "false", "no", "off"), False)
+_MISFITS: Final = (ValueError, TypeError, OverflowError, RecursionError, msgspec.MsgspecError)
+
+
+class ConfigField:
+    """One path of a section.
+
+    Attributes:
+        facts: The type, bounds and options, as `fdn config explain` shows them.
+    """
+
+    def __init__(self, path: str, annotation: Any) -> None:
+        self._path = path
+        self._annotation = annotation
+        name = path.rpartition(".")[2]
+        unit = "bytes" if "bytes" in name else "s" if name.endswith("_s") and not name.endswith("_per_s") else ""
+        info = msgspec.inspect.type_info(annotation)
+        self.facts: dict[str, Any] = {"secret": repr(Secret) in repr(info)}
+        while isinstance(info, msgspec.inspect.Metadata | msgspec.inspect.UnionType):
+            if isinstance(info, msgspec.inspect.UnionType):
+                info = next(each for each in info.types if not isinstance(each, msgspec.inspect.NoneType))
+                continue
+            given = (info.extra or {}) | (info.extra_json_schema or {})
+            self.facts |= {key: given[key] for key in ("unit", "eventual", "per_node", "description") if given.get(key)}
+            info = info.type
+        self.facts["type"] = getattr(info, "cls", type(info)).__name__.removesuffix("Type").removeprefix("Var").lower()
+        self.facts |= {key: it for key in ("gt", "ge", "lt", "le") if (it := getattr(info, key, None)) is not None}
+        if isinstance(info, msgspec.inspect.LiteralType):
+            self.facts["choices"] = list(info.values)
+        if unit and self.facts["type"] in ("int", "float"):
+            self.facts.setdefault("unit", unit)
+
+    def stored(self, written: Any, *, is_default: bool = False) -> Any:
+        """Return the stored form of a value, or of text that means one.
+
+        Raises:
+            ConfigError: The value does not fit the type.
+        """
+        is_secret = self.facts["secret"] or is_sealed(written)
+        try:
+            value = unseal(written)
+            if is_secret and value == MASK:
+                raise ConfigError(f"{self._path}: {MASK} is the mask of a secret", hint="give the secret itself")
+            try:
+                typed = self._convert(value)
+            except msgspec.ValidationError:
+                if not isinstance(value, str):
+                    raise
+                typed = self._convert(self._parse(unquote(value)))
+            value = plain(typed)
+            if not is_default and msgspec.json.decode(msgspec.json.encode(value)) != value:
+                raise ValueError("expected a finite number")
+        except _MISFITS as error:
+            raise self._misfit(written, error) from None
+        return seal(value) if is_secret else value
+
+    def typed(self, stored: Any) -> Any:
+        """Return the immutable value that a snapshot holds.
+
+        Raises:
+            ConfigError: The value does not fit the type.
+        """
+        if stored == MASK and self.facts["secret"]:
+            return Secret(MASK)
+        try:
+            return frozen(self._convert(unseal(stored)))
+        except _MISFITS as error:
+            raise self._misfit(stored, error) from None
+
+    def _convert(self, value: Any) -> Any:
+        return msgspec.convert(value, self._annotation, dec_hook=_decode, str_keys=True)
+
+    def _parse(self, text: str) -> Any:
+        kind, unit = self.facts["type"], self.facts.get("unit")
+        if text.lower() in ("null", "none"):
+            return None
+        if kind == "bool":
+            return _BOOLEANS.get(text.lower(), text)
+        if kind == "timedelta":
+            return f"PT{parse_duration(text):f}S"
+        with contextlib.suppress(msgspec.DecodeError):
+            value = msgspec.json.decode(text)
+            if isinstance(value, list) or kind not in ("list", "tuple", "set", "frozenset"):
+                return value
+        if kind in ("int", "float"):
+            if unit == "bytes":
+                return parse_size(text)
+            number = parse_duration(text) if unit else parse_number(text.removesuffix("%"))
+            number /= 100 if text.endswith("%") and self.facts.get("le", 1) <= 1 and kind == "float" else 1
+            return self.facts.get("le", number) if number == math.inf else int(number) if number % 1 == 0 else number
+        if text.startswith(("[", "{")):
+            raise ValueError("expected JSON, with double quotes around strings")
+        if kind in ("list", "tuple", "set", "frozenset"):
+            items = [unquote(item) for item in text.split(",") if item.strip()]
+            return plain(msgspec.convert(items, self._annotation, dec_hook=_decode, strict=False))
+        return text
+
+    def _misfit(self, value: Any, error: Exception) -> ConfigError:
+        if self.facts["secret"] or is_sealed(value):  # the error's own text may quote the value
+            return ConfigError(f"{self._path} = {MASK}: expected a valid {self.facts['type']}", key=self._path)
+        why = f"expected one of {self.facts['choices']}" if "choices" in self.facts else str(error).replace("`", "")
+        return ConfigError(f"{self._path} = {value!r:.100}: {why[:1].lower()}{why[1:200]}", key=self._path)
+
+
+class ConfigSchema:
+    """The fields of a `Config` class and their stored defaults, by path.
+
+    Raises:
+        ConfigError: The class is no `Config`, or a field lacks a usable type or default.
+    """
+
+    def __init__(self, kind: type[Config]) -> None:
+        if not (isinstance(kind, type) and issubclass(kind, Config)) or kind is Config:
+            raise ConfigError(f"config({kind!r:.100}): expected a subclass of fdn.Config", hint="pass the class itself")
+        self.kind = kind
+        self.name = kind.__section__
+        self.fields: dict[str, ConfigField] = {}
+        self.defaults: dict[str, Any] = {}
+        self.groups: dict[str, type[Config]] = {}
+        try:
+            self._add(kind, self.name, None)
+        except (NameError, TypeError, RecursionError) as error:
+            raise ConfigError(f"the types of {kind.__name__} cannot be used: {error}") from None
+
+    def flatten(self, tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+        """Yield the full paths and values of nested tables."""
+        for name, value in tree.items():
+            path = f"{prefix}.{name}" if prefix else self.path(name)
+            if path in self.groups and isinstance(value, Mapping):
+                yield from self.flatten(value, path)
+            else:
+                yield path, value
+
+    def path(self, name: str) -> str:
+        """Return the full path of a name, which may lack the section."""
+        full = f"{self.name}.{name}"
+        return name if full not in self.fields and str(name).startswith(f"{self.name}.") else full
+
+    def build(self, values: Mapping[str, Any]) -> Any:
+        """Return a snapshot of stored values. A missing path takes its default.
+
+        Raises:
+            ConfigError: A value does not fit, or `__post_init__` refuses the combination.
+        """
+        values = {**self.defaults, **values}
+        typed = {path: field.typed(values[path]) for path, field in self.fields.items()}
+        try:
+            for path, kind in reversed(self.groups.items()):
+                typed[path] = kind(**{it.name: typed[f"{path}.{it.name}"] for it in dataclasses.fields(kind)})
+        except (Exception, SystemExit) as error:  # the program's validator must not end the control plane
+            text = str(error) or type(error).__name__
+            secrets = _texts([unseal(it) for path, it in values.items() if is_sealed(it) or self._is_secret(path)])
+            for secret in sorted(secrets, key=len, reverse=True):
+                text = text.replace(secret, MASK).replace(repr(secret)[1:-1], MASK)
+            raise ConfigError(f"{self.name}: {text:.300}") from None
+        return typed[self.name]
+
+    def _is_secret(self, path: str) -> bool:
+        return path in self.fields and bool(self.fields[path].facts["secret"])
+
+    def _add(self, kind: type[Config], prefix: str, defaults: Config | None) -> None:
+        self.groups[prefix] = kind
+        hints = typing.get_type_hints(kind, include_extras=True)
+        for each in dataclasses.fields(kind):
+            path, hint = f"{prefix}.{each.name}", hints[each.name]
+            default = each.default if each.default_factory is dataclasses.MISSING else each.default_factory()
+            default = default if defaults is None else getattr(defaults, each.name)
+            if isinstance(hint, type) and issubclass(hint, Config):
+                self._add(hint, path, default if isinstance(default, Config) else None)
+                continue
+            if default is dataclasses.MISSING and hint is not Secret:
+                raise ConfigError(f"{path} has no default", hint="give each field a default")
+            field = self.fields[path] = ConfigField(path, hint)
+            self.defaults[path] = field.stored(
+                "" if default is dataclasses.MISSING else plain(default), is_default=True
+            )
+
+
+def imported_sections() -> dict[str, type[Config]]:
+    """Return this process's module-level `Config` classes, except bases, nested classes and ambiguous names."""
+    kinds, named = declared_subclasses(Config), dict[str, list[type[Config]]]()
+    for kind in kinds:
+        kinds += declared_subclasses(kind)
+    nested = [each.type for kind in kinds for each in getattr(kind, "__dataclass_fields__", {}).values()]
+    for kind in dict.fromkeys(kinds):
+        if not (
+            "<locals>" in kind.__qualname__ or declared_subclasses(kind) or kind in nested or kind.__name__ in nested
+        ):
+            named.setdefault(kind.__section__, []).append(kind)
+    return {name: found[0] for name, found in named.items() if len(found) == 1}
+
+
+def plain(value: Any) -> Any:
+    """Return a typed value as JSON data, with its secrets revealed."""
+    data = msgspec.to_builtins(value, enc_hook=_encode, str_keys=True, order="deterministic")
+    return msgspec.msgpack.decode(msgspec.msgpack.encode(data))  # tuples become lists
+
+
+def _encode(value: Any) -> Any:
+    if isinstance(value, Secret | os.PathLike):
+        return value.reveal() if isinstance(value, Secret) else os.fspath(value)
+    raise TypeError(f"a {type(value).__name__} cannot be stored")
+
+
+def _decode(kind: type, value: Any) -> Any:
+    if kind is Secret or issubclass(kind, pathlib.PurePath):
+        return kind(value)
+    raise TypeError(f"a {kind.__name__} cannot be stored")
+
+
+def _texts(value: Any) -> Iterator[str]:
+    if isinstance(value, dict | list):
+        for each in value.values() if isinstance(value, dict) else value:
+            yield from _texts(each)
+    elif isinstance(value, str) and value:
+        yield value

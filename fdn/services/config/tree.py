@@ -1,0 +1,274 @@
+"""The configuration that one node really runs: a snapshot for each declared section.
+
+The user's threads declare sections, and the control plane applies states. A lock orders them; reading takes none.
+"""
+
+import contextlib
+import hashlib
+import logging
+import threading
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import msgspec
+from msgspec.structs import asdict, replace
+
+from fdn.errors import ConfigError
+from fdn.keys.sealed import is_sealed, seal
+from fdn.services.config.declaring import forget_reads, report_reads
+from fdn.services.config.layers import Layers, override_layers, released_layers, stacked, tops
+from fdn.services.config.model import Authorship, ConfigState, next_release, path_of
+from fdn.services.config.own_settings import LOG_LEVEL, OwnSettings
+from fdn.services.config.schema import ConfigSchema
+from fdn.settings import Settings
+
+__all__ = ("ConfigTree", "RunningSection", "SavedTree")
+
+_log = logging.getLogger(__name__)
+
+
+class SavedTree(msgspec.Struct):
+    """The content of `data_dir/config.json`.
+
+    Attributes:
+        good: For each section, the last release that fitted its type, with its layers.
+        read_at: For each path, the wall time of its last read, or of its first declaration.
+    """
+
+    format: int = 1
+    node: str = ""
+    state: ConfigState = msgspec.field(default_factory=ConfigState)
+    good: dict[str, tuple[int, Layers]] = {}
+    read_at: dict[str, float] = {}
+
+
+class RunningSection:
+    """One declared section.
+
+    Attributes:
+        problem: The reason why the section does not run the desired values, or empty.
+        on_change: Takes the stored values and the snapshot of each change. It may raise `ConfigError`.
+        more_reads: Returns the paths that other processes have read.
+    """
+
+    def __init__(self, schema: ConfigSchema, local: Layers) -> None:
+        self.schema = schema
+        self.local = local
+        self.layers: Layers = {}
+        self.snapshot: Any = None
+        self.release = 0
+        self.problem = ""
+        self.reads: set[str] = set()
+        self.on_change: Callable[[dict[str, Any], Any], None] = lambda values, snapshot: None
+        self.more_reads: Callable[[], Iterable[str]] = tuple
+
+    def run(self, layers: Layers) -> None:
+        """Replace the snapshot as a whole, if a value differs.
+
+        Raises:
+            ConfigError: The values do not fit. Nothing has changed.
+        """
+        values = tops(layers)
+        if self.snapshot is None or values != tops(self.layers):
+            snapshot = report_reads(self.schema.build(values), self.schema.name, self.reads.add)
+            self.on_change(values, snapshot)
+            self.snapshot = snapshot
+        self.layers = layers
+
+
+class ConfigTree:
+    """The sections of one node, and the state that they follow.
+
+    Args:
+        read_local: Reads the layers of a section that lie below the cluster's.
+    """
+
+    def __init__(
+        self,
+        saved: SavedTree,
+        settings: Settings,
+        wall: Callable[[], float],
+        read_local: Callable[[ConfigSchema], Layers],
+    ) -> None:
+        self.saved = saved
+        self.sections: dict[str, RunningSection] = {}  # replaced whole
+        self.own = OwnSettings(settings, released_layers(saved.state, saved.node))
+        self.lock = threading.RLock()
+        self._wall = wall
+        self._read_local = read_local
+
+    @property
+    def release(self) -> int:
+        """The number of the release that this node should run."""
+        head = self.saved.state.head
+        return (head.trial.release if head.trial and self.saved.node in head.trial.nodes else head.stable).number
+
+    def declare(self, schema: ConfigSchema) -> RunningSection:
+        """Run a section, in place of any section with its name.
+
+        Raises:
+            ConfigError: The defaults, files or variables do not fit.
+        """
+        section = RunningSection(schema, self._read_local(schema))
+        with self.lock:
+            self._reconcile(section, *self._desired(self.saved.state))
+            if section.snapshot is None:
+                raise ConfigError(section.problem)
+            self.sections = {**self.sections, schema.name: section}
+            others = {path: at for path, at in self.saved.read_at.items() if not path.startswith(f"{schema.name}.")}
+            self.saved.read_at = others | {path: self.saved.read_at.get(path, self._wall()) for path in schema.fields}
+        return section
+
+    def apply(self, state: ConfigState) -> None:
+        """Move each section to `state`. A section that it does not fit keeps its last good release."""
+        with self.lock:
+            self.saved.state = state
+            released, overrides = self._desired(state)
+            for section in self.sections.values():
+                self._reconcile(section, released, overrides)
+            self.own.set_level(stacked({LOG_LEVEL: []}, released, overrides)[LOG_LEVEL])
+
+    def reload(self) -> None:
+        """Read files and variables again. A section keeps its layers if the new ones do not fit."""
+        for section in self.sections.values():
+            with contextlib.suppress(ConfigError):  # `drift` reports it
+                local = self._read_local(section.schema)
+                section.schema.build(tops(stacked(local, *self._desired(self.saved.state))))
+                section.local = local
+
+    def check(self, state: ConfigState, written: Mapping[str, Any], unset: Iterable[str]) -> dict[str, dict[str, Any]]:
+        """Check a change of `state`. Returns the stored value and the merge facts of each key that this node knows.
+
+        Raises:
+            ConfigError: The change does not fit, with or without the running trial.
+        """
+        known: dict[str, dict[str, Any]] = {}
+        for key in (*written, *unset):
+            path = path_of(key)
+            section = self.sections.get(path.partition(".")[0])
+            if section is not None and (field := section.schema.fields.get(path)):
+                known[key] = {"eventual": field.facts.get("eventual"), "below": section.local[path][-1].value}
+                known[key] |= {"value": field.stored(written[key])} if key in written else {}
+            elif self.own.knows(path):
+                known[key] = {"value": self.own.stored(path, written[key])} if key in written else {}
+        changes = {key: it.get("value", msgspec.UNSET) for key, it in known.items()}
+        head = replace(state.head, stable=next_release(state.head, changes, Authorship()))
+        for trial in [None, replace(head.trial, nodes={self.saved.node: ""})] if head.trial else [None]:
+            released = released_layers(ConfigState(replace(head, trial=trial)), self.saved.node)
+            for name in sorted({key.partition(".")[0] for key in known}):
+                if name == "fdn":
+                    self.own.build(tops(released))
+                else:
+                    self.sections[name].schema.build(tops(stacked(self.sections[name].local, released)))
+        return known
+
+    def describe(self, prefix: str) -> list[dict[str, Any]]:
+        """Return each running path under `prefix` with its layers. An empty prefix omits unreleased `fdn.*` paths."""
+        with self.lock:
+            found = [
+                (path, layers, it.schema.fields[path].facts | ({"note": it.problem} if it.problem else {}))
+                for it in self.sections.values()
+                for path, layers in it.layers.items()
+            ]
+            waiting = self._waiting(self.saved.state)
+            if prefix.partition(".")[0] == "fdn" or self.own.applied or waiting:
+                for path, layers in self.own.layers(self.own.applied).items():
+                    if prefix or path in self.own.applied or path in waiting:
+                        note = {"note": f"{waiting[path][1]} from the next start"} if path in waiting else {}
+                        found.append((path, layers, self.own.facts(path) | note))
+        rows = []
+        for path, layers, facts in found:
+            if not prefix or f"{path}.".startswith(f"{prefix}."):
+                top, *below = (asdict(it) | {"value": _guarded(it.value, facts)} for it in reversed(layers))
+                rows.append({"path": path, **top, "node": self.saved.node, **facts, "below": below})
+        return rows
+
+    def drift(self, state: ConfigState) -> list[dict[str, Any]]:
+        """Return the paths whose running value differs from the value that `state` and the files ask for."""
+        found = [
+            (path, *values, "behind the cluster" if path == LOG_LEVEL else "needs a restart with a data_dir")
+            for path, values in self._waiting(state).items()
+        ]
+        for name, section in self.sections.items():
+            try:
+                local = self._read_local(section.schema)
+            except ConfigError as error:
+                local = section.local
+                found.append((name, None, None, f"the next start would fail: {error.message}"))
+            for path, expected in tops(stacked(local, *self._desired(state))).items():
+                if expected != (running := section.layers[path][-1].value):
+                    is_edited = local[path][-1].value != section.local[path][-1].value
+                    reason = "its file or variable has changed" if is_edited else "behind the cluster"
+                    facts = section.schema.fields[path].facts
+                    found.append((path, _guarded(running, facts), _guarded(expected, facts), section.problem or reason))
+        keys = ("node", "path", "running", "expected", "reason")
+        return [dict(zip(keys, (self.saved.node, *each), strict=True)) for each in found]
+
+    def collect_reads(self) -> None:
+        """Date the reads since the last call."""
+        with self.lock:
+            for section in self.sections.values():
+                paths = section.reads.copy()
+                section.reads -= paths
+                forget_reads(section.snapshot)
+                for path in section.schema.fields.keys() & {*paths, *section.more_reads()}:
+                    self.saved.read_at[path] = self._wall()
+
+    def digest(self) -> bytes:
+        """Return 8 bytes that identify the running values. A secret counts by its origin, so it cannot be guessed."""
+        running = {
+            path: (it[-1].layer, it[-1].at) if is_sealed(it[-1].value) else it[-1].value
+            for layers in (self.own.applied, *(section.layers for section in self.sections.values()))
+            for path, it in layers.items()
+        }
+        return hashlib.blake2b(msgspec.msgpack.encode(running, order="sorted"), digest_size=8).digest()
+
+    def encode(self) -> bytes:
+        """Return the content of the node's file."""
+        with self.lock:
+            return msgspec.json.encode(self.saved)
+
+    def _desired(self, state: ConfigState) -> tuple[Layers, Layers]:
+        return released_layers(state, self.saved.node), override_layers(state, self.saved.node, self._wall())
+
+    def _waiting(self, state: ConfigState) -> dict[str, tuple[Any, Any]]:
+        """Return the running and the desired value of each setting where they differ."""
+        released, overrides = self._desired(state)
+        if not self.own.applied and not any(map(self.own.knows, released)):
+            return {}
+        running, desired = tops(self.own.layers(self.own.applied)), tops(stacked(self.own.layers(released), overrides))
+        return {path: (value, desired[path]) for path, value in running.items() if value != desired[path]}
+
+    def _reconcile(self, section: RunningSection, released: Layers, overrides: Layers) -> None:
+        name, fields, problem = section.schema.name, section.schema.fields, ""
+
+        def candidates() -> Iterable[tuple[int, Layers]]:
+            yield self.release, {path: it for path, it in released.items() if path in fields}
+            if name in self.saved.good:
+                yield self.saved.good[name]
+            if section.snapshot is None:  # no release has fitted this type yet
+                fitting = {}
+                for path in fields.keys() & released.keys():
+                    with contextlib.suppress(ConfigError):
+                        fields[path].typed(released[path][-1].value)
+                        fitting[path] = released[path]
+                yield from ((0, fitting), (0, {}))
+
+        for number, layers, top in ((*it, top) for it in candidates() for top in (overrides, {})):
+            try:
+                section.run(stacked(section.local, layers, top))
+            except ConfigError as error:
+                problem = problem or f"refused: {error.message}"
+            else:
+                section.release = number
+                if number:
+                    self.saved.good[name] = number, layers
+                break
+        if problem and problem != section.problem:
+            _log.error("section %s runs release %d; %s", name, section.release, problem, extra={"section": name})
+        section.problem = problem
+
+
+def _guarded(value: Any, facts: Mapping[str, Any]) -> Any:
+    """Seal a value that was released before its field became a secret."""
+    return seal(value) if facts["secret"] and not is_sealed(value) else value

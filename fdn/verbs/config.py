@@ -1,0 +1,96 @@
+"""The live configuration of a node. `fdn.services.config` is imported only when the node or its cluster uses it."""
+
+import asyncio
+import contextlib
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from fdn.errors import Error
+from fdn.verbs.agreement import AgreementVerbs
+
+if TYPE_CHECKING:
+    from fdn.config_file import Loaded
+    from fdn.services.config.api import LiveConfig
+    from fdn.services.config.declaring import Config
+    from fdn.services.config.holder import ConfigHolder
+
+__all__ = ("ConfigVerbs",)
+
+_C = TypeVar("_C", bound="Config")
+
+
+class ConfigVerbs(AgreementVerbs):
+    """A node as far as it runs the live configuration."""
+
+    __slots__ = ("_configs", "_holders", "_is_joined", "_loaded")
+
+    def config(self, section: type[_C]) -> "LiveConfig[_C]":
+        """Return a section of the live configuration: `node.config(Shop).now.timeout_s`. This method is thread-safe.
+
+        Args:
+            section: A subclass of `fdn.Config`.
+
+        Raises:
+            ConfigError: The class is invalid, or a file or variable does not fit it.
+        """
+        try:
+            return self._configs[section]
+        except (KeyError, TypeError):
+            pass
+        if self._guard.forked:
+            raise Error("this section was not used before the fork", hint="call node.config(...) in the parent first")
+        if self._state == "stopped":
+            raise self._misuse_error()
+        handle = self._configs[section] = self._config_holder().declare(section, self._ask_leaderless)
+        if self._is_joined:
+            self._tell_config("refresh")
+        return handle
+
+    def _open_config(self) -> None:
+        """Take the released settings from the data directory, before anything reads `settings`."""
+        self._configs: dict[type, LiveConfig[Any]] = {}
+        self._holders: list[ConfigHolder] = []  # if two threads add one, the first counts
+        self._loaded: Loaded | None = None  # the command line sets it
+        self._is_joined = False
+        self._closers.append(self._close_config)
+        if (file := self._config_file()) is not None and os.path.exists(file):
+            self.settings = self._config_holder().tree.own.in_force
+
+    def _config_file(self) -> Path | None:
+        return Path(self.settings.data_dir, "config.json") if self.settings.data_dir else None
+
+    def _config_holder(self) -> "ConfigHolder":
+        if not self._holders:
+            from fdn.services.config.holder import ConfigHolder
+
+            self._holders.append(ConfigHolder(self._config_file(), self.settings, self._wall))
+        holder = self._holders[0]
+        if self._loaded is not None:
+            holder.loaded, holder.tree.own.origins = self._loaded, self._loaded.origins
+        return holder
+
+    async def _join_config(self) -> None:
+        """Get the current release before lifespans and handlers run."""
+        self._is_joined = True
+        if self._holders or any("config" in parts for parts in self._view.parts.values()):
+            await self._host.run((await self._parts.load("config")).catch_up())
+
+    def _compare_version(self, service: str, version: str) -> None:
+        """Watch a new service beside its instances of other versions."""
+        if version and self._registry is not None:
+            instances = (it for it in self._registry.instances(service) if not (it.external or it.beyond))
+            others = {it.node_name: it.version for it in instances if it.version not in ("", version)}
+            if others and self.settings.section("config").deployment_watch_s:
+                self._tell_config("watch_deployment", service, version, others)
+
+    def _tell_config(self, method: str, *arguments: Any) -> None:
+        async def tell() -> None:
+            with contextlib.suppress(Error):  # the node stops
+                getattr(await self._parts.load("config"), method)(*arguments)
+
+        self._host.post(lambda: self._consensus.keep(asyncio.create_task(tell())))
+
+    async def _close_config(self) -> None:
+        for holder in self._holders:
+            holder.close()

@@ -1,0 +1,34 @@
+import pickle
+
+import msgspec
+import pytest
+
+import fdn
+from fdn.services.config.declaring import forget_reads, report_reads
+from fdn.services.config.schema import ConfigSchema
+from tests.unit.fdn.services.config.shop import Shop
+
+
+def test_a_snapshot_is_immutable_and_reports_first_reads():
+    reads = []
+    now = report_reads(ConfigSchema(Shop).build({"shop.key": "hush", "shop.ports": [1]}), "shop", reads.append)
+    assert (now.batch, now.batch, now.db.pool) == (1, 1, 4)
+    forget_reads(now)
+    assert now.batch == 1
+    assert reads == ["shop.batch", "shop.db", "shop.db.pool", "shop.batch"]
+    assert msgspec.to_builtins(now.db) == msgspec.json.decode(msgspec.json.encode(now.db)) == {"pool": 4, "limit": 10}
+    assert pickle.loads(pickle.dumps(now)) == now  # noqa: S301
+    assert "hush" not in f"{now} {now.key}"
+    for change in (lambda: setattr(now, "batch", 2), lambda: now.ports.append(2), lambda: now.flags.update(a=True)):
+        with pytest.raises((TypeError, AttributeError)):
+            change()
+
+
+def test_a_growing_share_keeps_its_users():
+    none, few, more, other, everyone = (
+        {user for user in range(2000) if fdn.in_share(*flag, user)}
+        for flag in ((0, "a"), (0.1, "a"), (0.5, "a"), (0.1, "b"), (1, "a"))
+    )
+    assert none < few < more
+    assert (len(none), round(len(few), -2), len(everyone)) == (0, 200, 2000)
+    assert len(few & other) < 40

@@ -1,0 +1,30 @@
+import pytest
+
+import fdn
+from fdn.testing import until, virtual
+from tests.unit.fdn.services.config.shop import ask, journal, started
+
+
+@virtual
+async def test_a_cut_off_node_goes_on_and_its_changes_are_offered_or_merged():
+    async with started() as (cluster, (one, _, cut)):
+        await one.set(batch=2, flags={"a": False})
+        cluster.partition([2])
+        with pytest.raises(fdn.NoQuorum, match="override"):
+            await cut.set(batch=3, banner="both")
+        assert (await one.set(banner="ours", flags={"a": True})).silent == ("n3",)
+        assert (await cut.set(banner="theirs", flags={"a": False, "b": True})).state == "pending"
+        await cut.override(open=False, ttl="10s")
+        assert (cut.now.batch, cut.now.banner, cut.now.open) == (2, "theirs", False)
+        assert [it.number for it in await cut.history()] == [1]
+        cluster.heal()
+        await until(lambda: one.now.flags == cut.now.flags == {"a": True, "b": True})
+        assert one.now.open
+        await until(lambda: cut.now.open)
+        conflict = (await one.history())[0].conflicts[0]
+        assert (conflict.ours, conflict.theirs, conflict.kept) == ("ours", "theirs", "theirs")
+        told = await journal(cluster[0])
+        assert '"ours" met the cut-off edit "theirs"' in told
+        assert "fdn config keep shop.open" in told
+        await ask(cluster[0], "keep", path="shop")
+        assert (one.now.open, cut.now.open, (await ask(cluster[2], "status"))["overrides"]) == (False, False, [])

@@ -1,0 +1,43 @@
+from fdn.services.config.schema import ConfigSchema
+from fdn.testing import virtual
+from tests.unit.fdn.services.config.shop import Shop, ask, started
+
+
+@virtual
+async def test_explain_ten_keys_from_five_layers(tmp_path, monkeypatch):
+    (tmp_path / "a.toml").write_text('[config.shop]\nmode = "fast"\ncache_bytes = "2KiB"\nbatch = 2')
+    for name, value in {"OPEN": "no", "DB__POOL": "5", "BATCH": "3"}.items():
+        monkeypatch.setenv(f"FDN_CONFIG__SHOP__{name}", value)
+    async with started(1, parts={"config": {"values_file": tmp_path / "a.toml"}}) as (_, (config,)):
+        await config.set(timeout_s=3, share=0.5, batch=4)
+        await config.set(batch=5, banner="hi", node="n1", why="a test")
+        layers = {
+            "default": {"ports": [], "db.limit": 10},
+            "file": {"mode": "fast", "cache_bytes": 2048},
+            "environment": {"open": False, "db.pool": 5},
+            "cluster": {"timeout_s": 3, "share": 0.5},
+            "node": {"banner": "hi", "batch": 5},
+        }
+        for layer, values in layers.items():
+            for path, value in values.items():
+                row = await config.explain(path)
+                assert (row["layer"], row["value"]) == (layer, value)
+        assert (row["release"], row["author"], row["why"]) == (2, "n1", "a test")
+        assert [(it["layer"], it["value"]) for it in row["below"]] == [*zip(layers, range(1, 5), strict=False)][::-1]
+
+
+@virtual
+async def test_drift_is_named_and_mended_and_unread_paths_are_listed(tmp_path):
+    (file := tmp_path / "a.toml").write_text("[config.shop]\nbatch = 2\nopen = false")
+    async with started(2) as (cluster, (one, _)):
+        odd = (await cluster.start("odd", parts={"config": {"values_file": file}})).config(Shop)
+        file.write_text("[config.shop]\nbatch = 2")
+        await cluster.advance(2)
+        assert len({it["digest"] for it in (await ask(cluster[0], "status"))["nodes"]}) == 2
+        assert one.now.mode
+        report = await ask(cluster[0], "drift", unread_s=1)
+        assert [(it["node"], it["path"]) for it in report["drift"]] == [("odd", "shop.batch"), ("odd", "shop.open")]
+        assert ConfigSchema(Shop).fields.keys() - {it["path"] for it in report["unread"]} == {"shop.mode"}
+        assert (await ask(cluster[0], "fix"))["drift"] == []
+        assert odd.now == one.now
+        assert [it.path for it in await one.diff(0)] == ["shop.batch"]

@@ -1,0 +1,60 @@
+import pytest
+
+import fdn
+from fdn.keys.sealed import seal
+from fdn.services.config.schema import ConfigSchema
+from tests.unit.fdn.services.config.shop import Shop
+
+SCHEMA = ConfigSchema(Shop)
+
+
+@pytest.mark.parametrize(
+    ("name", "written", "stored"),
+    [
+        ("timeout_s", "250ms", 0.25),
+        ("timeout_s", "1,5", 1.5),
+        ("timeout_s", "inf", 60),
+        ("cache_bytes", "2KiB", 2048),
+        ("share", "20%", 0.2),
+        ("open", "Off", False),
+        ("ports", "1, 2", [1, 2]),
+        ("ports", "80", [80]),
+        ("banner", "12", "12"),
+        ("flags", '{"a": true}', {"a": True}),
+        ("pause", "2m", "PT120S"),
+        ("pause", "none", None),
+        ("key", "007", seal("007")),
+    ],
+)
+def test_text_is_read_by_type(name, written, stored):
+    field = SCHEMA.fields[f"shop.{name}"]
+    assert field.stored(written) == field.stored(stored) == stored
+
+
+@pytest.mark.parametrize(
+    ("name", "written", "said"),
+    [
+        ("timeout_s", "2m", "<= 60"),
+        ("timeout_s", "nan", "expected"),
+        ("batch", 1.5, "int"),
+        ("batch", True, "int"),
+        ("mode", "x", "'fast', 'safe'"),
+        ("flags", "{'a'", "JSON"),
+        ("key", 12345, r"key = \*\*\*"),
+        ("key", "***", "mask"),
+    ],
+)
+def test_a_misfit_names_what_is_expected(name, written, said):
+    with pytest.raises(fdn.ConfigError, match=said):
+        SCHEMA.fields[f"shop.{name}"].stored(written)
+
+
+def test_a_validator_cannot_quote_a_secret():
+    class Vault(fdn.Config):
+        keys: tuple[fdn.Secret, ...] = ()
+
+        def __post_init__(self):
+            raise ValueError(f"{self.keys[0].reveal()!r} is weak")
+
+    with pytest.raises(fdn.ConfigError, match=r"'\*\*\*' is weak"):
+        ConfigSchema(Vault).build({"vault.keys": ["hu\nsh"]})
