@@ -3,7 +3,7 @@
 import os
 import time
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -14,7 +14,11 @@ from fdn.cli.options import Invocation, duration, output_options, target_options
 from fdn.cli.output import Column, note, printable
 from fdn.text import unquote
 
-__all__ = ("command",)
+if TYPE_CHECKING:
+    from fdn.services.alerts.outputs import AlertOutputs
+    from fdn.settings import Settings
+
+__all__ = ("checked_outputs", "command")
 
 _TEST_S: Final = 65.0
 _comment: Final = click.option("-m", "--comment", default="", help="A note for the history.")
@@ -112,12 +116,9 @@ def try_outputs(invocation: Invocation, /) -> int:
     The notifier sends to its log, webhook and Alertmanager. No request makes a node start a process, so this command
     runs the `alerts.command` of the local settings itself. Exit status 1 when an output fails.
     """
-    from fdn.services.alerts.outputs import AlertOutputs, trial_event
-    from fdn.services.alerts.rules import load_rules
+    from fdn.services.alerts.outputs import trial_event
 
-    settings = invocation.load().settings
-    load_rules(settings.section("alerts"))
-    run = AlertOutputs(settings.section("alerts"), settings.cluster, time.time).senders.get("command")
+    run = checked_outputs(invocation.load().settings).senders.get("command")
     outputs = _ask(invocation, "test")["outputs"]
     if run is not None:
         try:
@@ -153,6 +154,19 @@ def history(invocation: Invocation, /, match: str, since: float | None, limit: i
         notes = event["comment"], "perhaps twice" * event["perhaps_twice"], "delivery pending" * event["due"]
         event |= {"alert": event["alert"]["id"], "text": "; ".join(filter(None, (event["alert"]["text"], *notes)))}
     invocation.emit(events, Column("at", "TIME", show=_time), *map(Column, ("event", "alert", "by", "told", "text")))
+
+
+def checked_outputs(settings: "Settings") -> "AlertOutputs":
+    """Return the outputs of the local settings.
+
+    Raises:
+        ConfigError: An output, a rule or a pattern would fail a node's start.
+    """
+    from fdn.services.alerts.outputs import AlertOutputs
+    from fdn.services.alerts.rules import load_rules
+
+    load_rules(settings.section("alerts"))
+    return AlertOutputs(settings.section("alerts"), settings.cluster, time.time)
 
 
 def _ask(invocation: Invocation, verb: str, **fields: Any) -> Any:

@@ -122,6 +122,10 @@ def validate(invocation: Invocation, /, file: Path | None) -> None:
     """Validate FILE, or the whole local configuration. The first error is shown with its line, and exit status 2."""
     loaded = invocation.load(config=file)
     _tell_ignored(loaded)
+    if "alerts" in loaded.settings.parts:
+        from fdn.cli.alerts import checked_outputs
+
+        checked_outputs(loaded.settings)
     changed = [key for key, origin in loaded.origins.items() if origin != "default"]
     row = {"valid": True, "files": [str(path) for path in loaded.files], "set": changed}
     invocation.emit(row, *(Column(key, key) for key in row))

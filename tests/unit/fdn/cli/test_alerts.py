@@ -30,3 +30,9 @@ def test_an_alert_from_listing_to_history(capsys, monkeypatch, tmp_path):
             monkeypatch.setenv("FDN_ALERTS__COMMAND", command)
             typed("test", status)
         assert (tmp_path / "ran").exists()
+
+
+def test_validate_reads_the_rules(capsys, monkeypatch):
+    monkeypatch.setenv("FDN_ALERTS__RULES", "deep: depth > 5 for ever")
+    assert run(["config", "validate"]) == 2
+    assert "expected a duration" in capsys.readouterr().err

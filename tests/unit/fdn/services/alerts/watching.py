@@ -3,19 +3,21 @@
 import contextlib
 
 from fdn.services.alerts.ledger import AlertLedger, finding
+from fdn.settings import ConsensusSettings
 from fdn.settings.alerts import BUILTIN, AlertSettings
 from fdn.testing import Cluster
 from tools.alerts import receiving
 
 # The disk of the machine that runs the tests may really be full.
 QUICK = {"interval_s": 1, "gone_s": 2, "worse_s": 2, "resolve_s": 2, "builtin": sorted({*BUILTIN} - {"resource_full"})}
+_CALM = ConsensusSettings(heartbeat_interval_s=0.4, election_timeout_s=0.9)  # fewer messages to simulate
 
 
 @contextlib.asynccontextmanager
 async def watched(count, app=(), **alerts):
     with receiving() as hook:
         parts = {"alerts": {**QUICK, "webhook": hook.url, **alerts}}
-        async with Cluster(count, app=app, expect=count, parts=parts) as cluster:
+        async with Cluster(count, app=app, expect=count, parts=parts, consensus=_CALM) as cluster:
             await cluster.advance(3)
             yield cluster, hook
 
