@@ -39,7 +39,7 @@ from fdn.settings import Settings
 from fdn.tracing import carry_through_executors
 from fdn.transports.wire.handshake import Identity
 from fdn.verbs.agreement import AgreementVerbs
-from fdn.verbs.config import ConfigVerbs
+from fdn.verbs.config import ConfigVerbs, reads_config
 from fdn.verbs.events import EventVerbs
 from fdn.verbs.members import MemberVerbs, NodeStats
 from fdn.verbs.objects import ObjectVerbs
@@ -121,6 +121,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         self._open_config()
         self._apps = apps
         self._lifespans = Lifespans(apps, self, self._begin_stop)
+        # Services are made after the lifespans, and after the release that their constructors read.
+        self._serves_late = bool(self._lifespans) or any(reads_config(it.target) for app in apps for it in app.services)
         self._endings: set[asyncio.Task[None]] = set()  # of services that were not accepted
         self._stopped: asyncio.Event | None = None
         self._starting: asyncio.Task[Any] | None = None
@@ -161,7 +163,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             self._identity = establish(self._name_to_go_by(), self.settings.data_dir)
             await self._assemble(self._identity, self._stop_soon)
             self._closers.append(self._lifespans.leave)
-            if not self._lifespans:  # else what they set up comes first
+            if not self._serves_late:
                 await self._add_declared()
             if self.settings.joins or self._identity.cluster_id:
                 self._events.gate.hold()
@@ -356,6 +358,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         try:
             if self._lifespans:
                 await self._lifespans.enter()
+            if self._serves_late:
                 await self._add_declared()
             await self._own_services.start(_SETTLE_S)
             self._announcer.is_offering = True

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -15,9 +16,17 @@ if TYPE_CHECKING:
     from fdn.services.config.declaring import Config
     from fdn.services.config.holder import ConfigHolder
 
-__all__ = ("ConfigVerbs",)
+__all__ = ("ConfigVerbs", "reads_config")
 
 _C = TypeVar("_C", bound="Config")
+
+
+def reads_config(target: Any) -> bool:
+    """Return whether a service is a class whose constructor may call `node.config`."""
+    if not isinstance(target, type) or "fdn.services.config.declaring" not in sys.modules:
+        return False
+    codes = (getattr(method, "__code__", None) for kind in target.__mro__ for method in vars(kind).values())
+    return any(code is not None and "config" in code.co_names for code in codes)
 
 
 class ConfigVerbs(AgreementVerbs):

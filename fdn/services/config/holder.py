@@ -88,11 +88,11 @@ class ConfigHolder:
     def save(self) -> str:
         """Write the tree if it has changed. Blocks, and returns the problem or an empty string."""
         with self._writing:
-            if self._file is not None and (data := self.tree.encode()) != self._written:
+            if (file := self._file) is not None and (data := self.tree.encode()) != self._written:
                 try:
-                    replace_file(self._file, data)
+                    replace_file(file, data)
                 except OSError as error:
-                    _log.error("%s cannot be written: %s", self._file, error)
+                    _log.error("%s cannot be written: %s", file, error)
                     return f"cannot store the release: {error.strerror}"
                 self._written = data
         return ""

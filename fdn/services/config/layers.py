@@ -97,6 +97,6 @@ def tops(layers: Layers) -> dict[str, Any]:
 
 def nearest(path: str, known: Iterable[str]) -> str:
     """Return the hint for an unknown path."""
-    paths = sorted(known)
-    near = [it for it in paths if it.endswith(f".{path}")] or difflib.get_close_matches(path[:200], paths, 1, 0.75)
+    paths = sorted(known, key=lambda it: (it.startswith("fdn."), it))
+    near = [it for it in paths if f".{path}." in f".{it}."] or difflib.get_close_matches(path[:200], paths, 1, 0.75)
     return f"did you mean {near[0]}?" if near else "`fdn config get` lists the paths that running nodes declare"

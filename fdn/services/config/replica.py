@@ -26,6 +26,7 @@ _STATE_BYTES: Final = 16  # the start of a record, which identifies a `ConfigSta
 _READS_S: Final = 60.0
 _SAVE_READS_S: Final = 3600.0
 _BLOCKED_S_MAX: Final = 15.0
+_VERDICT_S: Final = 30.0  # after the watch; a node that is cut off then returns to the stable release
 _METHODS_MAX: Final = 128
 
 
@@ -85,9 +86,11 @@ class ConfigReplica:
     def run(self, state: ConfigState) -> None:
         """Apply a state, and gossip what the node then runs."""
         tree, trial = self.tree, state.head.trial
-        tree.apply(state)
         if (number := trial.release.number if trial else 0) != self._trial[0]:
             self._trial = number, self.port.now(), self.port.samples() if trial else {}
+        if trial is not None and self.port.now() - self._trial[1] > trial.watch_s + _VERDICT_S:
+            tree.abandoned = number
+        tree.apply(state)
         problems = {name: it.problem for name, it in tree.sections.items() if it.problem}
         for name, problem in problems.items():
             if problem != self._problems.get(name):
@@ -155,7 +158,7 @@ class ConfigReplica:
         changes = ", ".join(f"{it.path} = {shown(it.after)}" for it in release.changes[:5]) or "no change"
         changes += f" and {len(release.changes) - 5} more" if release.changes[5:] else ""
         verb = {"trial": "is on trial", "reverted": "is reverted", "stable": "is in force"}[state]
-        level = "warning" if state == "reverted" else "info"
+        level = "warning" if state == "reverted" or release.evidence.startswith("not measured") else "info"
         details = {"cause": release.evidence or by.why, "actor": by.author}
         self.port.journal(subject, f"{subject} {verb}: {changes}", key=f"{state} {by.at}", level=level, **details)
         for it in release.conflicts:
@@ -184,7 +187,7 @@ class ConfigReplica:
                 await self.port.sleep(self.settings.check_timeout_s / 2)
 
     async def follow_clock(self) -> None:
-        """End overrides, and date reads."""
+        """End overrides and overdue trials, and date reads."""
         port, collected_at = self.port, self.port.now()
         while True:
             overrides = self.state.overrides
@@ -250,6 +253,8 @@ class ConfigReplica:
         problem = next((it for name, it in self._problems.items() if name in sections), "")
         if trial and self.port.blocked_s() > min(_BLOCKED_S_MAX, max(1.0, trial.watch_s / 2)):
             problem = "has a blocked event loop"  # it finishes no call that could be compared
+        if number and number == self.tree.abandoned:
+            problem = "has restarted, or has waited too long for the verdict"
         busiest = {it: samples[it] for it in names[:_METHODS_MAX]}
         return NodeMeasurement(self.port.boot, self.port.now() - began, busiest, problem)
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgspec
 import msgspec.inspect
 
-from fdn.errors import ConfigError
+from fdn.errors import ConfigError, Denied
 from fdn.keys.sealed import MASK, is_sealed, seal, unseal
 from fdn.services.config.declaring import Config, Secret, declared_subclasses, frozen
 from fdn.text import unquote
@@ -134,10 +134,10 @@ class ConfigSchema:
         ConfigError: The class is no `Config`, or a field lacks a usable type or default.
     """
 
-    def __init__(self, kind: type[Config]) -> None:
+    def __init__(self, kind: Any) -> None:
         if not (isinstance(kind, type) and issubclass(kind, Config)) or kind is Config:
             raise ConfigError(f"config({kind!r:.100}): expected a subclass of fdn.Config", hint="pass the class itself")
-        self.kind = kind
+        self.kind: type[Config] = kind
         self.name = kind.__section__
         self.fields: dict[str, ConfigField] = {}
         self.defaults: dict[str, Any] = {}
@@ -168,10 +168,13 @@ class ConfigSchema:
             ConfigError: A value does not fit, or `__post_init__` refuses the combination.
         """
         values = {**self.defaults, **values}
+        is_masked = any(it == MASK and self._is_secret(path) for path, it in values.items())  # as on a client
         typed = {path: field.typed(values[path]) for path, field in self.fields.items()}
         try:
             for path, kind in reversed(self.groups.items()):
-                typed[path] = kind(**{it.name: typed[f"{path}.{it.name}"] for it in dataclasses.fields(kind)})
+                typed[path] = object.__new__(kind)
+                with contextlib.suppress(Denied) if is_masked else contextlib.nullcontext():
+                    typed[path].__init__(**{it.name: typed[f"{path}.{it.name}"] for it in dataclasses.fields(kind)})
         except (Exception, SystemExit) as error:  # the program's validator must not end the control plane
             text = str(error) or type(error).__name__
             secrets = _texts([unseal(it) for path, it in values.items() if is_sealed(it) or self._is_secret(path)])

@@ -31,7 +31,7 @@ class SavedTree(msgspec.Struct):
     """The content of `data_dir/config.json`.
 
     Attributes:
-        good: For each section, the last release that fitted its type, with its layers.
+        good: For each section, the last stable release that fitted its type, with its layers.
         read_at: For each path, the wall time of its last read, or of its first declaration.
     """
 
@@ -81,6 +81,9 @@ class ConfigTree:
 
     Args:
         read_local: Reads the layers of a section that lie below the cluster's.
+
+    Attributes:
+        abandoned: The number of a trial that this node has left, by a restart or for lack of a verdict.
     """
 
     def __init__(
@@ -93,6 +96,7 @@ class ConfigTree:
         self.saved = saved
         self.sections: dict[str, RunningSection] = {}  # replaced whole
         self.own = OwnSettings(settings, released_layers(saved.state, saved.node))
+        self.abandoned = saved.state.head.trial.release.number if saved.state.head.trial else 0
         self.lock = threading.RLock()
         self._wall = wall
         self._read_local = read_local
@@ -100,7 +104,7 @@ class ConfigTree:
     @property
     def release(self) -> int:
         """The number of the release that this node should run."""
-        head = self.saved.state.head
+        head = self._followed(self.saved.state).head
         return (head.trial.release if head.trial and self.saved.node in head.trial.nodes else head.stable).number
 
     def declare(self, schema: ConfigSchema) -> RunningSection:
@@ -228,7 +232,12 @@ class ConfigTree:
         with self.lock:
             return msgspec.json.encode(self.saved)
 
+    def _followed(self, state: ConfigState) -> ConfigState:
+        is_abandoned = state.head.trial is not None and state.head.trial.release.number == self.abandoned
+        return replace(state, head=replace(state.head, trial=None)) if is_abandoned else state
+
     def _desired(self, state: ConfigState) -> tuple[Layers, Layers]:
+        state = self._followed(state)
         return released_layers(state, self.saved.node), override_layers(state, self.saved.node, self._wall())
 
     def _waiting(self, state: ConfigState) -> dict[str, tuple[Any, Any]]:
@@ -261,7 +270,7 @@ class ConfigTree:
                 problem = problem or f"refused: {error.message}"
             else:
                 section.release = number
-                if number:
+                if number and number == self.saved.state.head.stable.number:
                     self.saved.good[name] = number, layers
                 break
         if problem and problem != section.problem:

@@ -24,3 +24,20 @@ async def test_an_imported_class_checks_releases_before_its_first_use():
         ):
             with pytest.raises(fdn.ConfigError):
                 node.config(wrong)
+
+
+@virtual
+async def test_the_constructor_of_a_new_nodes_service_reads_the_release():
+    app, sizes = fdn.App("pool"), []
+
+    @app.service("pool")
+    class Pool:
+        def __init__(self, node: fdn.Node):
+            sizes.append(node.config(Unused).now.size)
+
+        def use(self): ...
+
+    async with fdn.testing.Cluster(1, app=app) as cluster:
+        await cluster[0].config(Unused).set(size=7)
+        await cluster.start()
+    assert sizes == [1, 7]

@@ -2,7 +2,7 @@ import pytest
 
 import fdn
 from fdn.testing import until, virtual
-from tests.unit.fdn.services.config.shop import ask, journal, started
+from tests.unit.fdn.services.config.shop import Shop, ask, journal, started
 
 
 @virtual
@@ -28,3 +28,17 @@ async def test_a_cut_off_node_goes_on_and_its_changes_are_offered_or_merged():
         assert "fdn config keep shop.open" in told
         await ask(cluster[0], "keep", path="shop")
         assert (one.now.open, cut.now.open, (await ask(cluster[2], "status"))["overrides"]) == (False, False, [])
+
+
+@virtual
+async def test_a_node_without_a_verdict_leaves_its_trial():
+    async with started(preset="wan") as (cluster, configs):
+        (name,) = (await configs[0].set(batch=2, watch=5)).nodes
+        for node in cluster.nodes:
+            if node.name != name:
+                cluster.kill(node)
+        assert cluster[name].config(Shop).now.batch == 2
+        await cluster.advance(61)
+        assert cluster[name].config(Shop).now.batch == 1
+        cluster.kill(name)
+        assert (await cluster.start(name)).config(Shop).now.batch == 1

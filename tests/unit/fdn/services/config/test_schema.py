@@ -51,10 +51,11 @@ def test_a_misfit_names_what_is_expected(name, written, said):
 
 def test_a_validator_cannot_quote_a_secret():
     class Vault(fdn.Config):
-        keys: tuple[fdn.Secret, ...] = ()
+        keys: fdn.Secret | None = None
 
         def __post_init__(self):
-            raise ValueError(f"{self.keys[0].reveal()!r} is weak")
+            raise ValueError(f"{self.keys.reveal()!r} is weak")
 
     with pytest.raises(fdn.ConfigError, match=r"'\*\*\*' is weak"):
-        ConfigSchema(Vault).build({"vault.keys": ["hu\nsh"]})
+        ConfigSchema(Vault).build({"vault.keys": "hu\nsh"})
+    assert ConfigSchema(Vault).build({"vault.keys": "***"}).keys
