@@ -140,6 +140,20 @@ def rm(invocation: Invocation, /, name: str, yes: bool) -> None:
     invocation.emit({"name": name, "deleted": True})
 
 
+@examples("fdn stream purge orders", "fdn stream purge orders --yes")
+@command.command("purge")
+@output_options
+@target_options
+@click.option("--yes", "-y", "--force", "-f", is_flag=True, help="Do not ask for confirmation.")
+@click.argument("name")
+@click.pass_obj
+def purge(invocation: Invocation, /, name: str, yes: bool) -> None:
+    """Remove a stream's events. Its groups and dead letters stay."""
+    with connected(invocation) as client:
+        confirm(f"Remove all events of stream {name}?", yes)
+        invocation.emit(ask_stream(client, "purge", name=name), *_COLUMNS)
+
+
 @examples("fdn stream get orders 4711", "fdn stream get orders 4711 --json")
 @command.command("get")
 @output_options

@@ -1,7 +1,6 @@
 """A consumer's side of one stream: one task pulls events, and another reports their outcomes in batches."""
 
 import asyncio
-import collections
 import contextlib
 import itertools
 import logging
@@ -30,7 +29,7 @@ class EventRun(NamedTuple):
 
     feed: "GroupFeed"
     pull: int
-    events: collections.deque[tuple[StoredEvent, int]]
+    events: list[tuple[StoredEvent, int]]  # the next event last
 
 
 class GroupFeed:
@@ -87,8 +86,8 @@ class GroupFeed:
             pass
 
     async def _pull_forever(self) -> None:
-        beat_s = 0.0
-        for number in itertools.count(1):
+        beat_s, number = 0.0, 1
+        while True:
             if not self._wanted():
                 with contextlib.suppress(TimeoutError):  # a pull for no events is the heartbeat
                     async with asyncio.timeout(beat_s):
@@ -100,12 +99,13 @@ class GroupFeed:
                 answer = await self._ask("fdn.stream.pull", pull, POLL_S)
             except Error as error:
                 await self._outlast(error)
-                continue
+                continue  # with the same number, which finds the events of a late answer
             beat_s = answer["beat_s"]
             if events := unpack_events(answer["events"]):
                 self._holding[number], take = len(events), iter(events).__next__
-                runs = (collections.deque([(take(), attempt) for attempt in run]) for run in answer["runs"])
+                runs = ([(take(), attempt) for attempt in run][::-1] for run in answer["runs"])
                 self._on_runs([EventRun(self, number, run) for run in runs])
+            number += 1
 
     async def _report_forever(self) -> None:
         while await self._has_outcomes.wait():

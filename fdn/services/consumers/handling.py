@@ -72,6 +72,8 @@ def _scoped(call: Callable[[str, StoredEvent, int, Scope], Any], kernel: "Kernel
             token = begin(observer, "event.in", event.subject, envelope)
         try:
             result = call(stream, event, attempt, scope)
+            if result is None:
+                return
             if inspect.isawaitable(result):
                 await result
             elif inspect.isgenerator(result) or inspect.isasyncgen(result):

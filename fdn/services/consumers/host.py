@@ -87,8 +87,9 @@ class GroupHost:
         consumer = self._consumers.setdefault(pull.consumer, _Consumer())
         runs = self.group.runs_of(pull.consumer, pull.number)  # a repeated pull gets the same events
         self._beat = self._beat or self._loop.call_later(self._beat_s, self._on_beat)
+        consumer.silent_beats = 0
         if pull.number > consumer.number:
-            consumer.number, consumer.silent_beats = pull.number, 0
+            consumer.number = pull.number
             self._answer(pull.consumer, [])
             for event in self.group.held_by(pull.consumer):
                 if event.pull < pull.number and event.pull not in pull.holding:  # the answer was lost
@@ -226,11 +227,13 @@ class GroupHost:
     async def _serve(self) -> None:
         group = self.group
         while pull := next((it for it, _ in self._waiting.values() if not group.is_isolated(it.consumer)), None):
-            if runs := group.take(pull.consumer, pull.number, pull.count, _PULL_BYTES_MAX, self._loop.time()):
+            backlog = len(group.unacked) + self._led.last - self.position.cursor
+            count = min(pull.count, backlog // len(self._waiting) + 1)  # waiting consumers share a burst
+            if runs := group.take(pull.consumer, pull.number, count, _PULL_BYTES_MAX, self._loop.time()):
                 self._answer(pull.consumer, runs)
             elif self.position.cursor < self._led.last and not self._is_full:
                 try:
-                    await self._scan(pull.count)
+                    await self._scan(count)
                 except Exception as error:
                     while self._waiting:
                         self._waiting.popitem()[1][1].set_exception(error)

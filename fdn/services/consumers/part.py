@@ -137,7 +137,9 @@ class ConsumersPart(Part):
                 event_handler(handler, payload, kernel) if takes_event else payload_handler(handler, pattern, kernel)
             )
         consumer = f"{kernel.identity.node}/{kernel.identity.generation}/{kernel.rng.getrandbits(40):x}"
-        subscription = DurableSubscription[Any](self.access, checked, consumer, handler, payload, self._on_closed)
+        subscription = DurableSubscription[Any](
+            self.access, checked, consumer, handler, payload, self._on_closed, self._subscriptions
+        )
         self._subscriptions[subscription] = None
         return subscription
 

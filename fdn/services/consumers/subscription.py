@@ -1,6 +1,6 @@
 """A durable subscription as its user holds it: one consumer of a group, with a handler or as an iterator.
 
-A consumer prefetches as many events as it has finished in the last quarter of a second, and gives back what it has not
+A consumer prefetches as many events as its handler finishes in a quarter of a second, and gives back what it has not
 begun within a second. A slow consumer therefore holds up only the events that it is running.
 """
 
@@ -9,7 +9,7 @@ import collections
 import contextlib
 import contextvars
 import logging
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sized
 from typing import Any, Final, Generic, Self, TypeVar
 
 from fdn.context import scope_var
@@ -30,11 +30,15 @@ __all__ = ("DurableSubscription", "StoredHandler")
 
 T = TypeVar("T")
 StoredHandler = Callable[[str, StoredEvent, int], Awaitable[object]]  # takes the stream, the event and the attempt
-_Begun = tuple[EventRun, StoredEvent, int]
+_Begun = tuple[EventRun, StoredEvent, int, float]  # with the attempt and the loop time
 _log = logging.getLogger(__name__)
 _PREFETCH_S: Final = 0.25
+_PREFETCH_STEP: Final = 8  # growth with each finished event
+_NODE_PREFETCH_MAX: Final = 16_384
+_DECAY: Final = 0.9  # of the mean handler time
 _UNBEGUN_S: Final = 1.0
 _TURN_S: Final = 0.005  # of handlers that never wait, before the loop gets its turn
+_NODE_TURN_S: Final = 0.1
 _LEAVE_S: Final = 3.0
 _handling: contextvars.ContextVar[object] = contextvars.ContextVar("fdn_durable", default=None)
 
@@ -61,12 +65,14 @@ class DurableSubscription(Generic[T]):
         handler: StoredHandler | None,
         payload: Any,
         on_closed: Callable[[Any], object],
+        siblings: Sized = (),
     ) -> None:
         self.pattern, self.durable = options.pattern, options.group
         self.handled = self.failed = 0
         self.error: Exception | None = None
         self._access, self._options, self._consumer = access, options, consumer
         self._handler, self._on_closed = handler, on_closed
+        self._siblings = siblings  # the subscriptions that share the node's loop and memory
         self._decoder = PLAIN if payload is None else decoder_for(payload)
         self._loop = asyncio.get_running_loop()
         self._context = contextvars.copy_context()
@@ -77,7 +83,7 @@ class DurableSubscription(Generic[T]):
         self._feeds: dict[str, GroupFeed] = {}
         self._runs: collections.deque[EventRun] = collections.deque()
         self._unbegun = self._running = 0
-        self._finished_at: collections.deque[float] = collections.deque(maxlen=options.prefetch_max)
+        self._prefetch, self._mean_s = 0, 0.0
         self._turn_at, self._leave_s = 0.0, _LEAVE_S
         self._idle: dict[asyncio.Future[None], None] = {}  # workers and readers that wait for an event
         self._reading: dict[asyncio.Task[Any] | None, _Begun] = {}
@@ -273,11 +279,8 @@ class DurableSubscription(Generic[T]):
     # -- events
 
     def _wanted(self) -> int:
-        recent, old = self._finished_at, self._loop.time() - _PREFETCH_S
-        while recent and recent[0] < old:
-            recent.popleft()
-        ahead = len(recent) - self._unbegun
-        if self.closed or (ahead < len(recent) / 2 and not self._idle):
+        ahead = self._prefetch - self._unbegun
+        if self.closed or (ahead < self._prefetch / 2 and not self._idle):
             return 0
         return min(len(self._idle) + max(0, ahead), PULL_EVENTS_MAX)
 
@@ -285,7 +288,12 @@ class DurableSubscription(Generic[T]):
         self._unbegun += sum(len(run.events) for run in runs)
         self._runs += runs
         self._wake(len(runs))
-        self._loop.call_later(0 if self.closed else _UNBEGUN_S, self._give_back, runs)
+        self._loop.call_later(0 if self.closed else _UNBEGUN_S, self._on_stale, runs)
+
+    def _on_stale(self, runs: list[EventRun]) -> None:
+        if any(run.events for run in runs):
+            self._prefetch = 0
+            self._give_back(runs)
 
     def _wake(self, count: int) -> None:
         while count and self._idle:
@@ -298,33 +306,41 @@ class DurableSubscription(Generic[T]):
         for run in runs:
             while run.events:
                 self._unbegun -= 1
-                run.feed.report(run.pull, run.events.popleft()[0].sequence, "unbegun")
+                run.feed.report(run.pull, run.events.pop()[0].sequence, "unbegun")
 
     async def _begin(self) -> _Begun | None:
         """Wait for an event that may begin. Returns None once the subscription is closed."""
         if self._runs and self._loop.time() > self._turn_at:
             await asyncio.sleep(0)
             await asyncio.sleep(0)  # overdue timers run behind the first pass
-            self._turn_at = self._loop.time() + _TURN_S
+            self._begin_turn()
         while self._closing is None:
             for feed in self._feeds.values():
                 feed.room.set()
             while self._runs:
                 if (run := self._runs.popleft()).events:
                     self._unbegun, self._running = self._unbegun - 1, self._running + 1
-                    return run, *run.events.popleft()
+                    return run, *run.events.pop(), self._loop.time()
             waiter = self._loop.create_future()
             self._idle[waiter] = None
             try:
                 await waiter
             finally:
                 self._idle.pop(waiter, None)
+            self._begin_turn()
         return None
 
+    def _begin_turn(self) -> None:
+        self._turn_at = self._loop.time() + min(_TURN_S, _NODE_TURN_S / (len(self._siblings) or 1))
+
     def _end(self, begun: _Begun, kind: str, error: BaseException | None = None) -> None:
-        run, event, _ = begun
+        run, event, _, began = begun
         self._running -= 1
-        self._finished_at.append(self._loop.time())
+        seconds, options = self._loop.time() - began, self._options
+        self._mean_s = seconds + _DECAY * (self._mean_s - seconds) if self._prefetch else seconds
+        in_time = int(options.concurrency * _PREFETCH_S / (self._mean_s + 1e-9))
+        share = _NODE_PREFETCH_MAX // (len(self._siblings) or 1)
+        self._prefetch = min(self._prefetch + _PREFETCH_STEP, in_time, share, options.prefetch_max)
         self.handled += kind == "handled"
         run.feed.report(run.pull, event.sequence, kind, error)
         if error is not None:

@@ -11,6 +11,7 @@ def test_a_stream_is_declared_read_and_removed(capsys, tmp_path):
         typed("stream get orders 4", 4)
         assert [typed("sub orders.> --durable mail --count 1 --json")["payload"] for _ in range(2)] == [71, 72]
         assert "mail" in typed("stream info orders")
+        assert typed("stream purge orders --yes --json")["events"] == 0
         typed("stream rm audit", 2)
         typed("stream rm audit --yes")
         assert "audit" not in typed("stream ls")

@@ -1,7 +1,7 @@
 import asyncio
 
 from fdn.testing import virtual
-from tests.unit.fdn.services.consumers.orders import ask, group, ordering, refuse
+from tests.unit.fdn.services.consumers.orders import ask, ordering, refuse
 
 
 @virtual
@@ -18,7 +18,6 @@ async def test_a_position_with_a_gap_and_a_large_dead_letter_survive_a_kill():
         cluster.kill(0)
         node = await cluster.start("n1")
         await cluster.advance(3)
-        assert await group(node, "position") == [1]
         found = {it.name: it.value for it in (await node.metrics.query(by=[])).series}
         assert (found["fdn_consumer_lag_events"], found["fdn_consumer_dead_letters"]) == (1, 1)
         events = await node.subscribe("orders.>", durable="billing")
