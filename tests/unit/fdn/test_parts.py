@@ -47,7 +47,7 @@ def test_an_idle_node_imports_no_part():
 
 def test_a_part_adds_a_checked_section_of_settings(monkeypatch):
     declared = PartOf("notes", "", settings=(f"{NotesSettings.__module__}:NotesSettings",))
-    monkeypatch.setattr("fdn.settings.node.PARTS", [declared])
+    monkeypatch.setattr("fdn.settings.node.PARTS", [*PARTS, declared])
     assert value_of(fdn.Settings(), "notes.folder") == "."
     assert value_of(fdn.Node(parts={"notes": NotesSettings("a")}).settings, "notes.folder") == "a"
     for parts in (
