@@ -129,7 +129,9 @@ class OverviewCollector:
             late += selection.refresh(interval_s * (5 if query.end > self._wall() - 20 else 60))
         if late:
             await asyncio.wait(late, timeout=query.wait_s)
-        return await self._compute(lambda: self._build(query, axis.value, selection and selection.value))
+        # A caller that is cancelled must not release the lock while a thread still builds.
+        selected = None if selection is None else selection.value
+        return await asyncio.shield(self._compute(lambda: self._build(query, axis.value, selected)))
 
     async def close(self) -> None:
         """End the rounds under way."""
@@ -137,6 +139,7 @@ class OverviewCollector:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        await self._compute(lambda: None)  # waits for the overviews being built
 
     def _period(self, key: Hashable, collect: Callable[[Any], Coroutine[Any, Any, Any]], first: Any) -> _Rounds:
         rounds = self._periods.pop(key, None) or _Rounds(collect, first)

@@ -188,7 +188,9 @@ class DashboardServer:
             try:
                 await response.prepare(request)
                 await response.write(b"retry: 1000\n\n")
-                while await changed.wait() and self._user(request) is not None:
+                while await changed.wait():
+                    if self._user(request) is None:  # the token was revoked
+                        break
                     changed.clear()
                     updates = []
                     for name, feed in feeds.items():
