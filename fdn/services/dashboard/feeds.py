@@ -13,7 +13,7 @@ from typing import Any, Final
 from fdn.client.inbox import ClientEvent
 from fdn.client.scopes import handling
 from fdn.context import scope_var
-from fdn.errors import BadRequest, Error, NotFound, Overloaded
+from fdn.errors import BadRequest, ConfigError, Error, NotFound, Overloaded
 from fdn.runtime.pausing import pause
 from fdn.runtime.redaction import redacted
 from fdn.services.dashboard.details import FEEDS
@@ -42,6 +42,8 @@ def merge_patch(before: Mapping[Any, Any], after: Mapping[Any, Any]) -> dict[Any
 
 def as_error(error: Exception) -> Error:
     """Turn the failure of a feed or an action into an error for the page."""
+    if isinstance(error, ConfigError):  # such as an invalid subject
+        return BadRequest(error.message, hint=error.hint)
     if isinstance(error, Error):
         return error
     if isinstance(error, ValueError | KeyError | TypeError | OverflowError | RecursionError):

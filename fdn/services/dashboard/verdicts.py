@@ -83,14 +83,21 @@ def needs_of(me: str, nodes: _Rows, services: _Rows, alerts: Iterable[Mapping[st
         if alert["under"] in needs:
             needs[alert["under"]]["below"].append(alert["text"])
         elif not alert["silenced"]:
-            level = "bad" if alert["severity"] == "critical" and not alert["acked_by"] else "warn"
+            is_critical = alert["severity"] == "critical" or services.get(alert["service"], {}).get("level") == "bad"
+            level = "bad" if is_critical and not alert["acked_by"] else "warn"
             shared = {key: alert[key] for key in ("reason", "look", "since", "node", "service", "acked_by")}
             needs[alert["id"]] = {"level": level, "title": alert["text"], "alert": alert["id"], "below": [], **shared}
     for kind, rows in (("node", nodes), ("service", services)):
         for name, row in rows.items():
             if row["level"] in ("bad", "warn") and (kind, name) not in covered:
                 needs[f"{kind} {name}"] = {"level": row["level"], kind: name, **_worded(kind, name, row)}
-    return dict(sorted(needs.items(), key=lambda pair: LEVELS.index(pair[1]["level"]))[:_NEEDS_MAX])
+
+    def rank(key: str) -> tuple[int, bool, float]:
+        """Within a level, a partition explains the most, and failed calls matter more than a lost node."""
+        errors = services.get(needs[key].get("service", ""), {}).get("errors", 0.0)
+        return LEVELS.index(needs[key]["level"]), key != "partition", -errors
+
+    return {key: needs[key] for key in sorted(needs, key=rank)[:_NEEDS_MAX]}
 
 
 def status_of(
@@ -107,11 +114,16 @@ def status_of(
         return {"level": "ok", "sentence": f"All is well: {counts}."}
     worst = next(iter(needs.values()))
     clauses = [worst["title"].rstrip(".")]
-    for change in reversed(changes) if worst.get("service") else ():
-        is_related = change["kind"] == "config" or (change["kind"], change["subject"]) == ("service", worst["service"])
-        if is_related and now - change["at"] < _RECENT_S:
-            clauses.append(f"last change: {change['text']}")
-            break
+    related = [
+        change
+        for change in (changes if worst.get("service") else ())
+        if now - change["at"] < _RECENT_S
+        and (change["kind"] == "config" or (change["kind"], change["subject"]) == ("service", worst["service"]))
+    ]
+    if services.get(worst.get("service", ""), {}).get("up"):  # a rollout ends with the old instance's departure
+        related = [change for change in related if " is gone from " not in change["text"]] or related
+    if related:
+        clauses.append(f"last change: {related[-1]['text']}")
     if len(needs) > 1:
         clauses.append(f"{'at least ' * (len(needs) == _NEEDS_MAX)}{_counted(len(needs) - 1, 'more problem')}")
     return {"level": worst["level"], "sentence": "; ".join(clauses) + "."}
@@ -121,7 +133,7 @@ def _worded(kind: str, name: str, row: Mapping[str, Any]) -> dict[str, str]:
     if kind == "service":
         return {
             "title": f"{name} {row['reason']}",
-            "reason": f"{row['up']} of {row['instances']} instances are healthy.",
+            "reason": f"{row['up']} of {row['instances']} instances pass their checks.",
             "look": f"fdn {'errors' if row['errors'] else 'why'} {name}",
         }
     title = f"{name}: {row['reason']}" if row["status"] == "alive" else f"{name} is {row['status']}"
