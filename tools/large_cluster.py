@@ -23,7 +23,7 @@ from fdn.testing.node_process import LaunchPlan
 
 __all__ = ("run",)
 
-_STARTING_MAX: Final = 16
+_STARTING_MAX: Final = 3  # with more, the starts starve the running nodes, which then suspect each other
 _SEEDS: Final = 3
 _RETRY_S: Final = 0.1
 _NODE_BYTES: Final = 32e6  # not shared with other processes
@@ -42,7 +42,7 @@ def run(arguments: Sequence[str]) -> int:
     }
     with ProcessCluster() as cluster:
         flags = ("--preset", options.preset)
-        environment = cluster.environment | {"FDN_TOPOLOGY": options.topology}
+        environment = cluster.environment | {"FDN_TOPOLOGY": options.topology, "FDN_JOIN_TIMEOUT_S": "45"}
         plan = LaunchPlan(cluster.folder, environment, cluster.name, "tcp://127.0.0.1:0", arguments=flags)
         nodes = [NodeProcess(f"n{number + 1}", plan, lambda node: ()) for number in range(options.nodes)]
         try:
@@ -77,7 +77,7 @@ def _start(nodes: Sequence[NodeProcess]) -> None:
     waiting.popleft().launch(())
     for count, node in enumerate(nodes, 1):
         node.wait_ready()
-        if count % 20 == 0:
+        if count % 10 == 0:
             _say(f"{count} of {len(nodes)} nodes run")
         while waiting and len(nodes) - len(waiting) < count + _STARTING_MAX:
             waiting.popleft().launch([seed.endpoint for seed in nodes[: min(count, _SEEDS)]])

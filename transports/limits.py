@@ -46,7 +46,8 @@ class Limits:
         drain_s_max: Seconds that such a turn may take, handlers included.
         spin_s: Seconds for which the data sockets are asked again and again after a message was sent or received,
             before the loop may sleep; 0 for never. Spares two wake-ups in a round trip, and takes a core for as long.
-        heartbeat_interval_s: Seconds between ZMTP pings on an otherwise silent connection.
+        heartbeat_interval_s: Seconds between ZMTP pings on an otherwise silent connection. A dialler of coordination
+            or gossip pings half as often, and waits one interval less for the answer.
         heartbeat_timeout_s: Seconds without any answer after which a coordination or gossip connection is dropped.
         heartbeat_stalled_s: The same on data and events. libzmq stops reading, pongs too, while a receiver whose user
             code is wedged has a full queue; this must exceed the longest such stall that is to be survived.

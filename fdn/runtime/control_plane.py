@@ -147,7 +147,7 @@ class ControlPlane:
         swim_settings = pace[self._settings.pace]()
         me = claim_of(identity)
         node, pump = NodeId(identity.node), self._pump
-        self._own.start()
+        self._own.start(pump.on_other_timer)
         self._swim = swim.Swim(me, swim_settings, self._rng)
         sync = records.RecordsSettings.local() if self._settings.pace == "local" else records.RecordsSettings()
         self._records = records.Records(node, identity.incarnation[0], sync, self._rng)

@@ -53,8 +53,9 @@ class OwnRecord:
         self._timer: asyncio.TimerHandle | None = None
         self._is_watching = False
 
-    def start(self) -> None:
-        """Begin to watch the user's loop."""
+    def start(self, on_timer: Callable[[float], None]) -> None:
+        """Begin to watch the user's loop. `on_timer` gets the due time of each beat, which shows this loop's lag."""
+        self._report_timer = on_timer
         self._is_watching = True
         self._set_timer()
 
@@ -133,11 +134,13 @@ class OwnRecord:
             self._timer.cancel()
             self._timer = None
         if self._is_watching and (due := self.watch.next_deadline()) is not None:
-            self._timer = self._loop.call_at(max(due, self._loop.time() + _PAUSE_MIN_S), self._on_timer)
+            due = max(due, self._loop.time() + _PAUSE_MIN_S)
+            self._timer = self._loop.call_at(due, self._on_timer, due)
 
-    def _on_timer(self) -> None:
+    def _on_timer(self, due: float) -> None:
         self._timer = None
         try:
+            self._report_timer(due)
             for effect in self.watch.handle(_TICK, self._loop.time()):
                 self.carry_out(effect)
         finally:

@@ -130,6 +130,14 @@ class CorePump:
             self._looks_soon = True
             self.loop.call_soon(self._look)
 
+    def on_other_timer(self, due_at: float) -> None:
+        """Tell the cores if another timer of this loop, set for `due_at`, has fired late."""
+        if self.loop.time() - due_at >= _LATE_S:
+            own_due_at, self._due_at = self._due_at, min(self._due_at, due_at)
+            self.run(lambda: None)
+            if own_due_at > self.loop.time():
+                self._due_at = own_due_at
+
     def set_timer(self) -> None:
         """Look at all deadlines again."""
         deadlines = [due for driven in self._driven if (due := self._due(driven)) is not None]

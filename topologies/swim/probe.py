@@ -29,6 +29,7 @@ __all__ = ("AskHelpers", "ForwardAck", "PingPeer", "ProbeEvent", "ProbeFailed", 
 _RELAYS_MAX = 1024
 _FAILED_MAX = 256  # probes whose answer may still come
 _PATIENCE_INTERVALS = 3.0  # at most, for one who answers late
+_DIAL_ROUND_TRIPS = 16  # a non-neighbour needs a new connection each way: about 8 round trips, doubled for jitter
 _RTT_GAIN = 1 / 8  # RFC 6298
 
 
@@ -298,6 +299,9 @@ class Prober:
         self._seq += 1
         settings, stretch = self._settings, self._awareness.stretch
         patience_s = self._patience_s.get(peer, 0.0)
+        if peer not in self._watched and not self.is_plain:
+            dial_s = _DIAL_ROUND_TRIPS * max(filter(None, self._watched.values()), default=0.0)
+            patience_s = max(patience_s, min(dial_s, _PATIENCE_INTERVALS * settings.probe_interval_s))
         self._probes[self._seq] = _Probe(
             peer,
             now,

@@ -386,3 +386,11 @@ def test_any_order_ends_the_same(records):
 def test_a_pace_of_zero_is_refused():
     with pytest.raises(ValueError, match="sync_interval_s"):
         RecordsSettings(sync_interval_s=0)
+
+
+def test_with_few_links_only_every_sixth_round_may_dial_a_non_neighbour():
+    node = make()
+    for input in (Broadcasts(True), PeerUp(B), PeerAlive(C, False)):
+        node.handle(input, 0.0)
+    partners = [node.handle(Tick(), node.next_deadline())[0].peer for _ in range(120)]
+    assert {number % 6 for number, partner in enumerate(partners) if partner == C} == {5}

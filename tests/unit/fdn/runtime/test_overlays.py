@@ -338,3 +338,16 @@ def test_a_mesh_may_be_called_so():
 
 def _status(node: fdn.Node, name: str) -> str:
     return next(member.status for member in node.members() if member.name == name)
+
+
+@virtual
+async def test_temporary_links_of_an_idle_overlay_cause_no_view():
+    async with World(seed=1) as world:
+        node, *_ = await cluster(world, "static")
+        await asyncio.sleep(2)
+        view, linked_once = node._control.last_view, set()
+        for _ in range(10):
+            await asyncio.sleep(1)
+            linked_once |= {key.split()[0] for key in (await node.stats()).control.links}
+        assert len(linked_once) > 2
+        assert node._control.last_view is view

@@ -191,3 +191,14 @@ async def test_a_loop_that_is_always_late_and_has_always_something_to_read_has_t
     read()
     await asyncio.sleep(20)
     assert "tick" in done[:5]
+
+
+@virtual
+async def test_the_lag_of_another_timer_reaches_the_cores():
+    loop, lags = asyncio.get_running_loop(), []
+    pump = CorePump(loop, lambda: None)
+    pump.drive(Echo(), print, on_late=lambda lag_s: lags.append(round(lag_s, 3)) or 0.0)
+    pump.on_other_timer(loop.time() - 0.01)
+    pump.on_other_timer(loop.time() - 0.3)
+    pump.run(lambda: None)
+    assert lags == [0.3]

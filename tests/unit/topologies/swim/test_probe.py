@@ -340,3 +340,15 @@ def test_what_is_known_of_late_answers_is_bounded():
     for now in range(10, 400):
         probe_lasts_s(prober, float(now))
     assert len(prober._failed) == 256
+
+
+@pytest.mark.parametrize(("rtt_s", "waited_s"), [(0.0001, 0.2516), (0.02, 0.57), (0.09, 1.0)])
+def test_a_probe_of_a_non_neighbour_allows_for_the_dial(rtt_s, waited_s):
+    prober = make("near")
+    [ping] = prober.probe_now("near", 0.0)
+    prober.on_ack("near", ping.seq, rtt_s)
+    prober.probe_now("far", rtt_s)
+    prober.leave_out("near")
+    while not (events := [it for it in next_events(prober)[1] if isinstance(it, ProbeFailed)]):
+        pass
+    assert events[0].waited_s == pytest.approx(waited_s)
