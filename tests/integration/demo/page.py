@@ -8,7 +8,7 @@ __all__ = ("SHOWN", "TABLE", "facts")
 
 _PAGE: Final = Path(__file__).parents[3] / "docs" / "explanation" / "demo.md"
 _OUTPUT: Final = _PAGE.read_text(encoding="utf-8").partition("```text\n")[2].partition("```")[0]
-_AT: Final = _OUTPUT.index("member n1")
+_AT: Final = _OUTPUT.index("dashboard: ")
 TABLE: Final = _OUTPUT[:_AT]  # and what else only people are shown: a program gets JSON
 SHOWN: Final = _OUTPUT[_AT:]  # to both
 
