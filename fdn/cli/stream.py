@@ -22,6 +22,7 @@ from fdn.units import format_duration, format_size
 __all__ = ("command",)
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
+_FOREVER_S: Final = 36_500 * 86_400
 _COLUMNS: Final = (
     Column("name"),
     Column("subjects"),
@@ -29,7 +30,7 @@ _COLUMNS: Final = (
     Column("bytes", show=format_size),
     Column("first", wide=True),
     Column("last"),
-    Column("keep", show=lambda seconds: format_duration(seconds) if 0 < seconds < 1e12 else "forever"),
+    Column("keep", show=lambda seconds: format_duration(seconds) if 0 < seconds < _FOREVER_S else "forever"),
     Column("events_max", wide=True, show=lambda count: str(count or "-")),
     Column("bytes_max", wide=True, show=lambda size: format_size(size) if size else "-"),
     Column("dedup_window", wide=True, show=format_duration),

@@ -99,6 +99,10 @@ class GroupHost:
                 runs = await self._wait(pull)
         if runs:
             await self._load([event for run in runs for event in run])
+            suspect = self.group.holding(pull.consumer, runs[0][0].sequence, pull.number)
+            if suspect is not None and suspect.crashes >= self._settings.crashes_max:
+                self.group.give_back(suspect)
+                self._bury(suspect, f"{suspect.crashes} consumers vanished while they held the event", "")
             await self.save()
             runs = [[it for it in run if self.group.holding(pull.consumer, it.sequence, pull.number)] for run in runs]
         return {
@@ -151,10 +155,7 @@ class GroupHost:
             self._answer(name, [])
             for event in self.group.held_by(name):
                 event.crashes += 1
-                if event.crashes >= self._settings.crashes_max and event.sequence in self._events:
-                    self._bury(event, f"{event.crashes} consumers vanished while they held the event", "")
-                else:
-                    self.group.release(event)
+                self.group.release(event)
             self._warn("lost a consumer", f"{_name_of(name)} has vanished; {len(self._consumers)} remain")
             self._save_soon()
 

@@ -34,11 +34,11 @@ _Begun = tuple[EventRun, StoredEvent, int, float]  # with the attempt and the lo
 _log = logging.getLogger(__name__)
 _PREFETCH_S: Final = 0.25
 _PREFETCH_STEP: Final = 8  # growth with each finished event
-_NODE_PREFETCH_MAX: Final = 16_384
+_NODE_PREFETCH_MAX: Final = 32_768
 _DECAY: Final = 0.9  # of the mean handler time
 _UNBEGUN_S: Final = 1.0
 _TURN_S: Final = 0.005  # of handlers that never wait, before the loop gets its turn
-_NODE_TURN_S: Final = 0.1
+_NODE_TURN_S: Final = 0.25
 _LEAVE_S: Final = 3.0
 _handling: contextvars.ContextVar[object] = contextvars.ContextVar("fdn_durable", default=None)
 

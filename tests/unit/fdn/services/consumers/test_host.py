@@ -32,7 +32,10 @@ async def test_a_repeated_pull_takes_nothing_more_and_a_lost_answer_costs_no_att
 async def test_an_event_that_kills_its_consumers_goes_alone_and_becomes_a_dead_letter():
     async with ordering(events=range(2), consumers={"timeout_s": 1, "crashes_max": 3}) as cluster:
         pull = await puller(cluster[0])
-        for name, events in enumerate([[(1, 1), (2, 1)], [(1, 2), (2, 2)], [(1, 3)], [(2, 3)]]):
+        for name, events in enumerate([[(1, 1), (2, 1)], [(1, 2), (2, 2)], [(1, 3)], [], [(2, 3)]]):
+            if not events:  # the leader dies with the consumer
+                cluster.kill(0)
+                pull = await puller(await cluster.start("n1"))
             await cluster.advance(2)
             assert await pull(str(name), 1) == events
         (letter,) = (await ask(cluster[0], "dead.ls"))["letters"]

@@ -1,6 +1,6 @@
 import asyncio
 
-from fdn.services.consumers.story import story
+from fdn.services.consumers.story import _ordered, story
 from fdn.testing import virtual
 from tests.unit.fdn.services.consumers.orders import ordering, refuse
 
@@ -39,3 +39,9 @@ async def test_a_key_finds_its_events_and_what_they_caused_on_all_nodes():
         ]
         by_trace = await story(n2._stream_access(), rows[0]["trace_id"], "1h", 4)
         assert (by_trace["entries"], by_trace["truncated"]) == (rows[1:5], True)
+
+
+def test_a_slow_clock_does_not_put_an_effect_before_its_cause():
+    chain = [(10, "call", "a", ""), (9, "stored", None, "a"), (8, "event", "b", "a"), (7, "call", "c", "b")]
+    rows = [dict(zip(("at", "kind", "span_id", "parent_id"), each, strict=True), target="x") for each in chain]
+    assert _ordered(rows[::-1]) == rows
