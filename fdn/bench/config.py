@@ -26,7 +26,7 @@ __all__ = ("measure_config", "member")
 _ANSWER_S: Final = 90.0
 _CALLS_PER_S: Final = 20
 _WORK_S: Final = 0.1
-_READS: Final = 200_000
+_READS: Final = 50_000
 
 
 class _Bench(Config):

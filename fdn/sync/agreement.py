@@ -1,7 +1,6 @@
 """What the cluster agrees on, for programs with threads: the objects of `fdn.Node`, without the `await`s."""
 
 import contextlib
-import functools
 import inspect
 import operator
 import threading
@@ -200,14 +199,12 @@ class BlockingAgreement:
         events = replay(access._replace(ask=ask, sleep=sleep_blocking), pattern, **options)
         return Blocking(AtOnce(), events)._items(events)
 
-    def config(self, section: type) -> Any:
+    def config(self, section: type, /) -> Any:
         """Blocking form of `fdn.Node.config`: `node.config(Shop).set(timeout_s=3, why="slow database")`."""
-        handle: Any = self._node.config(section)
-        return self._configs.get(section) or self._configs.setdefault(section, _BlockingConfig(self, handle))
+        from fdn.verbs.config import SectionHandles
 
-    @functools.cached_property
-    def _configs(self) -> dict[type, Blocking]:
-        return {}
+        handles = SectionHandles(lambda kind: _BlockingConfig(self, self._node.config(kind)))
+        return vars(self).setdefault("config", handles.__getitem__)(section)
 
     def _agree(self, make: Callable[[], Any]) -> Blocking:
         async def there() -> Any:

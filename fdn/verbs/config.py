@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import os
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
     from fdn.services.config.declaring import Config
     from fdn.services.config.holder import ConfigHolder
 
-__all__ = ("ConfigVerbs", "reads_config")
+__all__ = ("ConfigVerbs", "SectionHandles", "reads_config")
 
 _C = TypeVar("_C", bound="Config")
 
@@ -29,12 +30,22 @@ def reads_config(target: Any) -> bool:
     return any(code is not None and "config" in code.co_names for code in codes)
 
 
+class SectionHandles(dict[type, Any]):
+    """Handles by class. After the first use, its `__getitem__` replaces `node.config`: a read runs no Python code."""
+
+    def __init__(self, declare: Callable[[Any], Any]) -> None:
+        self._declare = declare
+
+    def __missing__(self, section: type) -> Any:
+        return self.setdefault(section, self._declare(section))
+
+
 class ConfigVerbs(AgreementVerbs):
     """A node as far as it runs the live configuration."""
 
     __slots__ = ("_configs", "_holders", "_is_joined", "_loaded")
 
-    def config(self, section: type[_C]) -> "LiveConfig[_C]":
+    def config(self, section: type[_C], /) -> "LiveConfig[_C]":
         """Return a section of the live configuration: `node.config(Shop).now.timeout_s`. This method is thread-safe.
 
         Args:
@@ -43,22 +54,23 @@ class ConfigVerbs(AgreementVerbs):
         Raises:
             ConfigError: The class is invalid, or a file or variable does not fit it.
         """
-        try:
-            return self._configs[section]
-        except (KeyError, TypeError):
-            pass
+        handle: LiveConfig[_C] = self._configs[section]
+        vars(self)["config"] = self._configs.__getitem__
+        return handle
+
+    def _declare_config(self, section: type[_C]) -> "LiveConfig[_C]":
         if self._guard.forked:
             raise Error("this section was not used before the fork", hint="call node.config(...) in the parent first")
         if self._state == "stopped":
             raise self._misuse_error()
-        handle = self._configs[section] = self._config_holder().declare(section, self._ask_leaderless)
+        handle = self._config_holder().declare(section, self._ask_leaderless)
         if self._is_joined:
             self._tell_config("refresh")
         return handle
 
     def _open_config(self) -> None:
         """Take the released settings from the data directory, before anything reads `settings`."""
-        self._configs: dict[type, LiveConfig[Any]] = {}
+        self._configs = SectionHandles(self._declare_config)
         self._holders: list[ConfigHolder] = []  # if two threads add one, the first counts
         self._loaded: Loaded | None = None  # the command line sets it
         self._is_joined = False

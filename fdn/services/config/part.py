@@ -35,6 +35,7 @@ __all__ = ("ConfigPart",)
 _log = logging.getLogger(__name__)
 _MEMBER: Final = "fdn.config.member"
 _COMPARED: Final = ("call.in", "call.out", "cast.in", "event.in")
+_GOSSIP_S: Final = 0.1  # every node's new record goes to every node, so it waits until the release has spread
 _RESTART_S: Final = 5.0
 _DEPLOYMENTS_MAX: Final = 32
 
@@ -59,6 +60,8 @@ class ConfigPart(Part):
         self._members: dict[str, Member] = {}
         self._records: dict[str, bytes] = {}
         self._waiting: dict[asyncio.Future[None], Callable[[], object]] = {}
+        self._record = b""
+        self._publishing: asyncio.TimerHandle | None = None
         self._saving = asyncio.Lock()
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -80,6 +83,8 @@ class ConfigPart(Part):
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        if self._publishing is not None:
+            self._publishing.cancel()
 
     def on_view(self, view: View) -> None:
         records, foreign = self.records(view), self.kernel.consensus.foreign
@@ -92,7 +97,9 @@ class ConfigPart(Part):
         verb = name.rpartition(".")[2]
         if name == _MEMBER:
             question = read(payload, MemberQuestion)
-            if self._holder.adopt({it.partition(".")[0] for it in (question.path, *question.values, *question.unset)}):
+            names = {it.partition(".")[0] for it in [*question.values, *question.unset] or [question.path]}
+            needs_types = question.op in ("check", "describe", "drift") and names - self._holder.tree.sections.keys()
+            if needs_types and self._holder.adopt(names):
                 self.refresh()
             return await self._replica.answer(question)
         asked = read(payload, ConfigWrite if verb in self._writes else ConfigQuery)
@@ -169,7 +176,11 @@ class ConfigPart(Part):
         return asked.answers, {name: why.reason for name, why in asked.missing.items()}
 
     def gossip(self, record: bytes) -> None:
-        self.publish_record(record)
+        was_empty, self._record = not self._record, record
+        if was_empty:
+            self._publish()
+        elif self._publishing is None:
+            self._publishing = self.kernel.host.loop.call_later(_GOSSIP_S, self._publish)
         self._wake()
 
     def peers(self) -> Mapping[str, bytes]:
@@ -211,6 +222,10 @@ class ConfigPart(Part):
             return claimed or requester or self._replica.name
         key = self.kernel.node._access.keyring.authorized.owner(requester)
         return f"{key.name if key else 'a revoked key'} ({claimed})".removesuffix(" ()")
+
+    def _publish(self) -> None:
+        self._publishing = None
+        self.publish_record(self._record)
 
     def _wake(self) -> None:
         for met, condition in self._waiting.items():

@@ -27,6 +27,7 @@ _READS_S: Final = 60.0
 _SAVE_READS_S: Final = 3600.0
 _BLOCKED_S_MAX: Final = 15.0
 _VERDICT_S: Final = 30.0  # after the watch; a node that is cut off then returns to the stable release
+_STORE_FIRST_S: Final = 0.02  # the store's watch usually brings a release, which saves a copy from its author
 _METHODS_MAX: Final = 128
 
 
@@ -140,6 +141,7 @@ class ConfigReplica:
             unread = {path: self.port.wall() - at for path, at in tree.saved.read_at.items()}
             rows = [row | {"below": (), "unread_s": unread.get(row["path"], 0.0)} for row in tree.describe("")]
             return {"drift": tree.drift(self.state.joined(asked.state or self.state, 0.0)), "values": rows}
+        await self.port.until(lambda: asked.record[:8] <= self.record[:8], _STORE_FIRST_S)
         if self._is_news(asked.sender, asked.record):
             await self._copy(asked.sender, asked.record)
         if asked.op == "describe":

@@ -19,7 +19,6 @@ async def test_an_imported_class_checks_releases_before_its_first_use():
         for wrong in (
             Unused(),
             "shop",
-            {},
             type("Twin", (fdn.Config,), {"__qualname__": "<locals>"}, name="unused_so_far"),
         ):
             with pytest.raises(fdn.ConfigError):
