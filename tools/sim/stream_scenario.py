@@ -19,7 +19,7 @@ from fdn.services.streams.replication import LogWrite, StreamCopy
 from fdn.services.streams.sequencer import Sequencer, apply_changes
 from fdn.services.streams.store import StreamStore
 from tools.sim.disk import DiskConditions, DiskOutcome, Journal
-from tools.sim.faults import KINDS, Crash, Fault, plan, unleash
+from tools.sim.faults import KINDS, Crash, Cut, Fault, plan, unleash
 from tools.sim.latency import LogNormal
 from tools.sim.process import Process
 from tools.sim.report import Figures, Scenario, Violation
@@ -342,7 +342,7 @@ class _StoreNode(_Ticking):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _StreamFault:
-    """A fault that depends on the row: `kind` is `wipe`, `leader` (a power cut) or `resize`."""
+    """A fault that depends on the row: `kind` is `wipe`, `leader` (a power cut), `depose` or `resize`."""
 
     at_s: float
     lasts_s: float
@@ -357,6 +357,12 @@ class _StreamFault:
             copies = min(len(run.names), 3 + self.choice % 3)
             register._set(row.changed(policy=msgspec.structs.replace(row.policy, copies=copies)))
             return lambda: None
+        if self.kind == "depose" and row.leader:
+            # The leader keeps hearing only the copy that is the last to start a seal, so it misses the new epoch.
+            others = [node_of(copy) for copy in row.copies if copy != row.leader]
+            heal = Cut(0.0, 0.0, (_REGISTER, *others[:-1]), (node_of(row.leader),)).begin(simulation)
+            register._set(row.changed(epoch=row.epoch + 1, leader="", boot=0))
+            return heal
         victim = row.leader if self.kind == "leader" and row.leader else row.copies[self.choice % len(row.copies)]
         process = simulation.processes[node_of(victim)]
         process.crash()
@@ -379,7 +385,7 @@ def _plan(simulation: Simulation, count: int) -> tuple[Fault, ...]:
     ]
     faults += [
         _StreamFault(rng.uniform(1.0, _FAULTS_S - 1), rng.uniform(0.01, 1.0), kind, rng.randrange(60))
-        for kind in ("wipe", "wipe", "leader", "leader", "resize")
+        for kind in ("wipe", "wipe", "leader", "leader", "depose", "resize")
     ]
     if rng.random() < 0.3:
         at_s = rng.uniform(1.0, _FAULTS_S - 1)

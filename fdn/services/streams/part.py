@@ -273,7 +273,8 @@ class StreamsPart(Part):
         if not row.uid:
             return f"it is not created yet: {self._declarations.pending.get(name, 'see the log of its node')}"
         if not is_majority(up - self._health.full, row.copies):
-            return f"it needs a majority of its {len(row.copies)} copies, and {self._shortfall(row)}"
+            needed = f"a majority of its {len(row.copies)} copies" if len(row.copies) > 1 else "its only copy"
+            return f"it needs {needed}, and {self._shortfall(row)}"
         if row.leader in up:
             return f"its leader {self.name_of(row.leader)} is slow, cut off or restarting"
         return "it has no leader, and a failover needs a majority of the consensus voters"

@@ -15,13 +15,12 @@ from fdn.services.streams.records import EventBatch, NewEvent
 
 __all__ = ("Sequencer", "apply_changes")
 
-_PUBLISHER: Final = "fdn.p/"  # and a process: the time, the number and the duplicates of its last submission
+_PUBLISHER: Final = "fdn.p/"  # and a process: the index, the number and the duplicates of its last submission
 _IDS: Final = "fdn.i/"  # and an index: the time and the digests of the batch's ids
-_PUBLISHER_S: Final = 86_400.0  # a silent publisher is forgotten after this time
-_PUBLISHERS_MAX: Final = 10_000
+_PUBLISHERS_MAX: Final = 4096  # a count and not an age, because a new leader's clock may be far ahead
 _DIGEST_BYTES: Final = 16
 _encode = msgspec.msgpack.Encoder().encode
-_decode_publisher = msgspec.msgpack.Decoder(tuple[float, int, list[int]]).decode
+_decode_publisher = msgspec.msgpack.Decoder(tuple[int, int, list[int]]).decode
 _decode_ids = msgspec.msgpack.Decoder(tuple[float, list[bytes]]).decode
 
 
@@ -53,13 +52,13 @@ class Sequencer:
         self._changes: dict[str, bytes | None] = {}
         self._new_ids: list[bytes] = []
         self._ids: set[bytes] = set()
-        # The keys of both kinds with their times, the oldest first.
+        # Both orders have the oldest key first.
         self._id_keys: collections.OrderedDict[str, float] = collections.OrderedDict()
         for key in sorted(key for key in state if key.startswith(_IDS)):
             self._id_keys[key], digests = _decode_ids(state[key])
             self._ids.update(digests)
         seen = sorted((_decode_publisher(value)[0], key) for key, value in state.items() if key.startswith(_PUBLISHER))
-        self._publishers = collections.OrderedDict((key, time) for time, key in seen)
+        self._publishers = collections.OrderedDict.fromkeys(key for _, key in seen)
 
     def repeated(self, origin: str, submission: Submission) -> list[int] | None:
         """Return the earlier result of a submission that was taken or superseded; None for a new submission."""
@@ -90,9 +89,11 @@ class Sequencer:
         if events:
             self._events.append((origin, events))
         key = f"{_PUBLISHER}{origin}/{submission.boot}"
-        self._publishers[key] = wall
+        self._publishers[key] = None
         self._publishers.move_to_end(key)
-        self.write({key: _encode((wall, submission.number, duplicates))})
+        self.write({key: _encode((self.tip.index + 1, submission.number, duplicates))})
+        if len(self._publishers) > _PUBLISHERS_MAX:
+            self.write({self._publishers.popitem(last=False)[0]: None})
         return duplicates
 
     def write(self, changes: Mapping[str, bytes | None]) -> None:
@@ -124,10 +125,4 @@ class Sequencer:
             self.forgotten += is_early * len(digests)
             self._ids.difference_update(digests)
             del self._id_keys[key]
-            self.write({key: None})
-        while self._publishers:
-            key, time = next(iter(self._publishers.items()))
-            if time > wall - _PUBLISHER_S and len(self._publishers) <= _PUBLISHERS_MAX:
-                break
-            del self._publishers[key]
             self.write({key: None})

@@ -1,0 +1,43 @@
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from fdn.errors import DeadlineExceeded, Unreachable
+from fdn.events.stream_gate import PART, StreamGate
+from fdn.runtime.view import EMPTY_VIEW, Member, Standing, View
+from fdn.testing import virtual
+
+
+def view(standing=None, **parts):
+    return View({"n": Member("n", "n", "alive", (1, 0), {}, {}, standing=standing)}, {}, parts={"n": parts})
+
+
+@virtual
+async def test_events_wait_for_the_records_and_then_for_the_catalog():
+    gate = StreamGate(asyncio.get_running_loop(), 1.0)
+    gate.joined(view())
+    with pytest.raises(DeadlineExceeded, match="has not learned"):
+        await gate.store("a", None, None, "")
+    gate.on_view(view(Standing()))
+    assert not gate.captures("a")
+    gate.on_view(view(Standing(), **{PART: b"x"}))
+    held = asyncio.create_task(gate.store("a", 1, None, ""))
+    await asyncio.sleep(0.5)
+    gate.sink = Mock(is_behind=False, stream_of={"a": "s"}.get, store=AsyncMock())
+    gate.changed()
+    await held
+    gate.sink.store.assert_awaited_once_with("s", "a", 1, None, "")
+    assert not gate.captures("b")
+
+
+@virtual
+async def test_a_former_member_that_stays_alone_publishes_in_the_end_and_a_stop_ends_the_wait():
+    gate = StreamGate(asyncio.get_running_loop(), 10.0)
+    gate.joined(EMPTY_VIEW, was_member=True)
+    assert gate.captures("a")
+    assert await gate.subjects() == []
+    gate.hold()
+    gate.close()
+    with pytest.raises(Unreachable):
+        await gate.settled()

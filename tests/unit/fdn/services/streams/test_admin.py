@@ -1,0 +1,19 @@
+import asyncio
+
+import pytest
+
+import fdn
+from fdn.testing import Cluster, virtual
+
+
+@virtual
+async def test_one_of_two_overlapping_streams_is_created_and_settings_update_it():
+    async with Cluster(2) as cluster:
+        racing = (node.streams.create(node.name, "orders.>") for node in cluster.nodes)
+        results = {type(it): it for it in await asyncio.gather(*racing, return_exceptions=True)}
+        assert set(results) == {fdn.StreamInfo, fdn.Conflict}
+        await cluster.start(streams={results[fdn.StreamInfo].name: {"subjects": "orders.>", "keep": "1h"}})
+        await cluster.advance(1)
+        assert [info.keep for info in await cluster[0].streams.list()] == [3600]
+        with pytest.raises(fdn.ConfigError, match="overlap"):
+            await cluster.start(streams={"a": {"subjects": "a.*"}, "b": {"subjects": "*.b"}})

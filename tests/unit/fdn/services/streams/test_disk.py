@@ -1,0 +1,33 @@
+import asyncio
+import sqlite3
+from unittest.mock import Mock
+
+import pytest
+
+from fdn.errors import Corrupt
+from fdn.services.streams.disk import StreamDisk
+from fdn.settings.streaming import StreamingSettings
+from fdn.testing import until, virtual
+
+
+@virtual
+async def test_a_failed_write_is_repeated_in_order_with_those_that_waited():
+    store, done, problems = Mock(path="file"), [], []
+    store.write.side_effect = [sqlite3.OperationalError("disk I/O error"), None]
+    store.usage.return_value = (0, 2**40)
+    disk = StreamDisk(store, StreamingSettings(), asyncio.get_running_loop(), lambda: problems.append(disk.problem))
+    for number in range(3):
+        disk.write(number, lambda number=number: done.append(number))
+    await until(lambda: done == [0, 1, 2])
+    assert [call.args[0] for call in store.write.call_args_list] == [[0], [0, 1, 2]]
+    store.usage.return_value = (0, 1000)
+    await disk.run(disk.measure)
+    with pytest.raises(Corrupt):
+        await disk.run(Mock(side_effect=sqlite3.DatabaseError("malformed")))
+    await disk.close()
+    assert problems == [
+        "file cannot be written: disk I/O error",
+        "",
+        "the disk of file is full (streaming.reserve_bytes=64MiB)",
+        "file is damaged: malformed",
+    ]

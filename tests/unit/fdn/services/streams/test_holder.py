@@ -1,0 +1,17 @@
+from fdn.testing import Cluster, until, virtual
+
+
+@virtual
+async def test_one_full_disk_of_three_stops_nothing_and_catches_up_later():
+    async with Cluster(3) as cluster:
+        node = cluster[0]
+        full = (await node.streams.create("s", "s")).leader
+        holder = cluster[full]._parts.get("streaming")._holder
+        holder.disk.store.usage = lambda: (0, 0)
+        await until(lambda: not holder.led)
+        await node.publish("s", 1)
+        info = await node.streams.info("s")
+        assert (info.problem, info.behind[full]) == (f"the disk of {full} is full or failing", 2)
+        del holder.disk.store.usage
+        await cluster.advance(2)
+        assert (await node.streams.info("s")).behind[full] == 0

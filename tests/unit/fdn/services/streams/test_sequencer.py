@@ -1,0 +1,28 @@
+import msgspec
+
+from fdn.services.streams.messages import Submission
+from fdn.services.streams.records import EventBatch, NewEvent, events_of
+from fdn.services.streams.sequencer import Sequencer
+
+
+def submission(number, *ids, boot=1):
+    return Submission(boot, number, [NewEvent("s", msgspec.Raw(b"\xc0"), id=id) for id in ids])
+
+
+def test_a_new_leader_knows_repetitions_whatever_its_clock_says():
+    first = Sequencer(1, EventBatch(), {}, 10)
+    assert first.submit("n1", submission(1, "a", "a", ""), 100.0, 5.0) == [1]
+    assert [(event.sequence, event.id) for event in events_of(first.cut(100.0))] == [(1, "a"), (2, "")]
+    second = Sequencer(2, first.tip, first.state, 10)
+    assert second.submit("n2", submission(1, "a"), 104.0, 5.0) == [0]
+    assert second.submit("n2", submission(2, "a"), 1e9, 5.0) == []
+    assert second.submit("n1", submission(1, "a", "a", ""), 1e9, 5.0) == [1]
+    assert [(event.sequence, event.time, event.origin) for event in events_of(second.cut(50.0))] == [(3, 100.0, "n2")]
+
+
+def test_ids_and_publishers_are_bounded():
+    sequencer = Sequencer(1, EventBatch(), {}, 9)
+    for number in range(4200):
+        sequencer.submit("n1", submission(1, str(number), boot=number), 0.0, 5.0)
+        sequencer.cut(0.0)
+    assert (len(sequencer.state), sequencer.forgotten) == (4096 + 10, 4190)

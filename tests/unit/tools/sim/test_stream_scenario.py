@@ -1,0 +1,20 @@
+from fdn.services.streams.replication import StreamCopy
+from tools.sim import stream_scenario
+from tools.sim.report import run, run_seeds
+from tools.sim.stream_scenario import STREAMS
+
+
+def test_a_stream_survives_every_kind_of_fault_and_a_seed_replays():
+    runs = run_seeds(STREAMS, range(8))
+    assert all(any(each.figures[name] for each in runs) for name in runs[0].figures)
+    assert run(STREAMS, 0).digest == runs[0].digest
+
+
+def test_a_leader_from_one_sealed_copy_loses_events(monkeypatch):
+    class Hasty(StreamCopy):
+        def _longest_sealed(self):
+            return next(iter(self._seals.values()))
+
+    monkeypatch.setattr(stream_scenario, "StreamCopy", Hasty)
+    failures = (run(STREAMS, seed, shrink_runs_max=0).failure for seed in range(30))
+    assert any(failure and failure.reason.startswith("lost") for failure in failures)
