@@ -144,11 +144,11 @@ PARTS: Final = [
         ),
         settings=("streams", "fdn.settings.streaming:StreamingSettings"),
         requests={
-            **_each("fdn.stream", "create update purge delete info ls", ADMIN),
+            **_each("fdn.stream", "create update purge recover delete info ls", ADMIN),
             "fdn.stream.known": Permission("write", "fdn.streams/>"),
             "fdn.stream.rows": FREE,  # a member that cannot learn the streams could publish nothing
         },
-        audited=("fdn.stream.update", "fdn.stream.purge", "fdn.stream.delete"),
+        audited=("fdn.stream.update", "fdn.stream.purge", "fdn.stream.recover", "fdn.stream.delete"),
         record_bytes_max=32,
         exports=("fdn.services.streams.part", "fdn.services.streams.led", "fdn.services.streams.records"),
     ),

@@ -109,6 +109,17 @@ class StreamAdmin:
         """
         return _info(await self._ask("fdn.stream.purge", {"name": name}))
 
+    async def recover(self, name: str) -> StreamInfo:
+        """Continue a stream from its running copies, after the permanent loss of a majority.
+
+        Events that only the other copies hold are lost, even if those nodes return.
+
+        Raises:
+            Conflict: A majority of the copies is running.
+            NoQuorum: No copy is running.
+        """
+        return _info(await self._ask("fdn.stream.recover", {"name": name}))
+
     async def delete(self, name: str) -> None:
         """Delete a stream with its events, positions and dead letters.
 

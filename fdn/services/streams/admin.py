@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, Conflict, Denied, Error, NoQuorum, NotFound, Overloaded
-from fdn.services.streams.placement import COPIES_DEFAULT, ranked
+from fdn.services.streams.placement import COPIES_DEFAULT, is_majority, ranked
 from fdn.services.streams.records import StreamPolicy, StreamRow
 from fdn.settings.streams import StreamSettings, checked_stream
 
@@ -55,7 +55,7 @@ class StreamDeclarations:
         }
 
     async def answer(self, verb: str, fields: Mapping[str, Any]) -> Any:
-        """Answer `ls`, `info`, `create`, `update`, `purge` or `delete`."""
+        """Answer `ls`, `info`, `create`, `update`, `purge`, `recover` or `delete`."""
         await self._part.settled()
         name, after, limit = fields.get("name"), fields.get("after", ""), fields.get("limit")
         if verb == "ls":
@@ -70,13 +70,17 @@ class StreamDeclarations:
             await self._create(name, _policy(checked_stream(name, options)), replaces=False)
         elif name not in self._catalog:
             raise no_such_stream(name)
+        elif verb == "recover":
+            async with self._turn:
+                await self._catalog.declare(name, self._recovered)
         elif verb == "purge":
             await self._purge(name)
         elif verb != "info":
             async with self._turn:
                 await self._catalog.declare(name, lambda row: self._changed(row, options if verb == "update" else None))
         if verb != "info":
-            self._part.kernel.journal.write("stream", name, f"stream {name} was {verb}d", key=str(self._catalog.serial))
+            text = f"stream {name} was {verb.removesuffix('e')}ed"
+            self._part.kernel.journal.write("stream", name, text, key=str(self._catalog.serial))
             await self._tell_members()
         return None if verb == "delete" else await self._info(name)
 
@@ -140,6 +144,15 @@ class StreamDeclarations:
             await self._catalog.declare(
                 name, lambda row: row.changed(purged=last) if row.uid == uid and row.purged < last else row
             )
+
+    def _recovered(self, row: StreamRow) -> StreamRow:
+        """Return a row whose only copies are the surviving ones."""
+        survivors = tuple(copy for copy in row.copies if copy in self._part.health.up)
+        if is_majority(survivors, row.copies):
+            raise Conflict(f"stream {row.name} has a majority of its copies", hint="it repairs itself")
+        if not survivors:
+            raise NoQuorum(f"no copy of stream {row.name} is running", hint="start one of its nodes, or delete it")
+        return row.changed(epoch=row.epoch + 1, leader="", boot=0, copies=survivors, moving_to=())
 
     def _changed(self, row: StreamRow, options: Mapping[str, Any] | None) -> StreamRow:
         """Return the row with other settings, or without `options` the row of a deleted stream."""

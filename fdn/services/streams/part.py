@@ -88,6 +88,7 @@ class StreamsPart(Part):
     Attributes:
         on_change: Callbacks that get the name of a stream whose row has changed.
         is_behind: Whether a member knows a newer declaration.
+        health: The state of the members' stores.
     """
 
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
@@ -111,7 +112,7 @@ class StreamsPart(Part):
         self._event_bytes_max = min(self.settings.event_bytes_max, kernel.settings.data.body_bytes_max)
         self._disk: StreamDisk | None = None
         self._holder: CopyHolder | None = None
-        self._health = CopyHealth()
+        self.health = CopyHealth()
         self._unfit_since: dict[str, float] = {}
         self._repair_timer: asyncio.TimerHandle | None = None
         self._catch_up = CatalogCatchUp(self.catalog, kernel.rng, self._ask_for_rows, self.route)
@@ -188,10 +189,10 @@ class StreamsPart(Part):
                     async with asyncio.timeout(_PULL_S):
                         while self.catalog.serial < serial:
                             await self._serial_changed.wait()
-                return self._holder.me if self._holder and self._holder.me in self._health.fit else ""
+                return self._holder.me if self._holder and self._holder.me in self.health.fit else ""
             case "rows", {"after": str(after)}:
                 return self._catch_up.page(after, self._declarations.planned())
-            case ("ls" | "info" | "create" | "update" | "purge" | "delete") as verb, dict(fields):
+            case ("ls" | "info" | "create" | "update" | "purge" | "recover" | "delete") as verb, dict(fields):
                 return await self._declarations.answer(verb, fields)
         raise BadRequest(f"the payload does not fit {request}", hint="docs/spec/0003-streams.md lists the fields")
 
@@ -269,10 +270,10 @@ class StreamsPart(Part):
 
     def why_late(self, name: str) -> str:
         """Describe why a stream does not answer."""
-        row, up = self.catalog.row(name), self._health.up
+        row, up = self.catalog.row(name), self.health.up
         if not row.uid:
             return f"it is not created yet: {self._declarations.pending.get(name, 'see the log of its node')}"
-        if not is_majority(up - self._health.full, row.copies):
+        if not is_majority(up - self.health.full, row.copies):
             needed = f"a majority of its {len(row.copies)} copies" if len(row.copies) > 1 else "its only copy"
             return f"it needs {needed}, and {self._shortfall(row)}"
         if row.leader in up:
@@ -332,7 +333,7 @@ class StreamsPart(Part):
             if row.leader == self._holder.me:
                 self._note(former, row)
             self._holder.on_row(row)
-            if self._holder.me in row.holders and not self._health.fit.union(self._unfit_since).issuperset(row.copies):
+            if self._holder.me in row.holders and not self.health.fit.union(self._unfit_since).issuperset(row.copies):
                 self._review()
         if row.name not in self.catalog:
             if (outbox := self._outboxes.pop(row.name, None)) is not None:
@@ -399,8 +400,8 @@ class StreamsPart(Part):
         full = frozenset(copy for copy, record in stores.items() if record.is_full)
         fit = frozenset(copy for copy, record in stores.items() if record.stores and node_of(copy) in serving) - full
         health = CopyHealth(frozenset(stores), fit, full, self._lost(fit))
-        if health != self._health:
-            self._health = health
+        if health != self.health:
+            self.health = health
             if self._holder is not None:
                 self._holder.on_health(health)
 
@@ -421,7 +422,7 @@ class StreamsPart(Part):
         return allows is None or allows(node, "write", PREFIX + ">")
 
     def _shortfall(self, row: StreamRow) -> str:
-        health = self._health
+        health = self.health
         faults = [f"the copy on {self.name_of(copy)} is unavailable" for copy in row.copies if copy not in health.up]
         faults += [f"the disk of {self.name_of(copy)} is full or failing" for copy in row.copies if copy in health.full]
         if len(row.copies) < row.policy.copies:

@@ -121,7 +121,10 @@ class StreamStore:
         slot, base, applied = self._log(uid)
         state = self._state(slot)
         apply_changes(state, self._changes(slot, applied, _INDEX_MAX))
-        return base, self._header(slot, base, _INDEX_MAX), state
+        tip = self._header(slot, base, _INDEX_MAX)
+        if applied > tip.index:  # `recover` has chosen a copy that was still being filled
+            self._set_base(slot, base, tip.index, {})
+        return base, tip, state
 
     def fetch(self, uid: str, after: int) -> tuple[LogBase | None, list[EventBatch]]:
         """Return the next batches for a follower, and the base if retention has passed the index `after`."""

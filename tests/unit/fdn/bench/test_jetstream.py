@@ -15,5 +15,6 @@ def test_the_servers_sync_every_write_and_stay_on_loopback(tmp_path):
 
 
 def test_even_the_shortest_round_awaits_an_event():
-    assert asyncio.run(timed_publishing(publish := AsyncMock(), "s", 3, 1, 0.0))["per_s"] > 0
+    publish = AsyncMock()
+    assert asyncio.run(timed_publishing(publish, "s", 3, 1, 0.0))["per_s"] > 0
     publish.assert_awaited_once_with("s", bytes(3))

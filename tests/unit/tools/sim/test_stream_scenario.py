@@ -10,11 +10,11 @@ def test_a_stream_survives_every_kind_of_fault_and_a_seed_replays():
     assert run(STREAMS, 0).digest == runs[0].digest
 
 
-def test_a_leader_from_one_sealed_copy_loses_events(monkeypatch):
-    class Hasty(StreamCopy):
+def test_a_leader_with_the_shortest_sealed_log_is_found_out(monkeypatch):
+    class Shortest(StreamCopy):
         def _longest_sealed(self):
-            return next(iter(self._seals.values()))
+            return super()._longest_sealed() and min(self._seals.values(), key=lambda it: it.end)
 
-    monkeypatch.setattr(stream_scenario, "StreamCopy", Hasty)
+    monkeypatch.setattr(stream_scenario, "StreamCopy", Shortest)
     failures = (run(STREAMS, seed, shrink_runs_max=0).failure for seed in range(30))
-    assert any(failure and failure.reason.startswith("lost") for failure in failures)
+    assert any(failure and "committed batch" in failure.reason for failure in failures)

@@ -17,3 +17,18 @@ async def test_one_of_two_overlapping_streams_is_created_and_settings_update_it(
         assert [info.keep for info in await cluster[0].streams.list()] == [3600]
         with pytest.raises(fdn.ConfigError, match="overlap"):
             await cluster.start(streams={"a": {"subjects": "a.*"}, "b": {"subjects": "*.b"}})
+
+
+@virtual
+async def test_recover_continues_from_a_minority_only_when_the_majority_is_gone():
+    async with Cluster(2) as cluster:
+        node = cluster[0]
+        await node.streams.create("s", "s", copies=2)
+        await node.publish("s", 1)
+        with pytest.raises(fdn.Conflict, match="has a majority"):
+            await node.streams.recover("s")
+        await cluster[1].stop()
+        await cluster.advance(1)
+        assert (await node.streams.recover("s")).holders == ["n1"]
+        await node.publish("s", 2)
+        assert [event.payload async for event in node.replay("s")] == [1, 2]
