@@ -18,6 +18,7 @@ import time
 from types import FrameType
 from typing import Any, Final
 
+from fdn.metrics.frames import current_frames, frame_attribute
 from fdn.metrics.histogram import HistogramMetric
 
 __all__ = ("GC", "GIL", "GcWatch", "GilWatch", "WatchingSelector")
@@ -118,7 +119,7 @@ class WatchingSelector(selectors.DefaultSelector):
         return ready
 
     def _check(self, now: float, elapsed_s: float, allowed_s: float) -> None:
-        frames = sys._current_frames() if elapsed_s > allowed_s + _LATE_S else None
+        frames = current_frames() if elapsed_s > allowed_s + _LATE_S else None
         process_s = time.process_time()
         others_s = process_s - time.thread_time()
         # A process that was stopped or starved is late too, but has used no processor time.
@@ -145,7 +146,7 @@ def _place(innermost: FrameType) -> str:
     """Name the innermost frame outside the standard library."""
     frame: FrameType | None = innermost
     while frame and (path := frame.f_code.co_filename).startswith(_STANDARD_LIBRARY) and "-packages" not in path:
-        frame = frame.f_back
+        frame = frame_attribute(frame, "f_back")
     frame = frame or innermost
     place = f"{frame.f_code.co_name} ({os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno})"
     return place.encode(errors="replace").decode()

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from fdn.metrics.frames import current_frames, frame_attribute
 from fdn.metrics.histogram import HistogramMetric
 from fdn.metrics.interpreter import GC
 from fdn.runtime.facts import Fact
@@ -79,14 +80,14 @@ class LoopSide:
 
     def where(self) -> str:
         """The innermost frames of the user's thread; inside C code, the frame that called it."""
-        frame = sys._current_frames().get(self._thread_id)
+        frame = current_frames().get(self._thread_id)
         if frame is None:
             return "its thread is gone"
         places: list[str] = []  # `traceback` would read the sources of all callers, while heartbeats wait
         while frame is not None and len(places) < _FRAMES_SHOWN_MAX:
             code = frame.f_code
             places.append(f"{code.co_name} ({os.path.basename(code.co_filename)}:{frame.f_lineno})")
-            frame = frame.f_back
+            frame = frame_attribute(frame, "f_back")
         return ", called from ".join(places)
 
     def _is_asleep(self) -> bool:
@@ -99,8 +100,10 @@ class LoopSide:
         except OSError:  # the thread has just ended
             return False
         if self._cpu_ns != before_ns:
-            frame = sys._current_frames().get(self._thread_id) if self._cpu_ns - before_ns < _QUIET_NS else None
-            caller = frame.f_back if frame is not None and frame.f_code.co_name == "select" else None
+            frame = current_frames().get(self._thread_id) if self._cpu_ns - before_ns < _QUIET_NS else None
+            caller = (
+                frame_attribute(frame, "f_back") if frame is not None and frame.f_code.co_name == "select" else None
+            )
             self._was_asleep = caller is not None and caller.f_code.co_name == "_run_once"
         return self._was_asleep
 

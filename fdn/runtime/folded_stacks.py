@@ -4,7 +4,6 @@ import asyncio
 import collections
 import itertools
 import os
-import sys
 import threading
 import types
 from collections.abc import Iterable
@@ -13,6 +12,7 @@ from typing import Final, TypeAlias
 import msgspec
 
 from fdn.log_ring import clipped
+from fdn.metrics.frames import current_frames
 from fdn.runtime.inspection import FRAMES_MAX, await_chain, outward
 
 __all__ = ("FoldedStack", "Places", "StackFrame", "folded_stacks", "is_idle", "is_users", "places_of")
@@ -69,7 +69,7 @@ def folded_stacks(loop: asyncio.AbstractEventLoop, tasks_max: int, asking_thread
     """Fold the other threads and at most `tasks_max` tasks of `loop`. Busy stacks come first."""
     counts: collections.Counter[tuple[str, Places]] = collections.Counter()
     own = threading.get_ident(), asking_thread
-    counts.update(("thread", places_of(frame)) for ident, frame in sys._current_frames().items() if ident not in own)
+    counts.update(("thread", places_of(frame)) for ident, frame in current_frames().items() if ident not in own)
     for task in itertools.islice(asyncio.all_tasks(loop), tasks_max):
         counts["task", _places(frame for frame, _ in await_chain(task.get_coro()) if frame)[-FRAMES_MAX:]] += 1
     stacks = [

@@ -7,11 +7,12 @@ moved on by the time that it is shown.
 import asyncio
 import gc
 import linecache
-import sys
 import threading
 import types
 from collections.abc import Iterator
 from typing import Any, Final
+
+from fdn.metrics.frames import current_frames, frame_attribute
 
 __all__ = ("FRAMES_MAX", "THREADS_MAX", "await_chain", "loop_state", "outward", "source_lines", "thread_stacks")
 
@@ -26,7 +27,7 @@ def thread_stacks() -> list[dict[str, Any]]:
     """
     threads = {thread.ident: thread for thread in threading.enumerate()}
     stacks = []
-    for ident, frame in sorted(sys._current_frames().items())[:THREADS_MAX]:
+    for ident, frame in sorted(current_frames().items())[:THREADS_MAX]:
         thread = threads.get(ident)
         stacks.append(
             {
@@ -82,16 +83,16 @@ def _task(task: "asyncio.Task[Any]") -> dict[str, Any]:
 def await_chain(awaited: Any) -> Iterator[tuple[types.FrameType | None, Any]]:
     """Each frame of a chain of awaits, and what it waits for. `Task.get_stack` shows the outermost alone."""
     for _ in range(10 * FRAMES_MAX):
-        if hasattr(awaited, "cr_frame"):
-            frame, awaited = awaited.cr_frame, awaited.cr_await
-        elif hasattr(awaited, "gi_frame"):
-            frame, awaited = awaited.gi_frame, awaited.gi_yieldfrom
+        if hasattr(awaited, "cr_code"):
+            frame, awaited = frame_attribute(awaited, "cr_frame"), awaited.cr_await
+        elif hasattr(awaited, "gi_code"):
+            frame, awaited = frame_attribute(awaited, "gi_frame"), awaited.gi_yieldfrom
             if awaited is None and frame is not None and frame.f_code.co_name == "__await__":
-                awaited = frame.f_locals.get("coroutine")  # a worker drives its handler by hand
+                awaited = frame_attribute(frame, "f_locals").get("coroutine")  # a worker drives its handler by hand
         elif type(awaited).__name__ in ("async_generator_asend", "coroutine_wrapper"):
             frame, awaited = None, gc.get_referents(awaited)[0]  # these have no attribute for what they run
-        elif hasattr(awaited, "ag_frame"):
-            frame, awaited = awaited.ag_frame, awaited.ag_await
+        elif hasattr(awaited, "ag_code"):
+            frame, awaited = frame_attribute(awaited, "ag_frame"), awaited.ag_await
         else:
             return
         yield frame, awaited
@@ -103,7 +104,7 @@ def outward(frame: types.FrameType | None) -> Iterator[tuple[types.FrameType, in
         if frame is None:
             return
         yield frame, frame.f_lineno
-        frame = frame.f_back
+        frame = frame_attribute(frame, "f_back")
 
 
 def _described(place: tuple[types.FrameType, int | None]) -> dict[str, Any]:

@@ -5,7 +5,6 @@ A profile maps each stack, written as frames joined by semicolons, to its number
 
 import collections
 import html
-import sys
 import threading
 import time
 import zlib
@@ -13,6 +12,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from fdn.log_ring import clipped
+from fdn.metrics.frames import current_frames
 from fdn.runtime.folded_stacks import Places, is_idle, places_of
 
 __all__ = ("flame_graph", "sample")
@@ -29,7 +29,7 @@ def sample(seconds: float, rate: int, with_idle: bool, stop: threading.Event) ->
     while taken < total and not stop.wait(began + (taken + 1) / rate - time.monotonic()):
         # C code that holds the interpreter lock delays this thread. Its caller gets the samples that were missed.
         due = min(total, max(taken + 1, int((time.monotonic() - began) * rate)))
-        for places in [places_of(frame) for ident, frame in sys._current_frames().items() if ident != me]:
+        for places in [places_of(frame) for ident, frame in current_frames().items() if ident != me]:
             if with_idle or not is_idle(places):
                 counts[places if places in counts or len(counts) < _STACKS_MAX else _OTHER] += due - taken
         taken = due

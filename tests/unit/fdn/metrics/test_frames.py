@@ -1,0 +1,33 @@
+import subprocess
+import sys
+
+SCRIPT = """
+import asyncio, gc, threading, time
+from fdn.runtime.folded_stacks import folded_stacks
+from fdn.runtime.inspection import thread_stacks
+
+def descend(depth):
+    descend(depth - 1) if depth else time.sleep(0.0002)
+
+def churn():
+    while True:
+        thread = threading.Thread(target=descend, args=(30,))
+        thread.start()
+        thread.join()
+
+loop = asyncio.new_event_loop()
+threading.Thread(target=churn, daemon=True).start()
+main = threading.get_ident()
+gc.callbacks.append(lambda *_: threading.get_ident() == main and time.sleep(0.0002))  # as a finalizer may
+for threshold in range(5, 65):
+    gc.set_threshold(threshold, 10**6)
+    time.sleep(0.001)
+    assert folded_stacks(loop, 10) and thread_stacks()
+assert gc.isenabled()
+gc.disable()
+assert thread_stacks() and not gc.isenabled()
+"""
+
+
+def test_reading_the_stacks_of_ending_threads_survives_garbage_collections():
+    subprocess.run([sys.executable, "-c", SCRIPT], check=True, timeout=120)
