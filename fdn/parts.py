@@ -110,7 +110,7 @@ PARTS: Final = [
             **_each("fdn.raft", "change digest peers snapshot status transfer", ADMIN),
         },
         protocols=("fdn.raft", "fdn.consensus", "fdn.detour", "fdn.acknowledged"),
-        exports=("fdn.coordination.kv", "fdn.coordination.singleton_timer"),
+        exports=("fdn.coordination.paging", "fdn.coordination.kv", "fdn.coordination.singleton_timer"),
     ),
     PartOf(
         "leaderless",
@@ -184,7 +184,12 @@ PARTS: Final = [
         audited=("fdn.config.reveal",),
         follows_members=True,
     ),
-    PartOf("dependencies", "fdn.services.dependencies.service:DependenciesPart", requests={"fdn.node.called": ADMIN}),
+    PartOf(
+        "dependencies",
+        "fdn.services.dependencies.service:DependenciesPart",
+        requests={"fdn.node.called": ADMIN},
+        exports=("fdn.services.dependencies.graph",),
+    ),
     PartOf("timers", "fdn.services.timers.part:TimersPart", drains_before="calls"),
     PartOf(
         "metrics",

@@ -63,7 +63,7 @@ PROGRAMS: Final = {
     "nft": Program("Debian", "nftables"),
     "systemd-analyze": Program("Debian", "systemd"),
     "openssl": Program("Debian", "openssl"),
-    "chromium": Program("Debian", "chromium"),
+    "chromium-headless-shell": Program("Debian", "chromium-headless-shell"),
     "traefik": Program("conda-forge", "traefik"),
     "docker-compose": Program("conda-forge", "docker-compose"),
 }

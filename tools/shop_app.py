@@ -10,13 +10,20 @@ import math
 import random
 import time
 from collections.abc import AsyncIterator
+from typing import Any
 
 import fdn
 
-front, back, faulty, customers, whole = (fdn.App(name) for name in ("front", "back", "faulty", "customers", "whole"))
+front, back, faulty, billing, customers, whole = (fdn.App() for _ in range(6))
 
 _log = logging.getLogger("shop")
 _numbers = itertools.count(4711)
+
+
+class Shop(fdn.Config):
+    """The shop's live settings."""
+
+    payment_timeout_s: float = 30.0
 
 
 async def _work(median_s: float) -> None:
@@ -26,11 +33,12 @@ async def _work(median_s: float) -> None:
 class _Orders:
     def __init__(self, node: fdn.Node) -> None:
         self._node = node
+        self._config = node.config(Shop)
 
     async def place(self, item: str) -> int:
         node = self._node
         await asyncio.gather(node.call("stock.reserve", item), node.call("catalog.price", item))
-        await node.call("payments.charge", item)
+        await node.call("payments.charge", item, timeout=self._config.now.payment_timeout_s)
         number = next(_numbers)
         await node.publish(f"orders.{random.choice(['eu', 'us'])}.created", {"order": number, "item": item})
         return number
@@ -74,6 +82,13 @@ for _apps, _name, _version, _service in (
 ):
     for _app in _apps:
         _app.service(_name, version=_version)(_service)
+
+
+@billing.subscribe("orders.*.created", durable="billing", retries=1)
+async def bill(order: dict[str, Any]) -> None:
+    """Turn every hundredth order into a dead letter."""
+    if order["order"] % 100 == 0:
+        raise LookupError(f"order {order['order']} has no billing address")
 
 
 @customers.lifespan

@@ -39,7 +39,7 @@ _FLAGS: Final = (
 )
 _PIPES: Final = 'exec "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1'  # Chromium reads descriptor 3 and writes 4
 _KEY_CODES: Final = {"Tab": 9, "Enter": 13, "Escape": 27, "ArrowLeft": 37, "ArrowRight": 39, "ArrowDown": 40}
-_POLL_S: Final = 0.03
+_POLL_S: Final = 0.08
 
 
 def find_chromium() -> str | None:
@@ -139,6 +139,7 @@ class Browser:
         for kind, share in (("mousePressed", start), ("mouseMoved", end), ("mouseReleased", end)):
             x, y = box["x"] + share * box["width"], box["y"] + box["height"] / 2
             self.send("Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=1)
+        self.send("Input.dispatchMouseEvent", type="mouseMoved", x=0, y=0)
 
     def press(self, *keys: str, shift: bool = False) -> None:
         """Press keys in turn. Each is one character, or a name such as `Enter`."""

@@ -3,7 +3,7 @@
 import zlib
 from typing import Any, Final
 
-from fdn.services.dashboard.details.queries import Ask, Parameters, given, selection
+from fdn.services.dashboard.details.queries import Parameters, SystemAsk, given, selection
 
 __all__ = ("errors", "logs", "stacks", "trace", "traces")
 
@@ -12,7 +12,7 @@ _SEARCHED_MAX: Final = 1000  # newest rows in which a selected range is looked f
 _MESSAGE_CHARS_MAX: Final = 2000
 
 
-async def traces(ask: Ask, parameters: Parameters) -> dict[str, Any]:
+async def traces(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The newest kept traces of the selected range, filtered by `only`, `target` and `prefix`."""
     start, end = selection(parameters)
     query = {"limit": _SEARCHED_MAX if start else _ROWS_MAX, **given(parameters, "only", "target", "prefix")}
@@ -21,12 +21,12 @@ async def traces(ask: Ask, parameters: Parameters) -> dict[str, Any]:
     return {"traces": {row["trace_id"]: row for row in rows[:_ROWS_MAX]}, "missing": answer["missing"]}
 
 
-async def trace(ask: Ask, parameters: Parameters) -> dict[str, Any]:
+async def trace(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The trace `id`."""
     return {**await ask("fdn.trace.get", {"trace_id": parameters["id"]}), "answered": None}
 
 
-async def errors(ask: Ask, parameters: Parameters) -> dict[str, Any]:
+async def errors(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The failures of `target`, grouped by their line. A range selects groups, and leaves their counts whole."""
     start, end = selection(parameters)
     answer = await ask("fdn.trace.errors", given(parameters, "target"))
@@ -34,7 +34,7 @@ async def errors(ask: Ask, parameters: Parameters) -> dict[str, Any]:
     return {"groups": groups, "missing": answer["missing"]}
 
 
-async def stacks(ask: Ask, parameters: Parameters) -> dict[str, Any]:
+async def stacks(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The folded stacks of `node`, of the nodes that offer `service`, or of all nodes."""
     nodes = _nodes(parameters)
     if "service" in parameters and nodes is None:
@@ -43,7 +43,7 @@ async def stacks(ask: Ask, parameters: Parameters) -> dict[str, Any]:
     return {"stacks": answer["stacks"][:_ROWS_MAX], "missing": answer["missing"]}
 
 
-async def logs(ask: Ask, parameters: Parameters) -> dict[str, Any]:
+async def logs(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The newest log lines of the selected range, filtered by `node`, `service`, `level` and `trace_id`."""
     start, end = selection(parameters)
     query = {

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from fdn.errors import NotFound
 from fdn.metrics.query import MetricSeries
-from fdn.services.dashboard.details.queries import Ask, Parameters, ask_each, call_figures, metrics, rounded
+from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_each, call_figures, metrics, rounded
 from fdn.services.dependencies.graph import service_of
 
 __all__ = ("channels", "node", "service", "topology")
@@ -17,6 +17,7 @@ _ASKED_MAX: Final = 32  # members that a feed asks one by one
 _LIVING: Final = ("alive", "suspect")
 _LEVELS: Final = {"passing": "ok", "critical": "bad", "dead": "bad", "left": "gone"}  # other states are warnings
 _ERRORS_WARN: Final = 0.01
+_ERRORS_BAD: Final = 0.05
 _USAGE: Final = {
     "fdn_process_cpu_seconds_total": "cpu",
     "fdn_process_rss_bytes": "memory",
@@ -36,7 +37,7 @@ _TRAFFIC: Final = {
 }
 
 
-async def service(ask: Ask, parameters: Parameters) -> dict[str, Any]:
+async def service(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The instances, methods and callers of the service `name`."""
     name = parameters["name"]
     offers, handled, methods, callers = await asyncio.gather(
@@ -65,7 +66,7 @@ def _instance(offer: Mapping[str, Any], figures: Mapping[str, Any]) -> dict[str,
         state = offer["state"]
     elif state == "passing" and figures.get("errors", 0) >= _ERRORS_WARN:
         state = "fails calls"
-    level = _LEVELS.get(state, "warn")
+    level = "bad" if figures.get("errors", 0) >= _ERRORS_BAD else _LEVELS.get(state, "warn")
     return {"level": level, "state": state, "version": offer["version"], "note": offer["note"], **figures}
 
 
@@ -82,7 +83,7 @@ def _calls(called: Mapping[str, Any], offers: list[Any]) -> set[tuple[str, str]]
     return {(source, service_of(each, names)) for source, targets in called["services"].items() for each in targets}
 
 
-async def node(ask: Ask, parameters: Parameters) -> dict[str, Any]:
+async def node(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The process of the member `name`, the reports about it, and its black box if it is dead."""
     name = parameters["name"]
     named = [each for each in await ask("fdn.node.members") if name in (each["name"], each["node"])]
@@ -111,7 +112,7 @@ def _figure(series: MetricSeries) -> float | None:
     return series.value if series.kind == "gauge" else rounded(series.rate)
 
 
-async def topology(ask: Ask, parameters: Parameters) -> dict[str, Any]:
+async def topology(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The links of a sample of the members and of `node`, and the services that each service calls."""
     own, members, offers = await asyncio.gather(
         *map(ask, ("fdn.topology.show", "fdn.node.members", "fdn.node.services"))
@@ -139,7 +140,7 @@ def _links(links: list[Any], is_selected: bool) -> dict[str, Any]:
     return {link["name"]: {"open": link["open"], "why": link["why"]} for link in kept[:_ROWS_MAX]}
 
 
-async def channels(ask: Ask, parameters: Parameters) -> dict[str, Any]:
+async def channels(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The traffic on each channel of the cluster or of `node`, and the busiest links of that node."""
     name = parameters.get("node")
     traffic, report = await asyncio.gather(

@@ -11,7 +11,7 @@ import msgspec
 from fdn.errors import BadRequest, Error
 from fdn.metrics.query import QUERY, MetricsResult
 
-__all__ = ("Ask", "Parameters", "ask_each", "call_figures", "given", "metrics", "rounded", "selection")
+__all__ = ("Parameters", "SystemAsk", "ask_each", "call_figures", "given", "metrics", "rounded", "selection")
 
 Parameters: TypeAlias = Mapping[str, str]
 
@@ -19,7 +19,7 @@ _RECENT_S: Final = 20.0  # the period of figures without a selection
 _MEMBER_TIMEOUT_S: Final = 2.0
 
 
-class Ask(Protocol):
+class SystemAsk(Protocol):
     """Sends a system request to the serving node, or to the member named `node`."""
 
     async def __call__(self, request: str, payload: Any = None, *, node: str | None = None) -> Any: ...
@@ -45,7 +45,7 @@ def selection(parameters: Parameters) -> tuple[float, float]:
     raise BadRequest("from and to are not a range", hint="pass seconds since 1970, the smaller first")
 
 
-async def metrics(ask: Ask, parameters: Parameters, names: Iterable[str], **query: Any) -> MetricsResult:
+async def metrics(ask: SystemAsk, parameters: Parameters, names: Iterable[str], **query: Any) -> MetricsResult:
     """Query metrics over the selected range, or over the last 20 s, with the same intervals as the overview."""
     start, end = selection(parameters)
     period = {"last_s": _RECENT_S}
@@ -56,7 +56,7 @@ async def metrics(ask: Ask, parameters: Parameters, names: Iterable[str], **quer
     return msgspec.convert(await ask(QUERY, {"names": list(names), **period, **query}), MetricsResult)
 
 
-async def call_figures(ask: Ask, parameters: Parameters, by: str, **where: str) -> dict[str, dict[str, Any]]:
+async def call_figures(ask: SystemAsk, parameters: Parameters, by: str, **where: str) -> dict[str, dict[str, Any]]:
     """Return `rate`, `errors`, `p50_ms` and `p99_ms` for each value of the label `by`."""
     names = ("fdn_messages_total", "fdn_message_errors_total", "fdn_message_duration_seconds")
     series = (await metrics(ask, parameters, names, where=where, by=[by])).series
@@ -72,7 +72,7 @@ async def call_figures(ask: Ask, parameters: Parameters, by: str, **where: str) 
     }
 
 
-async def ask_each(ask: Ask, request: str, names: Iterable[str]) -> dict[str, Any]:
+async def ask_each(ask: SystemAsk, request: str, names: Iterable[str]) -> dict[str, Any]:
     """Return the answers of those members that answer in time, by name."""
     answers = {}
 

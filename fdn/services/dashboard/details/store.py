@@ -11,9 +11,9 @@ from typing import Any, Final
 
 from fdn.coordination.paging import is_oversized
 from fdn.errors import BadRequest, Conflict, Denied, Error
-from fdn.services.dashboard.details.queries import Ask, Parameters, given
+from fdn.services.dashboard.details.queries import Parameters, SystemAsk, given
 
-__all__ = ("claims", "consensus", "delete", "has_begun", "key", "keys", "put")
+__all__ = ("claims", "consensus", "delete", "key", "keys", "put")
 
 _KINDS: Final = ("lock", "semaphore", "election", "barrier", "queue")
 _RESERVED: Final = "fdn/"
@@ -25,12 +25,12 @@ _VALUE_CHARS_MAX: Final = 16_384
 _TIMEOUT_S: Final = 2.0
 
 
-async def has_begun(ask: Ask) -> bool:
+async def _has_begun(ask: SystemAsk) -> bool:
     """Whether the cluster has a Raft group."""
     return bool((await ask("fdn.raft.status"))["cluster_id"])
 
 
-async def consensus(ask: Ask, parameters: Parameters) -> dict[str, Any]:
+async def consensus(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The Raft group as its leader sees it. Without a leader, the voters that the serving node knows."""
     status, members, info = await asyncio.gather(*map(ask, ("fdn.raft.status", "fdn.node.members", "fdn.node.info")))
     names = {each["node"]: each["name"] for each in members}
@@ -52,9 +52,9 @@ async def consensus(ask: Ask, parameters: Parameters) -> dict[str, Any]:
     }
 
 
-async def claims(ask: Ask, parameters: Parameters) -> dict[str, Any]:
+async def claims(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The busiest locks, semaphores, elections, barriers and queues."""
-    kinds = _KINDS if await has_begun(ask) else ()
+    kinds = _KINDS if await _has_begun(ask) else ()
     asked = (ask("fdn.line.look", {"kind": kind, "name": "", "timeout_s": _TIMEOUT_S}) for kind in kinds)
     lines = [line for answer in await asyncio.gather(*asked) for line in answer]
     lines.sort(key=lambda line: -line["waits"] - line["items"])
@@ -70,10 +70,10 @@ async def claims(ask: Ask, parameters: Parameters) -> dict[str, Any]:
     return result
 
 
-async def keys(ask: Ask, parameters: Parameters) -> dict[str, Any]:
+async def keys(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """One page of the keys with `prefix` from `start`, and the `start` of the next page."""
     prefix, start = _unreserved(parameters.get("prefix", "")), parameters.get("start", "")
-    if not await has_begun(ask):
+    if not await _has_begun(ask):
         return {"rows": {}}
     rows, is_full = await _page(ask, prefix, start)
     if rows and rows[-1]["key"].startswith(_RESERVED):
@@ -85,7 +85,7 @@ async def keys(ask: Ask, parameters: Parameters) -> dict[str, Any]:
     }
 
 
-async def _page(ask: Ask, prefix: str, start: str, limit: int = _KEYS_MAX) -> tuple[list[Any], bool]:
+async def _page(ask: SystemAsk, prefix: str, start: str, limit: int = _KEYS_MAX) -> tuple[list[Any], bool]:
     """Return rows, and whether more may follow. Large values make the page shorter."""
     query = {"key": prefix, "prefix": True, "start": start, "limit": limit, "timeout_s": _TIMEOUT_S}
     try:
@@ -97,10 +97,10 @@ async def _page(ask: Ask, prefix: str, start: str, limit: int = _KEYS_MAX) -> tu
     return list(rows), len(rows) == limit
 
 
-async def key(ask: Ask, parameters: Parameters) -> dict[str, Any]:
+async def key(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The value of `key`. A missing key has revision 0."""
     query = {"key": _unreserved(parameters["key"]), "timeout_s": _TIMEOUT_S}
-    rows = (await ask("fdn.kv.get", query))["rows"] if await has_begun(ask) else ()
+    rows = (await ask("fdn.kv.get", query))["rows"] if await _has_begun(ask) else ()
     return _shown(rows[0], _VALUE_CHARS_MAX) if rows else {"modified": 0}
 
 
@@ -120,17 +120,17 @@ def _shown(row: Mapping[str, Any], chars_max: int) -> dict[str, Any]:
     }
 
 
-async def put(ask: Ask, fields: Mapping[str, Any]) -> None:
+async def put(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
     """Set `key` to `value` if its revision is `modified`, which is 0 for a new key."""
     await _change(ask, fields, op="put", value=fields["value"])
 
 
-async def delete(ask: Ask, fields: Mapping[str, Any]) -> None:
+async def delete(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
     """Delete `key` if its revision is `modified`."""
     await _change(ask, fields, op="delete")
 
 
-async def _change(ask: Ask, fields: Mapping[str, Any], **operation: Any) -> None:
+async def _change(ask: SystemAsk, fields: Mapping[str, Any], **operation: Any) -> None:
     name, modified = _unreserved(fields["key"]), fields["modified"]
     txn = {"when": [{"key": name, "modified": modified}], "then": [{"key": name, **operation}]}
     if not (await ask("fdn.kv.txn", txn))["succeeded"]:

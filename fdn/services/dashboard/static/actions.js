@@ -19,7 +19,7 @@ export function actionDialog() {
   if (!pending) return null;
   const { label, about, fields, error, busy } = pending;
   const field = ([name, [title, value, tag = "input"]]) =>
-    h("label", title, h(tag, { name, value, required: tag === "input" }));
+    h("label", title, h(tag, { name, value, spellcheck: "false", autocomplete: "off", required: tag === "input" }));
   const onclose = () => {
     pending = null;
     redraw();

@@ -40,7 +40,7 @@ export function subscribe(feeds) {
     if (cache.size > CACHED_MAX) cache.delete(key);
   }
   for (const [key, entry] of feeds) cache.set(key, entry);
-  const isDone = (entry) => entry.fresh && (entry.once || connection.paused);
+  const isDone = (entry) => entry.fresh && ((entry.once && !entry.error) || connection.paused);
   const entries = document.hidden ? [] : [...feeds.values()].filter((entry) => !isDone(entry));
   const query = String(new URLSearchParams(entries.map((entry) => ["feed", entry.spelled])));
   if (query === subscribed) return;
@@ -98,6 +98,19 @@ function connect(entries) {
     redraw();
   };
   after(SILENCE_MS, lose);
+}
+
+/** Resolve to the first `data` or `error` of a feed. */
+export function readOnce(spelled) {
+  const stream = new EventSource(`api/live?feed=${encodeURIComponent(spelled)}`);
+  return new Promise((resolve) => {
+    stream.onmessage = (event) => {
+      const { patch, error } = JSON.parse(event.data);
+      resolve({ data: patch, error });
+    };
+    stream.onerror = () => resolve({ error: { message: "The server did not answer for this view." } });
+    setTimeout(stream.onerror, SILENCE_MS);
+  }).finally(() => stream.close());
 }
 
 /** Apply a JSON merge patch (RFC 7386). The maps have no prototype, because users choose their keys. */

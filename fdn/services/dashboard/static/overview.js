@@ -99,9 +99,8 @@ export function needs(rows, tools = () => null) {
         h("strong", row.title),
         " ",
         row.since && ui.quiet(`since ${time(row.since)}`),
-        h("p", row.reason),
+        h("p", row.reason, " ", row.look && h("code.command", row.look)),
         row.below?.map((text) => h("p.quiet", "↳ ", text)),
-        row.look && h("p.quiet", ui.code(row.look)),
       ),
       h(".tools", ui.serviceLink(row.service), ui.nodeLink(row.node), tools(row)),
     );

@@ -1,7 +1,7 @@
 // Writes the dashboard and its data as one HTML file, which runs the same modules without a network.
 
 import { address, period } from "./address.js";
-import { feed, feedsOf, request } from "./feeds.js";
+import { feed, feedsOf, readOnce } from "./feeds.js";
 import { MENU, pageNamed } from "./pages.js";
 import { newestFirst, rowsOf, worstFirst } from "./widgets.js";
 
@@ -32,13 +32,9 @@ async function collect(overview) {
       if (fresh) feeds[spelled] ??= structuredClone({ data, error });
       else if (!feeds[spelled]) queue.push(spelled);
     }
+    const pending = queue.values();
     const work = async () => {
-      for (let spelled; (spelled = queue.shift());) {
-        feeds[spelled] = await request(`api/feed/${spelled}`).then(
-          (data) => ({ data }),
-          ({ message }) => ({ error: { message } }),
-        );
-      }
+      for (const spelled of pending) feeds[spelled] = await readOnce(spelled);
     };
     await Promise.all(Array.from({ length: REQUESTS_MAX }, work));
   };

@@ -31,9 +31,7 @@ function find(text, { services, nodes }) {
 
 function traceIds(text) {
   if (!/^[0-9a-f]{4,32}$/.test(text)) return [];
-  return text.length === 32
-    ? [text]
-    : Object.keys(feed("traces", { prefix: text.slice(0, 4), once: true }).data?.traces ?? {});
+  return text.length === 32 ? [text] : Object.keys(feed("traces", { prefix: text.slice(0, 4) }).data?.traces ?? {});
 }
 
 export function searchDialog(overview = {}) {

@@ -15,6 +15,7 @@ const METRICS = {
   memory: { title: "Memory", show: bytes },
 };
 const LANES = ["errors", "p99_ms", "rate"];
+const SUSPECTS = ["service", "config"]; // kinds of change that cause most outages, and so name their pin
 const TICKS_S = [15, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21600, 43200, 86400, 172800, 604800];
 const AXIS_MIN_S = 60;
 const PIN_PX = 18;
@@ -23,9 +24,11 @@ const HELP = "Time axis. Arrow keys move the cursor. Enter starts and ends a sel
 let cursor = null; // the time under the pointer
 let anchor = null; // the time at which a selection began
 
+const neutral = (change) => (change.level === "ok" ? { ...change, level: "info" } : change);
+
 export function timeline(overview) {
   const { from, to } = period();
-  const changes = ui.rowsOf(overview.changes, ui.newestFirst);
+  const changes = ui.rowsOf(overview.changes, ui.newestFirst).map(neutral);
   const listed = changes.filter(({ at }) => !from || (from <= at && at <= to));
   const hint = !saved && ui.quiet("Drag over a range to see what moved");
   return [
@@ -90,7 +93,9 @@ function pins(changes, { x, pixels }) {
     bursts.at(-1).push(each);
   }
   return bursts.map((burst, index) => {
-    const [worst] = burst.toSorted((a, b) => ui.rank(a) - ui.rank(b));
+    const [worst] = burst.toSorted(
+      (a, b) => ui.rank(a) - ui.rank(b) || SUSPECTS.indexOf(b.kind) - SUSPECTS.indexOf(a.kind),
+    );
     const [left, right] = [x(burst[0].at), x(bursts[index + 1]?.[0].at ?? Infinity)];
     const title = burst
       .slice(0, 12)
@@ -163,7 +168,7 @@ function changeTable(changes, { step_s }) {
   });
   const fields = [
     ui.column("Time", "at", (at) => (saved ? time(at) : h("a", after(at), time(at))), "moment"),
-    ui.prose("Change", "text", (text, { level, cause }) => [ui.mark(level), text, " ", ui.quiet(cause)]),
+    ui.prose("Change", "text", (text, { level, cause }) => [ui.mark(level), text, cause && ui.quiet(" · ", cause)]),
     ui.column("Kind", "kind", ui.tag),
     ui.column("By", "actor"),
   ];

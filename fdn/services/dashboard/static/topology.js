@@ -6,7 +6,7 @@ import { h } from "./dom.js";
 import { count, millis, number } from "./format.js";
 import * as ui from "./widgets.js";
 
-const NAMED_MAX = 24;
+const VERTEX_PX = 85; // of the ring, for a node with its name
 const LINKS = [
   ui.column("Peer", "name", (name, row) => [ui.mark(row.open ? "ok" : "bad"), ui.nodeLink(name)]),
   ui.column("State", "open", (open) => (open ? "open" : "down")),
@@ -66,7 +66,7 @@ function ring(nodes, links, selected) {
     }
   }
   const vertex = ({ name, level, status, role }) => {
-    const isNamed = nodes.length <= NAMED_MAX || name === selected;
+    const isNamed = nodes.length * VERTEX_PX <= 2 * Math.min(innerWidth, 640) || name === selected;
     return h(
       isNamed ? "a.vertex" : "a.dot",
       {

@@ -59,7 +59,7 @@ export function tracesCard(where, first) {
 
 export const tracePage = ({ id }) => [
   ui.heading(["Trace ", ui.quiet(id)]),
-  ui.live("trace", { id, once: true }, (trace) => [
+  ui.live("trace", { id }, (trace) => [
     ui.card("Waterfall", [summary(trace), waterfall(trace)], trace.truncated && ui.tag("truncated")),
     trace.failures.length > 0 && ui.card("Failures", ui.table("failures", trace.failures.toReversed(), FAILURES)),
   ]),

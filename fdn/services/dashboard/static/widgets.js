@@ -5,7 +5,7 @@ import { h } from "./dom.js";
 import { feed } from "./feeds.js";
 import { compare, millis, number, percent, time } from "./format.js";
 
-const LEVELS = { bad: "failing", warn: "warning", ok: "healthy", gone: "inactive" };
+const LEVELS = { bad: "failing", warn: "warning", ok: "healthy", gone: "inactive", info: "change" };
 const NAMES_MAX = 6;
 
 /** A level as a shape and a colour. */

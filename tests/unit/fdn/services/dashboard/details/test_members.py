@@ -16,7 +16,7 @@ async def test_a_service_and_its_node_before_and_after_its_death():
 
         service = await feed(here, "service", name="payments")
         instance = service["instances"]["n2"]
-        assert (instance["level"], instance["errors"], instance["version"]) == ("warn", 0.25, "1.3.0")
+        assert (instance["level"], instance["errors"], instance["version"]) == ("bad", 0.25, "1.3.0")
         assert list(service["methods"]) == ["payments.charge"]
         assert service["callers"]["n1"]["services"] == ["orders"]
         assert (await feed(here, "service", name="payments", **{"from": "1", "to": "2"}))["methods"] == {}

@@ -1,0 +1,65 @@
+// Alerts with their consequences, silences, and what was told when.
+
+import { action } from "./actions.js";
+import { period } from "./address.js";
+import { time } from "./format.js";
+import { needs } from "./overview.js";
+import * as ui from "./widgets.js";
+
+const COMMENT = { comment: ["Comment", "", "textarea"] };
+const SILENCE = { duration: ["For", "2h"], ...COMMENT };
+const SILENCES = [
+  ui.column("Matches", "match", ui.code),
+  ui.moment("Until", "until"),
+  ui.column("By", "by"),
+  ui.prose("Comment", "comment"),
+  ui.figure("Action", null, (_, { match }) =>
+    action("End", "alerts.silence", { match, duration: "0s" }, { about: `the silence of ${match}` }),
+  ),
+];
+const HISTORY = [
+  ui.moment(),
+  ui.column("Event", "event", ui.tag),
+  ui.prose("Alert", "alert", (text, row) => [text, " ", ui.quiet(row.comment)]),
+  ui.column("By", "by"),
+  ui.column("Told to", "told", (told, row) => [told?.join(", "), " ", row.perhaps_twice && ui.tag("perhaps twice")]),
+];
+
+export const alertsPage = () => [
+  ui.heading(
+    "Alerts",
+    action("New silence", "alerts.silence", {}, { fields: { match: ["Alert id or pattern"], ...SILENCE } }),
+  ),
+  ui.live("alerts", period(), ({ alerts, omitted, silences, history, notifier, outputs }) => [
+    Object.entries(outputs ?? {}).map(
+      ([name, hint]) => hint && ui.problem({ message: `The output ${name} fails.`, hint }),
+    ),
+    ui.card(
+      "Open alerts",
+      needs(causes(ui.rowsOf(alerts, (a, b) => a.order - b.order)), tools),
+      omitted > 0 && ui.tag(`${omitted} more`),
+      ui.quiet(notifier ? `${notifier} notifies` : "No output is configured"),
+    ),
+    ui.card("Silences", ui.table("silences", silences, SILENCES)),
+    ui.card("History", ui.table("history", ui.rowsOf(history, ui.newestFirst), HISTORY, { first: 20 })),
+  ]),
+];
+
+/** The alerts that no other alert explains, each with its consequences below it. */
+function causes(alerts) {
+  const below = ({ id }) => alerts.filter(({ under }) => under === id).flatMap((each) => [each.text, ...below(each)]);
+  const level = ({ state, severity }) => (state === "pending" ? "gone" : severity === "critical" ? "bad" : "warn");
+  return alerts
+    .filter(({ under }) => !alerts.some(({ id }) => id === under))
+    .map((alert) => ({ ...alert, name: alert.id, title: alert.text, level: level(alert), below: below(alert) }));
+}
+
+function tools({ id: match, text: about, state, silenced, acked_by, told_at, perhaps_twice }) {
+  const told = told_at > 0 && `told ${time(told_at)}${perhaps_twice ? ", perhaps twice" : ""}`;
+  return [
+    [state, told, silenced && "silenced", acked_by && `acknowledged by ${acked_by}`].map(ui.tag),
+    !acked_by && action("Acknowledge", "alerts.ack", { match }, { about, fields: COMMENT }),
+    acked_by && action("Close", "alerts.ack", { match, close: true }, { about, fields: COMMENT }),
+    !silenced && action("Silence", "alerts.silence", { match }, { about, fields: SILENCE }),
+  ];
+}

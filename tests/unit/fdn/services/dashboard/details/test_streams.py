@@ -1,0 +1,25 @@
+import pytest
+
+import fdn
+from fdn.testing import Cluster, virtual
+from tests.unit.fdn.services.dashboard.details.asking import act, feed
+from tools import shop_app
+
+
+@virtual
+async def test_dead_letters_are_shown_without_payload_and_dropped_one_by_one():
+    async with Cluster(
+        1, app=shop_app.billing, streams={"orders": fdn.StreamSettings(subjects=["orders.>"])}
+    ) as cluster:
+        here, named = cluster[0], {"stream": "orders", "group": "billing"}
+        for _ in range(2):
+            await here.publish("orders.eu.created", {"order": 100, "item": "private"})
+        await cluster.advance(30)
+        assert (await feed(here, "streams"))["streams"]["orders"]["dead"] == 2
+        letter = await feed(here, "letter", sequence="1", **named)
+        assert "shop_app.py" in letter["traceback"]
+        assert "private" not in str(letter)
+        with pytest.raises(fdn.BadRequest):
+            await act(here, "dead.drop", sequence=0, **named)
+        await act(here, "dead.drop", sequence=1, **named)
+        assert [row["sequence"] for row in (await feed(here, "stream", name="orders"))["letters"].values()] == [2]
