@@ -34,6 +34,7 @@ class Bridge:
         self._loop = loop
         self._asked: list[tuple[asyncio.Future[Answer], QuestionKind | None, Any, float, float]] = []
         self._answered: list[tuple[asyncio.Future[Answer], Answer | Error]] = []
+        self._waiters: dict[asyncio.Future[Answer], list[asyncio.Future[None]]] = {}
 
     def do(self, operation: Operation, timeout_s: float) -> "asyncio.Future[Answer]":
         """Have it carried out, once."""
@@ -44,6 +45,23 @@ class Bridge:
     ) -> "asyncio.Future[Answer]":
         """Ask whoever leads."""
         return self._put((self._loop.create_future(), about, body, timeout_s, max_age_s))
+
+    async def wait(self, answered: "asyncio.Future[Answer]", ends_at: float) -> None:
+        """Wait for a pending future of `do` until the loop time `ends_at`, without ever cancelling it.
+
+        The caller resumes one pass of the loop sooner than from `asyncio.wait`.
+        """
+        woken = self._loop.create_future()
+        waiters = self._waiters.setdefault(answered, [])
+        waiters.append(woken)
+        timer = self._loop.call_at(ends_at, _wake, woken)
+        try:
+            await woken
+        finally:
+            timer.cancel()
+            waiters.remove(woken)
+            if not waiters:
+                del self._waiters[answered]
 
     async def take_lease(self, ttl_s: float, delay_s: float, timeout_s: float) -> "HeldLease":
         """See `LeaseKeeper.take`."""
@@ -66,6 +84,17 @@ class Bridge:
     def _hand_over(self) -> None:
         asked, self._asked = self._asked, []
         self._host.post(self._take, asked)
+
+    def _settle(self, answered: Sequence[tuple["asyncio.Future[Answer]", Answer | Error]]) -> None:
+        for future, answer in answered:
+            if future.done():
+                continue  # the caller was cancelled
+            if isinstance(answer, Error):
+                future.set_exception(answer)
+            else:
+                future.set_result(answer)
+            for woken in self._waiters.get(future, ()):
+                _wake(woken)
 
     # -- on the control plane's loop
 
@@ -110,16 +139,11 @@ class Bridge:
         if not answered:
             return
         try:
-            self._loop.call_soon_threadsafe(_settle, answered)
+            self._loop.call_soon_threadsafe(self._settle, answered)
         except RuntimeError:
             pass  # the user's loop is closed: nobody is left to tell
 
 
-def _settle(answered: Sequence[tuple["asyncio.Future[Answer]", Answer | Error]]) -> None:
-    for future, answer in answered:
-        if future.done():
-            continue  # whoever asked was cancelled
-        if isinstance(answer, Error):
-            future.set_exception(answer)
-        else:
-            future.set_result(answer)
+def _wake(woken: "asyncio.Future[None]") -> None:
+    if not woken.done():
+        woken.set_result(None)

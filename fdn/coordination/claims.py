@@ -424,7 +424,8 @@ class MemberClaimService:
             self._settle(Leave(wanted.kind, wanted.name, claim.number, done=False))
 
     async def _within(self, answered: "asyncio.Future[Answer]", ends_at: float) -> Answer:
-        await asyncio.wait([answered], timeout=max(0.0, ends_at - self._now()))
+        if not answered.done():
+            await self._bridge.wait(answered, ends_at)
         if answered.done():
             return answered.result()
         raise await self._bridge.why_late()  # it goes on without us

@@ -7,8 +7,8 @@ socket, up to a budget. Two things make this subtle:
   does any send or receive. Whoever touches the socket must read `ZMQ_EVENTS` afterwards and act on what it says, or the
   socket stalls with messages inside: `SocketPump.turn` after every receive, `SocketPump.writable_after_send` after
   every send.
-- With `Limits.spin_s` a reactor that has just sent or received keeps on asking its data sockets for that long, at
-  every pass of the loop, before it lets the loop sleep. It spares the wake-ups, and takes a core for it.
+- With `Limits.spin_s` a reactor that has just sent or received polls the descriptors of its data sockets for that long,
+  before it lets the loop sleep. That saves wake-ups, and occupies a core.
 - A flood on one socket must not starve the others. A socket that has used up its budget goes to the back: the backlog
   is worked off on later passes of the loop, coordination first, and events with half the time that data has.
 - Where passes are long, because many nodes share a loop or the machine is busy, a fixed budget would be a message or
@@ -18,6 +18,7 @@ socket, up to a budget. Two things make this subtle:
 
 import asyncio
 import os
+import select
 from collections.abc import Callable
 from typing import cast
 
@@ -31,7 +32,7 @@ __all__ = ("Reactor", "SocketPump")
 _POLLIN = int(zmq.POLLIN)
 _POLLOUT = int(zmq.POLLOUT)
 _EVENTS = zmq.EVENTS
-_LOOKS_PER_PASS = 8
+_LOOKS_PER_PASS = 16
 _PASS_S = 0.04  # a backlog that had to wait longer for its next turn has that many times the budget
 _TIMES_MAX = 25.0
 # The I/O threads, and whoever else waits for this core, go first.
@@ -63,10 +64,11 @@ class Reactor:
         self.turns = 1
         self._backlog: set[SocketPump] = set()
         self._spin_s = limits.spin_s
-        self._spun: list[SocketPump] = []  # whom to ask while spinning
+        self._spun: dict[int, SocketPump] = {}  # by descriptor
+        self._poller = select.poll() if limits.spin_s else None
         self._spin_until = 0.0
         self._spinning = False
-        self._found: SocketPump | None = None  # who had something last
+        self._spun_turns = 0  # `turns` after the latest `_spin`
 
     def again(self, pump: "SocketPump") -> None:
         """Give `pump` another turn, after everything that the loop has ready now."""
@@ -76,17 +78,16 @@ class Reactor:
 
     def watch(self, pump: "SocketPump") -> bool:
         """Ask it while spinning. Returns whether this reactor ever does, so that `stir` is wanted."""
-        if not self._spin_s or not pump.carries_payloads:
+        if self._poller is None or not pump.carries_payloads:
             return False
-        self._spun.append(pump)
+        self._spun[pump.fd] = pump
+        self._poller.register(pump.fd, select.POLLIN)
         return True
 
     def unwatch(self, pump: "SocketPump") -> None:
         """Ask it no more. Idempotent."""
-        if pump in self._spun:
-            self._spun.remove(pump)
-        if pump is self._found:
-            self._found = None
+        if self._poller is not None and self._spun.pop(pump.fd, None) is not None:
+            self._poller.unregister(pump.fd)
 
     def stir(self) -> None:
         """Something was sent or received: an answer, or the next, may follow soon."""
@@ -96,20 +97,21 @@ class Reactor:
             self.loop.call_soon(self._spin)
 
     def _spin(self) -> None:
-        # Many times in one callback, and mostly at who had something last: a look costs 2 us, a pass of the loop more.
+        assert self._poller is not None
+        poll = self._poller.poll
+        # If the loop has read a socket since, the tasks that it woke are queued behind this callback.
+        looks = _LOOKS_PER_PASS if self._spun_turns == self.turns else 0
         try:
-            found = [pump for pump in tuple(self._spun) if pump.look()]  # all of them have their turn
-            if found:
-                self._found = found[-1]
-            elif self._found is not None:
-                look = self._found.look
-                for _ in range(_LOOKS_PER_PASS):
-                    if look():
-                        break
-                    _give_way()
+            while not (ready := poll(0)) and looks:
+                looks -= 1
+                _give_way()
+            for fd, _ in ready:
+                if pump := self._spun.get(fd):
+                    pump.turn()
         except BaseException:
             self._spinning = False
             raise
+        self._spun_turns = self.turns
         if self._spun and self.loop.time() < self._spin_until:
             self.loop.call_soon(self._spin)
         else:
@@ -137,6 +139,7 @@ class SocketPump:
         on_writable: Called whenever the socket would take a message.
 
     Attributes:
+        fd: The socket's descriptor.
         was_empty: Nothing waited at the end of some turn; for others to take back.
     """
 
@@ -158,20 +161,18 @@ class SocketPump:
         self._messages_max = reactor.limits.drain_messages_max
         self._turn_s_max = reactor.limits.drain_s_max * share
         self._left_at = 0.0  # when its last turn ended with something left to read; 0.0 if it did not
-        self._fd = self._get(zmq.FD)
+        self.fd = self._get(zmq.FD)
         self._open = True
         self.was_empty = False
-        self._is_full = False
         self._stirs = reactor.watch(self)
-        reactor.loop.add_reader(self._fd, self.turn)
+        reactor.loop.add_reader(self.fd, self.turn)
         reactor.again(self)  # what happened before we watched has left no edge
 
     def turn(self) -> None:
         """Read what there is, up to the budget."""
-        if self._open:
-            self._drain(self._get(_EVENTS))
-
-    def _drain(self, events: int) -> None:
+        if not self._open:
+            return
+        events = self._get(_EVENTS)
         turn_ends = 0.0
         left = 0
         is_first = True  # one message is always read, and most turns have no second
@@ -213,17 +214,6 @@ class SocketPump:
             return 1.0
         return min(_TIMES_MAX, max(1.0, (self._now() - self._left_at) / _PASS_S))
 
-    def look(self) -> bool:
-        """Take a turn if there is something to do; whether there was."""
-        events = self._get(_EVENTS) if self._open else 0
-        if not events & _POLLIN:
-            if self._is_full and events & _POLLOUT:
-                self._is_full = False
-                self._reactor.again(self)  # there is no edge any more that would tell
-            return False
-        self._drain(events)
-        return True
-
     def writable_after_send(self) -> bool:
         """Read the events after a send: whether another would be taken. What arrived meanwhile gets a turn."""
         if self._stirs:
@@ -231,8 +221,7 @@ class SocketPump:
         events = self._get(_EVENTS)
         if events & _POLLIN:
             self._reactor.again(self)
-        self._is_full = not events & _POLLOUT
-        return not self._is_full
+        return events & _POLLOUT != 0
 
     def readable(self) -> bool:
         """Whether a message is there."""
@@ -243,7 +232,7 @@ class SocketPump:
         if self._open:
             self._open = False
             self._reactor.unwatch(self)
-            self._reactor.loop.remove_reader(self._fd)
+            self._reactor.loop.remove_reader(self.fd)
 
 
 def _rank(pump: SocketPump) -> int:
