@@ -52,6 +52,9 @@ TOPICS: Final[Mapping[str, tuple[Recipe, ...]]] = {
         Recipe("publish each line of a file", "fdn pub orders.eu.created --items orders.ndjson"),
         Recipe("consumer group: each event goes to one member", "fdn sub 'orders.>' --queue billing"),
         Recipe("print the next two events as JSON lines, then exit", "fdn sub 'orders.*.created' --count 2 --json"),
+        Recipe("store events on disk for a week", "fdn stream create orders --subjects 'orders.>' --keep 7d"),
+        Recipe("print the stored events of the last two hours", "fdn stream replay orders --since 2h"),
+        Recipe("list the events that handlers have given up", "fdn stream dead ls"),
     ),
     "kv": (
         Recipe("set a key and read it", "fdn kv put color red"),
