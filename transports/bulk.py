@@ -28,10 +28,11 @@ from fdn.transports.parcel import Buffer, Parcel, lay_out
 from fdn.transports.wire.batch import encode_batch
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
-__all__ = ("Bulk", "Transfer", "TransferChunk", "is_bulk", "order_key")
+__all__ = ("Bulk", "SendRank", "Transfer", "TransferChunk", "is_bulk", "order_key")
 
 OnExpired = Callable[[Envelope], None]
-Follower = tuple[Envelope, float, OnExpired | None]
+SendRank = tuple[int, str]  # the priority and the `latest` name of a message that has either
+Follower = tuple[Envelope, float, OnExpired | None, SendRank | None]
 
 _PRIORITY_MAX: Final = 4
 _ENDED_MAX: Final = 256  # transfers that are remembered
@@ -46,11 +47,15 @@ def is_bulk(parcel: Parcel, chunk_bytes: int) -> bool:
     return len(parcel) > 2 * chunk_bytes or any(len(part) > chunk_bytes for part in (parcel.body, *parcel.attachments))
 
 
-def order_key(envelope: Envelope) -> object:
-    """What names the order that an envelope belongs to: its stream, or its partition key; None if it has no order."""
+def order_key(envelope: Envelope, rank: SendRank | None = None) -> object:
+    """Name the order of an envelope: its stream, or its priority with its key or `latest` name. None: it has none."""
     if envelope.kind in (Kind.ITEM, Kind.END):
         return envelope.to, envelope.id
-    return None if envelope.meta is None else envelope.meta.get(MetaKey.PARTITION_KEY)
+    key = None if envelope.meta is None else envelope.meta.get(MetaKey.PARTITION_KEY)
+    priority, latest = rank or (0, "")
+    if key is None:
+        return (priority, envelope.to, latest) if latest else None
+    return (priority, key) if priority else key
 
 
 class Transfer:
@@ -62,6 +67,8 @@ class Transfer:
         deadline_at: Loop time after which it is given up, or 0.0.
         followers: Small messages of the same key that were sent after it.
         after: The batch of small messages that has to leave before its end does: they have the same key.
+        priority: The class of ranked messages with which it keeps its order.
+        is_clear: Whether the ranked messages that must precede its end have left.
         sent: Octets of its parts that have left.
     """
 
@@ -72,10 +79,12 @@ class Transfer:
         "followers",
         "id",
         "is_answer",
+        "is_clear",
         "key",
         "on_expired",
         "parts",
         "pieces",
+        "priority",
         "sent",
         "size",
         "weight",
@@ -94,7 +103,8 @@ class Transfer:
         self.deadline_at = deadline_at
         self.on_expired = on_expired
         self.followers: list[Follower] = []
-        self.after = 0
+        self.after = self.priority = 0
+        self.is_clear: Callable[[], bool] = lambda: True
         self.is_answer = False
         self.size = len(parcel) - len(parcel.body)
         self.sent = 0
@@ -308,7 +318,7 @@ class Bulk:
 
     def _pick(self, departed: int) -> Transfer | None:
         """The one whose turn it is; its end may have to wait for what came before."""
-        able = [each for each in self._active if each.pieces or each.after <= departed]
+        able = [each for each in self._active if each.pieces or (each.after <= departed and each.is_clear())]
         if not able:
             return None
         return able[0] if self._turns % _OLDEST_TURN == 0 else min(able, key=_left)

@@ -20,13 +20,14 @@ A batch is encoded when it leaves and not before: only then is it known how much
 
 import abc
 import asyncio
+import functools
 import logging
 import math
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
-from fdn.transports.bulk import Bulk, Transfer, is_bulk, order_key
+from fdn.transports.bulk import Bulk, SendRank, Transfer, is_bulk, order_key
 from fdn.transports.credit import SendWindow
 from fdn.transports.detours import StagingBudget
 from fdn.transports.errors import LocalProtocolError, OversizedEnvelope
@@ -358,18 +359,9 @@ class Outbox(abc.ABC):
         Raises:
             OversizedEnvelope: The body does not fit into one frame.
         """
-        body = envelope.body
-        size = _ENVELOPE_BYTES if body is None else len(body) + _ENVELOPE_BYTES
-        attachments: Sequence[Buffer] = ()
         if self._ended:
             return
-        if size > self._batch_bytes_max:
-            if self._put_bulk(envelope, deadline_at, on_expired):
-                return
-            envelope, attachments, size = self._fit(envelope, size)
-        if self._ranked is None:
-            self._ranked = RankedQueue(self._batch_messages_max, self._batch_bytes_max)
-        self._count(*self._ranked.put(envelope, size, priority, latest, deadline_at, on_expired, attachments))
+        self._send_slowly(envelope, deadline_at, on_expired, (priority, latest))
         if not self._deferred:
             self._begin_pass()
 
@@ -583,21 +575,33 @@ class Outbox(abc.ABC):
                 envelope.kind,
             )
 
-    def _send_slowly(self, envelope: Envelope, deadline_at: float, on_expired: OnExpired | None) -> None:
-        """Queue one that fills its batch, perhaps all by itself, goes in pieces, or waits behind what does."""
+    def _send_slowly(
+        self, envelope: Envelope, deadline_at: float, on_expired: OnExpired | None, rank: SendRank | None = None
+    ) -> None:
+        """Queue an envelope that has a rank, fills its batch, goes in pieces, or waits behind a transfer."""
         body = envelope.body
         size = _ENVELOPE_BYTES if body is None else len(body) + _ENVELOPE_BYTES
-        if size > self._batch_bytes_max and self._put_bulk(envelope, deadline_at, on_expired):
+        if size > self._batch_bytes_max and self._put_bulk(envelope, deadline_at, on_expired, rank=rank):
             return
-        before = None if self._bulk is None else self._bulk.last_of(order_key(envelope))
+        before = None if self._bulk is None else self._bulk.last_of(order_key(envelope, rank))
         if before is None:
-            self._append(envelope, size, deadline_at, on_expired)
+            self._append(envelope, size, deadline_at, on_expired, rank)
         else:
             self._fit(envelope, size)  # raises while the sender can still be told
-            before.followers.append((envelope, deadline_at, on_expired))
+            before.followers.append((envelope, deadline_at, on_expired, rank))
             self._count(1, size)
 
-    def _append(self, envelope: Envelope, size: int, deadline_at: float, on_expired: OnExpired | None) -> None:
+    def _append(
+        self, envelope: Envelope, size: int, deadline_at: float, on_expired: OnExpired | None, rank: SendRank | None
+    ) -> None:
+        if rank is not None:
+            attachments: Sequence[Buffer] = ()
+            if size > self._batch_bytes_max:
+                envelope, attachments, size = self._fit(envelope, size)
+            if self._ranked is None:
+                self._ranked = RankedQueue(self._batch_messages_max, self._batch_bytes_max)
+            self._count(*self._ranked.put(envelope, size, rank[0], rank[1], deadline_at, on_expired, attachments))
+            return
         if size > self._batch_bytes_max:
             envelope, size = self._join(envelope, size) or self._make_way(envelope, size)
         batch = self._open
@@ -614,6 +618,7 @@ class Outbox(abc.ABC):
         deadline_at: float = 0.0,
         on_expired: OnExpired | None = None,
         is_answer: bool = False,
+        rank: SendRank | None = None,
     ) -> bool:
         """Let a message go in pieces, if it is one that does. False: nothing was done."""
         body, limits = envelope.body, self._limits
@@ -639,15 +644,24 @@ class Outbox(abc.ABC):
             return True
         fields = (envelope.kind, envelope.to, envelope.id, envelope.deadline_ms, envelope.meta)
         transfer = transfers.put(Envelope(*fields, body), deadline_at, on_expired, is_answer)
-        if transfer.key is not None:  # what was sent before with this key leaves before its end
-            if self._open.envelopes:
-                self._seal()
-            transfer.after = self._n_sealed
+        if rank is not None:
+            transfer.key, transfer.priority = order_key(envelope, rank), rank[0]
+        if transfer.key is not None:
+            self._hold_end(transfer)
         self._end_run()
         self._bulk, self._slow_at = transfers, 0
         if not self._deferred:
             self._begin_pass()
         return True
+
+    def _hold_end(self, transfer: Transfer) -> None:
+        """Keep a transfer's end behind the queued messages of its priority, which may have its key."""
+        if self._ranked:
+            transfer.is_clear = functools.partial(self._ranked.has_passed, transfer.priority, self._ranked.last_number)
+        if not transfer.priority:
+            transfer.after = self._n_sealed + bool(self._open.envelopes)  # first, because sealing may flush
+            if self._open.envelopes:
+                self._seal()
 
     def _drop_transfer(self, transfer: Transfer, tell: bool = True) -> None:
         self._transfers.drop(transfer, tell)
@@ -658,22 +672,28 @@ class Outbox(abc.ABC):
     def _after_transfer(self, transfer: Transfer) -> None:
         """One has ended, however it did: what waited for it may go on."""
         self._end_run()
-        for envelope, deadline_at, on_expired in transfer.followers:
-            size = _ENVELOPE_BYTES if envelope.body is None else len(envelope.body) + _ENVELOPE_BYTES
-            self._messages_queued -= 1
-            self._bytes_queued -= size
-            self._append(envelope, size, deadline_at, on_expired)
-        following = None
-        if transfer.key is not None:
-            following = next((each for each in self._transfers if each.key == transfer.key), None)
-        if following is not None:
-            if self._open.envelopes:
-                self._seal()
-            following.after = self._n_sealed
+        same_key = [] if transfer.key is None else [each for each in self._transfers if each.key == transfer.key]
+        if earlier := [each for each in same_key if each.id < transfer.id]:  # it was given up before its turn
+            earlier[-1].followers += transfer.followers
+        else:
+            was_flushing, self._flushing = self._flushing, True  # or the next transfer could pass these followers
+            try:
+                self._release(transfer)
+                if same_key:
+                    self._hold_end(same_key[0])
+            finally:
+                self._flushing = was_flushing
         if not self._transfers:
             self._bulk, self._slow_at = None, self._batch_bytes_max
         if not self._transfers.full:
             self._wake()
+
+    def _release(self, transfer: Transfer) -> None:
+        for envelope, deadline_at, on_expired, rank in transfer.followers:
+            size = _ENVELOPE_BYTES if envelope.body is None else len(envelope.body) + _ENVELOPE_BYTES
+            self._messages_queued -= 1
+            self._bytes_queued -= size
+            self._append(envelope, size, deadline_at, on_expired, rank)
 
     def _join(self, envelope: Envelope, size: int) -> tuple[Envelope, int] | None:
         """Let a payload of some 100 KiB travel inside the open batch, if it is plain octets. None: nothing was done."""

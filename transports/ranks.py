@@ -23,7 +23,7 @@ _Timed = tuple[Envelope, float, Callable[[Envelope], None] | None]
 
 
 class _Waiting:
-    __slots__ = ("attachments", "deadline_at", "envelope", "name", "on_expired", "size")
+    __slots__ = ("attachments", "deadline_at", "envelope", "name", "number", "on_expired", "size")
 
     def __init__(
         self,
@@ -40,6 +40,7 @@ class _Waiting:
         self.deadline_at = deadline_at
         self.on_expired = on_expired
         self.name = name
+        self.number = 0
 
 
 class RankedQueue:
@@ -51,6 +52,7 @@ class RankedQueue:
 
     Attributes:
         superseded: Messages that never left because a newer one of their name took their place.
+        last_number: The serial number of the newest message.
     """
 
     def __init__(self, batch_messages_max: int, batch_bytes_max: int) -> None:
@@ -63,6 +65,7 @@ class RankedQueue:
         self._rotated = 0  # what had its turn by rotation last, as in `choose`
         self._chosen = 0
         self.superseded = 0
+        self.last_number = 0
 
     def __len__(self) -> int:
         return self._count
@@ -97,11 +100,16 @@ class RankedQueue:
             older.deadline_at, older.on_expired, older.attachments = deadline_at, on_expired, attachments
             return 0, grown
         waiting = _Waiting(envelope, size, deadline_at, on_expired, name, attachments)
+        waiting.number = self.last_number = self.last_number + 1
         self._classes.setdefault(priority, deque()).append(waiting)
         if name is not None:
             self._named[name] = waiting
         self._count += 1
         return 1, size
+
+    def has_passed(self, priority: int, number: int) -> bool:
+        """Whether no message of this priority waits whose serial number is at most `number`."""
+        return priority not in self._classes or self._classes[priority][0].number > number
 
     def choose(self, ordinary: bool) -> bool:
         """Whose turn it is: true for a class here (`pop` it), false for the ordinary ones.

@@ -177,7 +177,8 @@ def _large(invocation: Invocation, /, duration: float, save: Path | None, **load
     """Send large bodies, by casts and by calls, beside bare pyzmq without copies.
 
     A cast counts when its handler has run; a call is answered with the length. pyzmq sends frames of the same size from
-    one buffer. All take turns in five rounds, and medians are reported.
+    one buffer. The nodes share a host, so fdn moves the bodies through shared memory with either transport.
+    All take turns in five rounds, and medians are reported.
     """
     from fdn.bench.large import LargePlan, measure_large
 

@@ -15,7 +15,7 @@ from fdn.errors import BadRequest
 from fdn.handlers.workers import loop_pass
 from fdn.messages.payloads import wire_size
 from fdn.runtime.outlets import Outlet
-from fdn.transports.parcel import Body
+from fdn.transports.parcel import ATTACHED_BYTES_MIN, Body
 from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("REPLY_STREAM", "REQUEST_STREAM", "StreamReceiver", "StreamSender", "Window", "read_window", "two_readers")
@@ -218,7 +218,9 @@ class StreamReceiver:
         """One item came. False: it is past what was granted, and was not taken."""
         if self.ended:
             return True  # one more on its way when we stopped
-        if self.items_came >= self._items_granted or self.bytes_came >= self._bytes_granted:
+        if self.items_came >= self._items_granted:
+            return False
+        if self.bytes_came >= self._bytes_granted and self.bytes_came - self._bytes_granted >= self._reframed_max():
             return False
         size = len(body)
         self.items_came += 1
@@ -269,6 +271,10 @@ class StreamReceiver:
             await waiter
         finally:
             self.waiter = None
+
+    def _reframed_max(self) -> int:
+        """Bytes that the sender may not have counted: a transport adds up to 4 when it joins or chunks a large item."""
+        return 4 * min(self.items_came, self.bytes_came // ATTACHED_BYTES_MIN)
 
     def _set_granted(self, items: int, size: int) -> None:
         self._items_granted, self._bytes_granted = items, size

@@ -17,6 +17,7 @@ __all__ = ("DetourIntake",)
 
 logger = logging.getLogger("transports.zmq.listener")
 _MARKED_BYTES_MAX: Final = 1024
+_STAGED_BATCH_BYTES_MAX: Final = 3 * 2**20  # a sender that stages joins medium messages into batches of 2.5 MiB
 _COPY_BYTES_MAX: Final = 32 * 1024  # a smaller batch frame is copied, so that an envelope keeps no staged message
 
 
@@ -28,6 +29,7 @@ class DetourIntake:
         held_bytes_max: Of all messages that wait for a slower stripe.
         take: Gets each ordinary message, and each invalid frame, which it counts as malformed.
         hang_up: Closes the connection with this routing id.
+        frame_bytes_max: The listener's own. Staging is declined if its batches would exceed it.
 
     Attributes:
         admitted: Routing ids that may offer a detour.
@@ -41,7 +43,9 @@ class DetourIntake:
         held_bytes_max: int,
         take: Callable[[bytes, Buffer, Sequence[memoryview], bytes | None], None],
         hang_up: Callable[[bytes], None],
+        frame_bytes_max: int = _STAGED_BATCH_BYTES_MAX,
     ) -> None:
+        self._takes_staged = frame_bytes_max >= _STAGED_BATCH_BYTES_MAX
         self._listener = listener
         self._port = port
         self._held_bytes_max = held_bytes_max
@@ -94,7 +98,7 @@ class DetourIntake:
         if mark == STAGING_OFFER and is_admitted and source not in self._areas:
             from fdn.transports.shm.staging import accept_offer
 
-            self._areas[source] = accept_offer(frame, self._port)
+            self._areas[source] = accept_offer(frame, self._port) if self._takes_staged else None
         elif mark == STRIPE_OFFER and is_admitted and len(frame) == 1 + TOKEN_BYTES and secret not in self._offers:
             self._offers[secret] = self.groups[source] = StripeGroup(source, secret)
         elif mark == STRIPE_JOIN and not is_admitted and len(frame) == 2 + TOKEN_BYTES:

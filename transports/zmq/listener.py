@@ -111,7 +111,9 @@ class ZmqListener:
         self._port = Endpoint.parse(self._endpoint).port
         self._tallies = Tallies(self._endpoint, keys is not None, reactor.loop.time)
         self._intake = Intake(self._endpoint, receive, limits, channel.carries_payloads)
-        self._detours = DetourIntake(self, self._port, limits.unread_bytes_max, self._intake.take, self._hang_up)
+        self._detours = DetourIntake(
+            self, self._port, limits.unread_bytes_max, self._intake.take, self._hang_up, limits.frame_bytes_max
+        )
         self._answers = ListenerSender(reactor.loop, limits, self._write)
         self._pump = SocketPump(reactor, self._socket, channel, self._read if keys is None else self._read_with_key)
 

@@ -192,7 +192,7 @@ def test_they_are_found_and_dropped_one_by_one_and_all_at_once():
     assert bulk.last_of(None) is None
     bulk.drop(found, tell=False)
     assert [each.envelope.kind for each in bulk] == [Kind.CALL, Kind.CAST]
-    found.followers.append((message(9, 1), 0.0, None))
+    found.followers.append((message(9, 1), 0.0, None, None))
     assert bulk.clear() == 2
     assert (len(bulk), bulk.queued_bytes, bulk.full) == (0, 0, False)
 

@@ -75,10 +75,10 @@ class Wire(Outbox):
         self._end()
 
 
-def on_loop(test: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], None]:
+def on_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
     @wraps(test)
-    def run() -> None:
-        asyncio.run(test())
+    def run(**cases) -> None:
+        asyncio.run(test(**cases))
 
     return run
 
@@ -574,6 +574,32 @@ async def test_what_has_the_same_key_stays_behind_a_large_message_and_before_it(
     assert [number for number in wire.delivered if number != 6] == [1, 2, 3, 4, 5]
     assert wire.delivered.index(6) < 3  # another key, or none, does not wait
     assert wire.counters().queued_messages == 0
+
+
+@pytest.mark.parametrize(("priority", "latest"), [(0, ""), (2, ""), (-1, ""), (0, "frame")])
+@on_loop
+async def test_order_holds_among_chunked_ranked_and_cancelled_messages(priority, latest):
+    meta = None if latest else {int(MetaKey.PARTITION_KEY): "k"}
+    for rng in map(random.Random, range(25)):
+        wire, cancelled = chunked(room=0), set()
+        for number in range(1, 31):
+            envelope = Envelope(Kind.CALL, "t", number, 0, meta, bytes(rng.choice((10, 60_000, 60_000, 140_000))))
+            if priority or latest:
+                wire.send_ranked(envelope, priority, latest)
+            else:
+                wire.send(envelope)
+            if rng.random() < 0.2:
+                cancelled.add(victim := rng.randrange(number))
+                wire.withdraw((Kind.CALL,), victim)
+            if rng.random() < 0.2:
+                wire.open(rng.randint(1, 9))
+                await turn()
+        wire.open()
+        await turn(5)
+        delivered = wire.delivered
+        assert delivered == sorted(delivered)
+        assert set(delivered) >= ({30} if latest else set(range(1, 31)) - cancelled)
+        assert (wire.counters().queued_messages, wire.backlog) == (0, 0)
 
 
 @on_loop

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import random
+from collections.abc import AsyncIterator
 from unittest import mock
 
 import pytest
@@ -50,6 +51,35 @@ async def send_and_compare(staging_bytes_max, monkeypatch):
     assert [hash(bytes(data)) for data in received] == list(map(hash, sent))
     assert shared.staging_bytes <= staging_bytes_max
     assert (shared.unstaged > 3) == (staging_bytes_max == 2 * MIB)
+
+
+@pytest.mark.parametrize("body_bytes_max", [MIB, 64 * MIB], ids=["receiver with a low limit", "staged"])
+def test_joined_messages_fit_the_receivers_frames_and_stream_windows(body_bytes_max):
+    app, sizes = fdn.App(), []
+
+    @app.service("note")
+    def note(data: memoryview) -> None:
+        sizes.append(len(data))
+
+    @app.service("echo")
+    async def echo(items: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        async for item in items:
+            yield item
+
+    async def main():
+        limit = DataSettings(body_bytes_max=body_bytes_max)
+        async with asyncio.timeout(60), fdn.Node(app, data=limit) as one, fdn.Node(join=[one.endpoint]) as two:
+            for size in (MIB // 16, MIB // 2):  # a window ends exactly at an item
+                items = [bytes(size)] * (24 * MIB // size)
+                assert sum([item == items[0] async for item in two.stream("echo", items=items, timeout=30)]) == len(
+                    items
+                )
+            for _ in range(60):
+                await two.cast("note", bytes(100_000))
+            await two.call("note", b"", timeout=30)
+
+    asyncio.run(main())
+    assert sizes == [100_000] * 60 + [0]
 
 
 def test_only_a_stripe_in_use_takes_the_connection_down():
