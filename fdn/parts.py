@@ -42,6 +42,7 @@ class PartOf(NamedTuple):
         exports: Modules of the part that other parts may import.
         audited: Requests that are written to the audit log also when they are allowed.
         follows_members: Whether the part starts as soon as a member gossips a record of it.
+        rows: NAME, if the part stores keys under `fdn.NAME/`. A request that changes them needs `admin rows.NAME`.
     """
 
     name: str
@@ -59,6 +60,7 @@ class PartOf(NamedTuple):
     exports: tuple[str, ...] = ()
     audited: tuple[str, ...] = ()
     follows_members: bool = False
+    rows: str = ""
 
 
 def resolve(reference: str) -> Any:
@@ -150,6 +152,7 @@ PARTS: Final = [
         },
         audited=("fdn.stream.update", "fdn.stream.purge", "fdn.stream.recover", "fdn.stream.delete"),
         record_bytes_max=32,
+        rows="streams",
         exports=("fdn.services.streams.part", "fdn.services.streams.led", "fdn.services.streams.records"),
     ),
     PartOf(
@@ -180,6 +183,7 @@ PARTS: Final = [
             "fdn.config.member": Permission("admin", "secrets.>"),
         },
         record_bytes_max=28,
+        rows="config",
         exports=("fdn.services.config.desired",),
         audited=("fdn.config.reveal",),
         follows_members=True,
@@ -247,6 +251,7 @@ PARTS: Final = [
         requests=_each("fdn.alerts", "ls history ack silence test vitals", ADMIN),
         audited=("fdn.alerts.ack", "fdn.alerts.silence", "fdn.alerts.test"),
         record_bytes_max=5,
+        rows="alerts",
     ),
     PartOf(
         "http_dns",

@@ -69,7 +69,9 @@ def _options(command: _Command) -> _Command:
     return command
 
 
-_keys_option = click.option("--keys", is_flag=True, help="Measure two nodes with keys, too: what encryption costs.")
+_keys_option = click.option(
+    "--keys", is_flag=True, help="Also measure nodes with keys. Bodies from 64 KiB may use shared memory, unencrypted."
+)
 _handler_option = click.option("--handler", type=click.Choice(list(_HANDLERS)), default="both", show_default=True)
 
 

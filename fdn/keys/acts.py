@@ -11,7 +11,7 @@ from typing import Any, Final
 from fdn.keys.rules import beginning
 from fdn.parts import ADMIN, PARTS
 
-__all__ = ("AUDITED", "FREE", "READS", "SESSIONS", "acts_of")
+__all__ = ("AUDITED", "FREE", "READS", "SESSIONS", "acts_of", "owners_of")
 
 # The kernel's requests that every key may send. They name the members, and change nothing.
 FREE: Final = frozenset({"fdn.node.ping", "fdn.node.info", "fdn.node.members", "fdn.node.knows", "fdn.stream.subjects"})
@@ -19,6 +19,7 @@ _DECLARED: Final = {request: permission for part in PARTS for request, permissio
 AUDITED: Final = frozenset(request for part in PARTS for request in part.audited)
 READS: Final = frozenset(request for request, permission in _DECLARED.items() if permission.act == "read")
 SESSIONS: Final = frozenset(request for request, permission in _DECLARED.items() if permission.subject == "<session>")
+_ROWS: Final = {f"fdn.{part.rows}/": part.rows for part in PARTS if part.rows}
 _OF_ONE_KIND: Final = {"fdn.line.push": "queue", "fdn.line.resize": "semaphore"}  # whatever kind they name
 
 
@@ -45,6 +46,11 @@ def acts_of(request: str, payload: Any) -> Iterator[tuple[str, str]]:
             yield act, _filled(subject, fields)
 
 
+def owners_of(key: str, prefix: bool = False) -> list[str]:
+    """Return the `rows` name of each part whose keys include this key, or a key with this prefix."""
+    return [name for start, name in _ROWS.items() if key.startswith(start) or (prefix and start.startswith(key))]
+
+
 def _filled(template: str, fields: Mapping[Any, Any]) -> str:
     """Insert payload fields into a subject. A field that is not text stands for everything from there on."""
     pieces = re.split(r"\{(\w+)\}", template)
@@ -61,6 +67,9 @@ def _of_transaction(fields: Mapping[Any, Any]) -> Iterator[tuple[str, str]]:
         yield "read", _keys(condition)  # whether it holds tells what is there
     for operation in (*_maps(fields, "then"), *_maps(fields, "otherwise")):
         yield "read" if operation.get("op") == "get" else "write", _keys(operation)
+        if operation.get("op") != "get":
+            for name in owners_of(str(operation.get("key", "")), bool(operation.get("prefix"))):
+                yield "admin", f"rows.{name}"
     for guard in _maps(fields, "guards"):
         yield "hold", _line(guard)
 

@@ -21,7 +21,8 @@ def admin_requests() -> list[str]:
     """Everything that an `admin` rule can name."""
     from fdn.parts import PARTS  # only a set with admin rules needs the list
 
-    return [f"{group}.{name}" for group, names in _KERNEL_REQUESTS.items() for name in names.split()] + [
+    groups = _KERNEL_REQUESTS | {"rows": " ".join(part.rows for part in PARTS)}
+    return [f"{group}.{name}" for group, names in groups.items() for name in names.split()] + [
         re.sub(r"\{.*", ">", permission.subject) or request.removeprefix("fdn.")
         for part in PARTS
         for request, permission in part.requests.items()

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from fdn.coordination.paging import is_oversized
 from fdn.errors import BadRequest, Conflict, Denied, Error
+from fdn.keys.acts import owners_of
 from fdn.services.dashboard.details.queries import Parameters, SystemAsk, given
 
 __all__ = ("claims", "consensus", "delete", "key", "keys", "put")
@@ -132,6 +133,8 @@ async def delete(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
 
 async def _change(ask: SystemAsk, fields: Mapping[str, Any], **operation: Any) -> None:
     name, modified = _unreserved(fields["key"]), fields["modified"]
+    if owners := owners_of(name):
+        raise Denied(f"the dashboard does not change the keys under fdn.{owners[0]}/", hint="use `fdn kv`")
     txn = {"when": [{"key": name, "modified": modified}], "then": [{"key": name, **operation}]}
     if not (await ask("fdn.kv.txn", txn))["succeeded"]:
         state = "has changed since you opened it" if modified else "exists already"

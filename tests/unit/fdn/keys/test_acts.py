@@ -66,3 +66,21 @@ def test_a_payload_that_is_none_harms_nobody(payload: Any):
 def test_a_declared_subject_takes_fields_of_the_payload(payload, subject, monkeypatch):
     monkeypatch.setitem(_DECLARED, "fdn.notes.get", Permission("read", "notes/{book}/{page}"))
     assert list(acts_of("fdn.notes.get", payload)) == [("read", subject)]
+
+
+@pytest.mark.parametrize(
+    ("operation", "names"),
+    [
+        ({"op": "put", "key": "fdn.alerts/ledger"}, "alerts"),
+        ({"op": "add", "key": "fdn.streams/orders"}, "streams"),
+        ({"op": "delete", "key": "fdn.config/head"}, "config"),
+        ({"op": "delete", "key": "fdn.", "prefix": True}, "alerts config streams"),
+        ({"op": "delete", "key": "fdn."}, ""),
+        ({"op": "get", "key": "fdn.alerts/ledger"}, ""),
+        ({"op": "add", "key": "fdn.counter/visits"}, ""),
+    ],
+)
+def test_changing_the_rows_of_a_part_needs_admin(operation, names):
+    for branch in ("then", "otherwise"):
+        needed = {what for act, what in acts_of("fdn.kv.txn", {branch: [operation]}) if act == "admin"}
+        assert needed == {f"rows.{name}" for name in names.split()}

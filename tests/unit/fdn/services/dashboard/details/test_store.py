@@ -30,6 +30,8 @@ async def test_pages_of_keys_skip_the_reserved_ones_and_survive_large_values():
         for send, name in ((feed, "key"), (feed, "keys"), (act, "kv.put"), (act, "kv.delete")):
             with pytest.raises(fdn.Denied):
                 await send(here, name, key="fdn/00", prefix="fdn/", value="", modified=0)
+        with pytest.raises(fdn.Denied):
+            await act(here, "kv.put", key="fdn.alerts/ledger", value="{}", modified=0)
 
 
 @virtual
