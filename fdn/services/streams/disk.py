@@ -6,10 +6,13 @@ A failed write is kept and repeated. To the protocol, a full disk is only a slow
 import asyncio
 import concurrent.futures
 import contextlib
+import functools
 import logging
+import queue
 import sqlite3
+import threading
 from collections.abc import Callable
-from typing import Final, TypeVar, TypeVarTuple
+from typing import Any, Final, TypeVar, TypeVarTuple
 
 from fdn.errors import Corrupt, Unreachable
 from fdn.services.streams.replication import LogWrite
@@ -26,8 +29,40 @@ _T = TypeVar("_T")
 _Ts = TypeVarTuple("_Ts")
 
 
+class _StoreThread(concurrent.futures.Executor):
+    """One thread that runs jobs in order. `post` omits the two futures, which cost a lone write as much as SQLite."""
+
+    def __init__(self) -> None:
+        self._jobs: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
+        self.post = self._jobs.put
+        self._thread = threading.Thread(target=self._work, name="fdn-streams", daemon=True)
+        self._thread.start()
+
+    def submit(self, fn: Callable[..., _T], /, *args: Any, **kwargs: Any) -> concurrent.futures.Future[_T]:
+        future: concurrent.futures.Future[_T] = concurrent.futures.Future()
+
+        def run() -> None:
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(fn(*args, **kwargs))
+                except Exception as error:
+                    future.set_exception(error)
+
+        self.post(run)
+        return future
+
+    def join(self) -> None:
+        self._thread.join()
+
+    def _work(self) -> None:
+        while (job := self._jobs.get()) is not None:
+            job()
+
+
 class StreamDisk:
     """The thread of one store. `on_problem` is called when `problem` changes.
+
+    A loop with virtual time (`is_virtual`) must see every job of the thread, so that its clock waits.
 
     Attributes:
         problem: Why the disk takes no new events, or an empty string.
@@ -41,12 +76,14 @@ class StreamDisk:
         settings: StreamingSettings,
         loop: asyncio.AbstractEventLoop,
         on_problem: Callable[[], None],
+        is_virtual: bool = True,
     ) -> None:
         self.store = store
         self._settings = settings
         self._loop = loop
         self._on_problem = on_problem
-        self._thread = concurrent.futures.ThreadPoolExecutor(1, thread_name_prefix="fdn-streams")
+        self._thread = _StoreThread()
+        self._is_virtual = is_virtual
         self._waiting: list[tuple[StoreWrite, Callable[[], None] | None]] = []
         self._submitted = asyncio.Event()
         self._retry: asyncio.TimerHandle | None = None
@@ -96,8 +133,10 @@ class StreamDisk:
     async def close(self) -> None:
         """Finish the writes that wait, and close the store."""
         self._submit_last()
-        await self._loop.run_in_executor(self._thread, self.store.close)
-        self._thread.shutdown()
+        closing = self._loop.run_in_executor(self._thread, self.store.close)
+        self._thread.post(None)
+        await asyncio.shield(closing)
+        self._thread.join()
 
     def _submit_last(self) -> None:
         self._is_closed = True
@@ -112,10 +151,17 @@ class StreamDisk:
         if self._is_closed:
             return
         taken, self._waiting, self._is_writing = self._waiting, [], True
-        writing = self._loop.run_in_executor(self._thread, self._write, [write for write, _ in taken])
-        writing.add_done_callback(lambda _: self._on_written(taken))
         self._submitted.set()
         self._submitted.clear()
+        if self._is_virtual:
+            self._loop.run_in_executor(self._thread, self._write_and_tell, taken)
+        else:
+            self._thread.post(functools.partial(self._write_and_tell, taken))
+
+    def _write_and_tell(self, taken: list[tuple[StoreWrite, Callable[[], None] | None]]) -> None:
+        self._write([write for write, _ in taken])
+        with contextlib.suppress(RuntimeError):  # the program has closed the loop
+            self._loop.call_soon_threadsafe(self._on_written, taken)
 
     def _write(self, writes: list[StoreWrite]) -> None:
         """Write on the store's thread, and leave the outcome in `_failure`."""

@@ -136,7 +136,7 @@ class StreamsPart(Part):
             self.route(name)
         if kernel.identity.folder is not None:
             store = StreamStore(kernel.identity.folder / FILE, self._node)
-            self._disk = StreamDisk(store, self.settings, self._loop, self._gossip)
+            self._disk = StreamDisk(store, self.settings, self._loop, self._gossip, kernel.host.loop is self._loop)
             try:
                 await self._open(self._disk)
             except (Corrupt, Unreachable) as error:

@@ -20,6 +20,8 @@ _RESEND_S_MAX: Final = 2.0
 _SLOW_BYTES_PER_S: Final = 1024 * 1024  # a large message gets this much more time before a probe
 _TURN_S: Final = 1.0  # between the attempts of one copy and the next to seal a log
 _TAIL_MAX: Final = 8  # batches that a leader holds in memory
+_SMALL_TAIL_MAX: Final = 64  # replaces `_TAIL_MAX` while the batches are small
+_SMALL_BYTES: Final = 4096
 
 
 class LogWrite(msgspec.Struct, frozen=True):
@@ -93,6 +95,7 @@ class StreamCopy:
         self._acts_at: float | None = None
         self._followers: dict[str, _Follower] = {}
         self._tail: list[EventBatch] = []
+        self._eager: list[str] | None = None  # the followers that get the last batch at once; None means all
         self._rounds = 0
         self._is_joint = False  # whether a commit also needs a majority of `moving_to`
 
@@ -129,9 +132,12 @@ class StreamCopy:
     def append(self, batch: EventBatch, now: float) -> None:
         """Add the leader's next batch. The followers write it while the leader does."""
         self.last = self._ends[batch.epoch] = batch.index
-        self._tail = [*self._tail[1 - _TAIL_MAX :], batch]
+        is_small = len(batch.events) + len(batch.changes) < _SMALL_BYTES
+        self._tail = [*self._tail[1 - (_SMALL_TAIL_MAX if is_small else _TAIL_MAX) :], batch]
+        self._eager = self._fastest() if is_small else None
         for copy, follower in self._followers.items():
-            self._feed(copy, follower, now)
+            if self._is_due(copy, follower):
+                self._feed(copy, follower, now)
         self._write(LogWrite(self.row.uid, [batch]))
 
     def on_message(self, message: CopyMessage, now: float) -> None:
@@ -290,6 +296,19 @@ class StreamCopy:
         health = self._health
         return copy in health.up and not (copy in health.full and is_majority(health.fit, self.row.copies))
 
+    def _fastest(self) -> list[str] | None:
+        """Return just enough followers for a majority with the leader, or None if that majority is in doubt."""
+        previous, needed = self.last - 1, len(self.row.copies) // 2
+        if self.row.moving_to or self.synced < previous:
+            return None
+        fit = self._health.fit
+        ready = [copy for copy, it in self._followers.items() if it.match == previous and not it.round and copy in fit]
+        return ready[:needed] if len(ready) >= needed else None
+
+    def _is_due(self, copy: str, follower: _Follower) -> bool:
+        """Let small batches gather for the followers outside the majority, until the next `tend` at the latest."""
+        return self._eager is None or copy in self._eager or self.last - follower.match >= _SMALL_TAIL_MAX // 2
+
     def _begin_round(self, follower: _Follower, now: float) -> None:
         follower.round = self._rounds = self._rounds + 1
         follower.due_at = now + _RESEND_S_MAX
@@ -323,7 +342,8 @@ class StreamCopy:
         follower.match = max(shared, default=-1)
         follower.round, follower.version, follower.pause_s = 0, message.version, _RESEND_S
         self._advance()
-        self._feed(message.sender, follower, now)
+        if self._is_due(message.sender, follower):
+            self._feed(message.sender, follower, now)
 
     def _on_majority(self, copies: tuple[str, ...]) -> int:
         """Return the highest index that a majority of `copies` has on disk."""
