@@ -112,10 +112,10 @@ class StreamAdmin:
     async def recover(self, name: str) -> StreamInfo:
         """Continue a stream from its running copies, after the permanent loss of a majority.
 
-        Events that only the other copies hold are lost, even if those nodes return.
+        Events that only the other copies hold are lost, even if those nodes return. A stream with a majority of its
+        copies stays unchanged.
 
         Raises:
-            Conflict: A majority of the copies is running.
             NoQuorum: No copy is running.
         """
         return _info(await self._ask("fdn.stream.recover", {"name": name}))

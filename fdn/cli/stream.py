@@ -155,6 +155,23 @@ def purge(invocation: Invocation, /, name: str, yes: bool) -> None:
         invocation.emit(ask_stream(client, "purge", name=name), *_COLUMNS)
 
 
+@examples("fdn stream recover orders", "fdn stream recover orders --yes")
+@command.command("recover")
+@output_options
+@target_options
+@click.option("--yes", "-y", "--force", "-f", is_flag=True, help="Do not ask for confirmation.")
+@click.argument("name")
+@click.pass_obj
+def recover(invocation: Invocation, /, name: str, yes: bool) -> None:
+    """Continue a stream after the permanent loss of most copies.
+
+    A stream with a majority of its copies stays unchanged.
+    """
+    with connected(invocation) as client:
+        confirm(f"Give up the events that only the unavailable copies of stream {name} hold?", yes)
+        invocation.emit(ask_stream(client, "recover", name=name), *_COLUMNS)
+
+
 @examples("fdn stream get orders 4711", "fdn stream get orders 4711 --json")
 @command.command("get")
 @output_options

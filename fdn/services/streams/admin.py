@@ -149,7 +149,7 @@ class StreamDeclarations:
         """Return a row whose only copies are the surviving ones."""
         survivors = tuple(copy for copy in row.copies if copy in self._part.health.up)
         if is_majority(survivors, row.copies):
-            raise Conflict(f"stream {row.name} has a majority of its copies", hint="it repairs itself")
+            return row
         if not survivors:
             raise NoQuorum(f"no copy of stream {row.name} is running", hint="start one of its nodes, or delete it")
         return row.changed(epoch=row.epoch + 1, leader="", boot=0, copies=survivors, moving_to=())

@@ -140,6 +140,7 @@ PLANS = {
     "stream ls": Plan(),
     "stream info": Plan(("audit",), before=STORED, missing=("nobody",)),
     "stream rm": Plan(("gone", "--yes"), before=(("stream", "create", "gone"),), missing=("nobody", "--yes")),
+    "stream recover": Plan(("old", "--yes"), before=(("stream", "create", "old"),), missing=("nobody", "--yes")),
     "stream purge": Plan(("old", "--yes"), before=(("stream", "create", "old"),), missing=("nobody", "--yes")),
     "stream get": Plan(("audit", "1"), before=STORED, missing=("nobody", "1")),
     "stream replay": Plan(("audit", "--count", "1"), before=STORED, missing=("nobody",)),
