@@ -23,7 +23,8 @@ from fdn.testing.node_process import LaunchPlan
 
 __all__ = ("run",)
 
-_STARTING_MAX: Final = 3  # with more, the starts starve the running nodes, which then suspect each other
+_STARTING_MAX: Final = 2  # with more, the starts starve the running nodes, which then suspect each other
+_LAN_NODES_PER_CORE: Final = 40
 _SEEDS: Final = 3
 _RETRY_S: Final = 0.1
 _NODE_BYTES: Final = 32e6  # not shared with other processes
@@ -56,6 +57,7 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def _measure(nodes: Sequence[NodeProcess], options: argparse.Namespace, result: dict[str, Any]) -> None:
+    _say(f"starting {len(nodes)} processes with {options.topology} and the preset {options.preset}")
     began = time.monotonic()
     _start(nodes)
     result["started_s"] = round(time.monotonic() - began, 1)
@@ -143,12 +145,18 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--nodes", type=int, default=200, metavar="N", help="number of processes (200)")
     parser.add_argument("--kill", type=int, metavar="N", help="number of nodes to kill (a quarter)")
     parser.add_argument("--topology", choices=("hyparview", "full-mesh"), default="hyparview", help="(hyparview)")
-    parser.add_argument("--preset", choices=("local", "lan", "wan"), default="lan", help="failure detector (lan)")
+    parser.add_argument(
+        "--preset",
+        choices=("local", "lan", "wan"),
+        help=f"failure detector (lan; wan above {_LAN_NODES_PER_CORE} nodes a core)",
+    )
     parser.add_argument("--settle", type=duration, default=15.0, help="pause before the idle measurement (15s)")
     parser.add_argument("--idle", type=duration, default=15.0, help="length of the idle measurement (15s)")
-    parser.add_argument("--timeout", type=duration, default=120.0, help="limit for each agreement (120s)")
+    parser.add_argument("--timeout", type=duration, default=300.0, help="limit for each agreement (300s)")
     parser.add_argument("--json", action="store_true", help="print JSON")
     options = parser.parse_args(arguments)
+    if options.preset is None:
+        options.preset = "lan" if options.nodes <= _LAN_NODES_PER_CORE * (psutil.cpu_count() or 1) else "wan"
     if options.kill is None:
         options.kill = max(1, options.nodes // 4)
     if not 0 < options.kill < options.nodes:

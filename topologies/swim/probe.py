@@ -15,6 +15,7 @@ known when its answer comes after all, or when it refutes. Its next probes take 
 until it answers at once again: on a busy machine all would else accuse each other, refute, and be busy with the news.
 """
 
+import collections
 import dataclasses
 import math
 import random
@@ -30,6 +31,9 @@ _RELAYS_MAX = 1024
 _FAILED_MAX = 256  # probes whose answer may still come
 _PATIENCE_INTERVALS = 3.0  # at most, for one who answers late
 _DIAL_ROUND_TRIPS = 16  # a non-neighbour needs a new connection each way: about 8 round trips, doubled for jitter
+_RECENT_ANSWERS = 5
+_CONGESTION_FACTOR = 16  # on a saturated machine, the slowest answers take many times the median
+_CONGESTION_INTERVALS = 30.0  # at most
 _RTT_GAIN = 1 / 8  # RFC 6298
 
 
@@ -102,6 +106,7 @@ class Prober:
             life answers nothing.
 
     Attributes:
+        is_large: Whether the cluster is so large that false suspicions can overload it; see `congestion_s`.
         is_plain: Neither ask again while a probe is given more time, nor give more of it to those who answer late:
             there is no reason for that but to measure what it brings.
     """
@@ -121,7 +126,8 @@ class Prober:
         self._patience_s: dict[NodeId, float] = {}  # with those who answer late
         self._relays: dict[int, ForwardAck] = {}
         self._next_at = 0.0
-        self.is_plain = False
+        self._answers_s: collections.deque[float] = collections.deque(maxlen=_RECENT_ANSWERS)
+        self.is_large = self.is_plain = False
         self.probes_count = self.failed_count = self.indirect_count = self.unexpected_count = 0
 
     def watch(self, peer: NodeId, now: float) -> None:
@@ -165,6 +171,13 @@ class Prober:
         """Smoothed round trip of direct probes, seconds."""
         return self._watched.get(peer)
 
+    def congestion_s(self) -> float:
+        """Return the extra seconds for every probe. They are 0 unless most recent answers were slow."""
+        if not self.is_large or self.is_plain or not self._answers_s:
+            return 0.0
+        median_s, interval_s = sorted(self._answers_s)[len(self._answers_s) // 2], self._settings.probe_interval_s
+        return max(0.0, min(_CONGESTION_FACTOR * median_s - interval_s, _CONGESTION_INTERVALS * interval_s))
+
     def probe_now(self, peer: NodeId, now: float) -> list[ProbeEvent]:
         """Probe out of turn, watched or not; a probe under way sends its Ping again, which may have been lost."""
         seq = self._probed.get(peer)
@@ -200,9 +213,11 @@ class Prober:
             peer, started = self._failed.get(seq, (None, 0.0))
             if peer == sender:
                 del self._failed[seq]
+                self._answers_s.append(now - started)
                 self._bear_with(sender, now - started)
             return None
         if sender == probe.peer:
+            self._answers_s.append(now - probe.started)
             self._measure(sender, now - probe.started)
             self._bear_with(sender, now - probe.started)
         self._awareness.answered()
@@ -302,6 +317,7 @@ class Prober:
         if peer not in self._watched and not self.is_plain:
             dial_s = _DIAL_ROUND_TRIPS * max(filter(None, self._watched.values()), default=0.0)
             patience_s = max(patience_s, min(dial_s, _PATIENCE_INTERVALS * settings.probe_interval_s))
+        patience_s += self.congestion_s()
         self._probes[self._seq] = _Probe(
             peer,
             now,

@@ -565,6 +565,7 @@ class Swim:
     def _on_changed(self, change: MemberChanged, now: float, sender: NodeId) -> None:
         before, after, peer = change.before, change.after, change.subject
         self._out.append(change)
+        self._prober.is_large = self._membership.live_count > _STRETCH_ABOVE
         self._suspicions.drop(peer)
         if after is None:
             self._news.forget(peer)

@@ -352,3 +352,24 @@ def test_a_probe_of_a_non_neighbour_allows_for_the_dial(rtt_s, waited_s):
     while not (events := [it for it in next_events(prober)[1] if isinstance(it, ProbeFailed)]):
         pass
     assert events[0].waited_s == pytest.approx(waited_s)
+
+
+@pytest.mark.parametrize(
+    ("is_large", "answers_s", "extra_s"),
+    [
+        (True, [0.001] * 5, 0.0),
+        (True, [0.001] * 3 + [0.04] * 2, 0.0),
+        (True, [0.001] * 2 + [0.04] * 3, 0.39),
+        (True, [0.04] * 5 + [0.001] * 3, 0.0),
+        (True, [2.0] * 5, 7.5),
+        (False, [0.04] * 5, 0.0),
+    ],
+)
+def test_a_large_cluster_waits_longer_while_most_answers_are_slow(is_large, answers_s, extra_s):
+    prober = make()
+    prober.is_large = is_large
+    for took_s in answers_s:
+        [ping] = prober.probe_now("other", 0.0)
+        prober.on_ack("other", ping.seq, took_s)
+    prober.probe_now("silent", 10.0)
+    assert prober.next_deadline() == pytest.approx(10.1 + extra_s)
