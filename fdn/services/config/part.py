@@ -173,7 +173,10 @@ class ConfigPart(Part):
         self, question: Any, members: Collection[str] | None, timeout_s: float
     ) -> tuple[Mapping[str, Any], Mapping[str, str]]:
         asked = await self.ask_all(_MEMBER, question, members=members, timeout_s=timeout_s)
-        return asked.answers, {name: why.reason for name, why in asked.missing.items()}
+        answers, me = dict(asked.answers), self._replica.name
+        if me in asked.missing and question.op in ("check", "describe"):  # a stalled process still knows its own types
+            answers[me] = await self.kernel.control.requests.answer_here(_MEMBER, msgspec.structs.asdict(question))
+        return answers, {name: why.reason for name, why in asked.missing.items() if name not in answers}
 
     def gossip(self, record: bytes) -> None:
         was_empty, self._record = not self._record, record

@@ -5,7 +5,7 @@ import pytest
 import fdn
 from fdn.cli.root import run
 from fdn.keys.sealed import seal
-from tests.unit.fdn.services.config.shop import Shop
+from tests.unit.fdn.services.config.shop import Shop, started
 
 
 def test_a_secret_is_masked_everywhere_and_readable_by_rule(tmp_path, monkeypatch, caplog):
@@ -40,3 +40,14 @@ def test_a_secret_is_masked_everywhere_and_readable_by_rule(tmp_path, monkeypatc
         ):
             with pytest.raises(fdn.Denied):
                 denied()
+
+
+@fdn.testing.virtual
+async def test_a_node_checks_its_own_release_even_if_its_answer_is_late(monkeypatch):
+    async def late(*request):
+        raise fdn.DeadlineExceeded("late")
+
+    async with started(1) as (cluster, (config,)):
+        monkeypatch.setattr(cluster[0]._control.requests, "request_encoded", late)
+        await config.set(batch=2)
+        assert (await config.explain("batch"))["value"] == 2
