@@ -102,7 +102,8 @@ class Reactor:
         # If the loop has read a socket since, the tasks that it woke are queued behind this callback.
         looks = _LOOKS_PER_PASS if self._spun_turns == self.turns else 0
         try:
-            while not (ready := poll(0)) and looks:
+            # On a busy machine one yield can outlast `spin_s`.
+            while not (ready := poll(0)) and looks and self.loop.time() < self._spin_until:
                 looks -= 1
                 _give_way()
             for fd, _ in ready:
