@@ -23,7 +23,8 @@ from fdn.testing.node_process import LaunchPlan
 
 __all__ = ("run",)
 
-_STARTING_MAX: Final = 2  # with more, the starts starve the running nodes, which then suspect each other
+# Simultaneous starts, by preset. More starve the running nodes, which then suspect each other.
+_STARTING_MAX: Final = {"local": 2, "lan": 3, "wan": 6}
 _LAN_NODES_PER_CORE: Final = 40
 _SEEDS: Final = 3
 _RETRY_S: Final = 0.1
@@ -59,7 +60,7 @@ def run(arguments: Sequence[str]) -> int:
 def _measure(nodes: Sequence[NodeProcess], options: argparse.Namespace, result: dict[str, Any]) -> None:
     _say(f"starting {len(nodes)} processes with {options.topology} and the preset {options.preset}")
     began = time.monotonic()
-    _start(nodes)
+    _start(nodes, _STARTING_MAX[options.preset])
     result["started_s"] = round(time.monotonic() - began, 1)
     _wait_agreed(nodes, options.timeout)
     result["formed_s"] = round(time.monotonic() - began, 1)
@@ -74,14 +75,14 @@ def _measure(nodes: Sequence[NodeProcess], options: argparse.Namespace, result: 
     result["agreed_s"] = round(time.monotonic() - began, 1)
 
 
-def _start(nodes: Sequence[NodeProcess]) -> None:
+def _start(nodes: Sequence[NodeProcess], starting_max: int) -> None:
     waiting = collections.deque(nodes)
     waiting.popleft().launch(())
     for count, node in enumerate(nodes, 1):
         node.wait_ready()
         if count % 10 == 0:
             _say(f"{count} of {len(nodes)} nodes run")
-        while waiting and len(nodes) - len(waiting) < count + _STARTING_MAX:
+        while waiting and len(nodes) - len(waiting) < count + starting_max:
             waiting.popleft().launch([seed.endpoint for seed in nodes[: min(count, _SEEDS)]])
 
 
