@@ -43,6 +43,7 @@ def run(arguments: Sequence[str]) -> int:
             waiting = max(1, round(events * options.scale))
             print(f"soak: {groups} group(s) of {consumers} consumer(s), {waiting} waiting events", file=sys.stderr)
             rows.append(pool.submit(measure, groups, consumers, waiting, _IDLE_S * options.scale).result())
+            print(f"soak: {rows[-1]}", file=sys.stderr)
     table = "\n".join("".join(f"{cell:>18}" for cell in line) for line in (rows[0], *map(dict.values, rows)))
     print(json.dumps(rows, indent=2) if options.json else table)
     return 0

@@ -8,6 +8,7 @@ import traceback
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
+from fdn.context import loop_time
 from fdn.errors import Error
 from fdn.log_ring import clipped
 from fdn.runtime.redaction import redacted
@@ -20,6 +21,7 @@ __all__ = ("EventRun", "GroupFeed")
 
 _log = logging.getLogger(__name__)
 _RETRY_PAUSE_S: Final = 0.5
+_PATIENCE_S_MAX: Final = 45.0
 _TRACEBACK_CHARACTERS_MAX: Final = 6000
 _REPORT_CHARACTERS_MAX: Final = 300_000  # a request takes 2 MiB
 
@@ -55,6 +57,7 @@ class GroupFeed:
     ) -> None:
         self.stream: str = identity["stream"]
         self.problem = ""
+        self._patience_s = POLL_S
         self.room = asyncio.Event()
         self._access, self._options, self._identity = access, options, identity
         self._wanted, self._on_runs = wanted, on_runs
@@ -129,7 +132,11 @@ class GroupFeed:
         return bool(self._outcomes)
 
     async def _ask(self, request: str, fields: dict[str, Any], wait_s: float = 0.0) -> Any:
-        answer = await self._access.ask(request, self._identity | fields, POLL_S + wait_s)
+        began = loop_time()
+        try:
+            answer = await self._access.ask(request, self._identity | fields, self._patience_s + wait_s)
+        finally:  # with a fixed timeout, an overloaded leader would only see repeated requests
+            self._patience_s = min(max(POLL_S, 3 * (loop_time() - began - wait_s)), _PATIENCE_S_MAX)
         if self.problem:
             _log.info("durable subscription %s reads stream %s again", self._options.group, self.stream)
         self.problem = ""

@@ -38,7 +38,6 @@ _NODE_PREFETCH_MAX: Final = 32_768
 _DECAY: Final = 0.9  # of the mean handler time
 _UNBEGUN_S: Final = 1.0
 _TURN_S: Final = 0.005  # of handlers that never wait, before the loop gets its turn
-_NODE_TURN_S: Final = 0.25
 _LEAVE_S: Final = 3.0
 _handling: contextvars.ContextVar[object] = contextvars.ContextVar("fdn_durable", default=None)
 
@@ -313,7 +312,7 @@ class DurableSubscription(Generic[T]):
         if self._runs and self._loop.time() > self._turn_at:
             await asyncio.sleep(0)
             await asyncio.sleep(0)  # overdue timers run behind the first pass
-            self._begin_turn()
+            self._turn_at = self._loop.time() + _TURN_S
         while self._closing is None:
             for feed in self._feeds.values():
                 feed.room.set()
@@ -327,11 +326,8 @@ class DurableSubscription(Generic[T]):
                 await waiter
             finally:
                 self._idle.pop(waiter, None)
-            self._begin_turn()
+            self._turn_at = self._loop.time() + _TURN_S
         return None
-
-    def _begin_turn(self) -> None:
-        self._turn_at = self._loop.time() + min(_TURN_S, _NODE_TURN_S / (len(self._siblings) or 1))
 
     def _end(self, begun: _Begun, kind: str, error: BaseException | None = None) -> None:
         run, event, _, began = begun

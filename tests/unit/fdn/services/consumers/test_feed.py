@@ -2,7 +2,7 @@ import asyncio
 
 import fdn
 from fdn.testing import virtual
-from tests.unit.fdn.services.consumers.orders import ordering, refuse
+from tests.unit.fdn.services.consumers.orders import collect, ordering, refuse
 
 
 @virtual
@@ -31,3 +31,25 @@ async def test_keys_stay_in_order_and_nothing_runs_twice_when_the_leader_dies():
         assert sorted(seen, key=lambda it: it[0]) == sorted((n % 3, n) for n in range(60))
         assert all(it.handled and not it.problem for it in consumers)
         assert sum(it.failed for it in consumers) == 9
+
+
+@virtual
+async def test_a_consumer_makes_progress_with_a_leader_slower_than_its_first_timeout():
+    async with ordering(events=[1]) as cluster:
+        part, seen = await cluster[0]._parts.load("consumers"), []
+        access = part.access
+
+        async def ask_slowly(request, payload, timeout_s):
+            answer = await access.ask(request, payload, timeout_s)
+            if request.endswith("pull"):
+                await asyncio.sleep(min(12, timeout_s))
+                if timeout_s < 12:
+                    raise fdn.DeadlineExceeded("overloaded")
+            return answer
+
+        part.access = access._replace(ask=ask_slowly)
+        subscription = await cluster[0].subscribe("orders.>", collect(seen), durable="billing")
+        await cluster.advance(11)
+        assert subscription.problem == "overloaded"
+        await cluster.advance(12)
+        assert (seen, subscription.problem) == ([1], "")
