@@ -82,7 +82,11 @@ def member(join: str, voters: int, data_dir: str) -> None:
     """Run one node until there are no more orders."""
 
     async def run() -> None:
-        async with Node(settings=settings_of("tcp://127.0.0.1:0", join, voters, data_dir=data_dir)) as node:
+        async with Node(
+            settings=settings_of(
+                "tcp://127.0.0.1:0", join, voters, data_dir=data_dir, expect=voters if voters > 1 else 0
+            )
+        ) as node:
             orders = _Orders(node)
             await orders_on_loop({"endpoint": node.endpoint}, lambda it: getattr(orders, it.pop("order"))(**it))
 

@@ -91,7 +91,7 @@ class ConfigPart(Part):
         living = (it for it in view.members.values() if it.status in ("alive", "suspect") and it.node not in foreign)
         self._members = {it.name: it for it in living}
         self._records = {name: records.get(it.node, b"") for name, it in self._members.items() if not it.me}
-        self._wake()
+        self.wake()
 
     async def answer(self, name: str, payload: Any) -> Any:
         verb = name.rpartition(".")[2]
@@ -184,7 +184,7 @@ class ConfigPart(Part):
             self._publish()
         elif self._publishing is None:
             self._publishing = self.kernel.host.loop.call_later(_GOSSIP_S, self._publish)
-        self._wake()
+        self.wake()
 
     def peers(self) -> Mapping[str, bytes]:
         return self._records
@@ -230,7 +230,7 @@ class ConfigPart(Part):
         self._publishing = None
         self.publish_record(self._record)
 
-    def _wake(self) -> None:
+    def wake(self) -> None:
         for met, condition in self._waiting.items():
             if not met.done() and condition():
                 met.set_result(None)

@@ -28,6 +28,9 @@ class ConfigPort(Protocol):
     async def until(self, condition: Callable[[], object], timeout_s: float | None) -> None:
         """Wait for a condition or the timeout. Each `gossip` and each change of members tests the condition."""
 
+    def wake(self) -> None:
+        """Test the conditions of `until` again."""
+
     async def sleep(self, seconds: float) -> None:
         """Wait."""
 

@@ -62,6 +62,7 @@ class Releaser:
         self._replica = replica
         self._port = replica.port
         self._sequence = 0
+        self._turns: list[object] = []  # this node's writers take turns, so they do not spoil each other's checks
 
     async def set(self, asked: ConfigWrite, experiment: Experiment | None = None) -> dict[str, Any]:
         """Make one release, or one trial. Without a majority, change eventual paths on the reachable nodes."""
@@ -180,10 +181,23 @@ class Releaser:
 
     async def change(self, step: Callable[[ConfigHead], Awaitable[Step]], timeout_s: float) -> Step:
         """Commit `step` of the current head, after merging all known edits. Repeat it if another writer was faster."""
+        try:
+            return await self._commit(step, timeout_s)
+        finally:
+            if step in self._turns:
+                self._turns.remove(step)
+                self._port.wake()
+
+    async def _commit(self, step: Callable[[ConfigHead], Awaitable[Step]], timeout_s: float) -> Step:
         replica, port = self._replica, self._port
         gives_up_at, pause_s = port.now() + timeout_s, 0.005
         while True:
             found, revision = await replica.row.read(timeout_s / 2)
+            if step not in self._turns:  # after a read, so that writers without a majority do not queue
+                self._turns.append(step)
+                if len(self._turns) > 1:
+                    await port.until(lambda: self._turns[0] is step, max(0.0, gives_up_at - port.now()))
+                    continue
             if found is not None:
                 replica.take(ConfigState(found))
             head, edits = replica.state.head, replica.state.edits  # this node's copy replaces a deleted row

@@ -36,3 +36,5 @@ async def test_releases_are_checked_everywhere_and_can_be_undone():
         await two.rollback()
         assert ([it.number for it in await one.history()], one.now.mode) == ([5, 4, 3, 2], "fast")
         assert len(await cluster[0].kv.list("fdn.config/releases/")) == 4
+        releases = await asyncio.gather(*(one.set(cache_bytes=size) for size in range(6)))
+        assert ([it.number for it in releases], two.now.cache_bytes) == ([*range(6, 12)], 5)
