@@ -23,7 +23,6 @@ import math
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from fdn._dataclass import dataclass
 from fdn.consensus.identity import NodeId
 from fdn.consensus.raft.configuration import Configuration
 from fdn.consensus.raft.interface import RaftRole, RaftStatus
@@ -33,7 +32,7 @@ __all__ = ("Autopilot", "AutopilotSettings", "Candidate", "MembershipPlan")
 _LOOKS_APART_MAX_S: Final = 3.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class AutopilotSettings:
     """How many, and how soon.
 
@@ -68,7 +67,7 @@ class AutopilotSettings:
             )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Candidate:
     """A member of the cluster that may hold the log.
 
@@ -85,7 +84,7 @@ class Candidate:
     is_volatile: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class MembershipPlan:
     """A change of members to ask Raft for, and why. `witnesses` are those of the new voters that shall hold no data."""
 

@@ -10,8 +10,8 @@ new cluster id, so that no member of the old one that comes back is taken for on
 """
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 
-from fdn._dataclass import dataclass
 from fdn.consensus.errors import RecoveryRefused
 from fdn.consensus.identity import LogIndex, NodeId, Term
 from fdn.consensus.raft.configuration import Configuration

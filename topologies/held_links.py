@@ -1,8 +1,8 @@
 """The links that an overlay holds: each is asked for once, however many reasons there are for it."""
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 
-from fdn._dataclass import dataclass
 from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import Connect, DropLink, OverlayEffect
 

@@ -15,11 +15,11 @@ The driver's duties, in order:
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Protocol
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.interface import MemberChanged, Tick
 

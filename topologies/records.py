@@ -34,7 +34,6 @@ import math
 import random
 from typing import Final, assert_never
 
-from fdn._dataclass import dataclass
 from fdn.topologies.anti_entropy import (
     AntiEntropy,
     AntiEntropyInput,
@@ -86,7 +85,7 @@ _WIDE_ROUND = 6  # a round with a member that is no neighbour costs a connection
 _LISTED_MAX: Final = 128  # in a cluster up to this size differences are found in one step, for 60 bytes a node
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Record:
     """What one node says of itself."""
 
@@ -98,14 +97,14 @@ class Record:
 # -- inputs
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Publish:
     """This is our record from now on."""
 
     payload: bytes
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class RecordReceived:
     """A message came in."""
 
@@ -113,14 +112,14 @@ class RecordReceived:
     message: Message
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class PeerUp:
     """A link to this peer has opened."""
 
     peer: NodeId
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class PeerAlive:
     """It is a living member, neighbour or not; messages to it find a way.
 
@@ -132,21 +131,21 @@ class PeerAlive:
     restarted: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class PeerGone:
     """It is dead, has left, or is forgotten."""
 
     peer: NodeId
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class PeerDown:
     """It is no neighbour any more, and lives."""
 
     peer: NodeId
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Broadcasts:
     """Whether what is published is broadcast, instead of sent to each peer."""
 
@@ -158,7 +157,7 @@ RecordsInput = Publish | RecordReceived | PeerAlive | PeerUp | PeerDown | PeerGo
 # -- effects
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class RecordSend:
     """Send to `peer` if there is a way to it; may be lost."""
 
@@ -166,7 +165,7 @@ class RecordSend:
     message: Message
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class RecordChanged:
     """Another node's record is this now; None: it is gone."""
 
@@ -175,7 +174,7 @@ class RecordChanged:
     payload: bytes | None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class RecordPublished:
     """Our record, for everybody."""
 
@@ -185,7 +184,7 @@ class RecordPublished:
 RecordsEffect = RecordSend | RecordChanged | RecordPublished
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RecordsSettings:
     """Bounds and pace; how replicas are compared is in `AntiEntropySettings`.
 
@@ -214,7 +213,7 @@ class RecordsSettings:
         return cls(sync_interval_s=1.0)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class RecordsStats:
     """Sizes, and counters since the start."""
 

@@ -8,7 +8,6 @@ import ipaddress
 import re
 from typing import Self
 
-from fdn._dataclass import dataclass
 from fdn.transports.channel import Channel
 from fdn.transports.errors import EndpointInvalid
 
@@ -20,7 +19,7 @@ _IPC_PATH_BYTES_MAX = 107  # sockaddr_un holds 108 with the terminating zero
 _WILDCARDS = frozenset({"*", "0.0.0.0", "::"})
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Endpoint:
     """One address that can be bound or dialled.
 

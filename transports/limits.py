@@ -3,8 +3,6 @@
 import dataclasses
 import math
 
-from fdn._dataclass import dataclass
-
 __all__ = ("FRAME_SLACK_BYTES", "Limits")
 
 KIB = 1024
@@ -18,7 +16,7 @@ FRAME_SLACK_BYTES = 128 * KIB
 _MAY_BE_NONE = ("spin_s", "io_nice")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Limits:
     """The bounds of one transport. The defaults carry the budgets of DESIGN.md section 7 on two cores.
 

@@ -8,11 +8,11 @@ Everything here belongs to one event loop and one thread; nothing may be called 
 
 import enum
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.transports.channel import Channel
 from fdn.transports.detours import StagingBudget
 from fdn.transports.open_run import OpenRun

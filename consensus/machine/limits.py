@@ -2,12 +2,10 @@
 
 import dataclasses
 
-from fdn._dataclass import dataclass
-
 __all__ = ("MachineLimits",)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class MachineLimits:
     """What a command may not exceed; beyond each, it fails with `Failure` and changes nothing.
 

@@ -2,11 +2,11 @@
 
 import itertools
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 from typing import Final
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.consensus.claims import ClaimQueue, ClaimRefused, ClaimTable, Enter, OnLine
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex

@@ -16,8 +16,8 @@ is worth, and answers wait for the newest write, not for the one that happens to
 """
 
 import collections
+from dataclasses import dataclass
 
-from fdn._dataclass import dataclass
 from fdn.consensus.identity import LogIndex
 from fdn.consensus.raft.interface import Send
 from fdn.consensus.raft.messages import AppendEntriesReply, HeartbeatReply, RequestVote

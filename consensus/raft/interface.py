@@ -2,11 +2,11 @@
 
 import enum
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Final
 
 import msgspec
 
-from fdn._dataclass import dataclass
 from fdn.consensus.identity import LogIndex, NodeId, Term
 from fdn.consensus.raft.configuration import Configuration
 from fdn.consensus.raft.messages import Entry, Message, Snapshot

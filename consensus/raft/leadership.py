@@ -7,8 +7,8 @@ that its clients do not wait for nothing (section 6.2).
 
 import math
 from collections.abc import Collection
+from dataclasses import dataclass
 
-from fdn._dataclass import dataclass
 from fdn.consensus.identity import LogIndex, NodeId, Term
 from fdn.consensus.raft import configuration
 from fdn.consensus.raft.configuration import Configuration

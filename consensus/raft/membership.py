@@ -11,7 +11,8 @@ Only the request and the catching up live here, and die with the leader. A new l
 log and goes on at step 3 by itself; newcomers that were still learning stay learners.
 """
 
-from fdn._dataclass import dataclass
+from dataclasses import dataclass
+
 from fdn.consensus.identity import LogIndex, NodeId
 from fdn.consensus.raft.configuration import Configuration, flaw
 from fdn.consensus.raft.interface import ChangeMembers

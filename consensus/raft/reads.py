@@ -17,8 +17,8 @@ A follower asks the leader for an index, one question at a time for all reads th
 import collections
 import math
 import random
+from dataclasses import dataclass
 
-from fdn._dataclass import dataclass
 from fdn.consensus.identity import LogIndex, NodeId
 from fdn.consensus.raft.settings import RaftSettings
 

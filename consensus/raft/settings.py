@@ -3,12 +3,10 @@
 import dataclasses
 import math
 
-from fdn._dataclass import dataclass
-
 __all__ = ("RaftSettings",)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RaftSettings:
     """How a group elects, replicates and compacts. All members should agree, save on `priority`.
 

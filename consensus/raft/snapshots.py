@@ -6,9 +6,10 @@ a time; reading and writing are the driver's, so neither a slow disk nor a large
 Dissertation chapter 5.
 """
 
+from dataclasses import dataclass
+
 import blake3
 
-from fdn._dataclass import dataclass
 from fdn.consensus.raft.messages import Snapshot
 
 __all__ = ("SnapshotReceiver", "SnapshotTransfer")

@@ -24,14 +24,13 @@ The driver's duties, in order:
 import dataclasses
 from collections.abc import Iterable, Mapping
 
-from fdn._dataclass import dataclass
 from fdn.consensus.registers.copies import NEVER, Register, Stamp
 from fdn.consensus.registers.quorum import Quorum
 
 __all__ = ("Ask", "Load", "Operation", "StoreCopy")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Load:
     """Ask `node` what it holds.
 
@@ -44,7 +43,7 @@ class Load:
     replica: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class StoreCopy:
     """Have `node` hold this; the same of the other two."""
 

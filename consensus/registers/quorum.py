@@ -1,6 +1,6 @@
 """How many replicas must answer: N, R and W of Gifford, "Weighted Voting for Replicated Data" (SOSP 1979)."""
 
-from fdn._dataclass import dataclass
+from dataclasses import dataclass
 
 __all__ = ("Quorum",)
 

@@ -1,9 +1,9 @@
 """What a storage does. All of it waits for the disk, so it runs on a thread of its own; one caller at a time."""
 
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Protocol
 
-from fdn._dataclass import dataclass
 from fdn.consensus.identity import LogIndex, Term
 from fdn.consensus.raft.configuration import Configuration
 from fdn.consensus.raft.interface import Compact, Durable, Persist, Restore, StoreChunk

@@ -1,6 +1,7 @@
 """What goes into the anti-entropy core and what comes out of it."""
 
-from fdn._dataclass import dataclass
+from dataclasses import dataclass
+
 from fdn.topologies.anti_entropy.messages import Message, VersionedEntry
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.interface import Tick

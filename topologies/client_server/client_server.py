@@ -18,9 +18,9 @@ The driver's duties are those of every overlay (`fdn.topologies.overlay`).
 import math
 import random
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import assert_never
 
-from fdn._dataclass import dataclass
 from fdn.topologies.client_server.attached import AttachedClients
 from fdn.topologies.client_server.homes import Homes
 from fdn.topologies.client_server.messages import Attach, Attached, Detach, Detached, Refused, is_sane

@@ -7,8 +7,8 @@ server takes an equal share from every other while nobody else moves.
 
 import math
 import random
+from dataclasses import dataclass
 
-from fdn._dataclass import dataclass
 from fdn.topologies.client_server.settings import ClientServerSettings
 from fdn.topologies.identity import NodeId
 

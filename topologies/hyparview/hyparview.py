@@ -37,9 +37,9 @@ import enum
 import math
 import random
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import assert_never
 
-from fdn._dataclass import dataclass
 from fdn.topologies.held_links import HeldLinks
 from fdn.topologies.hyparview.distances import Distances
 from fdn.topologies.hyparview.interface import HyParViewStats

@@ -3,7 +3,6 @@
 import dataclasses
 import math
 
-from fdn._dataclass import dataclass
 from fdn.topologies.hyparview.messages import PEERS_MAX
 
 __all__ = ("HyParViewSettings",)
@@ -11,7 +10,7 @@ __all__ = ("HyParViewSettings",)
 _MAY_BE_NEVER = ("mix_interval_s", "optimise_interval_s")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class HyParViewSettings:
     """How a node keeps its views. All nodes of a cluster should agree.
 

@@ -2,8 +2,8 @@
 
 import heapq
 import math
+from dataclasses import dataclass
 
-from fdn._dataclass import dataclass
 from fdn.topologies.identity import NodeId
 from fdn.topologies.plumtree.messages import BroadcastId, HeldBroadcast
 

@@ -14,9 +14,9 @@ The driver's duties, in order:
 
 import random
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Final, assert_never
 
-from fdn._dataclass import dataclass
 from fdn.topologies.identity import NodeId
 from fdn.topologies.relay.measure import Direct
 from fdn.topologies.relay.messages import RELAYS_MAX, Ask, Echo, Path, Probe, RelayMessage

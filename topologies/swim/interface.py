@@ -1,8 +1,8 @@
 """What goes into the SWIM core and what comes out of it."""
 
 import enum
+from dataclasses import dataclass
 
-from fdn._dataclass import dataclass
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.messages import MemberClaim, Message
 

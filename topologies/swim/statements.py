@@ -5,7 +5,8 @@ that a verdict can be traced to who had reason for it. Bounded: the last few abo
 than are remembered.
 """
 
-from fdn._dataclass import dataclass
+from dataclasses import dataclass
+
 from fdn.topologies.identity import Incarnation, NodeId
 from fdn.topologies.swim.messages import MemberClaim, Status
 

@@ -3,8 +3,8 @@
 import collections
 import math
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 
-from fdn._dataclass import dataclass
 from fdn.topologies.identity import NodeId
 from fdn.topologies.overlay import (
     Connect,

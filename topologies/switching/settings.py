@@ -3,12 +3,10 @@
 import dataclasses
 import math
 
-from fdn._dataclass import dataclass
-
 __all__ = ("SwitchingSettings",)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class SwitchingSettings:
     """How patient a switch is.
 

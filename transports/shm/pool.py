@@ -17,9 +17,9 @@ import os
 import sys
 import threading
 import weakref
+from dataclasses import dataclass
 from typing import Final
 
-from fdn._dataclass import dataclass
 from fdn.transports.errors import SegmentUnavailable
 from fdn.transports.shm.mappings import Mappings
 from fdn.transports.shm.names import FOLDER, is_name, open_shared, sweep
