@@ -70,7 +70,7 @@ class Pattern:
             BadRequest: `node` is a client or a blocking node.
         """
         if not hasattr(node, "_wall"):
-            raise BadRequest("watch needs an fdn.Node", hint="elsewhere, use pattern.scan(client.replay(follow=True))")
+            raise BadRequest("watch needs an fdn.Node", hint="use pattern.scan(client.replay(SUBJECT, follow=True))")
         return PatternWatch(node, self.name, self._form, self._state_max)
 
     @overload

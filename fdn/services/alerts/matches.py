@@ -30,10 +30,12 @@ class PatternAlerts:
         self._is_lasting = parse_pattern(entry.when).is_lasting
         self._settings = settings
         self._watch: PatternWatch | None = None
+        self._began_at = 0.0
         self._recent: collections.OrderedDict[str, float] = collections.OrderedDict()
 
     async def run(self, node: Any, on_new_key: Callable[[], None]) -> None:
         """Watch until cancelled, or until the node stops."""
+        self._began_at = asyncio.get_running_loop().time()
         try:
             async with self._pattern.watch(node) as self._watch:
                 async for match in self._watch:
@@ -68,4 +70,5 @@ class PatternAlerts:
             )
             for key in itertools.islice(keys, 10 * self._settings.alerts_max)
         ]
-        return found, lambda alert: self._is_lasting and states.get(alert.subject, True)
+        is_new = self._began_at > oldest  # a predecessor may have seen matches that still count
+        return found, lambda alert: states.get(alert.subject, True) if self._is_lasting else is_new
