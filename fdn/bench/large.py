@@ -67,11 +67,11 @@ def measure_large(plan: LargePlan) -> dict[str, Any]:
 
 
 @contextlib.contextmanager
-def node_pair(endpoint: Any) -> Iterator[Pair]:
+def node_pair(endpoint: Any, shared: bool = True) -> Iterator[Pair]:
     """Two fdn nodes that exchange large bodies; ended with the block."""
     with (
         BenchProcess("large-receiver", endpoint=endpoint("r")) as receiver,
-        BenchProcess("large-sender", endpoint=endpoint("s"), join=receiver.ready["endpoint"]) as sender,
+        BenchProcess("large-sender", endpoint=endpoint("s"), join=receiver.ready["endpoint"], shared=shared) as sender,
     ):
         yield Pair(receiver, sender)
 

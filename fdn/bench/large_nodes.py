@@ -9,7 +9,7 @@ from fdn.app import App
 from fdn.bench.nodes import CLUSTER, run_loop
 from fdn.bench.worker import exchange, orders_on_loop, until
 from fdn.node import Node
-from fdn.settings import DataSettings, Settings
+from fdn.settings import DataSettings, Settings, SharedSettings
 
 __all__ = ("receiver", "sender")
 
@@ -47,19 +47,27 @@ def receiver(endpoint: str, advertise: str = "", lanes: int = 1) -> None:
     run_loop(main)
 
 
-def sender(endpoint: str, join: str, advertise: str = "", lanes: int = 1) -> None:
-    """Join the receiver, and send to it as ordered."""
+def sender(endpoint: str, join: str, advertise: str = "", lanes: int = 1, shared: bool = True) -> None:
+    """Join the receiver, and send to it as ordered: through shared memory if `shared`."""
 
     async def main() -> None:
-        async with Node(settings=_settings("sender", endpoint, advertise, lanes, join)) as node:
+        async with Node(settings=_settings("sender", endpoint, advertise, lanes, join, shared=shared)) as node:
             await orders_on_loop({}, lambda order: _send(node, **order))
 
     run_loop(main)
 
 
-def _settings(name: str, endpoint: str, advertise: str, lanes: int, *join: str) -> Settings:
+def _settings(name: str, endpoint: str, advertise: str, lanes: int, *join: str, shared: bool = True) -> Settings:
     data = DataSettings(body_bytes_max=_BODY_BYTES_MAX, parallelism=lanes)
-    return Settings(name=name, cluster=CLUSTER, bind=endpoint, advertise=advertise, join=join, data=data)
+    return Settings(
+        name=name,
+        cluster=CLUSTER,
+        bind=endpoint,
+        advertise=advertise,
+        join=join,
+        data=data,
+        shared=SharedSettings(enabled=shared),
+    )
 
 
 async def _send(

@@ -15,11 +15,12 @@ from fdn.bench.nodes import CLUSTER, run_loop
 from fdn.bench.worker import exchange, orders_on_loop
 from fdn.errors import Error
 from fdn.node import Node
-from fdn.settings import Settings
+from fdn.settings import Settings, SharedSettings
 from fdn.transports.channel import Channel
 
 __all__ = ("ANSWER_TIMEOUT_S", "receiver", "sender")
 
+_OVER_TCP: Final = SharedSettings(staging_bytes_max=0)  # the bulk traffic must saturate the connection
 ANSWER_TIMEOUT_S: Final = 10.0  # what has not been answered then counts as late by that much
 _STILL_S: Final = 5.0
 _LOOK_S: Final = 0.002
@@ -67,7 +68,7 @@ def receiver(endpoint: str, name: str, join: str = "") -> None:
             pass
 
     async def main() -> None:
-        settings = Settings(name=name, cluster=CLUSTER, bind=endpoint, join=(join,) if join else ())
+        settings = Settings(name=name, cluster=CLUSTER, bind=endpoint, join=(join,) if join else (), shared=_OVER_TCP)
         async with Node(app, settings=settings) as node:
             await asyncio.to_thread(exchange, {"endpoint": node.endpoint})
 
@@ -78,7 +79,8 @@ def sender(endpoint: str, join: str) -> None:
     """Join the receiver, and send as ordered."""
 
     async def main() -> None:
-        async with Node(settings=Settings(name="sender", cluster=CLUSTER, bind=endpoint, join=(join,))) as node:
+        settings = Settings(name="sender", cluster=CLUSTER, bind=endpoint, join=(join,), shared=_OVER_TCP)
+        async with Node(settings=settings) as node:
             source = _Source(node)
             await orders_on_loop({}, lambda order: source.run(**order))
 

@@ -135,7 +135,11 @@ def result() -> dict[str, Any]:
         row("calls", 64, "fdn def", 160e3),
         row("large", 64 * kib, "fdn def", 1500.0, sent=5, received=5),
         row("large", 64 * kib, "erlang", 1370.0, sent=5, received=5),
-        *(row("large", n * mib, who, 2000.0, sent=5, received=5) for n in (1, 4, 16) for who in ("fdn def", "pyzmq")),
+        *(
+            row("large", n * mib, who, 2000.0, sent=5, received=5)
+            for n in (1, 4, 16)
+            for who in ("fdn def", "fdn tcp", "pyzmq")
+        ),
     ]
     mixed = {"saturated": tail, "bulk_mb_s": 2000.0, "scenarios": {"reader_stopped": quiet}} | quiet
     erlang_part = {"saturated": {"p99_us": 12_000.0}, "bulk_mb_s": 1400.0, "incidents": 50}
@@ -291,7 +295,7 @@ def test_a_peer_counts_what_arrives(peer: Contestant) -> None:
 def test_ours_count_what_arrives() -> None:
     peers = ["pyzmq"] if erlang.missing() else ["pyzmq", "erlang"]
     with contestants.everyone(peers, None, 8) as found:
-        assert set(found) == {"fdn def", "fdn async", "fdn call", "fdn spin", "pyzmq-asyncio", *peers}
+        assert set(found) == {"fdn def", "fdn async", "fdn call", "fdn tcp", "fdn spin", "pyzmq-asyncio", *peers}
         for who in found.values():
             for work in (who.cast, who.large):
                 if work is not None:
@@ -325,6 +329,7 @@ def test_the_whole_run(tmp_path: Path) -> None:
         "fdn def",
         "fdn async",
         "fdn call",
+        "fdn tcp",
         "fdn spin",
         "pyzmq",
         "pyzmq-asyncio",

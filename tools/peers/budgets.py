@@ -94,7 +94,7 @@ def _latency(who: str, key: str, most: float, other: str = "pyzmq") -> _Judge:
 
 def _large(figures: _Figures) -> tuple[str, bool]:
     ratios = {
-        size: figures.rate("large", size, "fdn def") / figures.rate("large", size, "pyzmq")
+        size: figures.rate("large", size, "fdn tcp") / figures.rate("large", size, "pyzmq")
         for size in (_MIB, 4 * _MIB, 16 * _MIB)
     }
     shown = ", ".join(f"{ratio:.2f}x at {size // _MIB} MiB" for size, ratio in ratios.items())

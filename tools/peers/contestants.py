@@ -58,6 +58,9 @@ def everyone(peers: Sequence[str], python: Path | None, in_flight: int) -> Itera
         nodes, raw = made["def"], made["raw"]
         large = stack.enter_context(node_pair(stack.enter_context(endpoints("tcp"))))
         found = _fdn(nodes, large, in_flight)
+        unshared = stack.enter_context(node_pair(stack.enter_context(endpoints("tcp")), shared=False))
+        over_tcp = _fdn(nodes, unshared, in_flight)["fdn def"].large
+        found["fdn tcp"] = Contestant("fdn", "each cast singly, without shared memory", "a view", large=over_tcp)
         found["fdn spin"] = _spin(stack.enter_context(_spinning()))
         if "pyzmq" in peers:
             found["pyzmq"] = _pyzmq(raw, in_flight)
