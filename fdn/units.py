@@ -6,7 +6,7 @@ from typing import Final
 
 from fdn.text import unquote
 
-__all__ = ("format_duration", "format_size", "parse_duration", "parse_number", "parse_size")
+__all__ = ("format_duration", "format_size", "parse_duration", "parse_number", "parse_share", "parse_size")
 
 _SECONDS: Final = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 _UNIT_NAMES: Final = {
@@ -52,6 +52,16 @@ def parse_number(text: str, expected: str = "expected a number") -> float:
     if not (text.isascii() and math.isfinite(number)):
         raise ValueError(expected)
     return number
+
+
+def parse_share(text: str) -> float:
+    """A share, written as 0.2 or 20%.
+
+    Raises:
+        ValueError: The text is not a number.
+    """
+    text = unquote(text)
+    return parse_number(text.removesuffix("%")) / (100 if text.endswith("%") else 1)
 
 
 def parse_duration(text: str) -> float:

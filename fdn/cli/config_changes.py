@@ -1,8 +1,10 @@
 """The subcommands of `fdn config` that change the live configuration of a running cluster."""
 
+import contextlib
 import json
+import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import click
@@ -11,9 +13,9 @@ from fdn.cli.config_live import RELEASE, author, emit_rows, node_option, request
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, duration, output_options, target_options
 from fdn.cli.output import note, printable
-from fdn.errors import Error
-from fdn.text import trim
-from fdn.units import parse_number
+from fdn.errors import BadRequest, ConfigError, Conflict, Error, NotFound
+from fdn.text import check_encoding, decode, trim, unquote
+from fdn.units import parse_share
 
 __all__ = ("COMMANDS",)
 
@@ -29,7 +31,7 @@ _OUTCOMES: Final = {
 def share(text: str) -> float:
     """The type of an option that takes a share of the nodes."""
     try:
-        number = parse_number(text.removesuffix("%")) / (100 if text.endswith("%") else 1)
+        number = parse_share(text)
     except ValueError:
         number = 0
     if not 0 < number < 1:
@@ -98,20 +100,28 @@ def edit(invocation: Invocation, /, path: str, base: int | None, **options: Any)
     before = local | released
     lines = [f"# Release {base}. Values are JSON or plain text. Deleting a line unsets its path."]
     text = click.edit("\n".join((*lines, *(f"{key} = {written(before[key])}" for key in sorted(before)), "")))
-    after = _read_edited(text or "")
-    values = {key: value for key, value in after.items() if key not in before or value != before[key]}
-    removed = sorted(released.keys() - after.keys())
-    if not trim(text or "") or not (values or removed):
-        note("nothing has changed")
-        emit_rows(invocation, [])
-        return
-    try:
-        _change(invocation, "set", values=values, unset=removed, base=base, **options)
-    except Error:
-        public = {row["path"] for row in answer["values"] if not row["secret"]}
-        edits = ", ".join(f"{key} = {written(it)}" if key in public else key for key, it in values.items())
-        note(printable(f"note: your edit was: {edits or 'only deletions'}"))
-        raise
+    while text and trim(text):
+        after, problems = _read_edited(text, before)
+        values = {key: value for key, value in after.items() if key not in before or value != before[key]}
+        removed = sorted(released.keys() - after.keys())
+        if not (values or removed or problems):
+            break
+        try:
+            if problems:
+                raise BadRequest(problems[0], hint="nothing has changed")
+            _change(invocation, "set", values=values, unset=removed, base=base, **options)
+        except Error as error:
+            if not _edits_again(error):
+                public = {row["path"] for row in answer["values"] if not row["secret"]}
+                edits = [f"{key} = {written(it)}" if key in public else key for key, it in values.items()]
+                if edits := edits + [f"unset {key}" for key in removed]:
+                    note(printable(f"note: your edit was: {', '.join(edits)}"))
+                raise
+            text = click.edit(text, require_save=False)
+        else:
+            return
+    note("nothing has changed")
+    emit_rows(invocation, [])
 
 
 @examples("fdn config rollback", "fdn config rollback 17 --why 'checkout fails'")
@@ -213,23 +223,51 @@ def _values(words: Sequence[str]) -> dict[str, str]:
         path, sign, value = word.partition("=")
         if not sign or trim(path) in values:
             raise click.UsageError(f"argument {place} is not PATH=VALUE, or repeats a path")
-        values[trim(path)] = sys.stdin.read().removesuffix("\n").removesuffix("\r") if value == "-" else value
+        values[trim(path)] = _from_stdin(place) if value == "-" else value
     return values
 
 
-def _read_edited(text: str) -> dict[str, Any]:
-    values = {}
-    for number, line in enumerate(map(trim, text.split("\n")), 1):
-        if line and not line.startswith("#"):
-            path, sign, value = map(trim, line.partition("="))
-            if not sign:
-                raise click.UsageError(f"line {number} is not PATH = VALUE; nothing has changed")
-            try:
-                parsed, end = json.JSONDecoder().raw_decode(value)
-                values[path] = parsed if trim(value[end:])[:1] in ("", "#") else value
-            except (ValueError, RecursionError):
-                values[path] = value
-    return values
+def _from_stdin(place: int) -> str:
+    """Read one value. Empty input is refused, so that a failed command before the pipe erases no secret."""
+    if sys.stdin.isatty():
+        return str(click.prompt(f"value {place}", hide_input=True, err=True))
+    text = decode(sys.stdin.buffer.read()).removesuffix("\n")
+    try:
+        check_encoding(text)
+    except ValueError as error:
+        raise click.UsageError(f"standard input is {error}") from None
+    if not text:
+        raise click.UsageError(f"standard input has no value for argument {place}; PATH= sets empty text")
+    return text
+
+
+def _edits_again(error: Error) -> bool:
+    if not (isinstance(error, BadRequest | ConfigError | Conflict | NotFound) and sys.stdin.isatty()):
+        return False
+    note(printable("; ".join(filter(None, (error.message, error.hint)))))
+    return click.confirm("Edit again?", default=True, err=True)
+
+
+def _read_edited(text: str, before: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
+    """Return the values, and the problem of each unreadable line. A JSON value may span lines."""
+    values, problems, lines, number = dict[str, Any](), [], text.split("\n"), 0
+    while number < len(lines):
+        line, number = trim(lines[number]), number + 1
+        if not line or line.startswith("#"):
+            continue
+        path, sign, plain = map(trim, line.partition("="))
+        if not sign or path in values:
+            problems.append(f"line {number} {'repeats a path' if sign else 'is not PATH = VALUE'}")
+            continue
+        values[path], rest = unquote(plain), "\n".join((plain, *lines[number:]))
+        with contextlib.suppress(ValueError, RecursionError):
+            parsed, end = json.JSONDecoder().raw_decode(rest)
+            if re.match(r"([ \t]+#.*|[ \t]*)$", rest[end:], re.MULTILINE):
+                # Only the field's type can tell whether 1.10 is a number, a version or a password.
+                is_text = isinstance(parsed, int | float) and isinstance(before.get(path), str | None)
+                values[path] = rest[:end] if is_text else parsed
+                number += rest.count("\n", 0, end)
+    return values, problems
 
 
 COMMANDS: Final = (set_values, unset, edit, rollback, promote, override, keep, drop, learn)

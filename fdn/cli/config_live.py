@@ -1,6 +1,7 @@
 """The subcommands of `fdn config` that read the live configuration of a running cluster."""
 
 import json
+import sys
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
@@ -103,7 +104,8 @@ def get(invocation: Invocation, /, path: str, node: str, reveal: bool) -> None:
         invocation.emit(rows[0])
     else:
         value = rows[0]["value"]
-        click.echo("\n".join(map(printable, value.split("\n") if isinstance(value, str) else [written(value)])))
+        text = value if isinstance(value, str) else written(value)
+        click.echo("\n".join(map(printable, text.split("\n"))) if sys.stdout.isatty() else text, color=True)
 
 
 @examples("fdn config status", "fdn config status --json")

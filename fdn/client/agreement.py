@@ -12,7 +12,7 @@ from fdn.client.verb_types import returns_object, returns_result
 from fdn.client.verbs import node_timeout_s, resolved
 from fdn.coordination.failed_items import TRIES
 from fdn.durations import TTL_S_MAX, Duration, to_seconds
-from fdn.errors import Error
+from fdn.errors import Error, NotFound
 
 if TYPE_CHECKING:
     from fdn.calls.retry import Retry
@@ -279,7 +279,18 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         from fdn.services.config.api import ClusterConfig
         from fdn.services.config.schema import ConfigSchema
 
-        return self._in_our_way(ClusterConfig(ConfigSchema(section), self._ask_node))
+        async def poll(request: str, payload: dict[str, Any], timeout: float | None) -> Any:
+            pause_s = 0.0
+            while True:
+                await resolved(self._do(self._verbs.pause_watch(pause_s)))
+                try:
+                    return await self._ask_node(request, payload, timeout)
+                except Error as error:  # NotFound: all nodes that declare the section are restarting
+                    if not (self._verbs.outlasts(error) or isinstance(error, NotFound)):
+                        raise
+                pause_s = min(2 * pause_s + 0.05, 1.0)
+
+        return self._in_our_way(ClusterConfig(ConfigSchema(section), self._ask_node, poll))
 
     async def _ask_node(self, request: str, payload: dict[str, Any], timeout: float | None) -> Any:
         payload["timeout_s"] = node_timeout_s(self.timeout if timeout is None else timeout)

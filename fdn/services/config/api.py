@@ -55,9 +55,10 @@ class ConfigRelease(msgspec.Struct, frozen=True):
 class ClusterConfig(Generic[_C]):
     """Reads and changes one section of the live configuration: `client.config(Shop)`. Paths may omit the section."""
 
-    def __init__(self, schema: ConfigSchema, ask: _Ask) -> None:
+    def __init__(self, schema: ConfigSchema, ask: _Ask, poll: _Ask | None = None) -> None:
         self._schema = schema
         self._ask = ask
+        self._poll = poll or ask  # asks again after an outage
 
     def __repr__(self) -> str:
         return f"<config {self._schema.name!r}>"
@@ -68,13 +69,14 @@ class ClusterConfig(Generic[_C]):
         return snapshot
 
     async def watch(self) -> AsyncIterator[_C]:
-        """Yield the current snapshot, then the newest snapshot after each change."""
-        token, last = "", None
+        """Yield the current snapshot, then the newest snapshot after each change. The watch survives node failures."""
+        answer, last = await self._request("get", path=self._schema.name), None
         while True:
-            answer = await self._request("get", path=self._schema.name, after=token)
-            token, values = answer["token"], _values(answer)
-            if values != last:
-                yield self._schema.build(last := values)
+            seen = [(row["value"], row["secret"] and row["at"]) for row in answer["values"]]  # all masks are equal
+            if seen != last:
+                last = seen
+                yield self._schema.build(_values(answer))
+            answer = await self._poll("fdn.config.get", {"path": self._schema.name, "after": answer["token"]}, None)
 
     async def set(
         self,

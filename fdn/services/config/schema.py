@@ -8,8 +8,9 @@ import dataclasses
 import math
 import os
 import pathlib
+import re
 import typing
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -19,11 +20,12 @@ from fdn.errors import ConfigError, Denied
 from fdn.keys.sealed import MASK, is_sealed, seal, unseal
 from fdn.services.config.declaring import Config, Secret, declared_subclasses, frozen
 from fdn.text import unquote
-from fdn.units import parse_duration, parse_number, parse_size
+from fdn.units import parse_duration, parse_number, parse_share, parse_size
 
 __all__ = ("ConfigField", "ConfigSchema", "imported_sections", "plain")
 
 _BOOLEANS: Final = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "false", "no", "off"), False)
+_COMMENT: Final = re.compile(r"""\s#\s[^"'#]*$""")
 _MISFITS: Final = (ValueError, TypeError, OverflowError, RecursionError, msgspec.MsgspecError)
 
 
@@ -38,7 +40,8 @@ class ConfigField:
         self._path = path
         self._annotation = annotation
         name = path.rpartition(".")[2]
-        unit = "bytes" if "bytes" in name else "s" if name.endswith("_s") and not name.endswith("_per_s") else ""
+        is_duration = name.endswith("_s") and not name.endswith("_per_s")
+        unit = "s" if is_duration else "bytes" if "bytes" in name.split("_") else ""
         info = msgspec.inspect.type_info(annotation)
         self.facts: dict[str, Any] = {"secret": repr(Secret) in repr(info)}
         while isinstance(info, msgspec.inspect.Metadata | msgspec.inspect.UnionType):
@@ -52,6 +55,8 @@ class ConfigField:
         self.facts |= {key: it for key in ("gt", "ge", "lt", "le") if (it := getattr(info, key, None)) is not None}
         if isinstance(info, msgspec.inspect.LiteralType):
             self.facts["choices"] = list(info.values)
+        elif isinstance(info, msgspec.inspect.EnumType):
+            self.facts["choices"] = [each.value for each in info.cls]
         if unit and self.facts["type"] in ("int", "float"):
             self.facts.setdefault("unit", unit)
 
@@ -69,9 +74,10 @@ class ConfigField:
             try:
                 typed = self._convert(value)
             except msgspec.ValidationError:
-                if not isinstance(value, str):
+                if not isinstance(value, str) and self.facts["type"] != "timedelta":  # which takes seconds too
                     raise
-                typed = self._convert(self._parse(unquote(value)))
+                parsed = self._parse(unquote(str(value) if is_secret else _COMMENT.sub("", str(value))))
+                _refuse_unknown_fields(parsed, typed := self._convert(parsed))
             value = plain(typed)
             if not is_default and msgspec.json.decode(msgspec.json.encode(value)) != value:
                 raise ValueError("expected a finite number")
@@ -110,8 +116,7 @@ class ConfigField:
         if kind in ("int", "float"):
             if unit == "bytes":
                 return parse_size(text)
-            number = parse_duration(text) if unit else parse_number(text.removesuffix("%"))
-            number /= 100 if text.endswith("%") and self.facts.get("le", 1) <= 1 and kind == "float" else 1
+            number = parse_duration(text) if unit else self._percent(text) if "%" in text else parse_number(text)
             return self.facts.get("le", number) if number == math.inf else int(number) if number % 1 == 0 else number
         if text.startswith(("[", "{")):
             raise ValueError("expected JSON, with double quotes around strings")
@@ -119,6 +124,15 @@ class ConfigField:
             items = [unquote(item) for item in text.split(",") if item.strip()]
             return plain(msgspec.convert(items, self._annotation, dec_hook=_decode, strict=False))
         return text
+
+    def _percent(self, text: str) -> float:
+        """Read 20% as 20 or as 0.2, by the field's name and upper bound."""
+        high = self.facts.get("le", self.facts.get("lt"))
+        if high == 100 or (high != 1 and re.search(r"[._](percent|percentage|pct)(_\w*)?$", self._path)):
+            return parse_number(text.removesuffix("%"))
+        if self.facts["type"] == "float" and (high is None or high <= 1):
+            return parse_share(text)
+        raise ValueError("expected a number without %, because the field is neither a share nor a percentage")
 
     def _misfit(self, value: Any, error: Exception) -> ConfigError:
         if self.facts["secret"] or is_sealed(value):  # the error's own text may quote the value
@@ -198,6 +212,9 @@ class ConfigSchema:
                 continue
             if default is dataclasses.MISSING and hint is not Secret:
                 raise ConfigError(f"{path} has no default", hint="give each field a default")
+            if isinstance(default, msgspec.Meta):
+                advice = f"write {each.name}: Annotated[TYPE, fdn.option(...)] = DEFAULT"
+                raise ConfigError(f"{path} has an option in place of its default", hint=advice)
             field = self.fields[path] = ConfigField(path, hint)
             self.defaults[path] = field.stored(
                 "" if default is dataclasses.MISSING else plain(default), is_default=True
@@ -222,6 +239,21 @@ def plain(value: Any) -> Any:
     """Return a typed value as JSON data, with its secrets revealed."""
     data = msgspec.to_builtins(value, enc_hook=_encode, str_keys=True, order="deterministic")
     return msgspec.msgpack.decode(msgspec.msgpack.encode(data))  # tuples become lists
+
+
+def _refuse_unknown_fields(given: Any, typed: Any) -> None:
+    """Raise `ValueError` for a misspelled field of a dataclass, which the conversion drops silently."""
+    pairs: Iterable[tuple[Any, Any]] = ()
+    if isinstance(given, dict) and dataclasses.is_dataclass(typed):
+        if unknown := given.keys() - {each.name for each in dataclasses.fields(typed)}:
+            raise ValueError(f"there is no field {min(unknown)!r} in {type(typed).__name__}")
+        pairs = ((each, getattr(typed, name)) for name, each in given.items())
+    elif isinstance(given, dict) and isinstance(typed, dict):
+        pairs = ((given.get(str(key)), each) for key, each in typed.items())
+    elif isinstance(given, list) and isinstance(typed, list | tuple):
+        pairs = zip(given, typed, strict=False)
+    for pair in pairs:
+        _refuse_unknown_fields(*pair)
 
 
 def _encode(value: Any) -> Any:

@@ -39,7 +39,7 @@ _LOGIN: Final = """<!doctype html><html lang="en"><meta name="viewport" content=
 """
 _FEEDS_PER_VIEWER: Final = 8
 # These fields name the object of an action. Other fields may hold a secret.
-_AUDITED_FIELDS: Final = ("key", "path", "release", "node", "match", "duration", "stream", "group", "sequence")
+_AUDITED_FIELDS: Final = ("key", "path", "release", "trial", "node", "match", "duration", "stream", "group", "sequence")
 _TRANSFER_S: Final = 30.0  # for a request's body, and for a viewer that does not read
 _encode = msgspec.json.Encoder(enc_hook=repr).encode
 

@@ -6,8 +6,9 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from fdn.durations import to_seconds
-from fdn.errors import Conflict
+from fdn.errors import BadRequest, Conflict
 from fdn.services.dashboard.details.queries import Parameters, SystemAsk, given
+from fdn.units import parse_share
 
 __all__ = ("VERBS", "change", "config", "drift", "releases")
 
@@ -46,9 +47,12 @@ async def change(verb: str, ask: SystemAsk, fields: Mapping[str, Any]) -> None:
     """Send one of `VERBS`. With `trial`, that release must still be on trial."""
     request = {"author": fields["actor"], **given(fields, "why", "path", "node", "base", "release")}
     if verb == "set":
+        # The dialog of a secret opens empty, so an untouched dialog must not erase the secret.
+        if fields["value"] == "" and (await ask("fdn.config.explain", given(fields, "path")))["secret"]:
+            raise BadRequest("the new secret is empty", hint="enter it, or remove it with `fdn config unset`")
         request["values"] = {request.pop("path"): fields["value"]}
     if "first" in fields:
-        request |= {"first": float(fields["first"]), "watch_s": to_seconds("watch", fields["watch"])}
+        request |= {"first": parse_share(str(fields["first"])), "watch_s": to_seconds("watch", fields["watch"])}
     if "trial" in fields:
         status = await ask("fdn.config.status", {})
         if (status["trial"] or {}).get("release") != fields["trial"]:

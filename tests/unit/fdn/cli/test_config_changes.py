@@ -1,3 +1,7 @@
+import io
+
+import pytest
+
 import fdn
 from fdn.cli.root import run
 from tests.unit.fdn.services.config.shop import Shop
@@ -27,3 +31,45 @@ def test_an_operator_changes_edits_and_undoes(capsys, monkeypatch):
             assert text in printed
             assert "hush" not in printed
         assert (config.now.batch, config.now.timeout_s, config.now.key.reveal()) == (3, 0.25, "hush")
+
+
+@pytest.fixture(scope="module")
+def node():
+    with fdn.sync.Node(name="a", parts={"config": {"check_timeout_s": 60}}) as node:
+        node.config(Shop)
+        yield node
+
+
+def typed(node, words):
+    return run(["config", *words.split(), "-j", node.endpoint, "--timeout", "60s"])
+
+
+def test_a_piped_secret_comes_back_exactly_and_bad_input_keeps_it(node, capsys, monkeypatch):
+    for words, content, status in (
+        ("shop.key=-", "a\tb\r\n".encode("utf-8-sig"), 0),
+        ("shop.key=-", "a\tb\r\n".encode("utf-16"), 0),
+        ("shop.key=-", b"", 2),
+        ("shop.key=-", b"\xff", 2),
+        ("shop.banner=- shop.key=-", b"one", 2),
+    ):
+        monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(content)))
+        assert typed(node, f"set {words}") == status
+        capsys.readouterr()
+        assert typed(node, "get shop.key --reveal") == 0
+        assert capsys.readouterr().out == "a\tb\n"
+
+
+def test_a_refused_edit_is_printed_or_reopened(node, capsys, monkeypatch):
+    good = "shop.key = 1234#5\nshop.banner = 1.10\nshop.timeout_s = 5s # slow\nshop.ports = [\n 1,\n 2\n] # two\n"
+    saved, opened = [good + "shop.banner = b", good + "oops", good + "shop.batch = 99", good], []
+    monkeypatch.setattr("click.edit", lambda text, **_: opened.append(text) or saved[len(opened) - 1])
+    monkeypatch.setattr("sys.stdin", keyboard := io.StringIO("y\ny\n"))
+    assert typed(node, "edit") == 2
+    said = capsys.readouterr().err
+    assert "line 8 repeats a path" in said
+    assert 'your edit was: shop.key, shop.banner = "1.10"' in said
+    keyboard.isatty = lambda: True
+    assert typed(node, "edit") == 0
+    assert opened[2:] == saved[1:3]
+    now = node.config(Shop).now
+    assert (now.key.reveal(), now.banner, now.timeout_s, now.ports) == ("1234#5", "1.10", 5, [1, 2])

@@ -1,8 +1,11 @@
 import subprocess
 import sys
 
+import pytest
+
+import fdn
 from fdn.testing import virtual
-from tests.unit.fdn.services.config.shop import started
+from tests.unit.fdn.services.config.shop import Shop, started
 
 PROGRAM = """
 import multiprocessing, fdn
@@ -21,6 +24,26 @@ with fdn.sync.Node(parts={"config": {"check_timeout_s": 60}}, calls=fdn.settings
 def test_forked_and_spawned_workers_see_changes(pytestconfig):
     printed = subprocess.check_output([sys.executable, "-c", PROGRAM], cwd=pytestconfig.rootpath, timeout=100)
     assert printed == b"3.0 fork\n4.0 spawn\n"
+
+
+def test_a_clients_watch_reports_a_new_secret_and_survives_outages(monkeypatch):
+    with fdn.sync.Node(parts={"config": {"check_timeout_s": 60}}) as node:
+        node.config(Shop)
+        with fdn.sync.Client(node.endpoint, timeout=60) as client:
+            config, ask = client.config(Shop), client._ask_node
+            changes, outages = config.watch(), [fdn.Unreachable("lost"), fdn.NotFound("restarting")]
+
+            async def failing(*request):
+                if outages:
+                    raise outages.pop()
+                return await ask(*request)
+
+            first = next(changes)
+            config.override(key="rotated")
+            monkeypatch.setattr(client, "_ask_node", failing)
+            assert (next(changes), outages) == (first, [])
+        with pytest.raises(fdn.Error, match="closed"):
+            next(changes)
 
 
 @virtual

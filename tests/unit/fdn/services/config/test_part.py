@@ -1,5 +1,3 @@
-import functools
-
 import pytest
 
 import fdn
@@ -22,7 +20,10 @@ def test_a_secret_is_masked_everywhere_and_readable_by_rule(tmp_path, monkeypatc
         fdn.sync.Client(node.endpoint, key_file=app, timeout=60) as reader,
     ):
         live, config = node.config(Shop), client.config(Shop)
-        send = functools.partial(client.call, channel="coordination")
+
+        def send(request, payload=()):
+            return client.call(request, dict(payload, timeout_s=60), channel="coordination")
+
         shown = [config.set(key="hush"), config.override(key="hush"), config.get(), next(config.watch())]
         shown += [send(f"fdn.config.{verb}") for verb in ("get", "status", "history", "diff")]
         shown += [send("fdn.kv.get", {"prefix": True}), send("fdn.kv.watch", {"since": 1}), send("fdn.journal.read")]

@@ -1,9 +1,12 @@
+import enum
+from typing import Annotated
+
 import pytest
 
 import fdn
 from fdn.keys.sealed import seal
-from fdn.services.config.schema import ConfigSchema
-from tests.unit.fdn.services.config.shop import Shop
+from fdn.services.config.schema import ConfigField, ConfigSchema
+from tests.unit.fdn.services.config.shop import Database, Shop
 
 SCHEMA = ConfigSchema(Shop)
 
@@ -12,6 +15,8 @@ SCHEMA = ConfigSchema(Shop)
     ("name", "written", "stored"),
     [
         ("timeout_s", "250ms", 0.25),
+        ("timeout_s", "3s  # slow disk", 3),
+        ("banner", "we are # 1", "we are # 1"),
         ("timeout_s", "1,5", 1.5),
         ("timeout_s", "inf", 60),
         ("cache_bytes", "2KiB", 2048),
@@ -22,6 +27,7 @@ SCHEMA = ConfigSchema(Shop)
         ("banner", "12", "12"),
         ("flags", '{"a": true}', {"a": True}),
         ("pause", "2m", "PT120S"),
+        ("pause", 5, "PT5S"),
         ("pause", "none", None),
         ("key", "007", seal("007")),
     ],
@@ -47,6 +53,32 @@ def test_text_is_read_by_type(name, written, stored):
 def test_a_misfit_names_what_is_expected(name, written, said):
     with pytest.raises(fdn.ConfigError, match=said):
         SCHEMA.fields[f"shop.{name}"].stored(written)
+
+
+def test_a_unit_must_suit_the_fields_name_and_bounds():
+    assert ConfigField("a.cpu", Annotated[float, fdn.option(lt=100)]).stored("20 %") == 20
+    assert [ConfigField(path, float).stored("20%") for path in ("a.cpu_percent", "a.rollout")] == [20, 0.2]
+    for name, kind, written in (
+        ("batch", int, "20%"),
+        ("factor", Annotated[float, fdn.option(le=50)], "20%"),
+        ("cache_megabytes", int, "8MiB"),
+    ):
+        with pytest.raises(fdn.ConfigError, match="expected a number"):
+            ConfigField(f"a.{name}", kind).stored(written)
+
+
+def test_slips_are_named():
+    class Misplaced(fdn.Config):
+        size: int = fdn.option(ge=1)
+
+    with pytest.raises(fdn.ConfigError, match="Annotated"):
+        ConfigSchema(Misplaced)
+    with pytest.raises(fdn.ConfigError, match=r"one of \['red'\]"):
+        ConfigField("a.b", enum.StrEnum("Colour", "RED")).stored("RED")
+    field = ConfigField("a.b", dict[str, list[Database]])
+    assert field.typed(field.stored('{"eu": [{"pool": 2}]}')) == {"eu": [Database(pool=2)]}
+    with pytest.raises(fdn.ConfigError, match="no field 'pol'"):
+        field.stored('{"eu": [{"pol": 2}]}')
 
 
 def test_a_validator_cannot_quote_a_secret():

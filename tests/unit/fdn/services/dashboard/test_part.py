@@ -17,6 +17,7 @@ def test_a_node_serves_the_page_and_records_a_change_without_its_value(tmp_path)
     node = fdn.Node(
         bind="tcp://127.0.0.1:0",
         key_file=str(folder.issue(AuthorizedKey("node", "n1", public), secret)),
+        calls=fdn.settings.CallSettings(timeout_s=60),
         audit_file=str(tmp_path / "audit"),
         parts={"dashboard": {"listen": "127.0.0.1:0", "tokens_file": str(tmp_path / "tokens")}},
     )

@@ -17,8 +17,10 @@ async def test_values_are_shown_as_typed_and_a_trial_is_aborted_only_once():
         assert {path: shown[0]["values"][path]["value"] for path in typed} == typed | {"shop.key": "***"}
         assert "hunter2" not in str(shown)
         assert shown[1]["releases"][0]["author"] == "ada"
+        with pytest.raises(fdn.BadRequest, match="secret is empty"):
+            await act(here, "config.set", path="shop.key", value="", why="test")
 
-        await act(here, "config.set", path="shop.batch", value="2", first="0.3", watch="10m", why="test")
+        await act(here, "config.set", path="shop.batch", value="2", first="30 %", watch="10m", why="test")
         trial = (await feed(here, "config"))["trial"]["release"]
         await act(here, "config.rollback", trial=trial, why="test")
         with pytest.raises(fdn.Conflict):
