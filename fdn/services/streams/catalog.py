@@ -166,6 +166,8 @@ class StreamCatalog:
         return row.version == self.row(row.name).version + 1
 
     async def _get(self, keys: list[str], timeout_s: float | None = None) -> list[KeyValue | None]:
+        if len(keys) <= 2:  # a transaction would enter the log
+            return [await self._kv().get(key, timeout=timeout_s) for key in keys]
         result = await self._kv().txn(then=[Get(key) for key in keys], timeout=timeout_s)
         return [rows[0] if rows else None for rows in result.rows]
 

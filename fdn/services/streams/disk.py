@@ -144,8 +144,8 @@ class StreamDisk:
         if self._retry is not None:
             self._retry.cancel()
         writes = [write for write, _ in self._waiting]
-        # After a failure, these writes would leave a gap.
-        self._thread.submit(lambda: self._failure or not writes or self._write(writes))
+        if writes:  # after a failure, they would leave a gap
+            self._thread.post(lambda: None if self._failure else self._write(writes))
 
     def _submit(self) -> None:
         if self._is_closed:
