@@ -83,10 +83,14 @@ def list_groups(invocation: Invocation, /, words: tuple[str, ...]) -> None:
 @target_options
 @_yes
 @click.argument("stream")
-@click.argument("group")
+@click.argument("group", default="")
 @click.pass_obj
 def remove_group(invocation: Invocation, /, stream: str, group: str, yes: bool) -> None:
     """Remove a group's position and dead letters. Its subscriptions stop."""
+    if not group:
+        stream, _, group = stream.partition("/")
+    if not group:
+        raise click.UsageError("name a stream and a group, as in orders/billing")
     with connected(invocation) as client:
         confirm(f"Remove group {group} of stream {stream}, with its position and dead letters?", yes)
         ask_stream(client, "group.delete", stream=stream, group=group)

@@ -46,7 +46,7 @@ class StreamSettings:
 
     def __post_init__(self) -> None:
         if isinstance(self.subjects, str):
-            object.__setattr__(self, "subjects", (self.subjects,))
+            object.__setattr__(self, "subjects", tuple(each.strip() for each in self.subjects.split(",")))
         check_section(self, self.KEY)
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.errors import Error, NotFound, Overloaded
+from fdn.errors import Error, NotFound, Overloaded, Unreachable
 from fdn.services.consumers.event import order_key
 from fdn.services.consumers.group import DurableGroup, UnackedEvent
 from fdn.services.consumers.messages import POLL_S, PullEvents, SettleEvents
@@ -24,15 +24,21 @@ if TYPE_CHECKING:
     from fdn.kernel import Kernel
     from fdn.services.streams.led import LedStream
 
-__all__ = ("GroupHost",)
+__all__ = ("GroupHost", "answer_bytes_max")
 
 _log = logging.getLogger(__name__)
 _BEATS: Final = 5  # in `consumers.timeout_s`. Silence is counted in beats, so a stalled leader expires nobody.
 _PULL_BYTES_MAX: Final = 2**20
+_EVENT_BYTES: Final = 256  # an estimate of what an event takes in an answer beside its payload
 _SCAN_EVENTS_MIN: Final = 64
 _PAGE_EVENTS_MIN: Final = 256
 _WARNING_PAUSE_S: Final = 60.0
 _Runs = list[list[UnackedEvent]]
+
+
+def answer_bytes_max(kernel: "Kernel") -> int:
+    """Return a size for the events of one answer that a node can pass on to a client, with room to spare."""
+    return min(kernel.settings.data.body_bytes_max, kernel.settings.data.frame_bytes_max) // 2
 
 
 class _Consumer(msgspec.Struct):
@@ -226,11 +232,12 @@ class GroupHost:
             self._waiting.pop(consumer)[1].set_result(runs)
 
     async def _serve(self) -> None:
-        group = self.group
+        group, bytes_max = self.group, min(_PULL_BYTES_MAX, answer_bytes_max(self._kernel))
         while pull := next((it for it, _ in self._waiting.values() if not group.is_isolated(it.consumer)), None):
             backlog = len(group.unacked) + self._led.last - self.position.cursor
             count = min(pull.count, backlog // len(self._waiting) + 1)  # waiting consumers share a burst
-            if runs := group.take(pull.consumer, pull.number, count, _PULL_BYTES_MAX, self._loop.time()):
+            count = min(count, bytes_max // _EVENT_BYTES)
+            if runs := group.take(pull.consumer, pull.number, count, bytes_max, self._loop.time()):
                 self._answer(pull.consumer, runs)
             elif self.position.cursor < self._led.last and not self._is_full:
                 try:
@@ -272,11 +279,14 @@ class GroupHost:
             if event.is_revived and (kept := self._store.letter(self.name, event.sequence).event):
                 self._keep(kept)
                 continue
-            for found in (await self._led.read(event.sequence, limit=_SCAN_EVENTS_MIN)).events:
+            page = await self._led.read(event.sequence, limit=_SCAN_EVENTS_MIN)
+            for found in page.events:
                 if found.sequence in unacked:
                     self._keep(found)
             self._check_open()
             if event.sequence not in self._events and unacked.get(event.sequence) is event:
+                if page.first <= event.sequence <= page.last:
+                    raise Unreachable(f"the leader of stream {self._led.name} waits for its disk", hint="try again")
                 self._remove(event)
                 self._count_expired(1)
 

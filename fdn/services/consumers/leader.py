@@ -10,7 +10,7 @@ from fdn.messages.subjects import valid_pattern, valid_queue
 from fdn.runtime.request_fields import read
 from fdn.services.consumers.event import mentions
 from fdn.services.consumers.group import DurableGroup, GroupPosition
-from fdn.services.consumers.host import GroupHost
+from fdn.services.consumers.host import GroupHost, answer_bytes_max
 from fdn.services.consumers.messages import POLL_S, GroupQuery, JoinGroup, PullEvents, ReadEvents, SettleEvents
 from fdn.services.consumers.store import GroupStore
 
@@ -79,7 +79,10 @@ class LedGroups:
     async def _read(self, query: ReadEvents) -> dict[str, Any]:
         pattern, words = valid_pattern(query.pattern), set(query.about)
         page = await self._led.read(query.start, since=query.since, pattern=pattern, wait_s=POLL_S * query.wait)
-        events = msgspec.msgpack.encode([it for it in page.events if mentions(it, words)] if words else page.events)
+        found = [it for it in page.events if mentions(it, words)] if words else page.events
+        while len(events := msgspec.msgpack.encode(found)) > answer_bytes_max(self._kernel) and len(found) > 1:
+            found = found[: len(found) // 2]
+            page.next = found[-1].sequence + 1
         return {"events": events, "next": page.next, "first": page.first, "last": page.last, "uid": self._led.uid}
 
     async def _join(self, join: JoinGroup) -> int:

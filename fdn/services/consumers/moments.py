@@ -12,7 +12,7 @@ from fdn.services.consumers.messages import StreamAccess
 
 __all__ = ("Moment", "read_moment", "resolve_moment")
 
-Moment: TypeAlias = float | str | datetime.timedelta | datetime.datetime | Mapping[str, Any]
+Moment: TypeAlias = float | str | datetime.timedelta | datetime.date | Mapping[str, Any]
 _EPOCH_MIN: Final = 1e9  # as a duration, this would be 31 years
 _EPOCH_MAX: Final = 1e12
 _JOURNAL_ID: Final = re.compile(r"journal:(.+)|([0-9a-f]{16}-.+)")
@@ -25,7 +25,10 @@ def read_moment(name: str, value: Any, now: float) -> float | str:
         BadRequest: `value` names no moment.
     """
     with contextlib.suppress(ValueError, OverflowError, OSError):
+        if type(value) is datetime.date:
+            value = value.isoformat()
         if isinstance(value, str):
+            value = value.removesuffix(" ago")
             if value.strip().lower() == "now":
                 return now
             if found := _JOURNAL_ID.fullmatch(value.strip()):

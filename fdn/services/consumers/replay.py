@@ -85,6 +85,8 @@ async def find_streams(access: StreamAccess, pattern: str) -> list[str]:
     names: list[str] = await access.ask("fdn.stream.find", {"pattern": pattern}, access.timeout_s)
     if not names:
         hint = f"declare a stream, for example with `fdn stream create NAME --subjects '{pattern}'`"
+        if "." not in pattern and pattern not in "*>":
+            hint = f"pass a pattern such as '{pattern}.>' instead of a stream's name, or {hint}"
         raise NotFound(f"no stream stores {pattern!r}", hint=hint)
     return names
 

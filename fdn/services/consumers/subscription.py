@@ -46,7 +46,7 @@ class DurableSubscription(Generic[T]):
     """The result of `subscribe(..., durable=NAME)`. Closing it keeps the group and its position.
 
     Without a handler, iterate over it. An event is acknowledged when its task requests the next event, or calls
-    `mark_handled`. An exception that leaves `async with` fails the event.
+    `mark_handled`. An exception that leaves `async with` or ends the task fails the event.
 
     Attributes:
         pattern: The subject or pattern.
@@ -115,7 +115,9 @@ class DurableSubscription(Generic[T]):
             except BadRequest as misfit:
                 self._end(begun, "failed", misfit)
             else:
-                self._reading[asyncio.current_task()] = begun
+                self._reading[reader := asyncio.current_task()] = begun
+                if reader is not None:
+                    reader.add_done_callback(self._on_reader_done)
                 return event
         raise self.error or StopAsyncIteration
 
@@ -147,6 +149,8 @@ class DurableSubscription(Generic[T]):
 
     def mark_failed(self, error: BaseException) -> None:
         """Fail this task's last event, as a handler does by raising `error`."""
+        if not isinstance(error, BaseException):
+            raise TypeError(f'mark_failed takes an exception, such as ValueError("why"), and got {error!r:.100}')
         self._end_reading(error)
 
     async def close(self) -> None:
@@ -222,8 +226,8 @@ class DurableSubscription(Generic[T]):
     async def _close(self) -> None:
         try:
             await asyncio.gather(*self._workers, return_exceptions=True)
-            while self._reading:
-                self._end(self._reading.popitem()[1], "interrupted")
+            for reader in tuple(self._reading):
+                self._end_read(reader, "interrupted")
             for task in self._tasks:
                 task.cancel()
             await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -351,10 +355,27 @@ class DurableSubscription(Generic[T]):
         """End this task's event, and those of finished tasks: `asyncio.wait_for` reads in a task of its own."""
         for reader in tuple(self._reading):
             if reader is not None and reader.cancelled():
-                self._end(self._reading.pop(reader), "interrupted")
+                self._end_read(reader, "interrupted")
             elif reader is None or reader.done() or reader is asyncio.current_task():
                 cause = (reader.exception() if reader is not None and reader.done() else None) or error
-                self._end(self._reading.pop(reader), "handled" if cause is None else "failed", cause)
+                self._end_read(reader, "handled" if cause is None else "failed", cause)
+
+    def _on_reader_done(self, reader: "asyncio.Task[Any]") -> None:
+        """Release the event of a task that has died. No other task may ever read again."""
+        if reader not in self._reading:
+            return
+        if reader.cancelled():
+            self._end_read(reader, "interrupted")
+        elif (error := reader.exception()) is not None:
+            if isinstance(error, Exception):
+                self._end_read(reader, "failed", error)
+            else:  # Ctrl-C or an exit
+                self._end_read(reader, "interrupted")
+
+    def _end_read(self, reader: "asyncio.Task[Any] | None", kind: str, error: BaseException | None = None) -> None:
+        if reader is not None:
+            reader.remove_done_callback(self._on_reader_done)
+        self._end(self._reading.pop(reader), kind, error)
 
     async def _work(self, handler: StoredHandler) -> None:
         _handling.set(self)

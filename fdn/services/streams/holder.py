@@ -11,6 +11,8 @@ import secrets
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
+import msgspec
+
 from fdn.errors import Error
 from fdn.services.streams.disk import StreamDisk
 from fdn.services.streams.led import LedStream
@@ -87,6 +89,10 @@ class CopyHolder:
         copy = self.copies.get(row.name)
         if copy is not None and (copy.row.uid != row.uid or self.me not in row.holders):
             self._drop(row.name)
+        elif copy is not None and self.me in copy.row.copies and self.me not in row.copies:
+            # This node has missed its removal. After `recover`, even its committed batches may differ.
+            self._drop(row.name)
+            self.disk.write(msgspec.structs.replace(row, version=row.version - 1, moving_to=()))
         if self.me in row.holders:
             copy = self.copies.get(row.name) or self.restore(row, {0: 0}, 0)
             copy.on_row(row)

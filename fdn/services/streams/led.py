@@ -6,6 +6,8 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Final
 
+import msgspec
+
 from fdn.errors import Error, NotLeader, Overloaded, Unreachable, may_have_run
 from fdn.services.streams.disk import StreamDisk
 from fdn.services.streams.messages import Submission
@@ -64,6 +66,8 @@ class LedStream:
         self.copy = copy
         self.name, self.uid, self.epoch = copy.row.name, copy.row.uid, copy.row.epoch
         self.base, tip, state = loaded
+        # A recovered copy may end before the last purge, which would remove its new events too.
+        tip = msgspec.structs.replace(tip, last=max(tip.last, copy.row.purged))
         self.state: Mapping[str, bytes] = state
         self.last, self._total_bytes = tip.last, tip.total_bytes
         self.is_ready = self.ended = False

@@ -11,6 +11,7 @@ __all__ = (
     "CopyMessage",
     "LeaderAnswer",
     "LeaderRequest",
+    "MessagePiece",
     "ReadRange",
     "Replicate",
     "Replicated",
@@ -79,6 +80,15 @@ class LeaderAnswer(msgspec.Struct, array_like=True, frozen=True, tag=6):
     error: dict[str, Any] | None = None
 
 
+class MessagePiece(msgspec.Struct, array_like=True, frozen=True, tag=7):
+    """One of `count` pieces of an encoded message. The pieces of one message share `number`."""
+
+    number: int
+    index: int
+    count: int
+    data: bytes
+
+
 class Submission(msgspec.Struct, array_like=True, frozen=True):
     """The request `submit`: events of the process `boot`. The result lists the positions of duplicates."""
 
@@ -98,4 +108,4 @@ class ReadRange(msgspec.Struct, frozen=True):
 
 
 CopyMessage = SealLog | SealedLog | Replicate | Replicated
-StreamMessage = CopyMessage | LeaderRequest | LeaderAnswer
+StreamMessage = CopyMessage | LeaderRequest | LeaderAnswer | MessagePiece

@@ -31,12 +31,14 @@ from fdn.services.streams.messages import (
     PROTOCOL,
     LeaderAnswer,
     LeaderRequest,
+    MessagePiece,
     ReadRange,
     Replicate,
     SealLog,
     StreamMessage,
 )
 from fdn.services.streams.outbox import StreamOutbox, stored_body
+from fdn.services.streams.pieces import PieceJoiner, pieces_of
 from fdn.services.streams.placement import CopyHealth, is_majority
 from fdn.services.streams.records import EventPage, NewEvent, StreamRow, node_of
 from fdn.services.streams.requests import LeaderRequests
@@ -122,6 +124,7 @@ class StreamsPart(Part):
         self._pulling: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
         self._dropped = FailureLog(self._loop, "%d stream message(s) were dropped, the last with %s: %s")
+        self._pieces = PieceJoiner()
         self._messages_sent = 0
         self._is_closed = False
 
@@ -376,6 +379,7 @@ class StreamsPart(Part):
             self.on_view(self.kernel.view())
 
     def on_view(self, view: View) -> None:
+        self._pieces.keep(view.members)
         records = {}
         for node, data in {**self.records(view), self._node: _encode(self._record())}.items():
             with contextlib.suppress(ValueError):
@@ -436,19 +440,26 @@ class StreamsPart(Part):
         if node == self._node:
             self._loop.call_soon(self._on_message, node, message)
             return
-        envelope = Envelope(_CORE, PROTOCOL, 0, 0, None, msgspec.Raw(_encode(message)))
+        encoded = _encode(message)
+        envelope = Envelope(_CORE, PROTOCOL, 0, 0, None, msgspec.Raw(encoded))
         try:
             self.kernel.data.links.link(node, Channel.EVENTS).send_exempt(envelope)
         except Unreachable:
             pass  # the sender of each request repeats it
-        except OversizedEnvelope as error:
-            self._dropped.report(node, BadRequest(str(error), hint="raise data.body_bytes_max on every node"))
+        except OversizedEnvelope:
+            try:
+                for piece in pieces_of(self._boot + self._messages_sent, encoded):
+                    self._send(node, piece)
+            except ValueError as error:
+                self._dropped.report(node, BadRequest(str(error), hint="raise data.body_bytes_max on every node"))
 
     def _on_envelope(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         if origin.is_client:
             return
         try:
             message = decode(stored_body(envelope.body).copy(), _messages)
+            if isinstance(message, MessagePiece) and (whole := self._pieces.add(origin.peer, message)):
+                message = decode(msgspec.Raw(whole), _messages)
         except BadRequest as error:
             self._dropped.report(origin.peer, error)
         else:
@@ -460,7 +471,9 @@ class StreamsPart(Part):
             self._requests.on_answer(sender, message)
         elif isinstance(message, LeaderRequest):
             self._responder.on_request(sender, message, holder.led.get(message.stream) if holder else None)
-        elif holder is not None and node_of(message.sender) == sender and self._is_trusted(sender):
+        elif holder is None or isinstance(message, MessagePiece):
+            return
+        elif node_of(message.sender) == sender and self._is_trusted(sender):
             if isinstance(message, Replicate | SealLog) and message.row is not None:
                 self.catalog.learn([message.row])
             holder.on_message(message)

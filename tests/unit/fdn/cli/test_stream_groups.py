@@ -20,5 +20,5 @@ def test_dead_letters_are_shown_retried_and_dropped(capsys, tmp_path):
         assert typed("stream dead retry orders billing 1 --json") == {"retried": 1}
         assert typed("stream dead drop --all --yes --json") == {"dropped": 2}
         assert [(it["lag"], it["dead"]) for it in typed("consumer ls --json")] == [(1, 0)]
-        typed("stream consumer rm orders billing --yes")
+        typed("stream consumer rm orders/billing --yes")
         assert typed("consumer ls orders --json") == []

@@ -28,3 +28,7 @@ def test_durations_and_sizes_take_every_form():
 def test_an_invalid_declaration_is_refused(streams, text):
     with pytest.raises(fdn.ConfigError, match=text):
         fdn.Settings(streams=streams)
+
+
+def test_commas_separate_subjects_in_one_text_as_on_the_command_line():
+    assert fdn.StreamSettings(subjects="a.new, b.new,c").subjects == ("a.new", "b.new", "c")

@@ -73,3 +73,18 @@ async def test_events_that_retention_takes_from_a_group_are_reported(caplog):
         assert await group(cluster[0], "expired", "lag", "problem") == [3, 2, "no consumer runs"]
         assert await pull("a", 1) == [(4, 1), (5, 1)]
         assert "retention removed up to 3" in caplog.text
+
+
+@virtual
+async def test_an_event_that_the_leaders_disk_lacks_for_now_does_not_expire():
+    async with ordering(events=[bytes(300_000)]) as cluster:
+        node = cluster[0]
+        await node.subscribe("orders.>", refuse, durable="billing")
+        await cluster.advance(3)
+        store = node._parts.get("streaming")._disk.store
+        store.read = lambda *_: (1, 1, [])
+        await ask(node, "dead.retry")
+        await cluster.advance(1)
+        del store.read
+        await cluster.advance(1)
+        assert await group(node, "expired", "dead", "redelivered") == [0, 1, 1]

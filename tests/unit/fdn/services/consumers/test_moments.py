@@ -13,6 +13,8 @@ from fdn.services.consumers.moments import read_moment
         (60, 2e9 - 60),
         (datetime.timedelta(1), 2e9 - 86400),
         ("now", 2e9),
+        ("2h ago", 2e9 - 7200),
+        (datetime.date(2027, 1, 15), read_moment("since", "2027-01-15", 0)),
         ("inf", 0),
         ("99999d", 0),
         ("1800000000", 1.8e9),

@@ -73,3 +73,24 @@ async def test_a_slow_link_does_not_shrink_the_batches():
         subscription = await cluster[0].subscribe("orders.>", collect([]), durable="billing")
         await cluster.advance(6)
         assert subscription.handled == 500
+
+
+@virtual
+async def test_a_reader_that_dies_or_names_no_exception_does_not_keep_its_event():
+    async with ordering(events=[1, 2]) as cluster:
+        events = await cluster[0].subscribe("orders.>", durable="billing")
+
+        async def read():
+            async for event in events:
+                refuse(event.payload)
+
+        await asyncio.gather(read(), return_exceptions=True)
+        await cluster.advance(0.1)
+        assert await group(cluster[0], "dead") == [1]
+        await anext(events)
+        for wrong in (None, "no card", ValueError):
+            with pytest.raises(TypeError, match="takes an exception"):
+                events.mark_failed(wrong)
+        events.mark_failed(ValueError())
+        await events.close()
+        assert await group(cluster[0], "handled", "dead") == [0, 2]

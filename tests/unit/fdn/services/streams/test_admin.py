@@ -31,3 +31,33 @@ async def test_recover_continues_from_a_minority_only_when_the_majority_is_gone(
         assert (await node.streams.recover("s")).holders == ["n1"]
         await node.publish("s", 2)
         assert [event.payload async for event in node.replay("s")] == [1, 2]
+
+
+@pytest.mark.parametrize("purges", [False, True])
+@virtual
+async def test_events_after_the_recovery_of_a_lagging_copy_are_readable_on_every_copy(purges):
+    async with Cluster(3) as cluster:
+        leader = (await cluster[0].streams.create("s", "s")).leader
+        node, other = (each for each in cluster.nodes if each.name != leader)
+        survivor, *lost = (each._parts.get("streaming") for each in (node, other, cluster[leader]))
+        survivor._holder.on_message = lambda message: None
+        for _ in range(3):
+            await node.publish("s", "old")
+        if purges:
+            await node.streams.purge("s")
+        await cluster.advance(1)
+        for part in lost:  # these copies miss the rows that omit them
+            part._holder.on_row = part._holder.on_message = lambda _: None
+        del survivor._holder.on_message
+        alone = {"leader": "", "boot": 0, "copies": (survivor._holder.me,)}
+        await survivor.catalog.declare("s", lambda row: row.changed(epoch=row.epoch + 1, **alone))
+        for value in range(5):
+            await node.publish("s", value)
+        await cluster.advance(1)
+        for part in lost:
+            del part._holder.on_row, part._holder.on_message
+            part._holder.on_row(part.catalog.row("s"))
+        await cluster.advance(4)
+        assert [event.payload async for event in node.replay("s")] == list(range(5))
+        await node.stop()
+        assert [event.payload async for event in other.replay("s")] == list(range(5))

@@ -20,6 +20,7 @@ NIL = msgspec.Raw(b"\xc0")
         (messages.Replicated(*HEAD, round=5, version=3, ends={2: 10}), [4, *HEAD, 5, 3, {2: 10}]),
         (messages.LeaderRequest(stream="s", number=1, request="info", body=NIL), [5, "s", 1, "info", None]),
         (messages.LeaderAnswer(number=1, body=NIL), [6, 1, None, None]),
+        (messages.MessagePiece(number=1, index=0, count=2, data=b"x"), [7, 1, 0, 2, b"x"]),
     ],
 )
 def test_a_message_has_the_specified_form_and_may_grow(message, wire):
