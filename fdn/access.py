@@ -12,7 +12,7 @@ from typing import Any
 from fdn.coordination.lazy_consensus import LazyConsensus
 from fdn.errors import ConfigError, Denied
 from fdn.handlers.guard import AccessGuard
-from fdn.keys.acts import AUDITED, READS, acts_of
+from fdn.keys.acts import AUDITED, READS, REVEALING, acts_of
 from fdn.keys.audit import AuditLog
 from fdn.keys.keyring import Keyring, KeyWatch
 from fdn.keys.permissions import Permissions
@@ -152,7 +152,8 @@ class Access:
         denied = self.permissions.objection_to(session.peer, request, payload)
         if changes and denied is None:
             self.audit("authorised set changed", session.peer, request, always=True)
-        if request in AUDITED and denied is None:
+        is_audited = request in AUDITED or (request in REVEALING and not self.keyring.may_change(session.key))
+        if is_audited and denied is None:
             acts = ", ".join(" ".join(act) for act in acts_of(request, payload))
             self.audit("request allowed", session.peer, f"{request}: {acts}", always=True)
         return denied

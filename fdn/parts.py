@@ -185,7 +185,7 @@ PARTS: Final = [
         record_bytes_max=28,
         rows="config",
         exports=("fdn.services.config.desired",),
-        audited=("fdn.config.reveal",),
+        audited=tuple(_each("fdn.config", "reveal set rollback promote keep fix learn override drop", ADMIN)),
         follows_members=True,
     ),
     PartOf(

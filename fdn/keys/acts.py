@@ -11,13 +11,15 @@ from typing import Any, Final
 from fdn.keys.rules import beginning
 from fdn.parts import ADMIN, PARTS
 
-__all__ = ("AUDITED", "FREE", "READS", "SESSIONS", "acts_of", "owners_of")
+__all__ = ("AUDITED", "FREE", "READS", "REVEALING", "SESSIONS", "acts_of", "owners_of")
 
 # The kernel's requests that every key may send. They name the members, and change nothing.
 FREE: Final = frozenset({"fdn.node.ping", "fdn.node.info", "fdn.node.members", "fdn.node.knows", "fdn.stream.subjects"})
 _DECLARED: Final = {request: permission for part in PARTS for request, permission in part.requests.items()}
 AUDITED: Final = frozenset(request for part in PARTS for request in part.audited)
 READS: Final = frozenset(request for request, permission in _DECLARED.items() if permission.act == "read")
+# Members exchange secrets all the time, so these requests are audited when a client sends them.
+REVEALING: Final = frozenset(request for request, needs in _DECLARED.items() if needs.subject.startswith("secrets."))
 SESSIONS: Final = frozenset(request for request, permission in _DECLARED.items() if permission.subject == "<session>")
 _ROWS: Final = {f"fdn.{part.rows}/": part.rows for part in PARTS if part.rows}
 _OF_ONE_KIND: Final = {"fdn.line.push": "queue", "fdn.line.resize": "semaphore"}  # whatever kind they name

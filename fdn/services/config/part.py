@@ -51,7 +51,7 @@ class ConfigPart(Part):
         self._holder.tree.saved.node = kernel.identity.name
         self._replica = replica = ConfigReplica(self, self._holder.tree, kernel.settings.section("config"))
         releaser = Releaser(replica)
-        reports = ConfigReports(replica, releaser)
+        self._reports = reports = ConfigReports(replica, releaser)
         self._judge = RolloutJudge(replica, releaser, reports)
         reads = (reports.get, reports.explain, reports.reveal, reports.status, reports.history, reports.diff)
         writes = (releaser.set, releaser.rollback, releaser.promote, releaser.override, releaser.keep, releaser.drop)
@@ -110,6 +110,8 @@ class ConfigPart(Part):
             result = await (self._writes | self._reads)[verb](asked)
         except RecursionError:
             raise BadRequest("a value is nested too deeply") from None
+        if verb in self._writes:
+            result = self._reports.guarded_row(result)
         return result if verb == "reveal" else masked(msgspec.to_builtins(result))
 
     # -- called by the node

@@ -3,7 +3,7 @@
 import collections
 import contextlib
 from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -11,13 +11,14 @@ from msgspec.structs import replace
 from fdn.errors import NotFound, Unreachable
 from fdn.keys.sealed import MASK, is_sealed, unseal
 from fdn.services.config.layers import nearest
-from fdn.services.config.model import ConfigState, ValueChange, changes_between, path_of
+from fdn.services.config.model import ConfigState, MergeConflict, ValueChange, changes_between, path_of
 from fdn.services.config.releases import CUT_OFF, Releaser, release_row
 from fdn.services.config.replica import RECORD, ConfigReplica
 from fdn.services.config.requests import ConfigQuery, ConfigWrite
 
 __all__ = ("ConfigReports",)
 
+_Change = TypeVar("_Change", ValueChange, MergeConflict)
 _LOCAL: Final = ("default", "file", "environment")
 
 
@@ -68,7 +69,7 @@ class ConfigReports:
         trial = None
         if (it := state.head.trial) is not None:
             trial = {"release": it.release.number, "nodes": list(it.nodes), "watch_s": it.watch_s}
-            trial |= release_row(it.release)
+            trial |= self.guarded_row(release_row(it.release))
         return {
             "release": state.head.stable.number,
             "trial": trial,
@@ -97,7 +98,7 @@ class ConfigReports:
                 release = await self._releaser.stored(number, asked.timeout_s / 2, consistency)
                 keys = [it.path for it in release.changes] + [it.path for it in release.conflicts]
                 if not asked.path or any(_is_under(key, asked.path) for key in keys):
-                    rows.append(release_row(release) | {"changes": list(map(self._guarded, release.changes))})
+                    rows.append(self.guarded_row(release_row(release)))
             if len(rows) == asked.limit:
                 break
         return rows
@@ -154,6 +155,10 @@ class ConfigReports:
             self._replica.port.journal("drift", text, cause=asked.why, actor=asked.author)
         return report | {"fixed": fixed}
 
+    def guarded_row(self, row: dict[str, Any]) -> dict[str, Any]:
+        """Mask a release's values of the paths that have become secrets."""
+        return row | {key: list(map(self._guarded, row[key])) for key in ("changes", "conflicts") if key in row}
+
     async def _refresh(self) -> str:
         """Read the head if a majority answers. Returns the consistency that further reads can have."""
         replica = self._replica
@@ -164,13 +169,14 @@ class ConfigReports:
                 return "linearizable"
         return "local"
 
-    def _guarded(self, change: ValueChange) -> ValueChange:
+    def _guarded(self, change: _Change) -> _Change:
         """Mask the old values of a path that has become a secret."""
         path, current = path_of(change.path), self._replica.state.head.stable.values.get(change.path)
         fields = (it.schema.fields[path] for it in self._replica.tree.sections.values() if path in it.schema.fields)
         if not (current and is_sealed(current.value)) and not any(it.facts["secret"] for it in fields):
             return change
-        return ValueChange(change.path, *(it if it is msgspec.UNSET else MASK for it in (change.before, change.after)))
+        sides = (name for name in change.__struct_fields__ if name not in ("path", "policy"))
+        return replace(change, **{side: MASK for side in sides if getattr(change, side) is not msgspec.UNSET})
 
 
 def _outliers(rows: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:

@@ -2,6 +2,7 @@ import pytest
 
 import fdn
 from fdn.cli.root import run
+from fdn.keys.audit import entries
 from fdn.keys.sealed import seal
 from tests.unit.fdn.services.config.shop import Shop, started
 
@@ -10,12 +11,15 @@ def test_a_secret_is_masked_everywhere_and_readable_by_rule(tmp_path, monkeypatc
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     rules = ("ops admin config.>", "ops admin journal.>", "ops read >", "ops write >", "app admin secrets.shop.key")
-    keys = ("init", "issue n1", "issue ops --client", "issue app --client")
+    rules += ("root admin >",)
+    keys = ("init", "issue root --client", "issue n1", "issue ops --client", "issue app --client")
     for line in (*(f"keys {it}" for it in keys), *(f"acl set allow {it}" for it in rules)):
         assert run(line.split()) == 0
-    n1, ops, app = (str(next(tmp_path.rglob(f"{name}.key"))) for name in ("n1", "ops", "app"))
+    n1, ops, app, root = (str(next(tmp_path.rglob(f"{name}.key"))) for name in ("n1", "ops", "app", "root"))
     with (
-        fdn.sync.Node(key_file=n1, parts={"config": {"check_timeout_s": 60}}) as node,
+        fdn.sync.Node(
+            key_file=n1, audit_file=str(tmp_path / "audit"), parts={"config": {"check_timeout_s": 60}}
+        ) as node,
         fdn.sync.Client(node.endpoint, key_file=ops, timeout=60) as client,
         fdn.sync.Client(node.endpoint, key_file=app, timeout=60) as reader,
     ):
@@ -41,6 +45,10 @@ def test_a_secret_is_masked_everywhere_and_readable_by_rule(tmp_path, monkeypatc
         ):
             with pytest.raises(fdn.Denied):
                 denied()
+        with fdn.sync.Client(node.endpoint, key_file=root, timeout=60) as admin:
+            admin.call("fdn.config.member", {"op": "state"}, channel="coordination")
+    allowed = [it["why"].partition(":")[0] for it in entries(tmp_path / "audit") if it["what"] == "request allowed"]
+    assert allowed == [f"fdn.config.{verb}" for verb in ("set", "override", "reveal", "member")]
 
 
 @fdn.testing.virtual

@@ -1,3 +1,4 @@
+import fdn
 from fdn.services.config.schema import ConfigSchema
 from fdn.testing import virtual
 from tests.unit.fdn.services.config.shop import Shop, ask, started
@@ -41,3 +42,21 @@ async def test_drift_is_named_and_mended_and_unread_paths_are_listed(tmp_path):
         assert (await ask(cluster[0], "fix"))["drift"] == []
         assert odd.now == one.now
         assert [it.path for it in await one.diff(0)] == ["shop.batch"]
+
+
+@virtual
+async def test_old_values_of_a_field_that_became_a_secret_are_masked():
+    class Upgraded(fdn.Config, name="shop"):
+        banner: fdn.Secret
+
+    async with started() as (cluster, (one, _, cut)):
+        cluster.partition([2])
+        await cluster.advance(10)
+        await one.set(banner="hush 1")
+        await cut.set(banner="hush 2")
+        cluster.heal()
+        await fdn.testing.until(lambda: one.now.banner == "hush 2")
+        config = (await cluster.start("new")).config(Upgraded)
+        removal, history = await config.set(unset="banner"), await config.history()
+        assert (removal.changes[0].before, history[1].conflicts[0].ours) == ("***", "***")
+        assert "hush" not in str(history)
