@@ -47,9 +47,10 @@ def measure_config(nodes: int, changes: int, trials: int, watch_s: float, say: C
             members.append(stack.enter_context(BenchProcess("config-member", **given)))
         for each in members:
             each.ask("warm_up", _ANSWER_S)
-        say(f"{changes} changes")
         spreads_ms = []
         for mark in range(1, changes + 1):
+            if mark % 50 == 1:
+                say(f"change {mark} of {changes}")
             began = members[mark % nodes].ask("set", _ANSWER_S, mark=mark)["at"]
             spreads_ms.append(1000 * (max(it.ask("seen", _ANSWER_S, mark=mark)["at"] for it in members) - began))
         spreads_ms.sort()

@@ -93,12 +93,14 @@ def _fails_more(one: CallSample, other: CallSample, settings: ConfigSettings, ch
 
 
 def _is_slower(one: Distribution, other: Distribution, settings: ConfigSettings, chance: float) -> bool:
-    usual = other.quantile(0.99) or 0.0
-    limit = usual + max(usual * (settings.worse_p99 - 1) * _P99_MARGIN, settings.worse_p99_min_s)
-    if (one.quantile(0.99) or 0.0) < limit:
-        return False
-    # A few very slow calls show at the limit. A shift of all calls shows sooner at the other group's p99.
-    return any(_fisher(_above(one, it), one.count, _above(other, it), other.count) < chance for it in (limit, usual))
+    for q in (0.99, 0.5):  # a stall that hits all nodes hides a slowdown in the p99, but not in the median
+        usual = other.quantile(q) or 0.0
+        limit = usual + max(usual * (settings.worse_p99 - 1) * _P99_MARGIN, settings.worse_p99_min_s)
+        # A few very slow calls show at the limit. A shift of all calls shows sooner at the other group's quantile.
+        chances = (_fisher(_above(one, it), one.count, _above(other, it), other.count) for it in (limit, usual))
+        if (one.quantile(q) or 0.0) >= limit and min(chances) < chance:
+            return True
+    return False
 
 
 def _above(samples: Distribution, seconds: float) -> int:

@@ -29,3 +29,11 @@ def test_twenty_of_twenty_beside_nodes_with_some_errors(count, failing, factor, 
     others = calls(rng, 2400, 0.01, 1)
     for _ in range(20):
         assert compare(calls(rng, count, failing, factor), others, ConfigSettings(), is_late=True).outcome == outcome
+
+
+@pytest.mark.parametrize(("factor", "outcome"), [(2, "worse"), (1, "same")])
+def test_a_stall_of_all_nodes_hides_no_slowdown(factor, outcome):
+    groups = calls(random.Random(1), 400, 0, factor), calls(random.Random(2), 400, 0, 1)
+    for group in groups:
+        group["call.in work"].seconds.add(1.0, 10)
+    assert compare(*groups, ConfigSettings(), is_late=True).outcome == outcome
