@@ -13,7 +13,7 @@ from fdn.errors import ConfigError
 from fdn.events.handlers import OrderedBy
 from fdn.events.subscriptions import policy_of
 from fdn.handlers.services import valid_name
-from fdn.messages.rerun_pauses import valid_retries
+from fdn.messages.rerun_pauses import subscription_retries, valid_retries
 from fdn.messages.subjects import valid_pattern, valid_queue
 from fdn.runtime.schedule import Interval, Schedule
 from fdn.services.registry.check import Looking, checks_of
@@ -114,7 +114,7 @@ class App(AppContents):
         queue_max: int | None = None,
         concurrency: int = 1,
         ordered_by: OrderedBy | None = None,
-        retries: int = 0,
+        retries: int | None = None,
         durable: str = "",
         since: "Moment | None" = None,
         backoff: Duration | None = None,
@@ -134,12 +134,12 @@ class App(AppContents):
         policy_of(policy)
 
         def declare(handler: H) -> H:
-            valid_retries(retries, handler)
+            count = subscription_retries(retries, handler, durable)
             is_durable = durable or since is not None or backoff is not None
             durability = {"durable": durable, "since": since, "backoff": backoff} if is_durable else None
             self.subscriptions.append(
                 DeclaredSubscription(
-                    pattern, handler, queue, policy, queue_max, concurrency, ordered_by, retries, durability
+                    pattern, handler, queue, policy, queue_max, concurrency, ordered_by, count, durability
                 )
             )
             return handler

@@ -16,7 +16,7 @@ from fdn.cli.examples import examples
 from fdn.cli.gathered import clock
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, note
-from fdn.errors import ConfigError
+from fdn.errors import ConfigError, NotFound
 
 if TYPE_CHECKING:
     from fdn.events.patterns.pattern import Pattern
@@ -36,10 +36,11 @@ _PLACE: Final = operator.attrgetter("at", "stream", "sequence")
 @click.option("-n", "--limit", type=click.IntRange(1), default=10_000, help="Matches to list for each pattern (10000).")
 @click.option("--state-max", type=click.IntRange(1), default=100_000, help="Events in open windows (100000).")
 @click.pass_obj
-def command(invocation: Invocation, /, file: str, since: str | None, until: str, limit: int, state_max: int) -> None:
+def command(invocation: Invocation, /, file: str, since: str | None, until: str, limit: int, state_max: int) -> int:
     """List where patterns match the stored events.
 
     FILE is a TOML file with a [patterns] table, or one pattern in quotes. A stream must store each of its subjects.
+    A pattern without a stream is skipped, and the exit code is not 0.
     """
     from fdn.events.patterns.pattern import Pattern
     from fdn.services.consumers.moments import read_moment
@@ -61,15 +62,24 @@ def command(invocation: Invocation, /, file: str, since: str | None, until: str,
             read[pattern.name] += 1
             yield next(copies)
 
-    rows = []
+    rows, failures = [], []
     with connected(invocation, reconnect=True) as client:
         for pattern in patterns:
-            matches = pattern.scan(events(pattern), until=min(end, now))
-            rows += (shown := list(itertools.islice(matches, limit)))
-            more = sum(1 for _ in matches)
+            try:
+                matches = pattern.scan(events(pattern), until=min(end, now))
+                shown = list(itertools.islice(matches, limit))
+                more = sum(1 for _ in matches)
+            except NotFound as error:
+                failures.append(error)
+                if len(failures) == len(patterns):
+                    raise
+                note(f"{pattern.name}: skipped, because {error.message}")
+                continue
+            rows += shown
             cut = f"; the first {limit} are listed" if more else ""
             note(f"{pattern.name}: {len(shown) + more} match(es) in {read[pattern.name]} event(s){cut}")
     rows.sort(key=lambda match: match.at)
     invocation.emit(
         rows, Column("at", "TIME", show=clock), Column("pattern"), Column("key"), Column("since", show=clock)
     )
+    return 1 if failures else 0

@@ -25,7 +25,7 @@ from fdn.client.verbs import END, FOREVER, Steps
 from fdn.client.wires import Wires
 from fdn.durations import Duration
 from fdn.errors import ConfigError, Error, may_have_run, raised_by_handler
-from fdn.messages.rerun_pauses import valid_retries
+from fdn.messages.rerun_pauses import subscription_retries
 
 if TYPE_CHECKING:
     import asyncio
@@ -322,7 +322,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         *,
         payload: Any = None,
         queue: str = "",
-        retries: int = 0,
+        retries: int | None = None,
         timeout: Duration | None = None,
     ) -> "ClientSubscription": ...
 
@@ -334,7 +334,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         *,
         payload: Any = None,
         queue: str = "",
-        retries: int = 0,
+        retries: int | None = None,
         timeout: Duration | None = None,
         durable: str,
         since: "Moment | None" = None,
@@ -348,7 +348,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         *,
         payload: Any = None,
         queue: str = "",
-        retries: int = 0,
+        retries: int | None = None,
         timeout: Duration | None = None,
         durable: str = "",
         since: "Moment | None" = None,
@@ -365,6 +365,7 @@ class Client(AgreeingDriver["ClientClaim"]):
                 dropped.
             queue: A consumer group. Each event reaches one member of the group in the whole cluster.
             retries: The number of reruns after the handler raises. The pauses double from 0.1 s to 5 s.
+                None is 0, or 5 with `durable`.
             timeout: The time limit for the members' confirmations. None uses the node's `events.subscribe_timeout_s`; 0
                 does not wait.
             durable: The name of a durable group on the streams that store `pattern`. See `fdn.Node.subscribe`.
@@ -390,7 +391,7 @@ class Client(AgreeingDriver["ClientClaim"]):
                 since=since,
                 backoff=backoff,
             )
-        valid_retries(retries, handler)
+        retries = subscription_retries(retries, handler)
         convert = None if payload is None else converter(payload)
         inbox = await self._do(self._verbs.subscribe(pattern, queue, timeout))
         return ClientSubscription(self, inbox, handler, retries, convert)

@@ -83,9 +83,10 @@ class StreamGate:
 
         Args:
             view: The members after the attempt to join.
-            was_member: Whether the node belonged to a cluster with consensus before this start.
+            was_member: Whether the node belonged to a cluster with consensus before this start. Such a node also waits
+                for that cluster, but only if it uses streams.
         """
-        if was_member:
+        if was_member and self.sink is not None and self.sink.subjects():
             self._alone = self._loop.call_later(_ALONE_S, self._stay_alone)
         self._is_joining, self._lacks_records = False, True
         self.on_view(view)

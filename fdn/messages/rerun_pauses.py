@@ -5,10 +5,11 @@ from typing import Final
 
 from fdn.errors import ConfigError
 
-__all__ = ("rerun_pauses", "valid_retries")
+__all__ = ("rerun_pauses", "subscription_retries", "valid_retries")
 
 _FIRST_S: Final = 0.1
 _LONGEST_S: Final = 5.0
+_DURABLE_RETRIES: Final = 5
 
 
 def valid_retries(retries: int, handler: object) -> int:
@@ -22,6 +23,13 @@ def valid_retries(retries: int, handler: object) -> int:
     if retries and handler is None:
         raise ConfigError(f"retries={retries} without a handler", hint="pass a handler, or retry inside the loop")
     return retries
+
+
+def subscription_retries(retries: int | None, handler: object, durable: str = "") -> int:
+    """Return a subscription's checked `retries`, or its default. A durable group also retries without a handler."""
+    if retries is None:
+        return _DURABLE_RETRIES if durable else 0
+    return valid_retries(retries, durable or handler)
 
 
 def rerun_pauses(retries: int) -> Iterator[float]:

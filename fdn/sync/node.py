@@ -26,7 +26,7 @@ from fdn.exits import run_loop
 from fdn.handlers.draining import DrainReport
 from fdn.messages.blob import Blob, Progress
 from fdn.messages.offers import Offer
-from fdn.messages.rerun_pauses import valid_retries
+from fdn.messages.rerun_pauses import subscription_retries
 from fdn.node import NodeStats
 from fdn.runtime.facts import Fact
 from fdn.runtime.send_options import Key
@@ -314,7 +314,7 @@ class Node(BlockingAgreement):
         queue: str = "",
         policy: str = "wait",
         queue_max: int | None = None,
-        retries: int = 0,
+        retries: int | None = None,
         timeout: Duration | None = None,
     ) -> "NodeSubscription[T]": ...
 
@@ -328,7 +328,7 @@ class Node(BlockingAgreement):
         queue: str = "",
         policy: str = "wait",
         queue_max: int | None = None,
-        retries: int = 0,
+        retries: int | None = None,
         timeout: Duration | None = None,
         durable: str,
         since: "Moment | None" = None,
@@ -344,7 +344,7 @@ class Node(BlockingAgreement):
         queue: str = "",
         policy: str = "wait",
         queue_max: int | None = None,
-        retries: int = 0,
+        retries: int | None = None,
         timeout: Duration | None = None,
         durable: str = "",
         since: "Moment | None" = None,
@@ -362,6 +362,7 @@ class Node(BlockingAgreement):
                 from the publishers' nodes to this node.
             queue_max: The queue's capacity in events. None uses `events.queue_max`.
             retries: The number of reruns after the handler raises. The pauses double from 0.1 s to 5 s.
+                None is 0, or 5 with `durable`.
             timeout: The time limit for the members' confirmations. None uses the node's `events.subscribe_timeout_s`; 0
                 does not wait.
             durable: The name of a durable group on the streams that store `pattern`. See `fdn.Node.subscribe`.
@@ -399,7 +400,7 @@ class Node(BlockingAgreement):
             )
             return await wanted
 
-        valid_retries(retries, handler)
+        retries = subscription_retries(retries, handler)
         return NodeSubscription(self, self._do(subscribe), handler, retries)
 
     def serve(

@@ -147,7 +147,7 @@ class EventVerbs(Assembly):
         queue_max: int | None = None,
         concurrency: int = 1,
         ordered_by: OrderedBy | None = None,
-        retries: int = 0,
+        retries: int | None = None,
         timeout: Duration | None = None,
     ) -> Subscription[Event[T]]: ...
 
@@ -163,7 +163,7 @@ class EventVerbs(Assembly):
         queue_max: int | None = None,
         concurrency: int = 1,
         ordered_by: OrderedBy | None = None,
-        retries: int = 0,
+        retries: int | None = None,
         timeout: Duration | None = None,
     ) -> Subscription[Event[T] | Gap]: ...
 
@@ -179,7 +179,7 @@ class EventVerbs(Assembly):
         queue_max: int | None = None,
         concurrency: int = 1,
         ordered_by: OrderedBy | None = None,
-        retries: int = 0,
+        retries: int | None = None,
         timeout: Duration | None = None,
         durable: str,
         since: "Moment | None" = None,
@@ -197,7 +197,7 @@ class EventVerbs(Assembly):
         queue_max: int | None = None,
         concurrency: int = 1,
         ordered_by: OrderedBy | None = None,
-        retries: int = 0,
+        retries: int | None = None,
         timeout: Duration | None = None,
         durable: str = "",
         since: "Moment | None" = None,
@@ -223,6 +223,7 @@ class EventVerbs(Assembly):
             ordered_by: Keeps events with one key sequential under `concurrency`. Pass the name of a payload field or
                 handler parameter, or a function of the handler's arguments.
             retries: The number of reruns after the handler raises. The pauses double from 0.1 s to 5 s.
+                None is 0, or 5 with `durable`.
             timeout: The time limit for the members' confirmations. None uses the node's `events.subscribe_timeout_s`; 0
                 does not wait.
             durable: The name of a durable group on the streams that store `pattern`. Its consumers share the events,
@@ -263,7 +264,7 @@ class EventVerbs(Assembly):
             queue_max=queue_max,
             concurrency=concurrency,
             ordered_by=ordered_by,
-            retries=retries,
+            retries=0 if retries is None else retries,
             decoder=PLAIN if payload is None else decoder_for(payload),  # type: ignore[arg-type]
         )
         await self._events.announced(subscription, timeout)

@@ -4,7 +4,7 @@ from typing import Any, Final, NamedTuple
 
 from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, ConfigError
-from fdn.messages.rerun_pauses import valid_retries
+from fdn.messages.rerun_pauses import subscription_retries
 from fdn.messages.subjects import valid_pattern, valid_queue
 from fdn.services.consumers.messages import PULL_EVENTS_MAX
 from fdn.services.consumers.moments import Moment, read_moment
@@ -38,7 +38,7 @@ def durable_options(
     queue_max: int | None = None,
     concurrency: int = 1,
     ordered_by: object = None,
-    retries: int = 0,
+    retries: int | None = None,
     backoff: Duration | None = None,
     since: Moment | None = None,
 ) -> DurableOptions:
@@ -71,8 +71,8 @@ def durable_options(
         read_moment("since", since or 0, 0.0)
     except BadRequest as error:
         raise ConfigError(error.message, hint=error.hint) from None
-    retries, prefetch_max = min(valid_retries(retries, durable), 2**62), min(prefetch_max, PULL_EVENTS_MAX)
-    field = str(ordered_by or "")
+    retries = min(subscription_retries(retries, handler, durable), 2**62)
+    field, prefetch_max = str(ordered_by or ""), min(prefetch_max, PULL_EVENTS_MAX)
     return DurableOptions(valid_pattern(pattern), durable, concurrency, field, retries, backoff_s, since, prefetch_max)
 
 

@@ -3,7 +3,7 @@ from tests.unit.fdn.cli.stream_shop import stream_shop
 
 def test_dead_letters_are_shown_retried_and_dropped(capsys, tmp_path):
     with stream_shop(capsys, tmp_path) as (typed, node):
-        with node.subscribe("orders.>", durable="billing") as events:
+        with node.subscribe("orders.>", durable="billing", retries=0) as events:
             for _ in range(3):
                 events.mark_failed(KeyError(events.next(60).payload))
         assert [it["id"] for it in typed("stream dead ls billing --json")] == [f"orders/billing/{n}" for n in (1, 2, 3)]

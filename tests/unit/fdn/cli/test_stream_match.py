@@ -11,7 +11,8 @@ repeated = "orders.* then orders.new within 1h by payload"
 def test_patterns_match_over_two_streams(capsys, tmp_path):
     (file := tmp_path / "patterns.toml").write_bytes(PATTERNS)
     with stream_shop(capsys, tmp_path) as (typed, _):
-        typed(f"stream match {file}", 4)  # without a stream for it, each payment would look missing
+        found = typed(f"stream match {file} --json", 1)  # without a stream for it, each payment would look missing
+        assert [each["pattern"] for each in found] == ["unshipped"]
         typed("stream create bank")
         typed("pub bank.paid 72")
         found = typed(f"stream match {file} --since 7d --json")

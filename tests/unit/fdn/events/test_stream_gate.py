@@ -35,8 +35,11 @@ async def test_events_wait_for_the_records_and_then_for_the_catalog():
 async def test_a_former_member_that_stays_alone_publishes_in_the_end_and_a_stop_ends_the_wait():
     gate = StreamGate(asyncio.get_running_loop(), 10.0)
     gate.joined(EMPTY_VIEW, was_member=True)
+    assert not gate.captures("a")  # a node without streams never waits for its former cluster
+    gate.sink = Mock(is_behind=False, stream_of={}.get, subjects=lambda: ["b"])
+    gate.joined(EMPTY_VIEW, was_member=True)
     assert gate.captures("a")
-    assert await gate.subjects() == []
+    assert await gate.subjects() == ["b"]
     gate.hold()
     gate.close()
     with pytest.raises(Unreachable):

@@ -25,7 +25,7 @@ async def test_a_handler_gets_its_own_context_and_may_exit_or_close():
     async with Cluster() as cluster:
         node = await cluster.start(interceptors=(Watching(),))
         await node.streams.create("orders", ["orders.>"])
-        subscription = await node.subscribe("orders.>", bill, durable="billing")
+        subscription = await node.subscribe("orders.>", bill, durable="billing", retries=0)
         await node.publish("orders.a", 1, headers={"tenant": "blue"})
         await node.publish("orders.b", 2)
         await subscription.wait_closed()

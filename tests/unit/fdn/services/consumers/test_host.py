@@ -79,7 +79,7 @@ async def test_events_that_retention_takes_from_a_group_are_reported(caplog):
 async def test_an_event_that_the_leaders_disk_lacks_for_now_does_not_expire():
     async with ordering(events=[bytes(300_000)]) as cluster:
         node = cluster[0]
-        await node.subscribe("orders.>", refuse, durable="billing")
+        await node.subscribe("orders.>", refuse, durable="billing", retries=0)
         await cluster.advance(3)
         store = node._parts.get("streaming")._disk.store
         store.read = lambda *_: (1, 1, [])
@@ -88,3 +88,15 @@ async def test_an_event_that_the_leaders_disk_lacks_for_now_does_not_expire():
         del store.read
         await cluster.advance(1)
         assert await group(node, "expired", "dead", "redelivered") == [0, 1, 1]
+
+
+@virtual
+async def test_a_durable_subscription_retries_five_times_by_default():
+    app = fdn.App()
+    app.subscribe("orders.>", durable="billing")(refuse)
+    app.subscribe("orders.>")(refuse)
+    assert [each.retries for each in app.subscriptions] == [5, 0]
+    async with ordering(events=[1]) as cluster:
+        await cluster[0].subscribe("orders.>", refuse, durable="billing", backoff=0)
+        await cluster.advance(1)
+        assert await group(cluster[0], "redelivered", "dead") == [5, 1]

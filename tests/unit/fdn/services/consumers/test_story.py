@@ -18,7 +18,7 @@ async def test_a_key_finds_its_events_and_what_they_caused_on_all_nodes():
 
         n1.serve("charge", refuse)
         n2.serve("look", lambda: None)
-        await n2.subscribe("orders.new", bill, durable="billing")
+        await n2.subscribe("orders.new", bill, durable="billing", retries=0)
         await n2.subscribe("mail", lambda: None)
         await cluster.settle()
         for order in ("4711", "4712"):

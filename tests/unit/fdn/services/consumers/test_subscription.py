@@ -31,9 +31,9 @@ async def test_a_stuck_consumer_holds_up_one_event_and_keeps_it():
 @virtual
 async def test_an_iterator_acknowledges_fails_or_returns_each_event():
     async with ordering(events=[1, "misfit", 3, 4]) as cluster:
-        async with await cluster[0].subscribe("orders.>", payload=int, durable="billing") as events:
+        async with await cluster[0].subscribe("orders.>", payload=int, durable="billing", retries=0) as events:
             assert [(await asyncio.wait_for(anext(events), 1)).payload for _ in range(2)] == [1, 3]
-        events = await cluster[0].subscribe("orders.>", durable="billing")
+        events = await cluster[0].subscribe("orders.>", durable="billing", retries=0)
         with pytest.raises(ValueError, match="no card for 3"):
             async with events:
                 refuse((await anext(events)).payload)
@@ -78,7 +78,7 @@ async def test_a_slow_link_does_not_shrink_the_batches():
 @virtual
 async def test_a_reader_that_dies_or_names_no_exception_does_not_keep_its_event():
     async with ordering(events=[1, 2]) as cluster:
-        events = await cluster[0].subscribe("orders.>", durable="billing")
+        events = await cluster[0].subscribe("orders.>", durable="billing", retries=0)
 
         async def read():
             async for event in events:

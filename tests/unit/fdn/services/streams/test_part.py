@@ -199,7 +199,7 @@ async def test_a_declared_stream_that_cannot_be_created_acknowledges_nothing():
 @virtual
 async def test_a_member_that_restarts_without_seeds_learns_of_a_stream_before_it_publishes():
     async with Cluster(3, expect=3) as cluster:
-        await cluster[0].kv.put("consensus", "runs")
+        await cluster[0].streams.create("earlier", "earlier")
         await cluster.advance(1)
         cluster.kill(0)
         await cluster.advance(2)
