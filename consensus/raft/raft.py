@@ -406,7 +406,7 @@ class Raft:
                 for request in self._forwarded.on_answer(message.context):
                     state.answer_when_applied(message.index, request)
             case _:
-                assert_never(message)
+                return False
         return True
 
     def _on_stale(self, sender: NodeId, message: Message) -> None:

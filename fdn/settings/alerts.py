@@ -84,7 +84,8 @@ class AlertSettings:
     pattern_state_max: int = within(100_000, 1, 10_000_000)
 
     def __post_init__(self) -> None:
-        if isinstance(self.builtin, list | tuple) and (unknown := [it for it in self.builtin if it not in BUILTIN]):
+        names: object = self.builtin  # the types are checked later
+        if isinstance(names, list | tuple) and (unknown := [it for it in names if it not in BUILTIN]):
             hint = f"there are {', '.join(BUILTIN)}"
             raise ConfigError(f"alerts.builtin names the unknown alert {unknown[0]!r}", hint=hint, key="alerts.builtin")
 

@@ -168,15 +168,15 @@ class ZmqConnection(Outbox):
         self._finish(EventKind.CLOSED, detail)
 
     def _takes_whole(self, size: int) -> bool:
-        area = self._detour and self._detour.area
+        area = self._detour.area if self._detour else None
         return area is not None and not self._held and area.has_room(size)
 
     def _is_staging(self) -> bool:
-        area = self._detour and self._detour.area
+        area = self._detour.area if self._detour else None
         return area is not None and area.is_staging
 
     def _gather(self, pieces: Sequence[bytes]) -> bytes:
-        area = self._detour and self._detour.area
+        area = self._detour.area if self._detour else None
         return (area and area.stage(pieces, joined=True)) or b"".join(pieces)
 
     def _end_detour(self) -> None:
