@@ -62,6 +62,11 @@ def docs(root: Path, arguments: Sequence[str]) -> int:
 
             print(picture.write(root))
             return 0
+        case ["--screenshots"]:
+            from tools import screenshots  # here, because it imports fdn, which is only in .venv
+
+            print(screenshots.write(root))
+            return 0
     if [*arguments] != ["--write"]:
         return checks.become_pytest(root, ["tests/docs", *arguments])
     from tools import overlays, performance, reference  # here, because it imports fdn, which is only in .venv
@@ -144,6 +149,7 @@ Without a flag, the command lists the missing Debian packages and asks. Without 
 _DOCS_OPTIONS: Final = f"""
   --write             regenerate the reference pages and the tables of figures
   --picture           record the README's picture from three real processes
+  --screenshots       photograph the dashboard of a real cluster with Chromium (six minutes)
   --words [REVISION]  count hard-to-read sentences at REVISION (default {words.RELEASE}) and in the working tree
 """
 

@@ -86,8 +86,8 @@ for _apps, _name, _version, _service in (
 
 @billing.subscribe("orders.*.created", durable="billing", retries=1)
 async def bill(order: dict[str, Any]) -> None:
-    """Turn every hundredth order into a dead letter."""
-    if order["order"] % 100 == 0:
+    """Turn order 100 into a dead letter."""
+    if order["order"] == 100:
         raise LookupError(f"order {order['order']} has no billing address")
 
 

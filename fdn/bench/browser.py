@@ -39,6 +39,7 @@ _FLAGS: Final = (
 )
 _PIPES: Final = 'exec "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1'  # Chromium reads descriptor 3 and writes 4
 _KEY_CODES: Final = {"Tab": 9, "Enter": 13, "Escape": 27, "ArrowLeft": 37, "ArrowRight": 39, "ArrowDown": 40}
+_LOADS_MAX: Final = 5  # Chromium aborts a load when any network interface changes
 _POLL_S: Final = 0.08
 
 
@@ -106,11 +107,14 @@ class Browser:
 
     def open(self, url: str) -> None:
         """Load `url` as a new document, even if only its fragment differs."""
-        for each in ("about:blank", url):
-            self.evaluate("window.outdated = true")
-            if failure := self.send("Page.navigate", url=each).get("errorText"):
-                raise Error(f"cannot open {each}: {failure}")
-            self.wait("!window.outdated && document.readyState === 'complete'")
+        known = len(self.errors)
+        for _ in range(_LOADS_MAX):
+            del self.errors[known:]
+            failure = self._load("about:blank") or self._load(url)
+            if "ERR_NETWORK_CHANGED" not in f"{failure} {self.errors[known:]}":
+                break
+        if failure:
+            raise Error(f"cannot open {url}: {failure}")
 
     def evaluate(self, expression: str) -> Any:
         """Return the value of a JavaScript expression, or of the promise that it makes."""
@@ -151,6 +155,12 @@ class Browser:
     def screenshot(self) -> bytes:
         """Return the viewport as a PNG image."""
         return base64.b64decode(self.send("Page.captureScreenshot")["data"])
+
+    def _load(self, url: str) -> str:
+        self.evaluate("window.outdated = true")
+        failure: str = self.send("Page.navigate", url=url).get("errorText", "")
+        self.wait("!window.outdated && document.readyState === 'complete'")
+        return failure
 
     def _receive(self, method: str, ends_at: float) -> Any:
         assert self._process.stdout is not None

@@ -20,6 +20,7 @@ import yaml
 
 from fdn.deployment import kubernetes
 from tests.integration.discovery.dnsmasq import NameServer
+from tests.integration.interfaces import own_interfaces
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 PODS = 3
@@ -27,6 +28,12 @@ PODS = 3
 
 def ip(*arguments: str) -> None:
     subprocess.run(["ip", *arguments], check=True, capture_output=True)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def interfaces():
+    with own_interfaces():
+        yield
 
 
 @pytest.fixture

@@ -1,7 +1,7 @@
 """The feeds of consensus, claims and keys, and the actions on keys.
 
 Looking never starts consensus. The node asks with its own key, so these functions keep viewers away from the keys
-under `fdn/`, which hold permissions and secrets.
+under `fdn.` and `fdn/`, which hold permissions, secrets and the state of other features.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ from fdn.services.dashboard.details.queries import Parameters, SystemAsk, given
 __all__ = ("claims", "consensus", "delete", "key", "keys", "put")
 
 _KINDS: Final = ("lock", "semaphore", "election", "barrier", "queue")
-_RESERVED: Final = "fdn/"
+_RESERVED: Final = ("fdn.", "fdn/")  # neighbours in the order of keys
 _AFTER_RESERVED: Final = "fdn0"
 _CLAIMS_MAX: Final = 200
 _KEYS_MAX: Final = 50
@@ -36,7 +36,7 @@ async def consensus(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     status, members, info = await asyncio.gather(*map(ask, ("fdn.raft.status", "fdn.node.members", "fdn.node.info")))
     names = {each["node"]: each["name"] for each in members}
     history = [{"at": int(info["time"] - each.pop("age_ms") / 1000), **each} for each in status.get("history", ())]
-    leader, trouble, peers = names.get(status["leader"]), status["missing"], []
+    leader, trouble, peers = names.get(status["leader"]), status["missing"], list[Any]()
     if leader:
         with contextlib.suppress(Error, TimeoutError):
             asked = asyncio.gather(ask("fdn.raft.status", node=leader), ask("fdn.raft.peers", node=leader))
@@ -145,5 +145,5 @@ def _unreserved(name: object) -> str:
     if not isinstance(name, str):
         raise BadRequest(f"key={name!r}", hint="pass text")
     if name.startswith(_RESERVED):
-        raise Denied(f"the dashboard neither shows nor changes the keys under {_RESERVED}", hint="use `fdn kv`")
+        raise Denied("the dashboard neither shows nor changes the keys under fdn. and fdn/", hint="use `fdn kv`")
     return name

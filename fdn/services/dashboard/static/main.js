@@ -43,6 +43,7 @@ function menu(current, overview) {
 function toolbar(overview, trouble) {
   const { from, to } = period();
   const range = from && `${time(from)} to ${time(to)}`;
+  const coverage = ({ collected_at, status }) => (collected_at ? status.coverage : "Asking the nodes…");
   const cleared = { from: null, to: null };
   const age = ({ at }) =>
     saved ? `saved ${day(at)} ${clock(at)}` : connection.paused ? `paused at ${time(at)}` : time(at);
@@ -52,7 +53,7 @@ function toolbar(overview, trouble) {
       "p.coverage",
       overview && [
         ui.mark(trouble ? "gone" : overview.status.level),
-        h("span", { role: "status" }, trouble ? "Out of date" : overview.status.coverage),
+        h("span", { role: "status" }, trouble ? "Out of date" : coverage(overview)),
         ui.quiet(" · ", age(overview)),
       ],
     ),
@@ -136,7 +137,11 @@ function drawBody() {
       "main",
       { key, tabindex: -1, "data-page": page.page },
       h(".live", { role: "alert" }, problems.map(ui.problem)),
-      h(".live", { class: trouble && "outdated", "aria-busy": !fresh }, overview && content(page, overview)),
+      h(
+        ".live",
+        { class: trouble && "outdated", "aria-busy": !fresh || !overview?.collected_at },
+        overview && content(page, overview),
+      ),
     ),
     searchDialog(overview ?? {}),
     actionDialog(),

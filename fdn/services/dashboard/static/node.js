@@ -39,10 +39,17 @@ export function nodePage({ name }, overview) {
       runs && ui.link("channels", { node: name }, "Channels"),
     ),
     ui.live("node", { name }, (data) => [
-      ui.card("Process", process(data, node), ui.several(data.tags, ui.tag), ui.tag(node.role), ui.code(data.endpoint)),
+      runs &&
+        ui.card(
+          "Process",
+          process(data, node),
+          ui.several(data.tags, ui.tag),
+          ui.tag(node.role),
+          ui.code(data.endpoint),
+        ),
       data.box && blackBox(data.box),
     ]),
-    ui.live("overview", { node: name, ...period() }, (own) => [timeline(own), runs && servicesCard(own.services)]),
+    ui.live("overview", { node: name, ...period() }, (own) => [timeline(own), runs && servicesCard(own)]),
     runs && [stacksCard({ node: name }), logsCard({ node: name }, 10)],
     ui.card("Membership", ui.live("node", { name }, evidence)),
   ];
@@ -72,6 +79,6 @@ function blackBox({ at, memory, stacks, spans, held_by }) {
       "Held by": ui.several(held_by),
     }),
     stackList(stacks),
-    ui.table("spans", spans.toReversed(), SPANS, { first: 5, none: "It handled no messages." }),
+    ui.table("spans", spans, SPANS, { first: 5, none: "It recorded no slow or failed message." }),
   ]);
 }

@@ -14,12 +14,13 @@ const GROUPS = { All: "", Host: "host", Zone: "zone", Service: "services", Versi
 export const overviewPage = (_, overview) => [
   h("h1.sentence", ui.mark(overview.status.level), h("span", overview.status.sentence)),
   timeline(overview),
-  servicesCard(overview.services),
+  servicesCard(overview),
   nodesCard(ui.rowsOf(overview.nodes)),
   ui.card("Needs you", needs(ui.rowsOf(overview.needs, ui.worstFirst)), ui.link("alerts", {}, "Alerts")),
 ];
 
-export function servicesCard(services) {
+export function servicesCard({ services = {}, services_total }) {
+  const omitted = services_total - Object.keys(services).length;
   const order = (a, b) => ui.rank(a) - ui.rank(b) || (b.errors ?? 0) - (a.errors ?? 0) || ui.byName(a, b);
   const fields = [
     ui.column("Service", "name", (name, row) => [
@@ -34,7 +35,11 @@ export function servicesCard(services) {
     ui.column("Traffic", null, (_, row) => sparkline(row.spark), "figure wide"),
   ];
   const none = ["No service runs here yet. ", ui.code("fdn new shop"), " writes a first one."];
-  return ui.card("Services", ui.table("services", ui.rowsOf(services, order), fields, { none, first: 20 }));
+  return ui.card(
+    "Services",
+    ui.table("services", ui.rowsOf(services, order), fields, { none, first: 10 }),
+    omitted > 0 && ui.quiet(`${number(omitted)} healthier services are not shown`),
+  );
 }
 
 function nodesCard(nodes) {

@@ -10,7 +10,7 @@ import * as ui from "./widgets.js";
 const INSTANCES = [
   ui.column("Node", "name", (name, row) => [ui.mark(row.level), ui.nodeLink(name)]),
   ui.column("Version", "version", ui.tag),
-  ui.prose("State", "state", (state, row) => [state, " ", ui.quiet(row.note)]),
+  ui.column("State", "state", (state, row) => [state, " ", ui.quiet(row.note)], "prose wide"),
   ...ui.CALL_COLUMNS,
 ];
 const METHODS = [ui.column("Method", "name", (target) => ui.link("traces", { target }, target)), ...ui.CALL_COLUMNS];

@@ -30,7 +30,7 @@ export function timeline(overview) {
   const { from, to } = period();
   const changes = ui.rowsOf(overview.changes, ui.newestFirst).map(neutral);
   const listed = changes.filter(({ at }) => !from || (from <= at && at <= to));
-  const hint = !saved && ui.quiet("Drag over a range to see what moved");
+  const hint = !saved && h("span.quiet.wide", "Drag over a range to see what moved");
   return [
     ui.card("What changed", [plot(overview, changes), changeTable(listed, overview.timeline)], hint),
     from && ui.card("What moved most", overview.moved ? movedTable(overview.moved) : ui.empty("Comparing…")),
@@ -64,7 +64,13 @@ function plot({ timeline: { start, end, step_s, points: byTime = {} }, figures =
         "aria-valuetext": cursor ? time(cursor) : "now",
         ...gestures(axis),
       },
-      h(".pins", pins(changes, axis)),
+      h(
+        ".pins",
+        pins(
+          changes.filter(({ kind }) => kind !== "alert"),
+          axis,
+        ),
+      ),
       LANES.map((name) => lane(name, points, axis)),
       h(".ticks", ticks(axis)),
       from && h(".selection", { key: "selection", style: between(x(from), x(to)) }),
@@ -85,7 +91,7 @@ function lane(name, points, { x, step_s }) {
   return h(".lane", { class: peak ? name : "flat" }, chart(runs), peak > 0 && h("span", `peak ${show(peak)}`));
 }
 
-/** One pin for each burst of changes, labelled with the worst of them. */
+/** One pin for each burst of changes, labelled with the worst of them. Labels alternate between two rows. */
 function pins(changes, { x, pixels }) {
   const bursts = [];
   for (const each of changes.toReversed()) {
@@ -96,7 +102,7 @@ function pins(changes, { x, pixels }) {
     const [worst] = burst.toSorted(
       (a, b) => ui.rank(a) - ui.rank(b) || SUSPECTS.indexOf(b.kind) - SUSPECTS.indexOf(a.kind),
     );
-    const [left, right] = [x(burst[0].at), x(bursts[index + 1]?.[0].at ?? Infinity)];
+    const [left, right] = [x(burst[0].at), x(bursts[index + 2]?.[0].at ?? Infinity)];
     const title = burst
       .slice(0, 12)
       .map(({ at, text }) => `${time(at)} ${text}`)
@@ -105,7 +111,7 @@ function pins(changes, { x, pixels }) {
     return h(
       ".pin",
       { style: between(left, right) },
-      h("div", { title }, ui.mark(worst.level), (right - left) * pixels > 4 * PIN_PX && label),
+      h("div", { title }, ui.mark(worst.level), (right - left) * pixels > 5 * PIN_PX && label),
     );
   });
 }
@@ -169,8 +175,8 @@ function changeTable(changes, { step_s }) {
   const fields = [
     ui.column("Time", "at", (at) => (saved ? time(at) : h("a", after(at), time(at))), "moment"),
     ui.prose("Change", "text", (text, { level, cause }) => [ui.mark(level), text, cause && ui.quiet(" · ", cause)]),
-    ui.column("Kind", "kind", ui.tag),
-    ui.column("By", "actor"),
+    ui.column("Kind", "kind", ui.tag, "wide"),
+    ui.column("By", "actor", undefined, "wide"),
   ];
   return ui.table("changes", changes, fields, { first: 3, none: "Nothing changed in this period." });
 }

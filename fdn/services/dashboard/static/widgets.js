@@ -57,7 +57,8 @@ export function facts(values) {
   );
 }
 
-export const problem = ({ message, hint }) => h("p.problem", mark("warn"), h("span", message, " ", quiet(hint)));
+export const problem = ({ message, hint }) =>
+  h("p.problem", mark("warn"), h("span", message, hint && [h("br"), quiet(hint)]));
 
 /** Draw a feed with its state: loading, outdated, failed, or lacking the answers of some nodes. */
 export function live(name, values, draw) {
@@ -81,7 +82,7 @@ export const moment = (title = "Time", field = "at") => column(title, field, tim
 export const CALL_COLUMNS = [
   figure("Calls/s", "rate"),
   figure("Errors", "errors", (share) => h(share ? "strong.bad" : "span.quiet", percent(share))),
-  figure("p50", "p50_ms", millis),
+  column("p50", "p50_ms", millis, "figure wide"),
   figure("p99", "p99_ms", millis),
 ];
 

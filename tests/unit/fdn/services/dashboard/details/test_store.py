@@ -18,14 +18,17 @@ async def test_looking_does_not_start_consensus():
 @virtual
 async def test_pages_of_keys_skip_the_reserved_ones_and_survive_large_values():
     async with Cluster(1) as cluster:
-        here, names = cluster[0], [f"{prefix}{number:02}" for prefix in ("a", "fdn/", "z") for number in range(60)]
+        here, names = (
+            cluster[0],
+            [f"{prefix}{number:02}" for prefix in ("a", "fdn.", "fdn/", "z") for number in range(60)],
+        )
         for name in names:
             await here.kv.put(name, b"\xff" * 2**20 if name >= "z55" else "text")
         rows, page = {}, {"next": ""}
         while page["next"] is not None:
             page = await feed(here, "keys", start=page["next"])
             rows |= page["rows"]
-        assert list(rows) == names[:60] + names[120:]
+        assert list(rows) == names[:60] + names[180:]
         assert (rows["z59"]["form"], len(rows["z59"]["value"])) == ("binary excerpt", 160)
         for send, name in ((feed, "key"), (feed, "keys"), (act, "kv.put"), (act, "kv.delete")):
             with pytest.raises(fdn.Denied):

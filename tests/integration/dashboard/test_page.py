@@ -1,0 +1,301 @@
+"""The dashboard in headless Chromium, served by one of three real nodes. Every test also fails on a console error."""
+
+import contextlib
+import json
+import re
+import time
+from pathlib import Path
+
+import psutil
+import pytest
+
+import fdn
+from fdn.bench.browser import Browser, find_chromium
+from fdn.bench.dashboard import simulated_dashboard
+from fdn.testing import ProcessCluster, eventually
+from tests.integration.interfaces import own_interfaces
+from tools import components
+from tools.screenshots import DRAWN, dashboard_url
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not find_chromium(), reason="Chromium is not installed")]
+
+AXE = Path(__file__).parents[3] / components.NODE_FOLDER / "node_modules/axe-core/axe.min.js"
+MARKUP = "</script><img src=x onerror=console.error(1)><!--"
+TOKENS = {"operator": "o" * 20, "reader": "r" * 20}
+SETTINGS = '[dashboard]\nlisten = "127.0.0.1:0"\ntokens_file = "tokens"\n[streams.orders]\nsubjects = ["orders.>"]\n'
+PAGES = {
+    "overview": ["What changed", "payments", "3 alive", "Needs you"],
+    "service?name=payments": ["1.3.0", "Callers", "LookupError"],
+    "node?name=n2": ["MiB", "catalog", "Threads and tasks"],
+    "topology?node=n2": ["full-mesh", "3 of 3 nodes", "orders", "open"],
+    "consensus": ["leader", "invoices"],
+    "alerts": ["Open alerts", "History"],
+    "streams": ["orders.>"],
+    "stream?name=orders&group=billing&sequence=1": ["Traceback (most", "no billing address", "Retry"],
+    "config": ["shop.payment_timeout_s", "Drift"],
+    "channels": ["gossip", "Round trip"],
+    "traces": ["shop_app.py", MARKUP],
+    "stacks?idle=1": ["threads"],
+    "logs?service=payments": [MARKUP],
+    "events": ["Waiting for events"],
+    "keys?key=__proto__": [MARKUP, "Edit"],
+    "nowhere?from=x&last=-1": ["Not found"],
+}
+
+
+class Page(Browser):
+    def visit(self, fragment):
+        self.evaluate(f"location.hash = {json.dumps(fragment)}")
+        self.evaluate("new Promise(done => setTimeout(() => requestAnimationFrame(done)))")
+        self.wait(DRAWN)
+
+    def shows(self, *texts, within="main"):
+        self.wait(f"{json.dumps(texts)}.every(text => document.querySelector({within!r}).innerText.includes(text))")
+
+    def text(self, selector):
+        return self.wait(f"document.querySelector({selector!r}).innerText")
+
+    def click(self, selector, text=""):
+        found = f"[...document.querySelectorAll({selector!r})].find(each => each.innerText.includes({text!r}))"
+        self.wait(f"{found}.click(), true")
+
+    def confirm(self, button, **fields):
+        self.click("main button", button)
+        for name, value in fields.items():
+            self.wait(f"document.querySelector('dialog [name={name}]').value = {json.dumps(value)}")
+        self.click("dialog button", "Confirm")
+        self.wait("!document.querySelector('dialog')")
+
+    def violations(self):
+        """Run axe-core's WCAG 2.1 AA and best-practice rules."""
+        if not AXE.exists():
+            pytest.skip(f"axe-core is not installed (npm ci, in {components.NODE_FOLDER})")
+        if not self.evaluate("!!window.axe"):
+            self.evaluate(f"{AXE.read_text()};0")
+        found = "violations.flatMap(rule => rule.nodes.map(node => [rule.id, node.html, node.failureSummary]))"
+        run = f"axe.run({{resultTypes: ['violations'], preload: false}}).then(all => all.{found})"
+        for _ in range(3):  # an update during the run can mislead it
+            self.wait("!document.querySelector('.outdated, [aria-busy]')")
+            if not (violations := self.evaluate(run)):
+                break
+        return violations
+
+
+@pytest.fixture(scope="module", autouse=True)
+def interfaces():
+    with own_interfaces():
+        yield
+
+
+@pytest.fixture(scope="module")
+def shop():
+    with ProcessCluster(faults=True) as cluster:
+        (cluster.folder / "fdn.toml").write_text(SETTINGS)
+        (cluster.folder / "tokens").write_text("".join(f"{role} {role} {token}\n" for role, token in TOKENS.items()))
+        cluster.start(2, app="tools.shop_app:whole")
+        cluster.start(app="tools.shop_app:billing")
+        with cluster[0].client() as client:
+            client.kv.put("__proto__", MARKUP)
+            client.publish("orders.eu.created", {"order": 100})
+            client.call("fdn.line.push", {"kind": "queue", "name": "invoices", "value": "1"}, channel="coordination")
+        order(cluster, "tea", "tea", "tea")
+        yield cluster
+
+
+def order(cluster, *items):
+    with cluster[0].client() as client:
+        for item in items:
+            with contextlib.suppress(fdn.RemoteError):
+                client.call("orders.place", item)
+
+
+@pytest.fixture(scope="module")
+def chromium():
+    with Page() as browser:
+        yield browser
+
+
+@pytest.fixture
+def tab(chromium):
+    chromium.emulate()
+    chromium.errors.clear()
+    chromium.requests.clear()
+    yield chromium
+    assert chromium.errors == []
+
+
+@pytest.fixture
+def page(tab, shop):
+    url = dashboard_url(shop)
+    if not tab.evaluate(f"location.href.startsWith({url!r}) && /operator.*Pause/.test(document.body.textContent)"):
+        tab.open(f"{url}?token={TOKENS['operator']}")
+    tab.visit("overview")
+    yield tab
+    assert [each for each in tab.requests if not each.startswith((url, "data:", "file:", "blob:"))] == []
+
+
+def test_a_thousand_nodes_scroll_in_little_memory_and_a_lost_server_is_announced():
+    frames = 90
+    with Page() as tab:
+        with simulated_dashboard(1000) as served:
+            tab.open(served.url)
+            tab.wait(f"{DRAWN} && document.querySelectorAll('.cell').length === 1000")
+            tab.send("Performance.enable", timeDomain="threadTicks")  # processor time, which other load leaves alone
+            step = f"scrollTo(0, document.body.scrollHeight * i / {frames}); await new Promise(requestAnimationFrame)"
+            assert tab.evaluate(f"(async () => {{ for (let i = 0; i < {frames}; i++) {{ {step} }} return scrollY }})()")
+            metrics = {each["name"]: each["value"] for each in tab.send("Performance.getMetrics")["metrics"]}
+            renderers = [
+                it["id"] for it in tab.send("SystemInfo.getProcessInfo")["processInfo"] if it["type"] == "renderer"
+            ]
+            private_bytes = max(psutil.Process(pid).memory_full_info().uss for pid in renderers)
+            frame_ms = 1000 * metrics["TaskDuration"] / frames
+            print(f"{frame_ms:.1f} ms a frame, {private_bytes / 1e6:.0f} MB")
+            assert private_bytes < 150e6
+            assert tab.errors == []
+        tab.shows("does not answer")
+
+
+def test_a_killed_node_is_seen(tab, cluster):
+    (cluster.folder / "fdn.toml").write_text('[dashboard]\nlisten = "127.0.0.1:0"\n')
+    _, victim = cluster(2)
+    tab.open(dashboard_url(cluster))
+    tab.shows("2 of 2 nodes answered", within=".toolbar")
+    began = time.monotonic()
+    victim.kill()
+    tab.shows("n2", "dead", within=".tiles > :last-child")
+    print(f"the killed node was seen after {time.monotonic() - began:.2f} s")
+    tab.visit("node?name=n2")
+    tab.shows("dead", within="[data-card=Membership]")
+    tab.open("about:blank")
+
+
+def test_every_page_shows_its_data_is_accessible_and_fits_a_phone(page, shop):
+    order(shop, MARKUP, MARKUP, MARKUP)
+    menu = page.evaluate("[...document.querySelectorAll('nav a')].map(link => link.hash.slice(1))")
+    assert set(menu) <= {fragment.partition("?")[0] for fragment in PAGES}
+    for index, (fragment, texts) in enumerate(PAGES.items()):
+        page.emulate(scheme=("light", "dark")[index % 2])
+        page.visit(fragment)
+        page.shows(*texts)
+        assert not re.search(r"\[object |undefined|NaN", page.text("body")), fragment
+        assert page.violations() == [], fragment
+        page.emulate(360, 740)
+        page.wait("document.documentElement.scrollWidth === 360")
+
+
+def test_two_clicks_lead_to_a_trace_and_the_keyboard_finds_it_again(page, shop):
+    order(shop, MARKUP)
+    page.click("main a", "payments")
+    page.click("[aria-label=traces] .mark.bad + a")
+    page.shows("Waterfall", "payments.charge", "raise LookupError", MARKUP)
+    assert page.violations() == []
+    trace_id = page.text("h1 .quiet")
+    for typed, found in (
+        ("n2", "n2"),
+        ("PAY", "payments"),
+        (trace_id, trace_id),
+        ("sto", "stock"),
+        (trace_id[:12], trace_id),
+    ):
+        page.press("/", *typed)
+        page.shows(found, within="dialog [aria-selected]")
+        page.press("Enter")
+        page.shows(found, within="h1")
+        page.wait("!document.querySelector('dialog')")
+
+
+def test_a_range_is_chosen_by_mouse_or_keyboard_and_lives_in_the_address(page):
+    page.drag(".plot", 0.5, 0.99)
+    page.shows("What moved most")
+    selected = page.text(".range")
+    page.click("main a", "orders")
+    page.shows("Instances", "Callers")
+    page.open(page.evaluate("location.href"))
+    page.shows("What moved most", "Callers")
+    assert page.text(".range") == selected
+    page.press("Escape")
+    page.wait("location.hash === '#service?name=orders' && !document.querySelector('.range')")
+    page.wait("document.querySelector('.plot').focus(), true")
+    page.press("ArrowLeft", "Enter", "ArrowLeft", "Enter")
+    page.shows("What moved most")
+
+
+def test_events_arrive_and_are_filtered(page, shop):
+    page.visit("events?subject=news.*&text=SCRIPT")
+    with shop[1].client() as client:
+
+        def arrives():
+            for subject, payload in (("other.a", "unwanted script"), ("news.a", "unwanted"), ("news.b", MARKUP)):
+                client.publish(subject, payload)
+            return MARKUP in page.text("main")
+
+        eventually("the event is shown", arrives)
+    assert "unwanted" not in page.text("main")
+
+
+def test_an_operator_makes_changes_and_a_reader_gets_no_buttons(page, shop):
+    page.visit("config")
+    page.confirm("Set", value="45s", why=MARKUP)
+    page.shows("45", MARKUP, "operator@", within="[aria-label=releases]")
+    page.visit("keys?key=colour")
+    with shop[1].client() as client:
+        page.confirm("New key", key="colour", value="red")
+        page.confirm("Edit", value="blue\ngreen")
+        assert client.kv.get("colour").value == b"blue\ngreen"
+        page.shows("blue", within="pre")
+        page.confirm("Delete")
+        assert client.kv.get("colour") is None
+    page.open("about:blank")
+    page.send("Network.clearBrowserCookies")
+    page.open(dashboard_url(shop))
+    page.wait("document.activeElement.name === 'token'")
+    assert "401" in page.errors.pop()
+    page.press(*TOKENS["reader"], "Enter")
+    page.shows("reader", within="footer")
+    page.visit("keys?key=__proto__")
+    page.shows(MARKUP)
+    assert not page.evaluate("document.querySelectorAll('main button').length")
+
+
+def test_the_saved_file_shows_the_same_figures_offline(page, shop, tmp_path):
+    order(shop, "tea", MARKUP)
+    page.visit("service?name=payments")
+    page.shows("1.3.0", MARKUP)
+    page.click("button", "Pause")
+    page.shows("paused", within=".toolbar")
+    figures = (
+        "[...document.querySelectorAll('h1, dd, td, .chart path')].map(it => it.getAttribute('d') ?? it.innerText)"
+    )
+    live = page.evaluate(figures)
+    page.send("Browser.setDownloadBehavior", behavior="allow", downloadPath=str(tmp_path))
+    page.click("button", "Save")
+    eventually(
+        "the file is written", lambda: page.text("h1") and any(it.stat().st_size for it in tmp_path.glob("*.html"))
+    )
+    [file] = tmp_path.glob("*.html")
+    csrf = page.evaluate("fetch('api/session').then(response => response.json())")["csrf"]
+    assert not any(secret in file.read_text() for secret in (csrf, TOKENS["operator"], "__proto__"))
+    page.open("about:blank")
+    page.requests.clear()
+    page.open(file.as_uri())
+    page.wait(DRAWN)
+    assert page.evaluate(figures) == live
+    page.click("[aria-label=traces] td a")
+    page.shows("Waterfall")
+    page.visit("overview")
+    page.shows("catalog", "Needs you")
+    assert {url for url in page.requests if not url.startswith("data:")} == {file.as_uri()}
+
+
+def test_a_partition_and_its_end_are_seen(page, shop):
+    shop.cut({0}, {1, 2})
+    try:
+        page.shows("1 of 3 nodes answered", within=".toolbar")
+        page.shows("a partition")
+        assert page.violations() == []
+        page.visit("topology")
+        page.wait("document.querySelectorAll('.ring .vertex.bad').length === 2")
+    finally:
+        shop.heal()
+        shop.settle()
+    page.shows("3 of 3 nodes answered", within=".toolbar")
