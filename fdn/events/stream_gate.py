@@ -5,7 +5,7 @@ missed a stream, every subject is captured and waits.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from fdn.context import get_scope
@@ -22,6 +22,7 @@ __all__ = ("PART", "EventSink", "StreamGate")
 
 PART: Final = "streaming"
 _ALONE_S: Final = 5.0  # for which a restarted member waits for its former cluster
+_STRAGGLERS_S: Final = 0.1  # for which further records are awaited, if the first ones show no streams
 
 
 class EventSink(Protocol):
@@ -58,6 +59,8 @@ class StreamGate:
         self._is_joining = self._lacks_records = self._has_streams = self._is_unsure = self._is_closed = False
         self._changed = asyncio.Event()
         self._alone: asyncio.TimerHandle | None = None
+        self._stragglers: asyncio.TimerHandle | None = None
+        self._known: Collection[str] = ()
 
     def attach(self, control: "ControlPlane", host: PlaneHost, greeter: Greeter, load: Callable[[str], None]) -> None:
         """Tell clients which subjects they must wait for. `load` starts a part, on the control plane's loop."""
@@ -78,14 +81,18 @@ class StreamGate:
         self._is_joining = self._lacks_records = True
         self.changed()
 
-    def joined(self, view: View, was_member: bool = False) -> None:
+    def joined(self, view: View, was_member: bool = False, known: Collection[str] = ()) -> None:
         """Hold all events until the members' records show whether the cluster has streams.
 
         Args:
             view: The members after the attempt to join.
             was_member: Whether the node belonged to a cluster with consensus before this start. Such a node also waits
                 for that cluster, but only if it uses streams.
+            known: The ids of the living members before this join. Their records say nothing about the joined cluster.
         """
+        if self._stragglers is not None:
+            self._stragglers.cancel()
+        self._stragglers, self._known = None, () if self._lacks_records else known
         if was_member and self.sink is not None and self.sink.subjects():
             self._alone = self._loop.call_later(_ALONE_S, self._stay_alone)
         self._is_joining, self._lacks_records = False, True
@@ -98,9 +105,12 @@ class StreamGate:
             self._load()
         if self._lacks_records and not self._is_joining:
             others = [each for each in view.members.values() if each.status == "alive" and not each.me]
+            others = [each for each in others if each.node not in self._known]
             silent = [each for each in others if each.standing is None]
             # A member that died before it sent its record must not hold up ordinary events.
             self._lacks_records = any(each.reachable or len(silent) == len(others) for each in silent)
+            if self._lacks_records and len(silent) < len(others) and self._stragglers is None:
+                self._stragglers = self._loop.call_later(_STRAGGLERS_S, self._skip_stragglers)
             if self._alone is not None:
                 roles = [each.standing.role for each in view.members.values() if each.me and each.standing]
                 if others or "leader" in roles:
@@ -123,8 +133,8 @@ class StreamGate:
     def close(self) -> None:
         """Fail the events that are held."""
         self._is_closed = True
-        if self._alone is not None:
-            self._alone.cancel()
+        for timer in filter(None, (self._alone, self._stragglers)):
+            timer.cancel()
         self._changed.set()
 
     def captures(self, subject: str) -> bool:
@@ -177,6 +187,11 @@ class StreamGate:
     def _stay_alone(self) -> None:
         self._alone, self._lacks_records = None, False
         self.changed()
+
+    def _skip_stragglers(self) -> None:
+        if self._lacks_records and not self._has_streams and self.sink is None:
+            self._lacks_records = False
+            self.changed()
 
     def _doubts(self) -> bool:
         return self._lacks_records or (self._has_streams if self.sink is None else self.sink.is_behind)

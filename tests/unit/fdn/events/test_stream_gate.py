@@ -44,3 +44,15 @@ async def test_a_former_member_that_stays_alone_publishes_in_the_end_and_a_stop_
     gate.close()
     with pytest.raises(Unreachable):
         await gate.settled()
+
+
+@pytest.mark.parametrize(("parts", "known", "is_held"), [({}, (), False), ({PART: b"x"}, (), True), ({}, ("n",), True)])
+@virtual
+async def test_a_missing_record_holds_events_only_if_the_cluster_may_have_streams(parts, known, is_held):
+    gate, seen = StreamGate(asyncio.get_running_loop(), 5.0), view(Standing(), **parts)
+    seen.members["frozen"] = Member("frozen", "frozen", "alive", (1, 0), {}, {}, reachable=True)
+    gate.sink = Mock(is_behind=False, stream_of={}.get) if parts else None
+    gate.joined(seen, known=known)
+    assert gate.captures("a")
+    await asyncio.sleep(0.2)
+    assert gate.captures("a") == is_held
