@@ -79,6 +79,20 @@ class Part:
         kernel = self.kernel
         return await AskAll(kernel.control, kernel.host, kernel.settings.calls, request, payload, **options).run()
 
+    def signed(self, claimed: str, *, is_forwarded: bool = False) -> str:
+        """In `answer`, put the name of the requester's key before the name that the requester claims.
+
+        The claim stays as it is without a key, and in a request that a member has signed and forwarded.
+        """
+        from fdn.runtime.control_requests import asking
+
+        if isinstance(requester := asking.get(), str):
+            return claimed
+        key = self.kernel.node._access.keyring.authorized.owner(requester)
+        if is_forwarded and key is not None and key.role == "node":
+            return claimed
+        return f"{key.name if key else 'a revoked key'} ({claimed})".removesuffix(" ()")
+
     def publish_record(self, data: bytes) -> None:
         """Gossip `data` as this part's bytes in the node's record. Empty bytes withdraw them.
 

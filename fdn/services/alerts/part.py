@@ -7,7 +7,7 @@ import asyncio
 import contextlib
 import functools
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
 import msgspec
 
@@ -25,12 +25,14 @@ if TYPE_CHECKING:
 __all__ = ("AlertsPart",)
 
 _T = TypeVar("_T")
+_BY_MAX: Final = 100
 _FORWARD_S: Final = 3.5
 _TEST_S: Final = 65.0  # above the longest `output_timeout_s`
 
 
 class _Asked(msgspec.Struct):
     local: bool = False
+    by: Annotated[str, msgspec.Meta(max_length=_BY_MAX)] = ""
     services: frozenset[str] = frozenset()
 
 
@@ -73,6 +75,8 @@ class AlertsPart(Part):
             if self._sampling is None or self._sampling.done():  # a disk that hangs holds one thread at most
                 self._sampling = asyncio.create_task(self._compute(functools.partial(self._sample, asked.services)))
             return await asyncio.shield(self._sampling)
+        if verb in ("ack", "silence"):
+            payload = {**(payload or {}), "by": self.signed(asked.by, is_forwarded=asked.local)[:_BY_MAX]}
         nodes = [] if asked.local else succession(self.records(kernel.control.last_view))[:2]
         for node in nodes:
             if node == kernel.identity.node:

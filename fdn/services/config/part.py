@@ -225,8 +225,7 @@ class ConfigPart(Part):
         requester = asking.get()
         if isinstance(requester, str):
             return claimed or requester or self._replica.name
-        key = self.kernel.node._access.keyring.authorized.owner(requester)
-        return f"{key.name if key else 'a revoked key'} ({claimed})".removesuffix(" ()")
+        return self.signed(claimed)
 
     def _publish(self) -> None:
         self._publishing = None

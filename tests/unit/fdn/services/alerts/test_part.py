@@ -1,6 +1,7 @@
 import pytest
 
 import fdn
+from fdn.cli.root import run
 from fdn.testing import Cluster, virtual
 from tests.unit.fdn.services.alerts.watching import QUICK, ask, states
 
@@ -27,3 +28,21 @@ async def test_a_bad_rule_fails_the_start():
     async with Cluster() as cluster:
         with pytest.raises(fdn.ConfigError, match=r"alerts\.rules"):
             await cluster.start(parts={"alerts": {"rules": ["deep: depth"]}})
+
+
+def test_with_keys_a_change_names_the_callers_key(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    for line in ("keys init", "keys issue n1", "keys issue n2", "keys issue ops --client", "acl set allow ops admin >"):
+        assert run(line.split()) == 0
+    n1, n2, ops = (str(next(tmp_path.rglob(f"{name}.key"))) for name in ("n1", "n2", "ops"))
+    with (
+        fdn.sync.Node(key_file=n1, preset="wan") as node,
+        fdn.sync.Node(key_file=n2, preset="wan", join=[node.endpoint]) as member,
+        fdn.sync.Client(node.endpoint, key_file=ops, timeout=60) as client,
+    ):
+        for match, local in (("a", False), ("b", True)):
+            client.call("fdn.alerts.silence", {"match": match, "by": "ada", "local": local}, channel="coordination")
+        forwarded = {"match": "c", "by": "ops (ada)", "local": True}
+        answer = member.ask("n1", "fdn.alerts.silence", forwarded, timeout=60)
+    assert [it["by"] for it in answer["silences"]] == ["ops (ada)"] * 3
