@@ -2,7 +2,6 @@
 
 import contextlib
 import inspect
-import operator
 import threading
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
@@ -104,7 +103,11 @@ class Blocking:
 class _BlockingConfig(Blocking):
     """A `LiveConfig` whose `now` skips the wrapping, and which a worker process can receive."""
 
-    now = property(operator.attrgetter("_thing.now"))
+    __slots__ = ("_held", "_node", "_thing")
+
+    def __init__(self, node: Waits, thing: Any) -> None:
+        super().__init__(node, thing)
+        self.__dict__ = vars(thing)  # a forked worker removes `now` from it, and `__getattr__` takes over
 
     def __reduce__(self) -> Any:
         return self._thing.__reduce__()

@@ -238,7 +238,9 @@ class LiveConfig(ClusterConfig[_C]):
     def _follow_mirror(self) -> None:
         """Become a worker's handle."""
         if not self._is_closed:
-            vars(self).update(_ask=_refuse, _counter=self._mirror.counter, _latest=(-1, self.now))
+            vars(self).update(
+                _ask=_refuse, _counter=self._mirror.counter, _latest=(-1, vars(self).pop("now", self.now))
+            )
             self.__class__ = _WorkerConfig
 
 

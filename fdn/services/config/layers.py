@@ -48,7 +48,7 @@ def local_layers(schema: ConfigSchema, files: Sequence[Path], env: Mapping[str, 
             _log.warning("%s: %s is ignored, because it is no field; %s", source, name, nearest(name, layers))
             continue
         try:
-            layers[path].append(LayerValue(layer, schema.fields[path].stored(written), source))
+            layers[path].append(LayerValue(layer, schema.fields[path].stored(written, is_lenient=True), source))
         except ConfigError as error:
             raise ConfigError(f"{source}: {error.message}", hint=error.hint, key=path) from None
     return layers

@@ -169,6 +169,16 @@ class ConfigState(msgspec.Struct, frozen=True):
             tuple(it for _, it in sorted(edits.items()) if it.sequence > head.merged.get(it.boot, 0)),
         )
 
+    def within(self, bytes_max: int, wall: float) -> "ConfigState":
+        """Forget ended overrides, the oldest first, until the overrides and edits fit into `bytes_max`."""
+        overrides = dict(self.overrides)
+        excess = len(msgspec.json.encode((overrides, self.edits))) - bytes_max
+        for ends_at, key in sorted((it.ends_at, key) for key, it in overrides.items()):
+            if excess <= 0 or ends_at > wall:
+                break
+            excess -= len(msgspec.json.encode({key: overrides.pop(key)})) - 1  # a comma in place of two braces
+        return replace(self, overrides=overrides)
+
 
 def path_of(key: str) -> str:
     """Return a key without its node."""

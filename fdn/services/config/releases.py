@@ -262,6 +262,7 @@ class Releaser:
             values=values,
             unset=unset,
             trial=+is_staged,
+            is_stored=is_stored,
         )
         checked.answers, checked.known = answers, {}
         checked.silent |= {name for name, reason in missing.items() if reason != "left"}
@@ -317,7 +318,7 @@ class Releaser:
         return await self._spread(replace(next_release(head, changes, by), number=0), checked) | {"state": "pending"}
 
     def _take_unreleased(self, more: ConfigState, changes: Mapping[str, Any], by: Authorship, what: str) -> None:
-        state = self._replica.state.joined(more, 0.0)
+        state = self._replica.state.joined(more, self._port.wall())  # ended overrides make room
         self._limit((state.overrides, state.edits), (), "the list of overrides and unmerged edits")
         self._replica.take(more)
         for key, value in changes.items():

@@ -42,6 +42,7 @@ class MemberQuestion(msgspec.Struct, omit_defaults=True):
     unset: tuple[str, ...] = ()
     path: str = ""
     trial: int = 0
+    is_stored: bool = False  # the values come from an earlier release
 
 
 class NodeMeasurement(msgspec.Struct):
@@ -80,7 +81,12 @@ class ConfigReplica:
 
     def take(self, other: ConfigState) -> None:
         """Join a state with this node's, and run the result."""
-        state = self.state.joined(other, self.port.wall() - self.settings.offer_s)
+        joined = self.state.joined(other, self.port.wall() - self.settings.offer_s)
+        state = joined.within(self.settings.release_bytes_max, self.port.wall())
+        for key, it in self.state.overrides.items():
+            if key in joined.overrides and key not in state.overrides and not it.dropped:
+                text = f"the ended override {it.path} = {shown(it.value)} is forgotten"
+                self.port.journal(it.path, text, cause="config.release_bytes_max", key=f"forget {key}")
         if state != self.state:
             self.run(state)
 
@@ -132,7 +138,7 @@ class ConfigReplica:
             return self.state
         if asked.op == "check":
             try:
-                known = tree.check(asked.state or self.state, asked.values, asked.unset)
+                known = tree.check(asked.state or self.state, asked.values, asked.unset, is_stored=asked.is_stored)
             except ConfigError as error:
                 return {"misfit": error.message, "hint": error.hint}
             return {"known": known, "boot": self.port.boot, "busy": bool(asked.trial and self.port.samples())}

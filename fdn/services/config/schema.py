@@ -5,6 +5,7 @@ A stored value is plain JSON data. It is sealed if its type contains `Secret`.
 
 import contextlib
 import dataclasses
+import logging
 import math
 import os
 import pathlib
@@ -24,6 +25,7 @@ from fdn.units import parse_duration, parse_number, parse_share, parse_size
 
 __all__ = ("ConfigField", "ConfigSchema", "imported_sections", "plain")
 
+_log = logging.getLogger(__name__)
 _BOOLEANS: Final = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "false", "no", "off"), False)
 _COMMENT: Final = re.compile(r"""\s#\s[^"'#]*$""")
 _MISFITS: Final = (ValueError, TypeError, OverflowError, RecursionError, msgspec.MsgspecError)
@@ -44,8 +46,10 @@ class ConfigField:
         unit = "s" if is_duration else "bytes" if "bytes" in name.split("_") else ""
         info = msgspec.inspect.type_info(annotation)
         self.facts: dict[str, Any] = {"secret": repr(Secret) in repr(info)}
+        self._is_optional = False
         while isinstance(info, msgspec.inspect.Metadata | msgspec.inspect.UnionType):
             if isinstance(info, msgspec.inspect.UnionType):
+                self._is_optional |= info.includes_none
                 info = next(each for each in info.types if not isinstance(each, msgspec.inspect.NoneType))
                 continue
             given = (info.extra or {}) | (info.extra_json_schema or {})
@@ -60,8 +64,10 @@ class ConfigField:
         if unit and self.facts["type"] in ("int", "float"):
             self.facts.setdefault("unit", unit)
 
-    def stored(self, written: Any, *, is_default: bool = False) -> Any:
+    def stored(self, written: Any, *, is_default: bool = False, is_lenient: bool = False) -> Any:
         """Return the stored form of a value, or of text that means one.
+
+        With `is_lenient`, the value may be meant for another version of the class: unknown fields are only logged.
 
         Raises:
             ConfigError: The value does not fit the type.
@@ -71,13 +77,19 @@ class ConfigField:
             value = unseal(written)
             if is_secret and value == MASK:
                 raise ConfigError(f"{self._path}: {MASK} is the mask of a secret", hint="give the secret itself")
+            if written == "null" and self._is_optional and not (is_default or "null" in self.facts.get("choices", ())):
+                value = None
             try:
                 typed = self._convert(value)
             except msgspec.ValidationError:
                 if not isinstance(value, str) and self.facts["type"] != "timedelta":  # which takes seconds too
                     raise
-                parsed = self._parse(unquote(str(value) if is_secret else _COMMENT.sub("", str(value))))
-                _refuse_unknown_fields(parsed, typed := self._convert(parsed))
+                value = self._parse(unquote(str(value) if is_secret else _COMMENT.sub("", str(value))))
+                typed = self._convert(value)
+            for name in () if is_default else _unknown_fields(value, typed):
+                if not is_lenient:
+                    raise ValueError(f"there is no field {name}")
+                _log.warning("%s: there is no field %s; it is ignored", self._path, MASK if is_secret else name)
             value = plain(typed)
             if not is_default and msgspec.json.decode(msgspec.json.encode(value)) != value:
                 raise ValueError("expected a finite number")
@@ -241,19 +253,26 @@ def plain(value: Any) -> Any:
     return msgspec.msgpack.decode(msgspec.msgpack.encode(data))  # tuples become lists
 
 
-def _refuse_unknown_fields(given: Any, typed: Any) -> None:
-    """Raise `ValueError` for a misspelled field of a dataclass, which the conversion drops silently."""
+def _unknown_fields(given: Any, typed: Any) -> Iterator[str]:
+    """Name each misspelled field of a dataclass, `Struct` or `TypedDict`, which the conversion drops silently."""
     pairs: Iterable[tuple[Any, Any]] = ()
-    if isinstance(given, dict) and dataclasses.is_dataclass(typed):
-        if unknown := given.keys() - {each.name for each in dataclasses.fields(typed)}:
-            raise ValueError(f"there is no field {min(unknown)!r} in {type(typed).__name__}")
-        pairs = ((each, getattr(typed, name)) for name, each in given.items())
-    elif isinstance(given, dict) and isinstance(typed, dict):
-        pairs = ((given.get(str(key)), each) for key, each in typed.items())
+    if isinstance(given, dict):
+        known: dict[Any, Any]
+        if dataclasses.is_dataclass(typed):
+            known = {it.name: getattr(typed, it.name, None) for it in dataclasses.fields(typed)}
+        elif isinstance(typed, msgspec.Struct):
+            known = {it.encode_name: getattr(typed, it.name) for it in msgspec.structs.fields(typed)}
+            known[typed.__struct_config__.tag_field] = None
+        elif isinstance(typed, dict):  # a map keeps its order, but its keys may be converted
+            known = dict(zip(given, typed.values(), strict=True)) if len(typed) == len(given) else typed
+        else:
+            return
+        yield from (f"{name!r} in {type(typed).__name__}" for name in given if name not in known)
+        pairs = ((each, known.get(name)) for name, each in given.items())
     elif isinstance(given, list) and isinstance(typed, list | tuple):
         pairs = zip(given, typed, strict=False)
     for pair in pairs:
-        _refuse_unknown_fields(*pair)
+        yield from _unknown_fields(*pair)
 
 
 def _encode(value: Any) -> Any:

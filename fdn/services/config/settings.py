@@ -29,7 +29,7 @@ class ConfigSettings:
     # Encoded bytes of a release's values with their reasons. Overrides and unmerged edits share a second such limit.
     release_bytes_max: int = within(128 * 1024, 1024, 160 * 1024)
 
-    # Seconds for which an override that has ended is still offered for keeping.
+    # Seconds for which an ended override is offered for keeping. At `release_bytes_max`, the oldest offers end sooner.
     offer_s: Seconds = duration(7 * 86400.0, 0.0, 365 * 86400.0)
 
     # The increase in the share of failed calls that a trial must detect.

@@ -140,7 +140,9 @@ class ConfigTree:
                 section.schema.build(tops(stacked(local, *self._desired(self.saved.state))))
                 section.local = local
 
-    def check(self, state: ConfigState, written: Mapping[str, Any], unset: Iterable[str]) -> dict[str, dict[str, Any]]:
+    def check(
+        self, state: ConfigState, written: Mapping[str, Any], unset: Iterable[str], *, is_stored: bool = False
+    ) -> dict[str, dict[str, Any]]:
         """Check a change of `state`. Returns the stored value and the merge facts of each key that this node knows.
 
         Raises:
@@ -152,7 +154,7 @@ class ConfigTree:
             section = self.sections.get(path.partition(".")[0])
             if section is not None and (field := section.schema.fields.get(path)):
                 known[key] = {"eventual": field.facts.get("eventual"), "below": section.local[path][-1].value}
-                known[key] |= {"value": field.stored(written[key])} if key in written else {}
+                known[key] |= {"value": field.stored(written[key], is_lenient=is_stored)} if key in written else {}
             elif self.own.knows(path):
                 known[key] = {"value": self.own.stored(path, written[key])} if key in written else {}
         changes = {key: it.get("value", msgspec.UNSET) for key, it in known.items()}

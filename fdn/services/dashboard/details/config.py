@@ -14,7 +14,7 @@ __all__ = ("VERBS", "change", "config", "drift", "releases")
 
 VERBS: Final = ("set", "rollback", "promote", "keep", "drop", "fix")
 
-_VALUES: Final = ("value", "before", "after", "running", "expected")
+_VALUES: Final = ("value", "before", "after", "running", "expected", "ours", "theirs", "kept")
 _DRIFT_ROWS_MAX: Final = 200
 
 

@@ -12,6 +12,10 @@ const STATES = { stable: "ok", trial: "warn", reverted: "bad" };
 const value = (text) => ui.code(text ?? "unset");
 const changes = (all) =>
   all.map(({ path, before, after }) => h("p", path, " ", ui.quiet(value(before), " → "), value(after)));
+const conflict = ({ path, policy, ours, theirs, kept }) => [
+  h("p", ui.mark("warn"), `Conflict at ${path}: `, value(ours), " met the cut-off edit ", value(theirs)),
+  h("p.quiet", `The policy ${policy} kept `, value(kept)),
+];
 const reasoned = (label, name, values, about) => action(label, `config.${name}`, values, { about, fields: WHY });
 const controls = (draw) => ui.figure("Action", null, (_, row) => h(".tools", draw(row)));
 
@@ -104,7 +108,12 @@ function releaseTable({ releases }) {
       ui.tag(state),
     ]),
     ui.moment(),
-    ui.prose("Changes", null, (_, row) => [changes(row.changes), h("p.quiet", row.why), h("p.quiet", row.evidence)]),
+    ui.prose("Changes", null, (_, row) => [
+      changes(row.changes),
+      row.conflicts.map(conflict),
+      h("p.quiet", row.why),
+      h("p.quiet", row.evidence),
+    ]),
     ui.column("By", "author"),
     controls(
       (row) =>

@@ -35,6 +35,7 @@ def test_a_secret_is_masked_everywhere_and_readable_by_rule(tmp_path, monkeypatc
         for text in map(str, shown):
             assert ("***" in text, "hush" in text, seal("hush")["$secret"] in text) == (True, False, False)
         assert shown[0].author == "ops"
+        assert vars(live)["now"] is node._node.config(Shop).now  # a read is a plain attribute
         assert live.now.key.reveal() == reader.config(Shop).reveal("key") == "hush"
         for denied in (
             lambda: config.reveal("key"),

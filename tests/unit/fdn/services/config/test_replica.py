@@ -42,3 +42,16 @@ async def test_a_node_without_a_verdict_leaves_its_trial():
         assert cluster[name].config(Shop).now.batch == 1
         cluster.kill(name)
         assert (await cluster.start(name)).config(Shop).now.batch == 1
+
+
+@virtual
+async def test_ended_overrides_make_room_and_running_ones_do_not():
+    async with started(2, parts={"config": {"release_bytes_max": 1024}}) as (cluster, (one, two)):
+        await one.override(banner="x" * 600, node="n1", ttl=1)
+        with pytest.raises(fdn.BadRequest, match="release_bytes_max"):
+            await two.override(banner="y" * 600, node="n2")
+        await cluster.advance(1.1)
+        await two.override(banner="y" * 600, node="n2")
+        for node in cluster.nodes:
+            assert [it["path"] for it in (await ask(node, "status"))["overrides"]] == ["shop.banner@n2"]
+        assert "is forgotten" in await journal(cluster[0])

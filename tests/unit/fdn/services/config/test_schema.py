@@ -1,6 +1,7 @@
 import enum
-from typing import Annotated
+from typing import Annotated, Literal, TypedDict
 
+import msgspec
 import pytest
 
 import fdn
@@ -91,3 +92,31 @@ def test_a_validator_cannot_quote_a_secret():
     with pytest.raises(fdn.ConfigError, match=r"'\*\*\*' is weak"):
         ConfigSchema(Vault).build({"vault.keys": "hu\nsh"})
     assert ConfigSchema(Vault).build({"vault.keys": "***"}).keys
+
+
+class Pool(TypedDict, total=False):
+    pool: int
+
+
+@pytest.mark.parametrize("kind", [Database, Pool, msgspec.defstruct("Tagged", [("pool", int, 1)], tag=True)])
+def test_a_misspelled_field_in_data_is_refused_or_logged(kind, caplog):
+    field = ConfigField("a.b", dict[int, list[kind]])
+    assert field.stored(field.stored({"1": [{"pool": 2}]}))["1"][0]["pool"] == 2
+    with pytest.raises(fdn.ConfigError, match="no field 'pol'"):
+        field.stored({"1": [{"pol": 2}]})
+    field.stored({"1": [{"pol": 2}]}, is_lenient=True)
+    assert "no field 'pol'" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("kind", "written", "stored"),
+    [
+        (str | None, "null", None),
+        (fdn.Secret | None, "null", seal(None)),
+        (str | None, "none", "none"),
+        (str, "null", "null"),
+        (Literal["null", "file"] | None, "null", "null"),
+    ],
+)
+def test_null_clears_optional_text(kind, written, stored):
+    assert ConfigField("a.b", kind).stored(written) == stored

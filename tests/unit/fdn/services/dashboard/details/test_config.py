@@ -1,6 +1,9 @@
+from unittest.mock import AsyncMock
+
 import pytest
 
 import fdn
+from fdn.services.dashboard.details.config import releases
 from fdn.testing import virtual
 from tests.unit.fdn.services.config.shop import started
 from tests.unit.fdn.services.dashboard.details.asking import act, feed
@@ -26,3 +29,10 @@ async def test_values_are_shown_as_typed_and_a_trial_is_aborted_only_once():
         with pytest.raises(fdn.Conflict):
             await act(here, "config.rollback", trial=trial, why="test")
         assert {(each.now.batch, each.now.key.reveal()) for each in configs} == {(1, "hunter2")}
+
+
+@virtual
+async def test_the_values_of_a_conflict_are_shown_as_text():
+    ask = AsyncMock(return_value=[{"conflicts": [{"ours": None, "theirs": [1], "kept": {"a": 1}}]}])
+    (release,) = (await releases(ask, {}))["releases"]
+    assert release["conflicts"] == [{"ours": "null", "theirs": "[1]", "kept": '{"a": 1}'}]
