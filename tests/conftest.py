@@ -54,6 +54,7 @@ def pytest_collection_finish() -> None:
     # A test file imports the SDK. Nodes that saw it would all get an observer, and leave their default path untested.
     sys.modules.pop("opentelemetry.sdk.trace", None)
     gc.enable()
+    gc.set_threshold(10_000)  # simulations allocate millions of short-lived objects
     gc.collect()
     gc.freeze()  # or each full garbage collection walks all collected tests, and stalls the nodes under test
 

@@ -16,7 +16,7 @@ def test_no_part_imports_the_inside_of_another():
         ("services/timers", "import fdn.services.federation.link", 1),
         ("services/timers", "from fdn.services import federation", 1),
         ("services/timers", "def later():\n    from ..http.service import HttpService", 1),
-        ("coordination/leaderless", "from fdn.coordination.kv import Kv", 1),
+        ("coordination/leaderless", "from fdn.coordination.member import ConsensusMember", 1),
         ("coordination", "from fdn.coordination.leaderless import clock", 1),
         ("services/timers", "from fdn.coordination.singleton_timer import SingletonTimer", 0),
         ("services/timers", "from fdn.runtime.view import View", 0),

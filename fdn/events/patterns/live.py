@@ -79,6 +79,10 @@ class PatternWatch:
         return self
 
     async def __aexit__(self, *exception: object) -> None:
+        await self.aclose()
+
+    async def aclose(self) -> None:
+        """Stop matching, and end the iteration."""
         if self._ticks is not None:
             self._ticks.cancel()
             await asyncio.wait([self._ticks])

@@ -52,7 +52,13 @@ class AssignedValue(msgspec.Struct, frozen=True):
 
 
 class ValueChange(msgspec.Struct, frozen=True):
-    """The difference between two releases at one key."""
+    """The difference between two releases at one key.
+
+    Attributes:
+        path: The key.
+        before: The earlier value, or `msgspec.UNSET` if there was none.
+        after: The later value, or `msgspec.UNSET` if it was removed.
+    """
 
     path: str
     before: Any | UnsetType = UNSET
@@ -60,7 +66,15 @@ class ValueChange(msgspec.Struct, frozen=True):
 
 
 class MergeConflict(msgspec.Struct, frozen=True):
-    """Two concurrent values of an eventual path: `ours` is the cluster's, `theirs` is the cut-off side's."""
+    """Two concurrent values of an eventual path.
+
+    Attributes:
+        path: The key.
+        policy: The merge policy that decided.
+        ours: The cluster's value.
+        theirs: The cut-off side's value.
+        kept: The result of the merge.
+    """
 
     path: str
     policy: str

@@ -61,8 +61,10 @@ def test_a_worker_that_ends_or_hangs_is_an_error(capfd: pytest.CaptureFixture[st
 
 def test_every_role_is_there() -> None:
     kinds: dict[str, tuple[str, ...]] = {"event": ("publisher", "subscriber"), "stream": ("client", "server")}
-    kinds |= dict.fromkeys(("b0", "large", "mixed", "node", "raw", "shared"), ("receiver", "sender")) | {
+    kinds |= dict.fromkeys(("b0", "large", "mixed", "node", "raw", "raw-asyncio", "shared"), ("receiver", "sender")) | {
         "blob": ("holder", "taker"),
+        "config": ("member",),
+        "durable": ("publisher",),
         "etcd": ("locker", "writer"),
         "failover": ("voter", "writer"),
         "kv": ("voter", "writer"),
