@@ -1,7 +1,8 @@
 """The events that one node publishes to one stream.
 
 One submission is under way at a time, and the next takes all events that wait. That keeps the order through failovers,
-and one answer acknowledges many events.
+and one answer acknowledges many events. If the publishers need longer than a round trip, they run in two halves: one
+half publishes while the other waits.
 """
 
 import asyncio
@@ -24,6 +25,8 @@ __all__ = ("StreamOutbox", "stored_body")
 _SUBMISSION_BYTES: Final = 512 * 1024  # a submission ends with the event that passes this size
 _EVENT_BYTES: Final = 128  # counted for each event beside its payload
 _EXPIRE_S: Final = 0.02  # the shortest time between two searches for expired events
+_PUBLISH_S: Final = 20e-6  # about the time in which a woken task publishes its next event
+_HALVED_MIN: Final = 64  # events in flight
 _encode = msgspec.msgpack.Encoder().encode
 _decode_duplicates = msgspec.msgpack.Decoder(frozenset[int]).decode
 _Entry = tuple[NewEvent, asyncio.Future[bool], float]  # with the deadline
@@ -68,6 +71,8 @@ class StreamOutbox:
         self._sent: list[_Entry] = []
         self._bytes = self._request = 0
         self._is_busy = False
+        self._sent_at = 0.0
+        self._enough = math.inf  # queued events that leave without waiting for the end of the loop's pass
         self._timer: asyncio.TimerHandle | None = None
         self._expires_at = math.inf
 
@@ -91,7 +96,9 @@ class StreamOutbox:
         self._bytes += len(event.body) + _EVENT_BYTES
         if deadline_at < self._expires_at:
             self._expire_at(deadline_at)
-        if not self._is_busy:
+        if not self._sent and len(self._queue) >= self._enough:
+            self._submit()
+        elif not self._is_busy:
             self._is_busy = True
             self._loop.call_soon(self._submit)
         return future
@@ -104,6 +111,8 @@ class StreamOutbox:
             future.set_exception(error)
 
     def _submit(self) -> None:
+        if self._sent:
+            return
         queue, size = self._queue, 0
         sent = self._sent = []
         while queue and (size < _SUBMISSION_BYTES or not sent):
@@ -114,6 +123,7 @@ class StreamOutbox:
         self._bytes -= size
         self._is_busy = bool(sent)
         if sent:
+            self._sent_at = self._loop.time()
             submission = Submission(self._boot, next(self._numbers), [entry[0] for entry in sent])
             try:
                 self._request = self._requests.begin(self._name, "submit", submission, self._on_answer)
@@ -129,7 +139,11 @@ class StreamOutbox:
                 future.set_exception(answer)
             else:
                 future.set_result(position not in duplicates)
-        self._sent = []
+        count, self._sent = len(self._sent) + len(self._queue), []
+        halves = count >= _HALVED_MIN and count * _PUBLISH_S > self._loop.time() - self._sent_at
+        self._enough = 1 if count == 1 else count // 2 if halves else math.inf
+        if len(self._queue) >= self._enough and not isinstance(answer, Error):
+            self._submit()
         self._loop.call_soon(self._submit)  # after the publishers that were woken have queued their next events
 
     def _expire_at(self, at: float) -> None:
@@ -149,6 +163,7 @@ class StreamOutbox:
         self._expire_at(max(earliest, now + _EXPIRE_S))
         if self._sent and all(future.done() for _, future, _ in self._sent):
             self._requests.cancel(self._request)
+            self._sent = []
             self._submit()
 
     def _late(self, why: str, was_sent: bool) -> DeadlineExceeded:
