@@ -25,7 +25,7 @@ import msgspec
 from fdn.transports.errors import LocalProtocolError
 from fdn.transports.limits import Limits
 from fdn.transports.parcel import Buffer, Parcel, lay_out
-from fdn.transports.wire.batch import encode_batch
+from fdn.transports.wire.batch import META_BYTES_MAX, encode_batch, encode_envelope, join_batch
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = ("Bulk", "SendRank", "Transfer", "TransferChunk", "is_bulk", "order_key")
@@ -113,6 +113,10 @@ class Transfer:
         self.parts = parts
         self.pieces = _pieces(parts, self.size, chunk_bytes)
 
+    def may_end(self, departed: int) -> bool:
+        """Whether all earlier messages with its key have left."""
+        return self.after <= departed and self.is_clear()
+
 
 class TransferChunk(NamedTuple):
     """One ZeroMQ message of a transfer.
@@ -126,6 +130,7 @@ class TransferChunk(NamedTuple):
     attachments: Sequence[Buffer]
     done: Transfer | None = None
     failure: str = ""
+    envelopes: int = 1
 
 
 class Bulk:
@@ -279,7 +284,9 @@ class Bulk:
         if transfer.pieces:
             head, view = transfer.pieces.popleft()
             _, part, size, offset = head
-            if not offset and len(view) < size and not self._s_per_byte and takes_whole(size):
+            with_end = size + len(transfer.envelope.body) + 2 * META_BYTES_MAX
+            is_whole = not offset and len(view) < size and not self._s_per_byte and takes_whole(with_end)
+            if is_whole:
                 view = memoryview(transfer.parts[part])
                 while transfer.pieces and transfer.pieces[0][0][1] == part:
                     transfer.pieces.popleft()
@@ -292,9 +299,11 @@ class Bulk:
                 self._resumes_at = max(now, self._resumes_at) + len(view) * self._s_per_byte
             self._see_to_full()
             body = msgspec.Raw(_encode(head))
-            return TransferChunk(
-                encode_batch((Envelope(Kind.CHUNK, "", transfer.id, 0, _ONE_ATTACHMENT, body),)), (view,)
-            )
+            piece = encode_envelope(Envelope(Kind.CHUNK, "", transfer.id, 0, _ONE_ATTACHMENT, body))
+            if is_whole and not transfer.pieces and transfer.may_end(departed):  # one wake-up of the receiver for both
+                end = self._end(transfer, now)
+                return TransferChunk(join_batch((piece, end.frame[2:])), (view,), transfer, end.failure, 2)
+            return TransferChunk(join_batch((piece,)), (view,))
         return self._end(transfer, now)
 
     def _end(self, transfer: Transfer, now: float) -> TransferChunk:
@@ -318,7 +327,7 @@ class Bulk:
 
     def _pick(self, departed: int) -> Transfer | None:
         """The one whose turn it is; its end may have to wait for what came before."""
-        able = [each for each in self._active if each.pieces or (each.after <= departed and each.is_clear())]
+        able = [each for each in self._active if each.pieces or each.may_end(departed)]
         if not able:
             return None
         return able[0] if self._turns % _OLDEST_TURN == 0 else min(able, key=_left)

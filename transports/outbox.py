@@ -891,8 +891,8 @@ class Outbox(abc.ABC):
             logger.error("a large message cannot be sent: %s; dropped", piece.failure)
         size = len(piece.frame) + sum(map(len, piece.attachments))
         self._writable = self._write(piece.frame, piece.attachments)
-        self._window.spend(1, size)
-        self._messages_sent += 1
+        self._window.spend(piece.envelopes, size)
+        self._messages_sent += piece.envelopes
         self._bytes_sent += size
         self._batches_sent += 1
         if not self._writable:

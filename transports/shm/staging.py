@@ -78,8 +78,8 @@ class StagingWriter:
         self.offer = bytes((STAGING_OFFER,)) + _encode((self._name, port))
 
     def has_room(self, size: int) -> bool:
-        """Whether the next `stage` takes a small batch frame with one attachment of `size` bytes."""
-        return self._find(size + 1024)[0] > 0
+        """Whether the next `stage` takes a batch frame and one attachment, of `size` bytes together."""
+        return self._find(size + 2 * _ALIGNMENT)[0] > 0
 
     def stage(self, frames: Sequence[Buffer], joined: bool = False) -> bytes | None:
         """Copy a message into the area. Return the frame that replaces it, or None if there is no room.
