@@ -59,6 +59,14 @@ def pytest_collection_finish() -> None:
     gc.freeze()  # or each full garbage collection walks all collected tests, and stalls the nodes under test
 
 
+@pytest.fixture(scope="session", autouse=True)
+def nested_temp_root(tmp_path_factory):
+    """Give each pytest that a test starts a private root. In the shared root, it deletes earlier suites for minutes."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTEST_DEBUG_TEMPROOT", str(tmp_path_factory.mktemp("in", numbered=False)))
+        yield
+
+
 @pytest.fixture(scope="session")
 def mypy_options(tmp_path_factory, pytestconfig):
     """The project's strict settings, and a copy of the cache that `tools check` has filled."""

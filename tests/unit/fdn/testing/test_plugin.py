@@ -16,7 +16,7 @@ def run(folder: Path, text: str, *options: str) -> str:
         [sys.executable, "-m", "pytest", "-p", "fdn.testing.plugin", "-p", "no:cacheprovider", *options, "test_it.py"],
         cwd=folder,
         env={key: value for key, value in os.environ.items() if not key.startswith(("PYTEST", "FDN"))}
-        | {"PYTHONPATH": str(ROOT)},
+        | {"PYTHONPATH": str(ROOT), "PYTEST_DEBUG_TEMPROOT": str(folder)},
         capture_output=True,
         text=True,
         timeout=55,
