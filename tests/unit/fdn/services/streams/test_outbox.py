@@ -30,3 +30,23 @@ async def test_expired_and_cancelled_events_are_not_sent_and_the_rest_share_one_
     assert (submission.number, [event.subject for event in submission.events]) == (2, ["new", "duplicate"])
     done(b"\x91\x01")
     assert await asyncio.gather(*rest) == [True, False]
+
+
+@pytest.mark.parametrize(("publishers", "round_trip_s", "size"), [(1, 0.001, 1), (256, 0.001, 128), (256, 0.1, 256)])
+@virtual
+async def test_publishers_run_in_halves_only_on_short_round_trips_and_keep_their_order(publishers, round_trip_s, size):
+    loop, numbers, submissions, open_ = asyncio.get_running_loop(), itertools.count(), [], []
+
+    def begin(stream, request, submission, done):
+        submissions.append((len(open_), [int(event.subject) for event in submission.events]))
+        open_.append(done)
+        loop.call_later(round_trip_s, lambda: open_.pop()(b"\x90"))
+
+    async def publish():
+        for _ in range(5):
+            assert await outbox.put(NewEvent(str(next(numbers)), stored_body(None)), loop.time() + 9)
+
+    outbox = StreamOutbox("s", Mock(begin=begin), 1, itertools.count(1), 2**20, lambda name: "why")
+    await asyncio.gather(*(publish() for _ in range(publishers)))
+    assert [number for _, events in submissions for number in events] == list(range(5 * publishers))
+    assert {(others_open, len(events)) for others_open, events in submissions[1:]} == {(0, size)}
