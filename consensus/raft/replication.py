@@ -120,7 +120,8 @@ class Replication:
             is_urgent = progress.is_needed or last_index - progress.next_index >= _DEFERRED_ENTRIES_MAX
             due_at = now if is_urgent else progress.sent_at + settings.defer_s
         elif progress.commit_sent < state.commit_index:
-            due_at = min(progress.due_at, now + settings.defer_s)
+            is_lone = self._streak < settings.defer_after_commits
+            due_at = now if is_lone else min(progress.due_at, now + settings.defer_s)
         else:
             return
         if due_at > now:

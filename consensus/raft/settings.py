@@ -30,7 +30,7 @@ class RaftSettings:
         disk_timeout_s: A leader whose disk has finished no write for so long hands over: the others commit without it,
             but it can take no more than `uncommitted_bytes_max`. Raising it rides out slower disks.
         defer_s: During a streak of commits, a follower outside their majority gets one append in this time. A commit
-            notice waits this long for an append to carry it. 0 sends everything at once.
+            notice then waits this long for an append to carry it. 0 sends everything at once.
         defer_after_commits: The length of such a streak. Shorter bursts reach every follower at once.
         append_bytes_max: Entries in one message. A single larger entry goes alone.
         append_entries_max: Entries in one message.

@@ -286,3 +286,11 @@ def test_deferred_entries_leave_at_once_when_they_are_wanted(act):
     act(cluster)
     cluster.settle()
     assert cluster["c"].status().applied_index >= last_index
+
+
+def test_followers_apply_a_lone_write_without_delay():
+    cluster = deferring()
+    cluster.elapse(0.02)
+    cluster.propose("a")
+    cluster.settle()
+    assert {cluster[name].status().applied_index for name in "abc"} == {cluster["a"].log.last_index}
