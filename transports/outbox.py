@@ -622,17 +622,18 @@ class Outbox(abc.ABC):
     ) -> bool:
         """Let a message go in pieces, if it is one that does. False: nothing was done."""
         body, limits = envelope.body, self._limits
-        if not self._chunks or self._ended or len(body) <= limits.chunk_bytes:
+        whole_bytes_max = limits.chunk_bytes
+        if is_answer and envelope.kind == Kind.REPLY and self._is_short_of_exempt_room():
+            whole_bytes_max = ATTACHED_BYTES_MIN
+        if not self._chunks or self._ended or len(body) <= whole_bytes_max:
             return False
         if type(body) is bytes:
             body = Parcel.of_buffer(body)
         elif type(body) is not Parcel:
             body = Parcel.of_body(body)
-        elif self._lender is not None and all(
-            len(part) <= limits.chunk_bytes for part in as_handles(body.attachments)[0]
-        ):
+        elif self._lender is not None and all(len(part) <= whole_bytes_max for part in as_handles(body.attachments)[0]):
             return False  # what lies in shared memory goes as a word of where
-        if not is_bulk(body, limits.chunk_bytes):
+        if not is_bulk(body, whole_bytes_max):
             return False
         if len(body.body) > limits.chunk_bytes:
             body = body.with_body_beside()
@@ -653,6 +654,11 @@ class Outbox(abc.ABC):
         if not self._deferred:
             self._begin_pass()
         return True
+
+    def _is_short_of_exempt_room(self) -> bool:
+        """Whether medium replies must wait as transfers, which have a higher limit, so that a burst is not dropped."""
+        limits = self._limits
+        return 2 * self._bytes_queued >= limits.exempt_bytes_max and len(self._transfers) < limits.outbox_messages_max
 
     def _hold_end(self, transfer: Transfer) -> None:
         """Keep a transfer's end behind the queued messages of its priority, which may have its key."""

@@ -92,3 +92,21 @@ def test_only_a_stripe_in_use_takes_the_connection_down():
     for on_event in (on_unused, on_used):
         on_event(ConnectionEvent(EventKind.CLOSED, "", "reset"))
     world.on_lost.assert_called_once_with("stripe 2: reset")
+
+
+def test_a_burst_of_medium_replies_arrives_whole():
+    app, data = fdn.App(), bytes(900_000)
+
+    @app.service("get")
+    def get() -> bytes:
+        return data
+
+    async def main():
+        async def is_whole():
+            return await two.call("get", timeout=30) == data
+
+        async with asyncio.timeout(60), fdn.Node(app) as one, fdn.Node(join=[one.endpoint]) as two:
+            assert await is_whole()
+            assert all(await asyncio.gather(*(is_whole() for _ in range(100))))  # above `exempt_bytes_max`
+
+    asyncio.run(main())
