@@ -10,11 +10,12 @@ sender, and the kernel frees the memory however both processes end. Wire format:
 import asyncio
 import contextlib
 import ctypes
+import fcntl
 import mmap
 import os
 import re
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -34,7 +35,7 @@ _SET: Final = b"\1"
 # A large buffer starts near a page boundary. AMD Zen 3 copies 13 times slower to a place just after that page offset.
 _START: Final = 2048
 _ALIGNMENT: Final = 64  # of each frame, for arrays and for fast copies
-_MESSAGE_BYTES_MAX: Final = _AREA_BYTES // 3  # one copy holds the loop for about 2 ms
+_MESSAGE_BLOCKS_MAX: Final = _BLOCKS // 3  # one copy holds the loop for about 2 ms
 _IDLE_S: Final = 5.0
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -72,14 +73,19 @@ class StagingWriter:
         self._taken = bytearray(_SET + bytes(_BLOCKS - 1))  # one byte per block
         self._backed = self._taken.copy()  # blocks that have pages; writing to another one could raise SIGBUS
         self._counts: dict[int, int] = {}  # blocks of each staged message, by its first block
-        self._was_used = False
+        self._used_blocks = 0  # the end of the highest message since the last timer
+        self._promised = (-1, 0)  # the first block and the number of blocks that `has_room` found
+        self._pid = os.getpid()
         self._timer: asyncio.TimerHandle | None = None
         self.is_staging = False
         self.offer = bytes((STAGING_OFFER,)) + _encode((self._name, port))
 
     def has_room(self, size: int) -> bool:
         """Whether the next `stage` takes a batch frame and one attachment, of `size` bytes together."""
-        return self._find(size + 2 * _ALIGNMENT)[0] > 0
+        count = _blocks(size + 2 * _ALIGNMENT)
+        first = self._find(count)
+        self._promised = (first, count) if first > 0 else (-1, 0)
+        return first > 0
 
     def stage(self, frames: Sequence[Buffer], joined: bool = False) -> bytes | None:
         """Copy a message into the area. Return the frame that replaces it, or None if there is no room.
@@ -88,7 +94,10 @@ class StagingWriter:
             joined: Whether `frames` are the pieces of one frame.
         """
         sizes = [sum(map(len, frames))] if joined else list(map(len, frames))
-        first, count = self._find(sum(sizes) + _ALIGNMENT * len(sizes))
+        count = _blocks(sum(sizes) + _ALIGNMENT * len(sizes))
+        (first, promised), self._promised = self._promised, (-1, 0)
+        if count > promised:
+            first = self._find(count)
         self.is_staging = first > 0
         if first < 0:
             return None
@@ -99,27 +108,28 @@ class StagingWriter:
             end = offset + len(frame)
             self._memory[offset:end] = frame
             offset = end if joined else end + -end % _ALIGNMENT
-        self._was_used = True
+        self._used_blocks = max(self._used_blocks, first + count)
         self._budget.staged += 1
         return bytes((STAGED,)) + _encode((first, sizes))
 
     def close(self) -> None:
         """Give the area up. Staged messages stay readable."""
+        if self._pid != os.getpid():  # a forked child would erase its parent's messages
+            return
         if self._timer is not None:
             self._timer.cancel()
-        self._free_pages()
+        self._free_pages(0)
         self._budget.bytes -= (self._backed.count(1) - 1) * _BLOCK_BYTES
         self._memory.close()
         release_segment(self._folder, self._fd, self._name)
 
-    def _find(self, size: int) -> tuple[int, int]:
-        """Return the first block and the number of blocks for `size` bytes; the block is -1 without room."""
-        count = -(-(_START + size) // _BLOCK_BYTES)
-        if size > _MESSAGE_BYTES_MAX or not self._memory[0]:
-            return -1, count
+    def _find(self, count: int) -> int:
+        """Return the first of `count` free blocks that have pages, or -1."""
+        if count > _MESSAGE_BLOCKS_MAX or not self._memory[0]:
+            return -1
         self._reclaim()
         first = self._taken.find(bytes(count))  # the lowest blocks are the likeliest to be in the cache
-        return (first if first > 0 and self._back(first, count) else -1), count
+        return first if first > 0 and self._back(first, count) else -1
 
     def _reclaim(self) -> None:
         first = 0
@@ -137,7 +147,7 @@ class StagingWriter:
             return False
         try:
             space = os.fstatvfs(self._fd)
-            if 2 * (space.f_bavail - missing // space.f_frsize) < space.f_blocks:
+            if space.f_blocks and 2 * (space.f_bavail - missing // space.f_frsize) < space.f_blocks:  # 0: no limit
                 return False
             os.posix_fallocate(self._fd, first * _BLOCK_BYTES, count * _BLOCK_BYTES)
         except OSError:
@@ -148,19 +158,27 @@ class StagingWriter:
         return True
 
     def _on_timer(self) -> None:
-        if not self._was_used:
-            self._free_pages()
-        self._was_used = False
+        self._free_pages(self._used_blocks)
+        self._used_blocks = 0
         self._timer = self._loop.call_later(_IDLE_S, self._on_timer) if self._backed.count(1) > 1 else None
 
-    def _free_pages(self) -> None:
+    def _free_pages(self, start: int) -> None:
         self._reclaim()
-        for gap in re.finditer(b"\0+", bytes(self._taken)):
-            first, end = gap.span()
+        self._promised = (-1, 0)
+        for first, end in _gaps(self._taken, start):
             with contextlib.suppress(OSError):  # locked pages stay, and stay counted
                 self._memory.madvise(mmap.MADV_REMOVE, first * _BLOCK_BYTES, (end - first) * _BLOCK_BYTES)
                 self._budget.bytes -= self._backed.count(1, first, end) * _BLOCK_BYTES
-                self._backed[first:end] = gap.group()
+                self._backed[first:end] = bytes(end - first)
+
+
+def _blocks(size: int) -> int:
+    return -(-(_START + size) // _BLOCK_BYTES)
+
+
+def _gaps(taken: bytearray, start: int) -> Iterator[tuple[int, int]]:
+    """Return the first block and the end of each run of free blocks, from block `start` on."""
+    return (gap.span() for gap in re.compile(b"\0+").finditer(bytes(taken), start))
 
 
 class _StagedMessage(ctypes.Array):  # type: ignore[type-arg]
@@ -168,18 +186,15 @@ class _StagedMessage(ctypes.Array):  # type: ignore[type-arg]
 
     _type_ = ctypes.c_ubyte
     _length_ = _AREA_BYTES
-    new_lock = staticmethod(threading.Lock)  # module globals may be gone at exit
+    __hash__ = object.__hash__  # a view is hashable only if its owner is
     forks = 0  # of this process
     forks_before: int
     first: int
+    reader: "StagingReader"
 
     def __del__(self) -> None:
         if self.forks_before == self.forks:  # otherwise a forked child may still read it
-            fence = self.new_lock()
-            fence.acquire()
-            fence.release()
-            with fence:  # a release followed by an acquire orders all reads before the flag, on ARM too
-                self[self.first] = 1
+            self.reader.release(self.first)
 
     @classmethod
     def count_fork(cls) -> None:
@@ -190,29 +205,71 @@ os.register_at_fork(before=_StagedMessage.count_fork)
 
 
 class StagingReader:
-    """The receiver's side of one area. The mapping ends with this object and the last view."""
+    """The receiver's side of one area. The mapping ends with this object and the last view.
 
-    def __init__(self, memory: mmap.mmap) -> None:
-        self._memory = memory
+    Args:
+        fd: The area's file, which `close` closes.
+    """
+
+    _new_lock = staticmethod(threading.Lock)  # module globals may be gone at exit
+
+    def __init__(self, fd: int) -> None:
+        self._fd = fd
+        self._pid = os.getpid()
+        self._memory = mmap.mmap(fd, _AREA_BYTES)
+        self._counts: dict[int, int] = {}  # blocks of each message in use, by its first block
 
     def read(self, frame: Buffer) -> list[memoryview]:
         """Return the frames of a staged message, as read-only views.
 
         Raises:
-            ValueError: The frame names no position inside the area.
+            ValueError: The frame names no free position inside the area.
         """
         first, sizes = _position.decode(frame[1:])
         offset = first * _BLOCK_BYTES + _START
-        if first < 1 or min(sizes) < 0 or offset + sum(sizes) + _ALIGNMENT * len(sizes) > _AREA_BYTES:
-            raise ValueError("a staged message outside its area")
+        count = _blocks(sum(sizes) + _ALIGNMENT * len(sizes))
+        if first < 1 or min(sizes) < 0 or first + count > _BLOCKS or first in self._counts:
+            raise ValueError("a staged message outside its area, or in the place of another")
+        self._counts[first] = count
         message = _StagedMessage.from_buffer(self._memory)
-        message.first, message.forks_before = first, message.forks
+        message.reader, message.first, message.forks_before = self, first, message.forks
         area = memoryview(message).cast("B").toreadonly()
         frames = []
         for size in sizes:
             frames.append(area[offset : offset + size])
             offset += size + -size % _ALIGNMENT
         return frames
+
+    def release(self, first: int) -> None:
+        """Give a message's blocks back to the sender, or to the kernel after `close`. Any thread may call it."""
+        count = self._counts.pop(first)
+        if self._fd < 0:
+            self._free_pages(first, first + count)
+            return
+        fence = self._new_lock()
+        fence.acquire()
+        fence.release()
+        with fence:  # a release followed by an acquire orders all reads before the flag, on ARM too
+            self._memory[first] = 1
+
+    def close(self) -> None:
+        """Read no further message. Kept views stay valid, and hold only their own pages."""
+        fd, self._fd = self._fd, -1
+        if self._counts and self._pid == os.getpid():
+            with contextlib.suppress(OSError):  # a living sender holds a lock, may still write, and frees its own pages
+                fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                taken = bytearray(_BLOCKS)
+                for first, count in self._counts.copy().items():
+                    taken[first : first + count] = _SET * count
+                for gap in _gaps(taken, 1):
+                    self._free_pages(*gap)
+        os.close(fd)
+
+    def _free_pages(self, first: int, end: int) -> None:
+        try:
+            self._memory.madvise(mmap.MADV_REMOVE, first * _BLOCK_BYTES, (end - first) * _BLOCK_BYTES)
+        except (OSError, AttributeError, TypeError):  # the pages are locked, or the interpreter has cleared its globals
+            return
 
 
 def accept_offer(frame: Buffer, port: int, folder: str = FOLDER) -> StagingReader | None:
@@ -231,8 +288,9 @@ def accept_offer(frame: Buffer, port: int, folder: str = FOLDER) -> StagingReade
         found = os.fstat(fd)
         is_ours = (found.st_uid, found.st_size) == (os.geteuid(), _AREA_BYTES)
         if is_ours and os.pread(fd, len(name), _BLOCKS) == name.encode():  # a shared array must not pass for an area
-            memory = mmap.mmap(fd, _AREA_BYTES)
+            reader = StagingReader(fd)
             os.unlink(path)
-            memory[0] = 1
-            return StagingReader(memory)
+            os.pwrite(fd, _SET, 0)
+            stack.pop_all()
+            return reader
     return None

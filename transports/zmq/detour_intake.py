@@ -76,7 +76,8 @@ class DetourIntake:
     def forget(self, source: bytes) -> None:
         """End the detours of a connection."""
         self.admitted.discard(source)
-        self._areas.pop(source, None)
+        if (area := self._areas.pop(source, None)) is not None:
+            area.close()
         group = self.groups.pop(source, None)
         if group is not None and group.main == source:
             del self._offers[group.secret]
@@ -86,6 +87,8 @@ class DetourIntake:
 
     def close(self) -> None:
         """Release all memory."""
+        for area in filter(None, self._areas.values()):
+            area.close()
         for held in (self._areas, self._offers, self._holding, self.groups):
             held.clear()
 

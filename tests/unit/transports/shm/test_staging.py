@@ -22,7 +22,9 @@ def area():
     writer = StagingWriter(budget, loop, 7402)
     assert writer.stage([b"too early"]) is None
     assert accept_offer(writer.offer, 7403) is None  # a proxy is in between
-    yield types.SimpleNamespace(writer=writer, reader=accept_offer(writer.offer, 7402), budget=budget, loop=loop)
+    reader = accept_offer(writer.offer, 7402)
+    yield types.SimpleNamespace(writer=writer, reader=reader, budget=budget, loop=loop)
+    reader.close()
     writer.close()
     assert budget.bytes == 0
 
@@ -39,6 +41,7 @@ def test_a_kept_view_is_never_overwritten(area):
             view, content = kept.pop(rng.randrange(len(kept)))
             assert view.readonly
             assert bytes(view) == content
+            assert hash(view[:9]) == hash(content[:9])
         assert area.budget.bytes <= 4 * MIB
     assert 400 < area.budget.staged < 590
 
@@ -53,10 +56,30 @@ def test_an_idle_area_keeps_only_the_pages_in_use(area):
     assert area.writer.has_room(2 * MIB)
 
 
+def test_a_trickle_of_messages_does_not_keep_the_pages_of_a_burst(area):
+    for size in (3 * MIB, 1000):
+        area.reader.read(area.writer.stage([bytes(size)]))
+        area.loop.call_later.call_args.args[1]()
+    assert area.budget.bytes == 64 * 1024
+
+
+def test_promised_room_is_there_although_the_budget_is_spent(area):
+    low, _kept, high = (area.reader.read(area.writer.stage([bytes(size)])) for size in (1000, 1000, MIB))
+    del low
+    for _ in range(2):
+        area.loop.call_later.call_args.args[1]()
+    del high
+    area.budget.bytes_max = area.budget.bytes
+    assert area.writer.has_room(70_000)
+    assert area.writer.stage([b"batch", bytes(60_000)])  # it also fits the lowest gap, which has no pages
+
+
 def test_half_of_the_file_system_is_left_alone(area, monkeypatch):
     monkeypatch.setattr(os, "fstatvfs", lambda fd: types.SimpleNamespace(f_frsize=MIB, f_blocks=64, f_bavail=33))
     assert not area.writer.has_room(2 * MIB)
     assert area.writer.has_room(MIB)
+    monkeypatch.setattr(os, "fstatvfs", lambda fd: types.SimpleNamespace(f_frsize=MIB, f_blocks=0, f_bavail=0))
+    assert area.writer.has_room(3 * MIB), "a file system without a size limit"
 
 
 @pytest.mark.parametrize("position", [(0, [1]), (1, []), (1, [-1]), (1023, [MIB]), (1 << 63, [1]), "text"])
@@ -83,13 +106,17 @@ loop = types.SimpleNamespace(call_later=lambda *_: None)
 own, writer = (StagingWriter(StagingBudget(1 << 20), loop, 1) for _ in range(2))
 before = own.stage([b"a"]) if (reader := accept_offer(own.offer, 1)) else None
 views = reader.read(before)
-os.fork() or os._exit(0)
+wait, resume = os.pipe()
+if not os.fork():
+    os.close(resume), os.read(wait, 1), own.close(), reader.close(), os._exit(0)
 del views
-assert own.stage([b"b"]) != before, "a forked child may still read the first message"
+assert (after := own.stage([b"b"])) != before, "a forked child may still read the first message"
+os.close(resume), os.wait()
+assert reader.read(after) == [b"b"], "a forked child that closes its node erases nothing"
 
 print(writer.offer.hex(), flush=True)
 sys.stdin.readline()
-print(writer.stage([b"last words"]).hex(), flush=True)
+print(*(writer.stage([data]).hex() for data in (bytes(500_000), b"last", b"words")), flush=True)
 os.kill(os.getpid(), 9)
 """
 
@@ -97,8 +124,14 @@ os.kill(os.getpid(), 9)
 def test_a_message_outlives_its_killed_sender_and_no_file_does():
     with subprocess.Popen([sys.executable, "-c", KILLED], stdin=-1, stdout=-1, text=True) as sender:
         offer = bytes.fromhex(sender.stdout.readline())
+        fd = os.open(os.path.join(FOLDER, msgspec.msgpack.decode(offer[1:])[0]), os.O_RDONLY)
         reader = accept_offer(offer, 1)
-        position, _ = sender.communicate("\n", timeout=30)
+        positions, _ = sender.communicate("\n", timeout=30)
     assert sender.returncode == -9
-    assert reader.read(bytes.fromhex(position)) == [b"last words"]
-    assert msgspec.msgpack.decode(offer[1:])[0] not in os.listdir(FOLDER)
+    kept = [reader.read(bytes.fromhex(position)) for position in positions.split()[1:]]
+    reader.close()
+    for content in (b"words", b"last"):
+        assert os.fstat(fd).st_blocks * 512 == (1 + len(kept)) * 64 * 1024, "only the header and kept messages"
+        assert kept.pop() == [content]
+    assert not os.fstat(fd).st_nlink
+    os.close(fd)
