@@ -23,6 +23,7 @@ from fdn.runtime.view import Member, View
 from fdn.services.dashboard.collector import OverviewCollector
 from fdn.services.dashboard.samples import BUCKETS_JOINED, NodeSample, NodeUsage, SampleQuery, ServiceTraffic
 from fdn.settings import CallSettings
+from fdn.settings.dashboard import DashboardSettings
 
 __all__ = ("SimulatedMembers",)
 
@@ -55,7 +56,7 @@ class SimulatedMembers:
         self._traffic = [_traffic(rng) for _ in range(64)]
         self._view = View(self._members, self._offers)
         self._churned_at, self._dead = time.monotonic(), ""
-        self.collector = OverviewCollector(self, "simulated", time.time, 16)
+        self.collector = OverviewCollector(self, "simulated", time.time, DashboardSettings())
         self.answer_bytes = 0
 
     async def ask(self, request: str, payload: Any = None, *, node: str | None = None) -> Any:
@@ -75,6 +76,11 @@ class SimulatedMembers:
     def view(self) -> View:
         """Return the members."""
         return self._view
+
+    def gone_s(self) -> dict[str, float]:
+        """Return the seconds since the dead member died."""
+        age_s = time.monotonic() - self._churned_at
+        return {node: age_s for node, member in self._view.members.items() if member.status == "dead"}
 
     async def samples(self, query: SampleQuery, nodes: Sequence[str], timeout_s: float) -> ClusterAnswers:
         """Ask these members."""

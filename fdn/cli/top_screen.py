@@ -78,6 +78,10 @@ def _changes(overview: Mapping[str, Any], width: int, bars: str) -> list[_Line]:
         for at, point in axis["points"].items():
             values[column(int(at))] = max(values[column(int(at))] or 0, point[index] or 0)
         lines.append([(f"  {title:<7}{text:>10} {_spark(values, bars)}", "")])
+    if incomplete := axis.get("incomplete"):
+        names = ", ".join(it["name"] for it in incomplete["nodes"])
+        more = incomplete["total"] - len(incomplete["nodes"])
+        lines.append([(f"  the charts lack values of {names}" + (f" and {more} more" if more else ""), "warn")])
     for change in changes:
         cause = f" ({change['cause']})" if change["cause"] else ""
         lines.append(_signed(change["level"], f"{clock(change['at']).partition('.')[0]}  {change['text']}{cause}"))

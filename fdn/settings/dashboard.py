@@ -23,6 +23,8 @@ class DashboardSettings:
     viewers_max: int = within(64, 1, 1000)
     # Number of different time axes and selected ranges that the node holds for its viewers.
     periods_max: int = within(16, 2, 1000)
+    # Memory for the members' traffic that the node has collected. The charts use it for members that do not answer.
+    history_bytes_max: int = within(16 * 2**20, 0, 2**30)
 
     def __post_init__(self) -> None:
         try:

@@ -54,9 +54,7 @@ class OwnSettings:
         Raises:
             ConfigError: The value does not fit, or a release cannot change this setting.
         """
-        field = field_of(path[4:])
-        is_limit = field is not None and field.type in (int, float) and path.split(".")[1] in _RELEASABLE
-        if not is_limit and path != LOG_LEVEL:
+        if not _is_releasable(path):
             raise ConfigError(f"a release cannot change {path}", hint="set it in fdn.toml, and restart the node")
         return checked_value(path[4:], written, "fdn")
 
@@ -117,7 +115,14 @@ class OwnSettings:
         assert field is not None
         names = {"low": "ge", "high": "le", "choices": "choices"}
         bounds = {name: field.metadata[key] for key, name in names.items() if key in field.metadata}
-        return {"type": getattr(field.type, "__name__", ""), "secret": False, "per_node": True, **bounds}
+        kind = getattr(field.type, "__name__", "")
+        return {"type": kind, "secret": False, "per_node": True, "releasable": _is_releasable(path), **bounds}
+
+
+def _is_releasable(path: str) -> bool:
+    """Return whether a release can change the setting `fdn.KEY`."""
+    field = field_of(path[4:])
+    return path == LOG_LEVEL or (field is not None and field.type in (int, float) and path.split(".")[1] in _RELEASABLE)
 
 
 def _without_credentials(value: Any) -> Any:

@@ -17,11 +17,13 @@ from fdn.errors import BadRequest, Error, Overloaded
 from fdn.runtime.ask_all import ClusterAnswers, MissingAnswer
 from fdn.runtime.journal import JournalEntry
 from fdn.runtime.view import Member, View
-from fdn.services.dashboard.periods import PeriodFigures, TimeAxis, most_moved
+from fdn.services.dashboard.periods import PeriodFigures, TimeAxis, add_traffic, most_moved
+from fdn.services.dashboard.retention import RetainedSteps
 from fdn.services.dashboard.samples import NodeSample, NodeUsage, SampleQuery, ServiceTraffic
 from fdn.services.dashboard.verdicts import LEVELS, needs_of, node_row, service_row, status_of
 from fdn.services.journal.merging import merge_journals
 from fdn.services.registry.directory import RegistryDirectory
+from fdn.settings.dashboard import DashboardSettings
 
 __all__ = ("OverviewCollector", "SampledCluster")
 
@@ -35,6 +37,7 @@ _PATIENCE_S: Final = 0.4  # of a page, for a round without a recent predecessor
 _CHANGES_MAX: Final = 200
 _SERVICES_MAX: Final = 500
 _WITNESSES: Final = 5
+_INCOMPLETE_MAX: Final = 6
 _Time = Annotated[float, msgspec.Meta(ge=1, le=1e11)]
 
 
@@ -42,6 +45,9 @@ class SampledCluster(Protocol):
     """The members, as the collector reaches them."""
 
     def view(self) -> View: ...
+
+    def gone_s(self) -> Mapping[str, float]:
+        """Return the seconds since each member died or left, by node id."""
 
     async def samples(self, query: SampleQuery, nodes: Sequence[str], timeout_s: float) -> ClusterAnswers:
         """Return the encoded `NodeSample` of each of these node ids."""
@@ -94,14 +100,23 @@ class _Recent(msgspec.Struct):
     at: float | None = None
 
 
+class _Selection(msgspec.Struct):
+    before: PeriodFigures | None = None  # None until the first round ends
+    during: PeriodFigures = PeriodFigures({})
+    incomplete: dict[str, Any] = {}
+
+
 class OverviewCollector:
     """Answers `fdn.dashboard.overview`. It belongs to one event loop."""
 
-    def __init__(self, cluster: SampledCluster, name: str, wall: Callable[[], float], periods_max: int) -> None:
+    def __init__(
+        self, cluster: SampledCluster, name: str, wall: Callable[[], float], settings: DashboardSettings
+    ) -> None:
         self._cluster = cluster
         self._name = name
         self._wall = wall
-        self._periods_max = periods_max
+        self._periods_max = settings.periods_max
+        self._retained = RetainedSteps(settings.history_bytes_max)
         self._directory = RegistryDirectory()
         self._recent = _Rounds(self._collect_recent, _Recent())
         self._alerts = _Rounds(self._collect_alerts, [])
@@ -125,7 +140,7 @@ class OverviewCollector:
         selection = None
         if query.start is not None and query.end is not None:
             collect = functools.partial(self._collect_selection, query.start, query.end)
-            selection = self._period((query.start, query.end), collect, ())
+            selection = self._period((query.start, query.end), collect, _Selection())
             late += selection.refresh(interval_s * (5 if query.end > self._wall() - 20 else 60))
         if late:
             await asyncio.wait(late, timeout=query.wait_s)
@@ -191,25 +206,64 @@ class OverviewCollector:
         return recent
 
     async def _collect_axis(self, node: str, axis: TimeAxis) -> TimeAxis:
-        query = SampleQuery(axis.last_s, step_s=axis.step_s, cursors=axis.cursors)
-        await self._ask(query, lambda member, sample: axis.add(member.node, sample), 5.0, node)
-        await self._compute(lambda: axis.finish_round(self._wall()))
+        absent = self._members_since(self._wall() - axis.last_s, node)
+
+        def take(member: Member, sample: NodeSample) -> None:
+            absent.pop(member.node, None)
+            since = max(axis.cursors.get(member.node, 0), sample.at - axis.last_s)
+            self._retained.add(member.node, sample, since, axis.step_s)
+            axis.add(member.node, sample)
+
+        def finish() -> None:
+            now = self._wall()
+            axis.finish_round(now, (self._retained.recall(each, axis.starts(now, each)) for each in absent))
+            axis.incomplete = self._incomplete(absent, axis.starts(now), axis.cursors)
+
+        await self._ask(SampleQuery(axis.last_s, step_s=axis.step_s, cursors=axis.cursors), take, 5.0, node)
+        await self._compute(finish)
         return axis
 
-    async def _collect_selection(self, start: float, end: float, previous: object) -> Sequence[PeriodFigures]:
-        async def collect(since: float, until: float) -> PeriodFigures:
-            usage = {}
+    async def _collect_selection(self, start: float, end: float, previous: object) -> _Selection:
+        async def collect(since: int, until: int) -> tuple[PeriodFigures, dict[str, Member]]:
+            usage, absent = dict[str, NodeUsage](), self._members_since(since)
 
             def take(member: Member, sample: NodeSample) -> None:
+                absent.pop(member.node, None)
                 if 0 in sample.steps:
                     usage[member.name] = sample.steps[0]
 
-            await self._ask(SampleQuery(until - since - 4, max(1, until - 2)), take, 5.0)  # no neighbouring interval
-            return await self._compute(lambda: PeriodFigures(usage))
+            def finish() -> PeriodFigures:
+                for member in absent.values():
+                    for recalled in self._retained.recall(member.node, range(since, until, until - since)).values():
+                        add_traffic(usage.setdefault(member.name, NodeUsage()).services, recalled.services)
+                return PeriodFigures(usage)
 
-        first = round(start, -1)  # the history has intervals of 10 s
-        last = max(first + 10, round(end, -1))
-        return await asyncio.gather(collect(first - max(60, last - first), first), collect(first, last))
+            await self._ask(SampleQuery(until - since - 4, max(1, until - 2)), take, 5.0)  # no neighbouring interval
+            return await self._compute(finish), absent
+
+        first = int(round(start, -1))  # the history has intervals of 10 s
+        last = max(first + 10, int(round(end, -1)))
+        earlier = first - max(60, last - first)
+        (before, absent), (during, more) = await asyncio.gather(collect(earlier, first), collect(first, last))
+        both = range(earlier, last, last - first)
+        return _Selection(before, during, await self._compute(lambda: self._incomplete(absent | more, both, {})))
+
+    def _members_since(self, start: float, only: str = "") -> dict[str, Member]:
+        """Return the members that may have run after `start`, with the predecessors of restarted nodes."""
+        members, gone_s, age_s = self._cluster.view().members, self._cluster.gone_s(), max(0, self._wall() - start)
+        return {node: it for node, it in members.items() if only in ("", it.name) and gone_s.get(node, 0) <= age_s}
+
+    def _incomplete(self, absent: Mapping[str, Member], starts: range, cursors: Mapping[str, int]) -> dict[str, Any]:
+        """List the members whose values cover only a part of these steps. An axis holds all values before `cursors`."""
+        rows = []
+        for member in sorted(absent.values(), key=lambda it: (it.status == "left", len(it.name), it.name)):
+            since, until = self._retained.span(member.node, starts) or (0, 0)
+            if (cursor := cursors.get(member.node, 0)) > max(since - 1, starts.start):
+                since, until = 0, max(until, cursor)
+            if since > starts.start or until < starts.stop:
+                held = {"since": since if since > starts.start else None, "until": int(until) or None}
+                rows.append({"name": member.name, "status": member.status, **held})
+        return {"nodes": rows[:_INCOMPLETE_MAX], "total": len(rows)} if rows else {}
 
     async def _ask(
         self, query: SampleQuery, take: Callable[[Member, NodeSample], None], timeout_s: float, only: str = ""
@@ -243,12 +297,12 @@ class OverviewCollector:
 
     # -- the answer
 
-    def _build(self, query: _OverviewQuery, axis: TimeAxis, selected: Sequence[PeriodFigures] | None) -> dict[str, Any]:
+    def _build(self, query: _OverviewQuery, axis: TimeAxis, selected: _Selection | None) -> dict[str, Any]:
         recent: _Recent = self._recent.value
         view, now = self._cluster.view(), self._wall()
         self._directory.on_view(view)
         me = next(member.name for member in view.members.values() if member.me)
-        period = recent.figures if selected is None else selected[1] if selected else PeriodFigures({})
+        period = recent.figures if selected is None else selected.during
         shown = period.narrowed(query.node)
         nodes, current = self._nodes(view, recent, period, query.node), self._services(recent.figures, "")
         services = current if shown is recent.figures else self._services(shown, query.node)
@@ -260,7 +314,7 @@ class OverviewCollector:
         if recent.at is None and not needs:
             status["sentence"] = "The nodes are being asked for their figures."
         status |= {"coverage": f"{answered} of {total} nodes answered", "answered": answered, "total": total}
-        start = now - query.last
+        start, before = now - query.last, selected.before if selected else None
         return {
             "cluster": self._name,
             "served_by": me,
@@ -273,13 +327,15 @@ class OverviewCollector:
                 "end": math.ceil(now),
                 "step_s": axis.step_s,
                 "points": axis.points(query.service),
+                "incomplete": axis.incomplete,
             },
             "changes": {each["id"]: _change_row(each) for each in recent.changes if each["at"] >= start},
             "services": {name: services[name] | {"spark": axis.spark(name)} for name in listed},
             "services_total": len(services),
             "nodes": nodes,
             "needs": needs,
-            "moved": most_moved(selected[0].narrowed(query.node), shown, query.service) if selected else None,
+            "moved": most_moved(before.narrowed(query.node), shown, query.service) if before else None,
+            "range_incomplete": selected.incomplete if selected else {},
         }
 
     def _nodes(self, view: View, recent: _Recent, period: PeriodFigures, detailed: str) -> dict[str, dict[str, Any]]:

@@ -46,7 +46,7 @@ class DashboardPart(Part):
 
     async def start(self) -> None:
         kernel, settings = self.kernel, self.kernel.settings.section("dashboard")
-        self._collector = OverviewCollector(self, kernel.settings.cluster, kernel.wall, settings.periods_max)
+        self._collector = OverviewCollector(self, kernel.settings.cluster, kernel.wall, settings)
         if settings.listen:
             await offload(importlib.import_module, "aiohttp.web")
             await self._on_user_loop(self._serve())
@@ -67,6 +67,10 @@ class DashboardPart(Part):
     def view(self) -> View:
         """Return the current members, on any thread."""
         return self.kernel.control.last_view
+
+    def gone_s(self) -> dict[str, float]:
+        """Return the seconds since each member died or left, by node id."""
+        return self.kernel.control.gone_s()
 
     async def samples(self, query: SampleQuery, nodes: Sequence[str], timeout_s: float) -> ClusterAnswers:
         """Ask these members for a sample."""

@@ -1,6 +1,5 @@
 """Merges the members' samples: over one period, and along a time axis. Pure."""
 
-import collections
 import itertools
 import math
 from collections.abc import Iterable, Mapping
@@ -8,7 +7,7 @@ from typing import Any, Final
 
 from fdn.services.dashboard.samples import NodeSample, NodeUsage, ServiceTraffic, rounded
 
-__all__ = ("PeriodFigures", "TimeAxis", "most_moved")
+__all__ = ("PeriodFigures", "TimeAxis", "add_traffic", "most_moved")
 
 _SETTLE_S: Final = 2.0  # after the end of a step, until a member has stored it
 _SPARK_POINTS: Final = 30
@@ -48,6 +47,7 @@ class TimeAxis:
 
     Attributes:
         cursors: The start of each member's first unfinished step, by node id.
+        incomplete: The members that did not answer in the last round.
     """
 
     def __init__(self, last_s: float, points_max: int) -> None:
@@ -55,6 +55,7 @@ class TimeAxis:
         self.last_s = last_s
         self.step_s = stored_s * math.ceil(last_s / points_max / stored_s)
         self.cursors: dict[str, int] = {}
+        self.incomplete: dict[str, Any] = {}
         self._finished: dict[int, _Services] = {}
         self._unfinished: dict[str, dict[int, NodeUsage]] = {}
         self._steps: dict[int, _Services] = {}
@@ -67,18 +68,28 @@ class TimeAxis:
         self._unfinished[node] = {at: usage for at, usage in sample.steps.items() if at == cursor}
         for at, usage in sample.steps.items():
             if known <= at < cursor:
-                _add(self._finished.setdefault(at, {}), usage.services)
+                add_traffic(self._finished.setdefault(at, {}), usage.services)
 
-    def finish_round(self, now: float) -> None:
-        """Drop the steps that have left the axis, and publish the remaining steps."""
+    def starts(self, now: float, node: str = "") -> range:
+        """Return the starts of all steps, or of the steps that the member `node` has not sent."""
+        first, stop = (math.ceil(at / self.step_s) * self.step_s for at in (now - self.last_s, now))
+        unsent = self.cursors.get(node, 0) + (self.step_s if self._unfinished.get(node) else 0)
+        return range(max(first, unsent), stop, self.step_s)
+
+    def finish_round(self, now: float, recalled: Iterable[Mapping[int, NodeUsage]] = ()) -> None:
+        """Drop the steps that have left the axis, and publish the remaining steps.
+
+        The `recalled` steps count for this round only, because their members may return and send them.
+        """
         start = now - self.last_s
         self._finished = {at: step for at, step in self._finished.items() if start <= at <= now + self.last_s}
         self.cursors = {node: at for node, at in self.cursors.items() if at >= start - self.step_s}
         self._unfinished = {node: self._unfinished[node] for node in self.cursors}
-        shares = collections.defaultdict(list, {at: [step] for at, step in self._finished.items()})
-        for at, usage in itertools.chain.from_iterable(map(dict.items, self._unfinished.values())):
-            shares[at].append(usage.services)
-        self._steps = {at: _summed(shares[at]) for at in sorted(shares) if at <= now}
+        steps = {at: _summed([step]) for at, step in self._finished.items()}
+        for share in itertools.chain(self._unfinished.values(), recalled):
+            for at, usage in share.items():
+                add_traffic(steps.setdefault(at, {}), usage.services)
+        self._steps = {at: steps[at] for at in sorted(steps) if at <= now}
         self._points = {}
 
     def points(self, service: str) -> dict[str, list[float | None]]:
@@ -125,11 +136,12 @@ def _figures(services: _Services, only: str) -> dict[str, float | None]:
 def _summed(shares: Iterable[_Services]) -> _Services:
     total: _Services = {}
     for share in shares:
-        _add(total, share)
+        add_traffic(total, share)
     return total
 
 
-def _add(total: _Services, share: _Services) -> None:
+def add_traffic(total: _Services, share: _Services) -> None:
+    """Add each service's traffic in `share` to `total`."""
     for name, traffic in share.items():
         if name in total:
             total[name].add(traffic)

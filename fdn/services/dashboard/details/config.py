@@ -52,7 +52,11 @@ async def change(verb: str, ask: SystemAsk, fields: Mapping[str, Any]) -> None:
             raise BadRequest("the new secret is empty", hint="enter it, or remove it with `fdn config unset`")
         request["values"] = {request.pop("path"): fields["value"]}
     if "first" in fields:
-        request |= {"first": parse_share(str(fields["first"])), "watch_s": to_seconds("watch", fields["watch"])}
+        try:
+            request["first"] = parse_share(str(fields["first"]))
+        except ValueError:
+            raise BadRequest(f"{fields['first']!r} is not a share of the nodes", hint="write 20% or 0.2") from None
+        request["watch_s"] = to_seconds("watch", fields["watch"])
     if "trial" in fields:
         status = await ask("fdn.config.status", {})
         if (status["trial"] or {}).get("release") != fields["trial"]:

@@ -6,10 +6,13 @@ import { button, problem } from "./widgets.js";
 
 let pending = null;
 
-/** A button that readers do not get. `fields` maps each name to its label, first value and element. */
-export function action(label, name, values, { about, fields = {} } = {}) {
+/**
+ * A button that readers do not get. `effect` tells the operator what will happen, and `done` runs after a success.
+ * `fields` maps each name to its label, first value and element.
+ */
+export function action(label, name, values, { about, effect, done, fields = {} } = {}) {
   const open = () => {
-    pending = { label, name, values, about, fields };
+    pending = { label, name, values, about, effect, done, fields };
     redraw();
   };
   return connection.session.role === "operator" && button(label, open);
@@ -17,9 +20,9 @@ export function action(label, name, values, { about, fields = {} } = {}) {
 
 export function actionDialog() {
   if (!pending) return null;
-  const { label, about, fields, error, busy } = pending;
+  const { label, about, effect, fields, typed, error, busy } = pending;
   const field = ([name, [title, value, tag = "input"]]) =>
-    h("label", title, h(tag, { name, value, spellcheck: "false", autocomplete: "off", required: tag === "input" }));
+    h("label", title, h(tag, { name, value: typed?.[name] ?? value, required: tag === "input" }));
   const onclose = () => {
     pending = null;
     redraw();
@@ -29,14 +32,15 @@ export function actionDialog() {
     { key: "action", "aria-label": label, onclose },
     h(
       "form",
-      { onsubmit },
+      { onsubmit, spellcheck: "false", autocomplete: "off" },
       h("h2", label, " ", about),
+      effect && h("p.quiet", effect),
       Object.entries(fields).map(field),
       h("div", { role: "alert" }, error && problem(error)),
       h(
         ".tools",
-        button("Cancel", ({ target }) => target.closest("dialog").close()),
-        h("button.primary", { disabled: busy }, "Confirm"),
+        button(busy ? "Hide" : "Cancel", ({ target }) => target.closest("dialog").close()),
+        h("button.primary", { disabled: busy }, busy ? "Waiting…" : "Confirm"),
       ),
     ),
   );
@@ -45,15 +49,18 @@ export function actionDialog() {
 async function onsubmit(event) {
   event.preventDefault();
   if (pending.busy) return;
-  const sent = Object.assign(pending, { busy: true, error: null });
-  const body = JSON.stringify({ ...sent.values, ...Object.fromEntries(new FormData(event.target)) });
+  const typed = Object.fromEntries(new FormData(event.target));
+  const sent = Object.assign(pending, { typed, busy: true, error: null });
+  const body = JSON.stringify({ ...sent.values, ...typed });
   const headers = { "Content-Type": "application/json", "X-CSRF-Token": connection.session.csrf };
   redraw();
   try {
     await request(`api/action/${sent.name}`, { method: "POST", headers, body });
     event.target.closest("dialog").close();
+    sent.done?.();
   } catch (error) {
     Object.assign(sent, { busy: false, error });
+    pending ??= sent; // a hidden dialog returns with its failure
   }
   refresh();
 }

@@ -7,7 +7,16 @@ import { needs } from "./overview.js";
 import * as ui from "./widgets.js";
 
 const COMMENT = { comment: ["Comment", "", "textarea"] };
-const SILENCE = { duration: ["For", "2h"], ...COMMENT };
+const SILENCE = { duration: ["Duration", "2h"], ...COMMENT };
+const EFFECTS = {
+  Acknowledge: "The alert stays open, and shows that you take care of it.",
+  Close: "The alert stays hidden for as long as its condition holds.",
+  Silence: "The alert stays open, but no output is notified until the silence ends.",
+};
+const NEW_SILENCE = {
+  effect: "No output is notified of matching alerts until the silence ends.",
+  fields: { match: ["Alert id, alert name, node or service; * matches any text"], ...SILENCE },
+};
 const SILENCES = [
   ui.column("Matches", "match", ui.code),
   ui.moment("Until", "until"),
@@ -26,10 +35,7 @@ const HISTORY = [
 ];
 
 export const alertsPage = () => [
-  ui.heading(
-    "Alerts",
-    action("New silence", "alerts.silence", {}, { fields: { match: ["Alert id or pattern"], ...SILENCE } }),
-  ),
+  ui.heading("Alerts", action("New silence", "alerts.silence", {}, NEW_SILENCE)),
   ui.live("alerts", period(), ({ alerts, omitted, silences, history, notifier, outputs }) => [
     Object.entries(outputs ?? {}).map(
       ([name, hint]) => hint && ui.problem({ message: `The output ${name} fails.`, hint }),
@@ -54,12 +60,14 @@ function causes(alerts) {
     .map((alert) => ({ ...alert, name: alert.id, title: alert.text, level: level(alert), below: below(alert) }));
 }
 
-function tools({ id: match, text: about, state, silenced, acked_by, told_at, perhaps_twice }) {
+function tools({ id: match, text, state, silenced, acked_by, told_at, perhaps_twice }) {
   const told = told_at > 0 && `told ${time(told_at)}${perhaps_twice ? ", perhaps twice" : ""}`;
+  const tool = (label, name, fields, values) =>
+    action(label, name, { match, ...values }, { about: `“${text}”`, effect: EFFECTS[label], fields });
   return [
     [state, told, silenced && "silenced", acked_by && `acknowledged by ${acked_by}`].map(ui.tag),
-    !acked_by && action("Acknowledge", "alerts.ack", { match }, { about, fields: COMMENT }),
-    acked_by && action("Close", "alerts.ack", { match, close: true }, { about, fields: COMMENT }),
-    !silenced && action("Silence", "alerts.silence", { match }, { about, fields: SILENCE }),
+    !acked_by && tool("Acknowledge", "alerts.ack", COMMENT),
+    acked_by && tool("Close", "alerts.ack", COMMENT, { close: true }),
+    !silenced && tool("Silence", "alerts.silence", SILENCE),
   ];
 }

@@ -8,6 +8,15 @@ import * as ui from "./widgets.js";
 
 const WHY = { why: ["Reason"] };
 const STATES = { stable: "ok", trial: "warn", reverted: "bad" };
+const EFFECTS = {
+  Stage: "Some nodes try the value first. It is rolled back if they do worse than the other nodes.",
+  Promote: "The trial ends, and all nodes get this release.",
+  Abort: "The trial ends, and its nodes return to the stable release.",
+  "Roll back": "A new release restores all values of that release, and so undoes every later change.",
+  Keep: "All overrides of this path end, and their values become a release.",
+  Drop: "All overrides of this path end, and the values that they hide apply again.",
+  Fix: "The nodes read the release and their files again. Where nodes differ, the majority's value becomes a release.",
+};
 
 const value = (text) => ui.code(text ?? "unset");
 const changes = (all) =>
@@ -16,7 +25,8 @@ const conflict = ({ path, policy, ours, theirs, kept }) => [
   h("p", ui.mark("warn"), `Conflict at ${path}: `, value(ours), " met the cut-off edit ", value(theirs)),
   h("p.quiet", `The policy ${policy} kept `, value(kept)),
 ];
-const reasoned = (label, name, values, about) => action(label, `config.${name}`, values, { about, fields: WHY });
+const reasoned = (label, name, values, about, fields = WHY) =>
+  action(label, `config.${name}`, values, { about, effect: EFFECTS[label], fields });
 const controls = (draw) => ui.figure("Action", null, (_, row) => h(".tools", draw(row)));
 
 const OVERRIDES = [
@@ -24,7 +34,10 @@ const OVERRIDES = [
   ui.prose("Value", "value", (text, row) => [value(text), " ", ui.quiet(row.why)]),
   ui.column("Nodes", "nodes", (nodes) => ui.several(nodes)),
   ui.moment("Ends", "ends_at"),
-  controls(({ path }) => [reasoned("Keep", "keep", { path }, path), reasoned("Drop", "drop", { path }, path)]),
+  controls(({ path }) => [
+    reasoned("Keep", "keep", { path }, `the override of ${path}`),
+    reasoned("Drop", "drop", { path }, `the override of ${path}`),
+  ]),
 ];
 const DRIFT = [
   ui.column("Node", "node", (name) => [ui.mark("warn"), ui.nodeLink(name)]),
@@ -38,7 +51,7 @@ export const configPage = ({ path, node }) => [
   ui.heading("Configuration", ui.filter("Path; fdn for node settings", "path"), ui.filter("As seen by node", "node")),
   ui.live("config", { path, node }, (data) => [
     data.trial && trialCard(data.trial),
-    ui.card("Values", valueTable(data, node), data.release > 0 && ui.tag(`release ${data.release}`)),
+    ui.card("Values", valueTable(data, path, node), data.release > 0 && ui.tag(`release ${data.release}`)),
     data.overrides.length > 0 && ui.card("Overrides", ui.table("overrides", data.overrides, OVERRIDES)),
   ]),
   ui.card("Releases", ui.live("releases", {}, releaseTable)),
@@ -69,21 +82,23 @@ function trialCard({ release, nodes, at, watch_s, author, why }) {
   );
 }
 
-function valueTable({ values, release: base }, node) {
-  const origin = (_, { source, author, why, below }) => [
+function valueTable({ values, release: base }, prefix, node) {
+  const origin = (_, { source, author, why, note, below }) => [
     [source, author, why].filter(Boolean).join(" · "),
+    note && h("p", ui.mark("warn"), note),
     below.map((lower) => h("p.quiet", `hides ${lower.layer} `, value(lower.value))),
   ];
-  const edit = ({ name: path, value: text, secret }) => {
+  const edit = ({ name: path, value: text, secret, releasable = true }) => {
+    if (!releasable) return ui.quiet("change it in fdn.toml");
     const fields = { value: ["Value", secret ? "" : text, "textarea"], ...WHY };
     const staged = {
       ...fields,
-      first: ["Share of the nodes that get it first", "0.2"],
+      first: ["Share of the nodes that get it first", "20%"],
       watch: ["Watch them for", "10m"],
     };
     return [
-      action("Set", "config.set", { path, base, node }, { about: `${path} on ${node ?? "all nodes"}`, fields }),
-      !node && action("Stage", "config.set", { path, base }, { about: path, fields: staged }),
+      reasoned("Set", "set", { path, base, node }, `${path} on ${node ?? "all nodes"}`, fields),
+      !node && reasoned("Stage", "set", { path, base }, path, staged),
     ];
   };
   const fields = [
@@ -94,7 +109,7 @@ function valueTable({ values, release: base }, node) {
     controls(edit),
   ];
   return ui.table("values", ui.rowsOf(values), fields, {
-    none: ["No node has read a ", ui.code("fdn.Config"), " yet."],
+    none: prefix ? "No value has this path." : ["No node has read a ", ui.code("fdn.Config"), " yet."],
   });
 }
 

@@ -48,7 +48,7 @@ function valueCard(key, { value, form, modified, ephemeral }) {
     ui.tag(form),
     isEditable &&
       action("Edit", "kv.put", { key, modified }, { about: key, fields: { value: ["Value", value, "textarea"] } }),
-    action("Delete", "kv.delete", { key, modified }, { about: key }),
+    action("Delete", "kv.delete", { key, modified }, { about: key, effect: "This cannot be undone." }),
     close,
   );
 }

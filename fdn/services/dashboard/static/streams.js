@@ -1,11 +1,12 @@
 // Durable streams, their consumer groups, and dead letters.
 
 import { action } from "./actions.js";
-import { changedUrl } from "./address.js";
+import { change, changedUrl } from "./address.js";
 import { h } from "./dom.js";
 import { bytes, count, number } from "./format.js";
 import * as ui from "./widgets.js";
 
+const NO_LETTER = { group: null, sequence: null };
 const STREAMS = [
   ui.column("Stream", "name", (name, row) => [
     ui.mark(row.problem || row.dead ? "warn" : "ok"),
@@ -39,10 +40,11 @@ const LETTERS = [
   ui.figure("Attempts", "attempts"),
   ui.figure("Action", null, (_, { stream, group, sequence }) => {
     const [letter, about] = [{ stream, group, sequence }, `event ${sequence} for ${group}`];
+    const done = () => change(NO_LETTER); // the traceback goes with its letter
     return h(
       ".tools",
-      action("Retry", "dead.retry", letter, { about }),
-      action("Drop", "dead.drop", letter, { about }),
+      action("Retry", "dead.retry", letter, { about, done, effect: "The group gets the event again." }),
+      action("Drop", "dead.drop", letter, { about, done, effect: "The group gives the event up for good." }),
     );
   }),
 ];
@@ -60,7 +62,7 @@ export function streamsPage({ after }) {
 }
 
 export function streamPage({ name, group, sequence }) {
-  const close = h("a", { href: changedUrl({ group: null, sequence: null }) }, "Close");
+  const close = h("a", { href: changedUrl(NO_LETTER) }, "Close");
   const traceback = () =>
     ui.live("letter", { stream: name, group, sequence, once: true }, (letter) =>
       h("pre", letter.traceback || letter.error),

@@ -4,7 +4,7 @@ import { change, changedUrl, period } from "./address.js";
 import { between, chart } from "./chart.js";
 import { h, redraw } from "./dom.js";
 import { saved } from "./feeds.js";
-import { bytes, clock, day, millis, number, percent, time } from "./format.js";
+import { bytes, clock, count, day, millis, number, percent, time } from "./format.js";
 import * as ui from "./widgets.js";
 
 const METRICS = {
@@ -31,10 +31,26 @@ export function timeline(overview) {
   const changes = ui.rowsOf(overview.changes, ui.newestFirst).map(neutral);
   const listed = changes.filter(({ at }) => !from || (from <= at && at <= to));
   const hint = !saved && h("span.quiet.wide", "Drag over a range to see what moved");
+  const charts = [plot(overview, changes), incomplete("The charts", overview.timeline.incomplete)];
+  const moved = overview.moved ? movedTable(overview.moved) : ui.empty("Comparing…");
   return [
-    ui.card("What changed", [plot(overview, changes), changeTable(listed, overview.timeline)], hint),
-    from && ui.card("What moved most", overview.moved ? movedTable(overview.moved) : ui.empty("Comparing…")),
+    ui.card("What changed", [charts, changeTable(listed, overview.timeline)], hint),
+    from && ui.card("What moved most", [moved, incomplete("The range's figures", overview.range_incomplete)]),
   ];
+}
+
+/** Name the nodes that did not answer, each with the time that its retained values cover. */
+function incomplete(subject, { nodes, total } = {}) {
+  if (!total) return null;
+  const held = ({ name, status, since, until }, index) => [
+    index > 0 && "; ",
+    until ? "values of " : "no values of ",
+    ui.several([name]),
+    ` (${status === "alive" ? "no answer" : status})`,
+    until && [" only", since && ` from ${time(since)}`, ` until ${time(until)}`],
+  ];
+  const more = total > nodes.length && ` Values of ${count(total - nodes.length, "more node")} are incomplete.`;
+  return h("p.note.incomplete", ui.mark("warn"), `${subject} have `, nodes.map(held), ".", more);
 }
 
 function plot({ timeline: { start, end, step_s, points: byTime = {} }, figures = {} }, changes) {

@@ -57,8 +57,11 @@ export function facts(values) {
   );
 }
 
+/** Show the `commands` in a node's message as code. */
+const withCode = (text = "") => text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? code(part) : part));
+
 export const problem = ({ message, hint }) =>
-  h("p.problem", mark("warn"), h("span", message, hint && [h("br"), quiet(hint)]));
+  h("p.problem", mark("warn"), h("span", withCode(message), hint && [h("br"), quiet(withCode(hint))]));
 
 /** Draw a feed with its state: loading, outdated, failed, or lacking the answers of some nodes. */
 export function live(name, values, draw) {

@@ -21,3 +21,9 @@ def test_the_screen_fits_any_terminal_and_keeps_all_blocks():
 def test_text_from_the_cluster_cannot_control_the_terminal():
     assert fit([("\x1b[2J\n", "")], 80).isprintable()
     assert fit([("日本語", "")], 5) == "日本"
+
+
+def test_the_charts_name_the_nodes_whose_values_they_lack():
+    overview = asyncio.run(SimulatedMembers(1).collector.overview({"wait_s": 60, "last": 60}))
+    overview["timeline"]["incomplete"] = {"nodes": [{"name": "n2"}, {"name": "n3"}], "total": 9}
+    assert "lack values of n2, n3 and 7 more" in "".join(draw(overview, 80, None, ascii_only=True))

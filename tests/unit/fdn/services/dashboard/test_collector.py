@@ -69,3 +69,48 @@ async def test_viewers_share_one_collection_and_none_runs_without_them():
         await cluster.advance(15)
         assert len(asked) == 2  # the recent figures, and the axis
         assert {page["status"]["coverage"] for page in pages} == {"2 of 3 nodes answered"}
+
+
+@virtual
+async def test_the_collected_values_of_an_absent_node_stay_and_other_charts_name_it():
+    async def orders():
+        await asyncio.sleep(1)
+
+    async def chart(node, /, **query):
+        axis = (await overview(node, wait_s=4, **query))["timeline"]
+        lacking = [(it["name"], it["until"]) for it in axis["incomplete"].get("nodes", ())]
+        return axis["points"][str(middle)][0], lacking
+
+    async with Cluster(3) as cluster:
+        n1, n2, n3 = cluster.nodes
+        n3.serve("orders", orders)
+        await cluster.settle()
+        await overview(n1)
+        for _ in range(60):
+            await n1.call("orders")
+        seen_at = (await overview(n1))["at"]
+        middle, rate = int(seen_at - 25) // 20 * 20, pytest.approx(1, abs=0.15)
+        retained = rate, [("n3", pytest.approx(seen_at, abs=1.5))]
+
+        cluster.partition([n1, n2], [n3])
+        await cluster.advance(15)
+        assert await chart(n1, last=600) == retained
+        cluster.heal()
+        await cluster.settle()
+        await cluster.advance(6)
+        assert await chart(n1, last=600) == (rate, [])  # counted once
+
+        retained = rate, [("n3", pytest.approx((await overview(n1))["at"], abs=1.5))]
+        cluster.kill(n3)
+        await cluster.advance(15)
+        for query in ({}, {"node": "n3"}, {"last": 3600, "service": "orders"}):
+            assert await chart(n1, **query) == retained, query
+        assert await chart(n2) == (0, [("n3", None)])
+        assert not (await overview(n2, last=10))["timeline"]["incomplete"]
+        known, unknown = [await overview(node, **{"from": middle, "to": middle + 20}) for node in (n1, n2)]
+        assert (known["figures"]["rate"], known["range_incomplete"]) == (rate, {})
+        assert (unknown["figures"]["rate"], unknown["range_incomplete"]["total"]) == (0, 1)
+
+        await cluster.start(cluster.make(name="n3"))
+        await cluster.settle()
+        assert await chart(n1, node="n3", last=300) == retained
