@@ -5,11 +5,13 @@ classes made here are standard dataclasses: `fields`, `replace`, `match`, pickle
 """
 
 import dataclasses
+import inspect
 import reprlib
+import sys
 from collections.abc import Callable
 from typing import Any, Final, TypeVar, dataclass_transform
 
-__all__ = ("dataclass",)
+__all__ = ("dataclass", "own_annotations")
 
 _T = TypeVar("_T")
 
@@ -41,11 +43,20 @@ def dataclass(
     return decorate
 
 
+def own_annotations(cls: type) -> dict[str, Any]:
+    """Return the annotations in a class's body. From Python 3.14, they may use names that are not defined yet."""
+    if sys.version_info >= (3, 14):
+        import annotationlib
+
+        return annotationlib.get_annotations(cls, format=annotationlib.Format.FORWARDREF)
+    return inspect.get_annotations(cls)
+
+
 def _needs_standard_decorator(cls: type) -> bool:
     return (
         dataclasses.is_dataclass(cls)  # it inherits fields
         or "__eq__" in vars(cls)
-        or any(isinstance(kind, dataclasses.InitVar) for kind in cls.__annotations__.values())
+        or any(isinstance(kind, dataclasses.InitVar) for kind in own_annotations(cls).values())
     )
 
 

@@ -227,7 +227,7 @@ class App(AppContents):
             )
         if inspect.isgeneratorfunction(function):
             raise ConfigError(f"lifespan {function.__qualname__} is a plain `def`", hint="write `async def`")
-        with contextlib.suppress(ValueError):  # of what is written in C, nothing is known
+        with contextlib.suppress(ValueError, NameError):  # a C function, or a deferred annotation that is undefined
             signature = inspect.signature(function)
             try:
                 signature.bind(None)

@@ -30,6 +30,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn._dataclass import own_annotations
 from fdn.arrays import is_array_type
 from fdn.calls.retry import Retry
 from fdn.calls.streams import Stream
@@ -285,7 +286,7 @@ def _functions_of(protocol: type) -> dict[str, Callable[..., Any]]:
         if base.__module__ in ("builtins", "typing", "abc"):
             continue
         found |= {name: value for name, value in vars(base).items() if not name.startswith("_") or name == _FUNCTION}
-        for name in vars(base).get("__annotations__", ()):
+        for name in own_annotations(base):
             if not name.startswith("_"):
                 found.setdefault(name, None)
     for name, value in found.items():

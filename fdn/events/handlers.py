@@ -25,7 +25,7 @@ from fdn.handlers.workers import Workers
 from fdn.messages.interceptors import Dispatch, Incoming
 from fdn.messages.meters import Recorder
 from fdn.messages.observers import Activity, Observer, instant
-from fdn.messages.payloads import MISFITS, PLAIN, Signature, does_not_fit, signature_of
+from fdn.messages.payloads import MISFITS, PLAIN, Signature, does_not_fit, is_async_handler, signature_of
 from fdn.messages.receipt import attempt_of
 from fdn.runtime.data_plane import Ticket
 from fdn.transports.wire.envelope import Envelope
@@ -133,7 +133,7 @@ class HandledSubscription(Subscription[Any]):
         self._node_name = node_name
         self._node_id = node_id
         self._intercept = intercept
-        is_coroutine = asyncio.iscoroutinefunction(handler)
+        is_coroutine = is_async_handler(handler)
         single = self._signature.single if self._signature.context_name is None else None
         self._fast_decode = single.decode if single is not None and intercept is None and not retries else None
         self._is_inline = not is_coroutine and intercept is None and not retries

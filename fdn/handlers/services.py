@@ -1,6 +1,5 @@
 """Services: what a user's class or function becomes, so that it can be called by name."""
 
-import asyncio
 import contextvars
 import functools
 import inspect
@@ -15,7 +14,7 @@ from fdn.handlers.callees import callees_var
 from fdn.handlers.stats import ServiceCounts
 from fdn.handlers.workers import Workers
 from fdn.messages.offers import Offer
-from fdn.messages.payloads import Signature, decoder_of, signature_of
+from fdn.messages.payloads import Signature, decoder_of, is_async_handler, signature_of
 from fdn.messages.rerun_pauses import valid_retries
 
 __all__ = ("Method", "Relay", "Service", "idempotent", "valid_name")
@@ -115,7 +114,7 @@ class Method:
         self.idempotent = bool(getattr(whole, _MARK, False))
         self.signature: Signature = signature_of(target, function)
         self.function = self.signature.adapt(function)
-        self.is_coroutine = asyncio.iscoroutinefunction(function)
+        self.is_coroutine = is_async_handler(function)
         self.is_stream = inspect.isasyncgenfunction(function)
         takes_stream = self.signature.stream_name is not None
         if takes_stream and not (self.is_coroutine or self.is_stream):

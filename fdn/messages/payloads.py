@@ -28,6 +28,7 @@ __all__ = (
     "decoder_of",
     "does_not_fit",
     "encode",
+    "is_async_handler",
     "open_parcel",
     "signature_of",
     "wire",
@@ -251,11 +252,19 @@ def signature_of(name: str, function: Callable[..., Any]) -> Signature:
     """
     try:
         hints = typing.get_type_hints(function, include_extras=True)  # with their `msgspec.Meta`
+        if not hints and not hasattr(function, "__annotations__"):  # Python 3.14 finds none on a partial or an object
+            parameters = inspect.signature(function, eval_str=True).parameters.values()
+            hints = {each.name: each.annotation for each in parameters if each.annotation is not each.empty}
         return Signature(name, inspect.signature(function).parameters, hints)
     except (TypeError, NameError) as error:
         raise ConfigError(
             f"handler {name} cannot be served: {error}", hint="annotate it with types that MessagePack can hold"
         ) from error
+
+
+def is_async_handler(function: Callable[..., Any]) -> bool:
+    """Whether a handler is an `async def`, or has the mark that mocks and adapters set for asyncio."""
+    return inspect.iscoroutinefunction(function) or type(getattr(function, "_is_coroutine", None)) is object
 
 
 def _needs_keywords(parameters: Mapping[str, inspect.Parameter], asides: Collection[str | None]) -> bool:

@@ -6,13 +6,13 @@ import dataclasses
 import functools
 import hashlib
 import hmac
-import inspect
 import re
 from collections.abc import Callable
 from typing import Any, ClassVar, Final, Literal, NoReturn, TypeVar, dataclass_transform
 
 import msgspec
 
+from fdn._dataclass import own_annotations
 from fdn.errors import ConfigError, Denied
 from fdn.keys.sealed import MASK
 
@@ -116,7 +116,7 @@ class Config:
             raise ConfigError(
                 f"{cls.__section__!r} cannot name a section", hint='pass name="..." of a-z 0-9 _, other than "fdn"'
             )
-        for field, annotation in inspect.get_annotations(cls).items():
+        for field, annotation in own_annotations(cls).items():
             default = vars(cls).get(field)
             if isinstance(default, list | dict | set) and "ClassVar" not in str(annotation):
                 setattr(cls, field, dataclasses.field(default_factory=functools.partial(copy.deepcopy, default)))

@@ -21,6 +21,7 @@ __all__ = ("WorkerMirror",)
 
 _HEADER: Final = struct.Struct("QII")
 _BYTES: Final = 4 * 2**20  # only written pages take memory
+_SHARED_MEMORY: Final = "/dev/shm"  # holds only a file without a name
 
 
 class WorkerMirror:
@@ -39,7 +40,7 @@ class WorkerMirror:
         self._start = _HEADER.size + len(paths)
         if address is None:
             if sys.platform == "linux":  # no file holds the secrets, and none is left after a crash
-                self._fd = os.memfd_create("fdn-config")
+                self._fd = _anonymous_file()
                 name = f"/proc/{os.getpid()}/fd/{self._fd}"
             else:
                 self._fd, name = tempfile.mkstemp(prefix="fdn-config-")
@@ -93,3 +94,10 @@ class WorkerMirror:
         os.close(self._fd)
         if sys.platform != "linux":
             os.unlink(self.address[0])
+
+
+def _anonymous_file() -> int:
+    if hasattr(os, "memfd_create"):  # builds for an old C library, such as conda's, lack it
+        return os.memfd_create("fdn-config")
+    with tempfile.TemporaryFile(dir=_SHARED_MEMORY if os.access(_SHARED_MEMORY, os.W_OK) else None) as file:
+        return os.dup(file.fileno())

@@ -1,14 +1,17 @@
 import collections.abc
 import dataclasses
+import functools
+import sys
 import typing
 from typing import Annotated, Any
+from unittest import mock
 
 import msgspec
 import pytest
 
 from fdn.context import Context
 from fdn.errors import BadRequest, ConfigError
-from fdn.messages.payloads import Signature, decode, does_not_fit, encode, signature_of, wire
+from fdn.messages.payloads import Signature, decode, does_not_fit, encode, is_async_handler, signature_of, wire
 
 
 @dataclasses.dataclass
@@ -247,3 +250,21 @@ def test_a_request_stream_may_stand_anywhere_and_there_is_one():
     for function, why in ((two, "takes 2 request streams"), (positional, "cannot be given by keyword")):
         with pytest.raises(ConfigError, match=why):
             signature_of("f", function)
+
+
+async def move(speed: int, to: Point, context: Context):
+    pass
+
+
+def test_a_mock_of_an_async_handler_is_async():
+    assert all(map(is_async_handler, (move, functools.partial(move, 1), mock.create_autospec(move), mock.AsyncMock())))
+    assert not any(map(is_async_handler, (print, mock.Mock())))
+
+
+def test_a_partial_is_never_served_without_its_types():
+    if sys.version_info < (3, 14):
+        with pytest.raises(ConfigError):
+            signature_of("move", functools.partial(move, 1))
+    else:
+        signature = signature_of("move", functools.partial(move, 1))
+        assert (signature.single.type, signature.context_name) == (Point, "context")
