@@ -216,7 +216,7 @@ class OverviewCollector:
 
         def finish() -> None:
             now = self._wall()
-            axis.finish_round(now, (self._retained.recall(each, axis.starts(now, each)) for each in absent))
+            axis.finish_round(now, (self._retained.recall(each, axis.starts(now, each), now) for each in absent))
             axis.incomplete = self._incomplete(absent, axis.starts(now), axis.cursors)
 
         await self._ask(SampleQuery(axis.last_s, step_s=axis.step_s, cursors=axis.cursors), take, 5.0, node)
@@ -233,8 +233,9 @@ class OverviewCollector:
                     usage[member.name] = sample.steps[0]
 
             def finish() -> PeriodFigures:
+                one_step = range(since, until, until - since)
                 for member in absent.values():
-                    for recalled in self._retained.recall(member.node, range(since, until, until - since)).values():
+                    for recalled in self._retained.recall(member.node, one_step, self._wall()).values():
                         add_traffic(usage.setdefault(member.name, NodeUsage()).services, recalled.services)
                 return PeriodFigures(usage)
 

@@ -53,7 +53,7 @@ class RetainedSteps:
             span = (span[0], max(span[1], step.end)) if span and step.start <= span[1] else (step.start, step.end)
         return span
 
-    def recall(self, node: str, starts: range) -> dict[int, NodeUsage]:
+    def recall(self, node: str, starts: range, now: float) -> dict[int, NodeUsage]:
         """Return a member's traffic in these steps. Each moment counts once, from the shortest step that holds it."""
         steps = [step for step in self._usable(node, starts) if step.usage]
         edges = sorted({*starts, starts.stop, *(at for step in steps for at in (step.start, step.end))})
@@ -66,7 +66,8 @@ class RetainedSteps:
         for index, step in sources.items():
             if starts.start <= (at := edges[index]) < starts.stop:
                 pieces[starts[int(at - starts.start) // starts.step]].append((step, edges[index + 1] - at))
-        return {start: _mean(each) for start, each in pieces.items()}
+        end = max((step.end for step in steps), default=now)
+        return {at: _mean(each, max(0, min(at + starts.step, now) - end)) for at, each in pieces.items()}
 
     def _usable(self, node: str, starts: range) -> list[_RetainedStep]:
         steps, longest_s = self._steps.get(node, {}).values(), max(_DIVISIBLE_S, starts.step)
@@ -82,9 +83,9 @@ class RetainedSteps:
                 del self._steps[node]
 
 
-def _mean(pieces: Sequence[tuple[_RetainedStep, float]]) -> NodeUsage:
-    """Merge some seconds of each step. As in a member's own answer, a rate divides by the covered time."""
-    total, covered_s = NodeUsage(), sum(seconds for _, seconds in pieces)
+def _mean(pieces: Sequence[tuple[_RetainedStep, float]], absent_s: float) -> NodeUsage:
+    """Merge some seconds of each step. `absent_s` counts as idle, because other members took over the calls."""
+    total, covered_s = NodeUsage(), absent_s + sum(seconds for _, seconds in pieces)
     for step, seconds in pieces:
         weight, share = seconds / covered_s, seconds / (step.end - step.start)
         for name, it in msgspec.msgpack.decode(step.usage, type=NodeUsage).services.items():

@@ -23,6 +23,8 @@ AXE = Path(__file__).parents[3] / components.NODE_FOLDER / "node_modules/axe-cor
 MARKUP = "</script><img src=x onerror=console.error(1)><!--"
 TOKENS = {"operator": "o" * 20, "reader": "r" * 20}
 SETTINGS = '[dashboard]\nlisten = "127.0.0.1:0"\ntokens_file = "tokens"\n[streams.orders]\nsubjects = ["orders.>"]\n'
+RULE = "fdn_process_threads > 0 for 1s"
+SETTINGS += f'[alerts]\nrules = ["threads: {RULE} where node = n1"]\n'
 PAGES = {
     "overview": ["What changed", "payments", "3 alive", "Needs you"],
     "service?name=payments": ["1.3.0", "Callers", "LookupError"],
@@ -55,15 +57,22 @@ class Page(Browser):
     def text(self, selector):
         return self.wait(f"document.querySelector({selector!r}).innerText")
 
-    def click(self, selector, text=""):
-        found = f"[...document.querySelectorAll({selector!r})].find(each => each.innerText.includes({text!r}))"
+    def click(self, selector, text="", row=""):
+        fits = f"each.innerText.includes({text!r}) && each.closest('tr, li, body').textContent.includes({row!r})"
+        found = f"[...document.querySelectorAll({selector!r})].find(each => {fits})"
         self.wait(f"{found}.click(), true")
 
-    def confirm(self, button, **fields):
-        self.click("main button", button)
+    def lacks(self, text, within="main"):
+        self.wait(f"!document.querySelector({within!r}).innerText.includes({text!r})")
+
+    def submit(self, button, row="", **fields):
+        self.click("main button", button, row)
         for name, value in fields.items():
             self.wait(f"document.querySelector('dialog [name={name}]').value = {json.dumps(value)}")
         self.click("dialog button", "Confirm")
+
+    def confirm(self, button, **fields):
+        self.submit(button, **fields)
         self.wait("!document.querySelector('dialog')")
 
     def violations(self):
@@ -166,6 +175,7 @@ def test_a_killed_node_is_seen(tab, cluster):
     print(f"the killed node was seen after {time.monotonic() - began:.2f} s")
     tab.visit("node?name=n2")
     tab.shows("dead", within="[data-card=Membership]")
+    tab.shows("values of", "n2", "(dead)", within=".incomplete")
     tab.open("about:blank")
 
 
@@ -233,10 +243,74 @@ def test_events_arrive_and_are_filtered(page, shop):
     assert "unwanted" not in page.text("main")
 
 
-def test_an_operator_makes_changes_and_a_reader_gets_no_buttons(page, shop):
+def test_an_operator_changes_the_configuration(page, shop):
+    def runs(value, layer):
+        page.shows(value, within="[aria-label=values] td.value")
+        page.shows(layer, within="[aria-label=values] .tag")
+
+    (shop.folder / "fdn.toml").write_text(f"{SETTINGS}[config.shop]\npayment_timeout_s = 44\n")
     page.visit("config")
+    page.confirm("Fix", why="edited")
+    runs("44", "file")
+    page.submit("Stage", why="typo", first="lots")
+    page.shows("'lots' is not a share", within="dialog")
+    eventually("the refusal is logged", lambda: page.text("h1") and page.errors)
+    assert "400" in page.errors.pop()
+    page.click("dialog button", "Cancel")
+    page.wait("!document.querySelector('dialog')")
     page.confirm("Set", value="45s", why=MARKUP)
     page.shows("45", MARKUP, "operator@", within="[aria-label=releases]")
+    runs("45", "cluster")
+    for button, value in (("Abort", "45"), ("Promote", "46")):
+        page.confirm("Stage", value="46", why="a trial")
+        page.confirm(button, why="decided")
+        page.lacks("is on trial")
+        runs(value, "cluster")
+    page.confirm("Roll back", why="undone")
+    runs("45", "cluster")
+    with shop[0].client() as client:
+        for button, value in (("Drop", "45"), ("Keep", "47")):
+            client.call("fdn.config.override", {"values": {"shop.payment_timeout_s": 47}}, channel="coordination")
+            page.click("main button", "Check again")
+            runs("47", "override")
+            page.confirm(button, why="decided")
+            runs(value, "cluster")
+
+
+def test_an_operator_silences_acknowledges_and_closes_an_alert(page):
+    page.visit("alerts")
+    page.confirm("Silence", row=RULE)
+    page.shows("threads", "operator@", within="[aria-label=silences]")
+    page.confirm("End")
+    page.lacks("threads", within="[data-card=Silences]")
+    page.confirm("Acknowledge", row=RULE, comment=MARKUP)
+    page.confirm("Close", row=RULE)
+    page.shows("acknowledged", "closed", MARKUP, within="[aria-label=history]")
+    page.confirm("New silence", match="disk*")
+    page.shows("disk*", within="[aria-label=silences]")
+
+
+def test_an_operator_retries_and_drops_a_dead_letter(page, shop):
+    with shop[0].client() as client:
+
+        def failed_at():
+            letters = client.call("fdn.stream.dead.ls", {"stream": "orders"}, channel="coordination")["letters"]
+            return max((it["at"] for it in letters if it["subject"] == "orders.asia.created"), default=0)
+
+        client.publish("orders.asia.created", {"order": 100})
+        first = eventually("the event fails", failed_at)
+        page.visit("stream?name=orders")
+        page.click("[aria-label=letters] td a", row="asia")
+        page.shows("Traceback (most")
+        page.confirm("Retry", row="asia")
+        page.lacks("Traceback")
+        eventually("the event fails again", lambda: failed_at() > first)
+        page.confirm("Drop", row="asia")
+        page.lacks("asia")
+        assert not failed_at()
+
+
+def test_an_operator_edits_keys_and_a_reader_gets_no_buttons(page, shop):
     page.visit("keys?key=colour")
     with shop[1].client() as client:
         page.confirm("New key", key="colour", value="red")

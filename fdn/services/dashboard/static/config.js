@@ -96,9 +96,10 @@ function valueTable({ values, release: base }, prefix, node) {
       first: ["Share of the nodes that get it first", "20%"],
       watch: ["Watch them for", "10m"],
     };
+    const needsRestart = path.startsWith("fdn.") && path !== "fdn.log.level";
     return [
       reasoned("Set", "set", { path, base, node }, `${path} on ${node ?? "all nodes"}`, fields),
-      !node && reasoned("Stage", "set", { path, base }, path, staged),
+      !node && !needsRestart && reasoned("Stage", "set", { path, base }, path, staged),
     ];
   };
   const fields = [

@@ -115,7 +115,8 @@ function pins(changes, { x, pixels }) {
     bursts.at(-1).push(each);
   }
   return bursts.map((burst, index) => {
-    const [worst] = burst.toSorted(
+    const effects = burst.filter(({ kind }) => kind !== "operator"); // a refused request has changed nothing
+    const [worst] = (effects.length ? effects : burst).toSorted(
       (a, b) => ui.rank(a) - ui.rank(b) || SUSPECTS.indexOf(b.kind) - SUSPECTS.indexOf(a.kind),
     );
     const [left, right] = [x(burst[0].at), x(bursts[index + 2]?.[0].at ?? Infinity)];

@@ -72,7 +72,7 @@ async def test_viewers_share_one_collection_and_none_runs_without_them():
 
 
 @virtual
-async def test_the_collected_values_of_an_absent_node_stay_and_other_charts_name_it():
+async def test_the_collected_values_of_an_absent_node_stay_and_other_charts_name_it(tmp_path):
     async def orders():
         await asyncio.sleep(1)
 
@@ -86,10 +86,10 @@ async def test_the_collected_values_of_an_absent_node_stay_and_other_charts_name
         n3.serve("orders", orders)
         await cluster.settle()
         await overview(n1)
-        for _ in range(60):
+        for _ in range(45):
             await n1.call("orders")
         seen_at = (await overview(n1))["at"]
-        middle, rate = int(seen_at - 25) // 20 * 20, pytest.approx(1, abs=0.15)
+        middle, rate = int(seen_at - 22) // 20 * 20, pytest.approx(1, abs=0.15)
         retained = rate, [("n3", pytest.approx(seen_at, abs=1.5))]
 
         cluster.partition([n1, n2], [n3])
@@ -111,6 +111,6 @@ async def test_the_collected_values_of_an_absent_node_stay_and_other_charts_name
         assert (known["figures"]["rate"], known["range_incomplete"]) == (rate, {})
         assert (unknown["figures"]["rate"], unknown["range_incomplete"]["total"]) == (0, 1)
 
-        await cluster.start(cluster.make(name="n3"))
+        await cluster.start(n3, data_dir=str(tmp_path))  # a new node with the same name
         await cluster.settle()
         assert await chart(n1, node="n3", last=300) == retained

@@ -12,9 +12,9 @@ def add(retained, since, until, step_s, rate):
 @pytest.mark.parametrize(
     ("starts", "rates", "span"),
     [
-        (range(90, 150, 10), {100: 1, 110: 3, 120: 3}, (100, 125)),
-        (range(100, 140, 20), {100: 2, 120: 3}, (100, 125)),
-        (range(0, 1800, 1800), {0: (100 * 8 + 10 * 1 + 15 * 3) / 125}, (0, 125)),
+        (range(90, 150, 10), {100: 1, 110: 3, 120: 1.5}, (100, 125)),
+        (range(100, 140, 20), {100: 2, 120: 1}, (100, 125)),
+        (range(0, 1800, 1800), {0: (100 * 8 + 10 * 1 + 15 * 3) / 135}, (0, 125)),
         (range(0, 100, 10), {}, None),
         (range(130, 120, 10), {}, None),
     ],
@@ -23,7 +23,8 @@ def test_each_moment_comes_from_the_shortest_step(starts, rates, span):
     retained = RetainedSteps(10_000)
     for sent in ((110, 125, 10, 3), (0, 115, 1800, 8), (100, 120, 20, 1)):
         add(retained, *sent)
-    assert {at: it.services["a"].handled for at, it in retained.recall("n1", starts).items()} == pytest.approx(rates)
+    recalled = retained.recall("n1", starts, now=135)
+    assert {at: it.services["a"].handled for at, it in recalled.items()} == pytest.approx(rates)
     assert retained.span("n1", starts) == span
 
 
