@@ -2,7 +2,6 @@
 
 import enum
 import importlib
-import importlib.metadata
 import os
 import resource
 import shutil
@@ -99,7 +98,9 @@ def _libzmq() -> CheckResult:
 
 def _packages() -> CheckResult:
     """Whether another distribution installs a package named `fdn`."""
-    others = sorted({*importlib.metadata.packages_distributions().get("fdn", [])} - {"fdn-cluster"})
+    from importlib import metadata  # slow to import, and `fdn members` loads this module
+
+    others = sorted({*metadata.packages_distributions().get("fdn", [])} - {"fdn-cluster"})
     if others:
         hint = "pip uninstall that distribution, then reinstall fdn-cluster: both write to the same folder"
         return CheckResult("packages", Verdict.FAIL, f"fdn is also in {', '.join(others)}", hint)

@@ -5,6 +5,7 @@ costs the same however many there are.
 """
 
 import errno
+import gc
 import importlib
 import os
 import sys
@@ -189,4 +190,7 @@ def main() -> None:
         from fdn.cli.completion import complete
 
         sys.exit(complete(root, os.environ))
-    sys.exit(run(sys.argv[1:]))
+    status = run(sys.argv[1:])
+    if "fdn.loading" not in sys.modules:  # an app's objects may need their finalizers
+        gc.freeze()  # the collections at exit would take about a sixth of a short command's time
+    sys.exit(status)
