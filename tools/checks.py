@@ -1,12 +1,15 @@
 """`check`, a line for each kind, and `test`, which begins with it."""
 
+import contextlib
 import os
+import subprocess
 import sys
-from collections.abc import Sequence
+import tempfile
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NoReturn
 
-from tools.progress import run_quietly
+from tools.progress import Step
 
 __all__ = ("CHECKS", "become_pytest", "check", "test")
 
@@ -28,32 +31,43 @@ CHECKS: Final = {
 _IN_PARALLEL: Final = ("--numprocesses", "4", "--dist", "loadgroup", "--no-loadscope-reorder")
 
 
-def check(root: Path, arguments: Sequence[str] = ()) -> int:
-    """Run every check, also after one has failed. Returns 1 when any did."""
+def check(root: Path, arguments: Sequence[str] = (), meanwhile: Callable[[], None] = lambda: None) -> int:
+    """Run all checks at once, beside `meanwhile`, and print the wait for each. Returns 1 when any check failed."""
     if arguments:
         print(f"tools: check takes no arguments, got {' '.join(arguments)!r}", file=sys.stderr)
         return 2
     failed = 0
-    for title, command in CHECKS.items():
-        good, output = run_quietly(title, command, root, sys.stdout)
-        if not good:
-            failed += 1
-            print(output)
+    with contextlib.ExitStack() as stack:
+        running = []
+        for title, command in CHECKS.items():
+            output = stack.enter_context(tempfile.TemporaryFile("w+", errors="replace"))
+            process = subprocess.Popen(command, cwd=root, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+            stack.callback(stack.enter_context(process).terminate)
+            running.append((title, process, output))
+        meanwhile()
+        for title, process, output in running:
+            step = Step(title, sys.stdout)
+            step.over("FAILED" if process.wait() else "ok")
+            if process.returncode:
+                failed += 1
+                output.seek(0)
+                print(output.read())
     if failed:
         print(f"{failed} of {len(CHECKS)} checks failed; what ruff can mend by itself:")
         print("    .venv/bin/ruff check --fix . && .venv/bin/ruff format .")
     return 1 if failed else 0
 
 
-def test(root: Path, arguments: Sequence[str]) -> int:
-    """Check, then become pytest, so that its closing line is the last one and its exit status ours.
+def test(root: Path, arguments: Sequence[str], install: Callable[[], None]) -> int:
+    """Check while `install` runs. Then become pytest, so that its closing line is the last and its exit status ours.
 
     With arguments, such as a path, tests run one after another.
     """
     arguments = list(arguments)
     if "--no-check" in arguments:
         arguments.remove("--no-check")
-    elif check(root):
+        install()
+    elif check(root, meanwhile=install):
         print("the tests were not run; `python3 -m tools test --no-check` runs them all the same")
         return 1
     return become_pytest(root, arguments or _IN_PARALLEL)

@@ -210,7 +210,7 @@ def _ensure_programs(root: Path, lacking: dict[str, Program]) -> dict[str, str]:
     states = {name: _outcome(missing_program(name, root)) if name in lacking else "found" for name in PROGRAMS}
     states["kmock"] = "found"
     if missing_kmock(root):
-        install = [sys.executable, "-m", "pip", "install", "--quiet", "--target", str(root / KMOCK), _KMOCK]
+        install = [sys.executable, "-m", "pip", "install", "--no-compile", "--target", str(root / KMOCK), _KMOCK]
         run_quietly("kmock", install, root)
         states["kmock"] = _outcome(missing_kmock(root))
     return states

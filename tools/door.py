@@ -44,11 +44,11 @@ def demo(root: Path, arguments: Sequence[str]) -> int:
 
 
 def test(root: Path, arguments: Sequence[str]) -> int:
-    """Install the programs that tests talk to, then run `checks.test`."""
+    """Run `checks.test`, and install the programs that tests talk to."""
     answers = {"--install-system": True, "--yes": True, "--no-install-system": False}
     allowed = next((answers[word] for word in reversed(arguments) if word in answers), None)
-    print(components.ensure(root, install_system=allowed), flush=True)
-    return checks.test(root, [word for word in arguments if word not in answers])
+    rest = [word for word in arguments if word not in answers]
+    return checks.test(root, rest, lambda: print(components.ensure(root, install_system=allowed), flush=True))
 
 
 def docs(root: Path, arguments: Sequence[str]) -> int:

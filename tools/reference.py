@@ -360,5 +360,6 @@ def _members(cls: type) -> Iterator[tuple[str, ast.Assign | ast.AnnAssign]]:
                 yield target.id, node
 
 
+@functools.cache
 def _source(cls: type) -> str:
     return textwrap.dedent(inspect.getsource(cls))

@@ -4,6 +4,7 @@ import ast
 import collections
 import graphlib
 import importlib
+import re
 import types
 from pathlib import Path
 
@@ -72,9 +73,10 @@ def test_module_has_a_whole_all(module: types.ModuleType):
     assert not missing, f"{module.__name__}.__all__ names what is not there: {missing}"
 
 
-@pytest.mark.parametrize("path", [path for path in FILES if needs_test(path)], ids=module_name)
+@pytest.mark.parametrize("path", [path for path in PUBLIC if path.name != "__init__.py"], ids=module_name)
 def test_module_has_its_test_file(path: Path):
-    assert (ROOT / mirror(path)).is_file(), f"{path} is tested nowhere: expected {mirror(path)}"
+    is_tested = (ROOT / mirror(path)).is_file()
+    assert is_tested or not needs_test(path), f"{path} is tested nowhere: expected {mirror(path)}"
 
 
 @pytest.mark.parametrize("folder", sorted({path.parent for path in FILES}), ids=str)
@@ -105,9 +107,9 @@ def test_a_class_name_has_one_meaning():
     wire_tags = "Ack Compare Gossip Refused"
     homes = collections.defaultdict(list)
     for path in FILES:
-        for node in ast.parse((ROOT / path).read_text(encoding="utf-8")).body:
-            if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
-                homes[node.name].append(str(path))
+        for name in re.findall(r"^class (?!_)(\w+)[(:]", (ROOT / path).read_text(encoding="utf-8"), re.MULTILINE):
+            homes[name].append(str(path))
+    assert "fdn/node.py" in homes["Node"]
     allowed = f"{same_meaning} {wire_tags}".split()
     assert not {name: paths for name, paths in homes.items() if len(paths) > 1 and name not in allowed}
 

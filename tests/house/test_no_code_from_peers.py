@@ -4,7 +4,9 @@ imports it.
 
 import ast
 import pickle
+import re
 import sys
+import unicodedata
 from pathlib import Path
 
 import msgpack
@@ -37,9 +39,16 @@ BY_NAME = {
 SOURCES = [path for package in PACKAGES for path in sorted((ROOT / package).rglob("*.py"))]
 
 
+def nodes_if_mentioned(path: Path, names: set[str]) -> list[ast.AST]:
+    """All syntax nodes of a file. A file whose text has none of the names needs no parsing."""
+    text = path.read_text(encoding="utf-8")
+    words = re.findall(r"\w+", unicodedata.normalize("NFKC", text))  # as Python normalises identifiers
+    return [] if names.isdisjoint(words) else list(ast.walk(ast.parse(text)))
+
+
 def imported(path: Path) -> set[str]:
     names = set()
-    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+    for node in nodes_if_mentioned(path, EXECUTES):
         if isinstance(node, ast.Import):
             names |= {alias.name.partition(".")[0] for alias in node.names}
         elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
@@ -50,7 +59,7 @@ def imported(path: Path) -> set[str]:
 def run_by_name(path: Path) -> set[str]:
     """What is called, or handed on to be called, of `RUNS` with anything but a constant."""
     found = set()
-    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+    for node in nodes_if_mentioned(path, RUNS):
         if isinstance(node, ast.Call):
             for called, given in ((node.func, node.args), *((each, node.args[1:]) for each in node.args)):
                 name = called.id if isinstance(called, ast.Name) else getattr(called, "attr", "")

@@ -228,6 +228,24 @@ def test_check_runs_all_though_one_fails(monkeypatch: pytest.MonkeyPatch, capsys
     assert checks.check(ROOT) == 0
 
 
+@pytest.mark.parametrize("arguments", [[], ["--no-check"]])
+def test_components_are_installed_before_the_tests(arguments, monkeypatch):
+    steps = []
+    monkeypatch.setattr(checks, "CHECKS", {})
+    monkeypatch.setattr(checks, "become_pytest", lambda *_: steps.append("pytest"))
+    checks.test(ROOT, arguments, lambda: steps.append("install"))
+    assert steps == ["install", "pytest"]
+
+
+def test_checks_run_beside_the_installation_and_end_with_it(tmp_path, monkeypatch):
+    os.mkfifo(tmp_path / "pid")
+    monkeypatch.setattr(checks, "CHECKS", {"endless": ("sh", "-c", "echo $$ > pid; exec sleep 600")})
+    with pytest.raises(SystemExit) as ended:
+        checks.check(tmp_path, meanwhile=lambda: sys.exit((tmp_path / "pid").read_text()))
+    with pytest.raises(ProcessLookupError):
+        os.kill(int(ended.value.code), 0)
+
+
 @pytest.mark.parametrize("verb", ["check", "release"])
 def test_verb_without_arguments_refuses_them(verb: str, capsys: pytest.CaptureFixture[str]):
     assert door.VERBS[verb].run(ROOT, ["--fast"]) == 2
