@@ -449,9 +449,10 @@ def test_without_reconnecting_who_waits_is_told(node: FakeNode):
 
 def test_importing_it_is_cheap():
     heavy = "asyncio", "msgspec", "logging", "inspect", "socket", "concurrent.futures", "fdn.node", "fdn.runtime"
-    look = f"import sys; print([name for name in {heavy} if name in sys.modules])"
+    first = "import sys, zmq; given = {'inspect'} & {*sys.modules}"  # some builds of pyzmq import it
+    look = f"print([name for name in {heavy} if name in sys.modules.keys() - given])"
     for line in ("from fdn.sync import Client", "import fdn; fdn.Client"):
         done = subprocess.run(
-            [sys.executable, "-c", f"{line}; {look}"], capture_output=True, text=True, timeout=30, check=False
+            [sys.executable, "-c", f"{first}; {line}; {look}"], capture_output=True, text=True, timeout=30, check=False
         )
         assert (done.stdout.strip(), done.stderr) == ("[]", "")

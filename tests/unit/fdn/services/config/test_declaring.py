@@ -1,4 +1,5 @@
 import pickle
+import sys
 
 import msgspec
 import pytest
@@ -32,3 +33,9 @@ def test_a_growing_share_keeps_its_users():
     assert none < few < more
     assert (len(none), round(len(few), -2), len(everyone)) == (0, 200, 2000)
     assert len(few & other) < 40
+
+
+def test_a_field_may_name_a_type_that_is_defined_later():
+    scope, later = {"fdn": fdn, "__name__": __name__}, "Later" if sys.version_info >= (3, 14) else "'Later'"
+    exec(f"class Early(fdn.Config):\n    tags: list[{later}] = []", scope)  # noqa: S102
+    assert scope["Early"]().tags == []
