@@ -28,7 +28,7 @@ from fdn.transports.parcel import Buffer, Parcel, lay_out
 from fdn.transports.wire.batch import META_BYTES_MAX, encode_batch, encode_envelope, join_batch
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
-__all__ = ("Bulk", "SendRank", "Transfer", "TransferChunk", "is_bulk", "order_key")
+__all__ = ("Bulk", "OnExpired", "SendRank", "Transfer", "TransferChunk", "is_bulk", "order_key")
 
 OnExpired = Callable[[Envelope], None]
 SendRank = tuple[int, str]  # the priority and the `latest` name of a message that has either
