@@ -8,7 +8,8 @@ gave.
 A few transfers are under way at once. The next piece is of the one that has the least left, counted less with a higher
 priority, so that a smaller one is not held up by a huge one, and equal ones are whole one after the other; every fourth
 piece is of the oldest, so that none starves. Those of one stream, or with one partition key, go one after the other,
-and what was sent behind one with the same key waits for it.
+and what was sent behind one with the same key waits for it. Through shared memory, the oldest transfers leave whole,
+several in one message.
 
 How much may be begun is the receiver's to say: a window in octets, which it opens as messages are taken up there. It is
 apart from the connection's credit, so that a handler which is slow with large messages holds up no small ones.
@@ -18,10 +19,12 @@ Pure: no clock, no socket; `Outbox` drives it. Wire format: `docs/spec/0001-wire
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
+from itertools import chain
 from typing import Final, NamedTuple
 
 import msgspec
 
+from fdn.transports.detours import DETOUR_BYTES_MIN
 from fdn.transports.errors import LocalProtocolError
 from fdn.transports.limits import Limits
 from fdn.transports.parcel import Buffer, Parcel, lay_out
@@ -39,7 +42,10 @@ _ENDED_MAX: Final = 256  # transfers that are remembered
 _OLDEST_TURN: Final = 4  # every so many pieces one is of the oldest
 _NO_LIMIT: Final = 1 << 63
 _encode = msgspec.msgpack.Encoder().encode
-_ONE_ATTACHMENT: Final = {int(MetaKey.ATTACHMENTS): [0]}
+_ATTACHMENTS: Final = int(MetaKey.ATTACHMENTS)
+_CHUNK: Final = int(Kind.CHUNK)
+_GROUP_BYTES_MAX: Final = 13 * 2**19  # larger groups gain little, and one kept view holds its whole group
+_GROUPED_BODY_BYTES_MAX: Final = 4096  # bodies travel in the batch frame, which the receiver limits
 
 
 def is_bulk(parcel: Parcel, chunk_bytes: int) -> bool:
@@ -70,6 +76,8 @@ class Transfer:
         priority: The class of ranked messages with which it keeps its order.
         is_clear: Whether the ranked messages that must precede its end have left.
         sent: Octets of its parts that have left.
+        part: The index of the part with the next piece.
+        offset: The start of the next piece in that part.
     """
 
     __slots__ = (
@@ -81,18 +89,17 @@ class Transfer:
         "is_answer",
         "is_clear",
         "key",
+        "offset",
         "on_expired",
+        "part",
         "parts",
-        "pieces",
         "priority",
         "sent",
         "size",
         "weight",
     )
 
-    def __init__(
-        self, transfer_id: int, envelope: Envelope, chunk_bytes: int, deadline_at: float, on_expired: OnExpired | None
-    ) -> None:
+    def __init__(self, transfer_id: int, envelope: Envelope, deadline_at: float, on_expired: OnExpired | None) -> None:
         meta = envelope.meta or {}
         parcel: Parcel = envelope.body
         laid_out, parts = lay_out(envelope)
@@ -111,7 +118,7 @@ class Transfer:
         usual = _PRIORITY_MAX + 1
         self.weight = usual + min(max(priority, -_PRIORITY_MAX), _PRIORITY_MAX) if type(priority) is int else usual
         self.parts = parts
-        self.pieces = _pieces(parts, self.size, chunk_bytes)
+        self.part = self.offset = 0
 
     def may_end(self, departed: int) -> bool:
         """Whether all earlier messages with its key have left."""
@@ -122,8 +129,9 @@ class TransferChunk(NamedTuple):
     """One ZeroMQ message of a transfer.
 
     Attributes:
-        done: The transfer that this ends, or None.
+        done: The last transfer that this ends, or None. Earlier ones have no key, and therefore no followers.
         failure: Why its message cannot be encoded, if so: it is given up.
+        envelopes: Their number; above 1 only in a staged group of whole transfers.
     """
 
     frame: bytes
@@ -186,7 +194,7 @@ class Bulk:
 
     def put(self, envelope: Envelope, deadline_at: float, on_expired: OnExpired | None, is_answer: bool) -> Transfer:
         """Add one. `envelope` has a `Parcel`."""
-        transfer = Transfer(self._next_id, envelope, self._limits.chunk_bytes, deadline_at, on_expired)
+        transfer = Transfer(self._next_id, envelope, deadline_at, on_expired)
         self._next_id += 1
         transfer.is_answer = is_answer
         self._waiting.append(transfer)
@@ -267,12 +275,14 @@ class Bulk:
 
         Args:
             departed: How many sealed batches of small messages have left.
-            takes_whole: Whether a part of this size may leave as one piece.
+            takes_whole: Whether the connection will stage a message of this size.
         """
         if self._aborted:
             return TransferChunk(encode_batch((Envelope(Kind.CHUNK, "", self._aborted.popleft()),)), ())
         if now < self._resumes_at:
             return None
+        if not self._s_per_byte and (group := self._next_group(now, departed, takes_whole)):
+            return group
         while (beginner := self._beginner()) is not None:
             self._waiting.remove(beginner)
             self._active.append(beginner)
@@ -281,36 +291,73 @@ class Bulk:
         if transfer is None:
             return None
         self._turns += 1
-        if transfer.pieces:
-            head, view = transfer.pieces.popleft()
-            _, part, size, offset = head
-            with_end = size + len(transfer.envelope.body) + 2 * META_BYTES_MAX
-            is_whole = not offset and len(view) < size and not self._s_per_byte and takes_whole(with_end)
-            if is_whole:
-                view = memoryview(transfer.parts[part])
-                while transfer.pieces and transfer.pieces[0][0][1] == part:
-                    transfer.pieces.popleft()
-            transfer.sent += len(view)
-            self.queued_bytes -= len(view)
-            if transfer.is_answer:
-                self.queued_answers_bytes -= len(view)
-            self._allowance = len(view)
-            if self._s_per_byte:
-                self._resumes_at = max(now, self._resumes_at) + len(view) * self._s_per_byte
-            self._see_to_full()
-            body = msgspec.Raw(_encode(head))
-            piece = encode_envelope(Envelope(Kind.CHUNK, "", transfer.id, 0, _ONE_ATTACHMENT, body))
-            if is_whole and not transfer.pieces and transfer.may_end(departed):  # one wake-up of the receiver for both
-                end = self._end(transfer, now)
-                return TransferChunk(join_batch((piece, end.frame[2:])), (view,), transfer, end.failure, 2)
-            return TransferChunk(join_batch((piece,)), (view,))
-        return self._end(transfer, now)
+        if transfer.part == len(transfer.parts):
+            self._active.remove(transfer)
+            end, failure = self._end(transfer, now)
+            return TransferChunk(join_batch((end,)), (), transfer, failure)
+        size, length = len(transfer.parts[transfer.part]), self._limits.chunk_bytes
+        if not transfer.offset and length < size and not self._s_per_byte and takes_whole(size + META_BYTES_MAX):
+            length = size
+        piece, view = self._cut(transfer, length, 0)
+        self._allowance = len(view)
+        if self._s_per_byte:
+            self._resumes_at = max(now, self._resumes_at) + len(view) * self._s_per_byte
+        self._see_to_full()
+        return TransferChunk(join_batch((piece,)), (view,))
 
-    def _end(self, transfer: Transfer, now: float) -> TransferChunk:
+    def _next_group(self, now: float, departed: int, takes_whole: Callable[[int], bool]) -> TransferChunk | None:
+        """Put the oldest transfers whole into one message, which wakes the receiver once. None: the oldest cannot."""
+        group: list[Transfer] = []
+        size, begun = 0, self._begun
+        for transfer in chain(self._active, self._waiting):
+            if transfer.sent or len(transfer.parts) != 1 or transfer.size < DETOUR_BYTES_MIN:
+                break
+            body_bytes = len(transfer.envelope.body)
+            larger = size + transfer.size + body_bytes + 2 * META_BYTES_MAX
+            if group and (larger > _GROUP_BYTES_MAX or body_bytes > _GROUPED_BODY_BYTES_MAX):
+                break
+            is_waiting = len(group) >= len(self._active)
+            if (is_waiting and begun >= self._granted) or not transfer.may_end(departed):
+                break
+            group.append(transfer)
+            size, begun = larger, begun + is_waiting * transfer.size
+            if transfer.key is not None:  # its followers precede the next transfer
+                break
+        if not group or not takes_whole(size):
+            return None
+        self._begun, self._allowance = begun, size
+        envelopes: list[bytes] = []
+        views, failure = [], ""
+        for index, transfer in enumerate(group):
+            del (self._active or self._waiting)[0]
+            piece, view = self._cut(transfer, transfer.size, index)
+            end, reason = self._end(transfer, now)
+            envelopes += piece, end
+            views.append(view)
+            failure = failure or reason
+        self._see_to_full()
+        return TransferChunk(join_batch(envelopes), views, group[-1], failure, len(envelopes))
+
+    def _cut(self, transfer: Transfer, length: int, attachment: int) -> tuple[bytes, memoryview]:
+        """Take the next piece, of at most `length` bytes. Return its encoded envelope and its attachment."""
+        part, offset = transfer.parts[transfer.part], transfer.offset
+        view = memoryview(part)[offset : offset + length]
+        head = msgspec.Raw(_encode((transfer.size, transfer.part, len(part), offset)))
+        length = len(view)
+        transfer.offset += length
+        if transfer.offset == len(part):
+            transfer.part, transfer.offset = transfer.part + 1, 0
+        transfer.sent += length
+        self.queued_bytes -= length
+        if transfer.is_answer:
+            self.queued_answers_bytes -= length
+        return encode_envelope(Envelope(_CHUNK, "", transfer.id, 0, {_ATTACHMENTS: [attachment]}, head)), view
+
+    def _end(self, transfer: Transfer, now: float) -> tuple[bytes, str]:
+        """Return the encoded envelope that ends a transfer, and the reason if it gives the transfer up."""
         envelope = transfer.envelope
         if transfer.deadline_at:
             envelope.deadline_ms = max(1, int((transfer.deadline_at - now) * 1000))
-        self._active.remove(transfer)
         transfer.parts = ()
         self._ended[transfer.id] = envelope
         if len(self._ended) > _ENDED_MAX:
@@ -321,13 +368,11 @@ class Bulk:
             inner = encode_batch((envelope,))[2:]  # without the version octet and the header of the array
         except LocalProtocolError as error:
             failure = str(error)
-        return TransferChunk(
-            encode_batch((Envelope(Kind.CHUNK, "", transfer.id, 0, None, inner),)), (), transfer, failure
-        )
+        return encode_envelope(Envelope(_CHUNK, "", transfer.id, 0, None, inner)), failure
 
     def _pick(self, departed: int) -> Transfer | None:
         """The one whose turn it is; its end may have to wait for what came before."""
-        able = [each for each in self._active if each.pieces or each.may_end(departed)]
+        able = [each for each in self._active if each.part < len(each.parts) or each.may_end(departed)]
         if not able:
             return None
         return able[0] if self._turns % _OLDEST_TURN == 0 else min(able, key=_left)
@@ -360,12 +405,3 @@ class Bulk:
 
 def _left(transfer: Transfer) -> tuple[float, int]:
     return (transfer.size - transfer.sent) / transfer.weight, transfer.id
-
-
-def _pieces(parts: Sequence[Buffer], total: int, chunk_bytes: int) -> "deque[tuple[list[int], memoryview]]":
-    """What a transfer consists of: for each piece `[total, part, size, offset]` and its octets."""
-    return deque(
-        ([total, index, len(part), offset], memoryview(part)[offset : offset + chunk_bytes])
-        for index, part in enumerate(parts)
-        for offset in range(0, len(part) or 1, chunk_bytes)
-    )

@@ -1,7 +1,7 @@
 """Detours: a large message may bypass its connection, which then carries a small frame in its place.
 
 Staging (`shm/staging.py`) goes through shared memory, and stripes (`stripes.py`) are further TCP connections. Both keep
-the order of messages and their credit, so no layer above the transport sees them.
+the order of messages, so no layer above the transport sees them.
 """
 
 from collections.abc import Sequence
@@ -18,6 +18,7 @@ __all__ = (
     "STRIPE_JOIN",
     "STRIPE_OFFER",
     "StagingBudget",
+    "group_credit",
     "is_large",
 )
 
@@ -30,6 +31,14 @@ DETOUR_BYTES_MIN: Final = 96 * 1024  # above a full batch of small messages
 def is_large(frame: bytes, attachments: Sequence[Buffer]) -> bool:
     """Whether a message is worth a detour."""
     return len(frame) + sum(map(len, attachments)) >= DETOUR_BYTES_MIN
+
+
+def group_credit(size: int) -> int:
+    """Return the bytes of credit that a staged batch of whole transfers costs.
+
+    The bulk window bounds its memory. At its full size, only two batches would be in flight, and the sender would idle.
+    """
+    return size // 2
 
 
 class StagingBudget:

@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Sequence
 
+from fdn.transports.detours import group_credit
 from fdn.transports.errors import RemoteProtocolError
 from fdn.transports.limits import Limits
 from fdn.transports.packing import PACKED, unpack
@@ -45,7 +46,12 @@ class Intake:
         self.oversized = 0
 
     def take(
-        self, source: bytes, frame: bytes | memoryview, attachments: Sequence[memoryview] = (), key: bytes | None = None
+        self,
+        source: bytes,
+        frame: bytes | memoryview,
+        attachments: Sequence[memoryview] = (),
+        key: bytes | None = None,
+        is_staged: bool = False,
     ) -> None:
         """Decode one message and hand it up.
 
@@ -54,6 +60,7 @@ class Intake:
             frame: The batch frame.
             attachments: Frames behind it.
             key: The peer's public key.
+            is_staged: Whether the message came through shared memory.
         """
         size = len(frame)
         if size > self._frame_bytes_max:
@@ -91,6 +98,8 @@ class Intake:
             if not envelopes:
                 self._drop("its attachments are not those that it names")
                 return
+            if is_staged and len(envelopes) > 1 and envelopes[0].kind == Kind.CHUNK:
+                weighs = group_credit(size) - size
         in_runs = 0
         runs = [members(envelope) for envelope in envelopes if envelope.kind == _RUN]
         if runs:

@@ -271,7 +271,7 @@ class Outbox(Departures):
             body = Parcel.of_body(body)
         elif self._lender is not None and all(len(part) <= whole_bytes_max for part in as_handles(body.attachments)[0]):
             return False  # what lies in shared memory goes as a word of where
-        if not is_bulk(body, whole_bytes_max):
+        elif not is_bulk(body, whole_bytes_max):
             return False
         if len(body.body) > limits.chunk_bytes:
             body = body.with_body_beside()

@@ -98,6 +98,8 @@ class StagingWriter:
         (first, promised), self._promised = self._promised, (-1, 0)
         if count > promised:
             first = self._find(count)
+        else:  # a smaller gap would not fit the next equal message, and the area would outgrow the cache
+            count = promised
         self.is_staging = first > 0
         if first < 0:
             return None

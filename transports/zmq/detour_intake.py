@@ -27,7 +27,7 @@ class DetourIntake:
     Args:
         port: The listener's own.
         held_bytes_max: Of all messages that wait for a slower stripe.
-        take: Gets each ordinary message, and each invalid frame, which it counts as malformed.
+        take: `Intake.take`. It also gets each invalid frame, which it counts as malformed.
         hang_up: Closes the connection with this routing id.
         frame_bytes_max: The listener's own. Staging is declined if its batches would exceed it.
 
@@ -41,7 +41,7 @@ class DetourIntake:
         listener: Listener,
         port: int,
         held_bytes_max: int,
-        take: Callable[[bytes, Buffer, Sequence[memoryview], bytes | None], None],
+        take: Callable[[bytes, Buffer, Sequence[memoryview], bytes | None, bool], None],
         hang_up: Callable[[bytes], None],
         frame_bytes_max: int = _STAGED_BATCH_BYTES_MAX,
     ) -> None:
@@ -67,11 +67,11 @@ class DetourIntake:
         try:
             frames = self._on_marked(source, frame, key or b"")
         except ValueError:
-            self._take(source, frame, attachments, key)
+            self._take(source, frame, attachments, key, False)
             return
         if frames:
             batch = frames[0]
-            self._take(source, batch if len(batch) > _COPY_BYTES_MAX else bytes(batch), frames[1:], key)
+            self._take(source, batch if len(batch) > _COPY_BYTES_MAX else bytes(batch), frames[1:], key, True)
 
     def forget(self, source: bytes) -> None:
         """End the detours of a connection."""
@@ -125,7 +125,7 @@ class DetourIntake:
     ) -> None:
         self._holding.add(group)
         for message in group.put(source, frame, attachments):
-            self._take(group.main, *message, key)
+            self._take(group.main, *message, key, False)
         if not group.held_bytes:
             self._holding.discard(group)
         elif sum(each.held_bytes for each in self._holding) > self._held_bytes_max:

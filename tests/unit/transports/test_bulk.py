@@ -200,3 +200,24 @@ def test_they_are_found_and_dropped_one_by_one_and_all_at_once():
 @pytest.mark.parametrize("size", [1, 9, 10, 11, 99])
 def test_every_octet_goes_once(size: int):
     assert sum(len(part) for piece in pieces(queue(message(1, size))) for part in piece.attachments) == size
+
+
+@pytest.mark.parametrize(
+    ("size", "keyed", "granted", "groups"),
+    [
+        (2_000_000, (), 0, [[1, 2, 3], [4, 5]]),
+        (100_000, (2, 3), 0, [[1, 2], [3], [4, 5]]),
+        (100_000, (), 150_000, [[1, 2]]),
+        (70_000, (), 0, []),
+    ],
+    ids=["up to a size", "a key ends a group", "within the window", "too small for staging"],
+)
+def test_staged_transfers_leave_in_groups(size, keyed, granted, groups):
+    messages = [message(n, size, **({"partition_key": "k"} if n in keyed else {})) for n in range(1, 6)]
+    bulk, assembly, found = queue(*messages, granted=granted), Reassembly(BufferPool(LIMITS), LIMITS), []
+    while (piece := bulk.next_piece(0.0, 0, lambda size: True)) and piece.envelopes > 1:
+        envelopes, _ = whole(decode_batch(piece.frame)[0], piece.attachments)
+        ended = [result.envelope for each in envelopes if (result := assembly.on_chunk(each.id, each.body))]
+        assert all(bytes(each.body.only) == bytes([each.id]) * size for each in ended)
+        found.append([each.id for each in ended])
+    assert found == groups

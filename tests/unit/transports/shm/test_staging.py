@@ -74,6 +74,16 @@ def test_promised_room_is_there_although_the_budget_is_spent(area):
     assert area.writer.stage([b"batch", bytes(60_000)])  # it also fits the lowest gap, which has no pages
 
 
+def test_an_equal_message_reuses_the_blocks_of_a_released_one(area):
+    def stage():
+        assert area.writer.has_room(MIB + 100_000)
+        return area.writer.stage([bytes(MIB)])
+
+    first, _ = stage(), stage()
+    area.reader.read(first)
+    assert stage() == first
+
+
 def test_half_of_the_file_system_is_left_alone(area, monkeypatch):
     monkeypatch.setattr(os, "fstatvfs", lambda fd: types.SimpleNamespace(f_frsize=MIB, f_blocks=64, f_bavail=33))
     assert not area.writer.has_room(2 * MIB)

@@ -22,7 +22,7 @@ def world():
 def test_a_strangers_frame_goes_on_as_malformed(world, mark):
     frame = bytes([mark]) + b"u" * 16
     world.intake.take(b"stranger", frame, (), None)
-    world.take.assert_called_once_with(b"stranger", frame, (), None)
+    world.take.assert_called_once_with(b"stranger", frame, (), None, False)
 
 
 def test_a_stripe_needs_the_token_and_the_key_and_ends_with_its_connection(world):

@@ -94,12 +94,16 @@ def test_only_a_stripe_in_use_takes_the_connection_down():
     world.on_lost.assert_called_once_with("stripe 2: reset")
 
 
-def test_a_burst_of_medium_replies_arrives_whole():
+def test_bursts_of_replies_and_requests_arrive_whole():
     app, data = fdn.App(), bytes(900_000)
 
     @app.service("get")
     def get() -> bytes:
         return data
+
+    @app.service("put")
+    def put(data: memoryview) -> None:
+        pass
 
     async def main():
         async def is_whole():
@@ -108,5 +112,8 @@ def test_a_burst_of_medium_replies_arrives_whole():
         async with asyncio.timeout(60), fdn.Node(app) as one, fdn.Node(join=[one.endpoint]) as two:
             assert await is_whole()
             assert all(await asyncio.gather(*(is_whole() for _ in range(100))))  # above `exempt_bytes_max`
+            for _ in range(5):  # both ends count the same credit for groups
+                await asyncio.gather(*(two.call("put", bytes(2 * MIB), timeout=30) for _ in range(8)))
+            assert not (await one.stats()).data.overdrawn
 
     asyncio.run(main())
