@@ -269,7 +269,11 @@ class Outbox(Departures):
             body = Parcel.of_buffer(body)
         elif type(body) is not Parcel:
             body = Parcel.of_body(body)
-        elif self._lender is not None and all(len(part) <= whole_bytes_max for part in as_handles(body.attachments)[0]):
+        elif (
+            self._lender is not None
+            and len(body.body) <= limits.body_bytes_max
+            and all(len(part) <= whole_bytes_max for part in as_handles(body.attachments)[0])
+        ):
             return False  # what lies in shared memory goes as a word of where
         elif not is_bulk(body, whole_bytes_max):
             return False

@@ -5,6 +5,7 @@ import random
 from collections.abc import Callable, Coroutine, Sequence
 from functools import wraps
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -14,7 +15,7 @@ from fdn.transports.intake import Intake
 from fdn.transports.limits import Limits
 from fdn.transports.outbox import Outbox
 from fdn.transports.parcel import Buffer, Parcel
-from fdn.transports.transport import RUNS, ConnectionStats
+from fdn.transports.transport import ATTACHMENTS, CHUNKS, RUNS, ConnectionStats
 from fdn.transports.wire.batch import decode_batch
 from fdn.transports.wire.envelope import NIL, Envelope, Kind, MetaKey
 from tests.unit.transports.harness import cast, reply
@@ -505,3 +506,14 @@ async def test_a_run_ends_with_its_batch_and_large_bodies_are_in_none():
     await turn()
     sizes = [(kind, len(body)) for frame in wire.messages for kind, _, body in frame]
     assert sizes == [(Kind.CAST, size) for size in (1, 3000, 3000, 5000, 1)]
+
+
+@on_loop
+async def test_a_body_above_the_frame_limit_with_a_small_attachment_reaches_a_node_of_this_host():
+    wire = Wire()
+    wire.agree((ATTACHMENTS, CHUNKS))
+    wire.grant_bulk(0)
+    wire.lend_by(mock.Mock())
+    wire.open()
+    wire.send(Envelope(Kind.CAST, "t", 7, 0, None, Parcel(packed("x" * 17_000_000), [bytes(70_000)])))
+    assert wire.delivered == [7]
