@@ -1,9 +1,11 @@
 """`bench`: this checkout beside others in the same run. Only `growth` fails for a figure."""
 
 import argparse
+import contextlib
 import json
 import subprocess
 import sys
+import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -34,7 +36,7 @@ def bench(root: Path, arguments: Sequence[str]) -> int:
     )
     parser.add_argument("kinds", nargs="*", metavar="KIND", help=f"{', '.join(_KINDS)} (default: cast call), or growth")
     parser.add_argument(
-        "--json", type=Path, metavar="FILE", help="write the numbers there (not events); growth takes -"
+        "--json", type=Path, metavar="FILE", help="write the numbers there (not events); - is standard output"
     )
     parser.add_argument("--peers", type=_peers, metavar="NAME,NAME", help=f"{', '.join(_PEERS)}: measure beside these")
     parser.add_argument("--grid", action="store_true", help="round trips, payloads and senders, beside Erlang")
@@ -53,6 +55,8 @@ def bench(root: Path, arguments: Sequence[str]) -> int:
         from tools import growth
 
         return growth.report(growth.measure(1 if options.quick else 7), options.json)
+    if options.json == Path("-"):
+        return _to_standard_output(root, arguments)
     kinds = options.kinds or _DEFAULT_KINDS
     if unknown := [kind for kind in kinds if kind not in _KINDS]:
         parser.error(f"{unknown[0]!r} is none of {', '.join(_KINDS)}")
@@ -88,6 +92,15 @@ def table(kind: str, result: Mapping[str, Any]) -> list[str]:
         compared = f"{beside:>14,.0f}{value / beside:>9.2f}" if beside else ""
         lines.append(f"  {name:<20}{_figure(value):>14}{compared}")
     return [*lines, ""]
+
+
+def _to_standard_output(root: Path, arguments: Sequence[str]) -> int:
+    """Print only the JSON to standard output, and the tables to standard error."""
+    with tempfile.NamedTemporaryFile("r", encoding="utf-8") as file:
+        with contextlib.redirect_stdout(sys.stderr):
+            status = bench(root, [*arguments, "--json", file.name])
+        print(file.read(), end="")
+    return status
 
 
 def _events(root: Path, options: argparse.Namespace) -> int:

@@ -77,7 +77,7 @@ def run(root: Path, plan: SuitePlan, out: Path | None) -> int:
         raise StepFailedError(f"there is no folder {out.resolve().parent} for {out}")
     python, skipped = environment.ensure_all(root, (*plan.peers, "etcd") if "consensus" in plan.parts else plan.peers)
     with machine.watched() as found:
-        result = measure(plan, python, skipped)
+        result = _measure_saving(plan, python, skipped, out)
     versions = {**_versions(python), **result.pop("versions")}
     result = {
         "measured_at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
@@ -91,6 +91,20 @@ def run(root: Path, plan: SuitePlan, out: Path | None) -> int:
     if out is not None:
         out.write_text(json.dumps(result, indent=1) + "\n", encoding="utf-8")
     return 0
+
+
+def _measure_saving(
+    plan: SuitePlan, python: Path | None, skipped: Mapping[str, str], out: Path | None
+) -> dict[str, Any]:
+    """Measure part by part. An interrupted run leaves its finished parts in `OUT.partial`."""
+    if out is None or (out.exists() and not out.is_file()):
+        return measure(plan, python, skipped)
+    partial, result = out.with_name(out.name + ".partial"), dict[str, Any]()
+    for part in filter(plan.parts.__contains__, PARTS):
+        result = measure(dataclasses.replace(plan, parts=(part,)), python, skipped) | result
+        partial.write_text(json.dumps(result, indent=1) + "\n", encoding="utf-8")
+    partial.unlink()
+    return result
 
 
 def measure(plan: SuitePlan, python: Path | None, skipped: Mapping[str, str]) -> dict[str, Any]:
