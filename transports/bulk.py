@@ -45,6 +45,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _ATTACHMENTS: Final = int(MetaKey.ATTACHMENTS)
 _CHUNK: Final = int(Kind.CHUNK)
 _GROUP_BYTES_MAX: Final = 13 * 2**19  # larger groups gain little, and one kept view holds its whole group
+_UNGROUPED_TRANSFERS: Final = 24  # after a small message, because groups would delay the next one
 _GROUPED_BODY_BYTES_MAX: Final = 4096  # bodies travel in the batch frame, which the receiver limits
 
 
@@ -131,7 +132,7 @@ class TransferChunk(NamedTuple):
     Attributes:
         done: The last transfer that this ends, or None. Earlier ones have no key, and therefore no followers.
         failure: Why its message cannot be encoded, if so: it is given up.
-        envelopes: Their number; above 1 only in a staged group of whole transfers.
+        envelopes: Their number; two for each transfer that is staged whole.
     """
 
     frame: bytes
@@ -164,6 +165,7 @@ class Bulk:
         self._granted = 0  # octets that may be begun, in all; 0 until it is known
         self._begun = 0
         self._allowance = 0  # octets of small messages that go before the next piece
+        self._ungrouped = 0  # transfers that must still leave singly
         self._resumes_at = 0.0  # pacing: when the next piece may leave
         self._s_per_byte = 0.0 if limits.bulk_bytes_per_s == float("inf") else 1 / limits.bulk_bytes_per_s
         self.full = False
@@ -191,6 +193,7 @@ class Bulk:
     def on_small(self, size: int) -> None:
         """A batch of small messages has left."""
         self._allowance -= size
+        self._ungrouped = _UNGROUPED_TRANSFERS
 
     def put(self, envelope: Envelope, deadline_at: float, on_expired: OnExpired | None, is_answer: bool) -> Transfer:
         """Add one. `envelope` has a `Parcel`."""
@@ -321,11 +324,12 @@ class Bulk:
                 break
             group.append(transfer)
             size, begun = larger, begun + is_waiting * transfer.size
-            if transfer.key is not None:  # its followers precede the next transfer
+            if transfer.key is not None or self._ungrouped:  # the followers of a key precede the next transfer
                 break
         if not group or not takes_whole(size):
             return None
         self._begun, self._allowance = begun, size
+        self._ungrouped = max(0, self._ungrouped - 1)
         envelopes: list[bytes] = []
         views, failure = [], ""
         for index, transfer in enumerate(group):

@@ -522,7 +522,7 @@ class Departures(abc.ABC):
             logger.error("a large message cannot be sent: %s; dropped", piece.failure)
         size = len(piece.frame) + sum(map(len, piece.attachments))
         self._writable = self._write(piece.frame, piece.attachments)
-        self._window.spend(piece.envelopes, group_credit(size) if piece.envelopes > 1 else size)
+        self._window.spend(piece.envelopes, group_credit(size) if len(piece.attachments) > 1 else size)
         self._messages_sent += piece.envelopes
         self._bytes_sent += size
         self._batches_sent += 1

@@ -34,7 +34,7 @@ def is_large(frame: bytes, attachments: Sequence[Buffer]) -> bool:
 
 
 def group_credit(size: int) -> int:
-    """Return the bytes of credit that a staged batch of whole transfers costs.
+    """Return the bytes of credit that a staged batch of several whole transfers costs.
 
     The bulk window bounds its memory. At its full size, only two batches would be in flight, and the sender would idle.
     """

@@ -98,7 +98,7 @@ class Intake:
             if not envelopes:
                 self._drop("its attachments are not those that it names")
                 return
-            if is_staged and len(envelopes) > 1 and envelopes[0].kind == Kind.CHUNK:
+            if is_staged and len(attachments) > 1 and envelopes[0].kind == Kind.CHUNK:
                 weighs = group_credit(size) - size
         in_runs = 0
         runs = [members(envelope) for envelope in envelopes if envelope.kind == _RUN]

@@ -221,3 +221,10 @@ def test_staged_transfers_leave_in_groups(size, keyed, granted, groups):
         assert all(bytes(each.body.only) == bytes([each.id]) * size for each in ended)
         found.append([each.id for each in ended])
     assert found == groups
+
+
+def test_a_small_message_suspends_grouping():
+    bulk = queue(*(message(n, 100_000) for n in range(30)))
+    bulk.on_small(1)
+    sent = iter(lambda: bulk.next_piece(0.0, 0, lambda size: True), None)
+    assert [len(piece.attachments) for piece in sent] == [1] * 24 + [6]
