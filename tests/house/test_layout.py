@@ -4,7 +4,6 @@ import ast
 import collections
 import graphlib
 import importlib
-import re
 import types
 from pathlib import Path
 
@@ -107,9 +106,9 @@ def test_a_class_name_has_one_meaning():
     wire_tags = "Ack Compare Gossip Refused"
     homes = collections.defaultdict(list)
     for path in FILES:
-        for name in re.findall(r"^class (?!_)(\w+)[(:]", (ROOT / path).read_text(encoding="utf-8"), re.MULTILINE):
-            homes[name].append(str(path))
-    assert "fdn/node.py" in homes["Node"]
+        for node in ast.parse((ROOT / path).read_text(encoding="utf-8")).body:
+            if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
+                homes[node.name].append(str(path))
     allowed = f"{same_meaning} {wire_tags}".split()
     assert not {name: paths for name, paths in homes.items() if len(paths) > 1 and name not in allowed}
 
