@@ -2,6 +2,7 @@
 
 import fcntl
 import gc
+import itertools
 import os
 import shutil
 import sys
@@ -30,10 +31,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.hookimpl(tryfirst=True)  # xdist reads the marks in its own hook
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """The tests of one file run on one worker, and files run beside each other. `hosts/` counts as one file."""
-    here = Path(__file__).parent
-    for item in items:
-        path = item.path.relative_to(here)
-        item.add_marker(pytest.mark.xdist_group("hosts" if path.parts[0] == "hosts" else str(path)))
+    for file, tests in itertools.groupby(items, lambda item: item.path):
+        path = file.relative_to(Path(__file__).parent)
+        group = pytest.mark.xdist_group("hosts" if path.parts[0] == "hosts" else str(path))
+        for item in tests:
+            item.add_marker(group)
 
 
 def pytest_collectstart() -> None:
@@ -57,6 +59,15 @@ def pytest_collection_finish() -> None:
     gc.set_threshold(10_000)  # simulations allocate millions of short-lived objects
     gc.collect()
     gc.freeze()  # or each full garbage collection walks all collected tests, and stalls the nodes under test
+
+
+@pytest.fixture(scope="session", autouse=True)
+def delete_temp_files(tmp_path_factory, request):
+    """Delete a worker's temporary files unless one of its tests failed. The whole suite writes over 1 GB."""
+    yield
+    if not request.session.testsfailed:
+        shutil.rmtree(tmp_path_factory.getbasetemp(), ignore_errors=True)
+        tmp_path_factory.getbasetemp().mkdir(exist_ok=True)  # pytest lists the folder at its exit
 
 
 @pytest.fixture(scope="session", autouse=True)

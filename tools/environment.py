@@ -152,8 +152,10 @@ def _make(root: Path, venv: Path, wanted: Stamp) -> None:
 
 def _install(root: Path, python: Path, wanted: Stamp) -> None:
     extras = f"[{','.join(wanted.extras)}]" if wanted.extras else ""
-    command = [str(python), "-m", "pip", "install", "--disable-pip-version-check", "--editable", f".{extras}"]
-    _must(f"installing fdn{extras} and its libraries", command, root)
+    command = [str(python), "-m", "pip", "install", "--disable-pip-version-check", "--no-compile"]
+    _must(f"installing fdn{extras} and its libraries", [*command, "--editable", f".{extras}"], root)
+    # pip would compile on one core. Like pip, go on if a file does not compile.
+    run_quietly("compiling the libraries", [str(python), "-m", "compileall", "-q", "-j0", ".venv/lib"], root)
 
 
 def _must(title: str, command: list[str], root: Path) -> None:

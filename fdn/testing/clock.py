@@ -37,9 +37,10 @@ class _JumpingSelector(selectors.DefaultSelector):
         self.now = STARTS_AT
         self.threads = 0  # calls in executors that the loop has not heard the end of
         self._ends_at = time.thread_time() + busy_s_max
+        self._checks_from = time.perf_counter() + busy_s_max  # reading processor time costs a system call
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        if time.thread_time() > self._ends_at:
+        if time.perf_counter() > self._checks_from and time.thread_time() > self._ends_at:
             passed = self.now - STARTS_AT
             raise RuntimeError(
                 f"{self._busy_s_max:g} seconds of work brought no end, at {passed:.3f} virtual ones; "

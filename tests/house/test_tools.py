@@ -147,16 +147,16 @@ def commands(checkout: Path, monkeypatch: pytest.MonkeyPatch) -> Commands:
 def test_environment_is_made_once(checkout: Path, commands: Commands):
     for _ in range(2):
         assert environment.ensure(checkout, ()) == checkout / ".venv/bin/python"
-        assert commands.seen == ["venv", "pip"]
+        assert commands.seen == ["venv", "pip", "compileall"]
 
 
 def test_extras_are_added_and_kept(checkout: Path, commands: Commands):
     environment.ensure(checkout, ())
     environment.ensure(checkout, {"dev"})
-    assert commands.seen == ["venv", "pip", "pip"]
+    assert commands.seen == ["venv", "pip", "compileall", "pip", "compileall"]
     (checkout / "setup.cfg").write_text("changed")
     environment.ensure(checkout, ())
-    assert commands.seen == ["venv", "pip", "pip", "pip"]
+    assert commands.seen == ["venv", "pip", "compileall", "pip", "compileall", "pip", "compileall"]
     held = Stamp.read(checkout / ".venv")
     assert held is not None
     assert held.extras == ("dev",)
@@ -170,7 +170,7 @@ def test_interrupted_making_never_looks_finished(step: str, checkout: Path, comm
     (checkout / ".venv" / "half-written").touch()
     commands.seen.clear()
     environment.ensure(checkout, ())
-    assert commands.seen == ["venv", "pip"]
+    assert commands.seen == ["venv", "pip", "compileall"]
     assert not (checkout / ".venv" / "half-written").exists()
 
 
@@ -188,7 +188,7 @@ def test_somebodys_own_environment_is_kept(checkout: Path, commands: Commands):
     with pytest.raises(KeyboardInterrupt):
         environment.ensure(checkout, ())
     environment.ensure(checkout, ())
-    assert commands.seen == ["pip", "pip"]
+    assert commands.seen == ["pip", "pip", "compileall"]
     assert (checkout / ".venv/theirs").exists()
 
 

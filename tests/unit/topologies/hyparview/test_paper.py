@@ -3,6 +3,8 @@
 Bars are those of a random graph of the same size and degree, with some room; the paper's are for 10,000 nodes.
 """
 
+import copy
+import functools
 import random
 import statistics
 import sys
@@ -19,6 +21,7 @@ COUNT = 300
 CYCLES = 20
 
 
+@functools.cache
 def grown(count: int, seed: int, cycles: int = CYCLES) -> OverlayNetwork:
     """Nodes that joined one by one through the first, and some cycles of shuffling (section 5.1)."""
     network = OverlayNetwork(seed, settings=HyParViewSettings(mix_interval_s=float("inf")))
@@ -29,6 +32,11 @@ def grown(count: int, seed: int, cycles: int = CYCLES) -> OverlayNetwork:
     network.run(10.0 * cycles)
     network.settle()
     return network
+
+
+def copy_of(network: OverlayNetwork) -> OverlayNetwork:
+    digest = network.world._hash  # `deepcopy` cannot copy it
+    return copy.deepcopy(network, {id(digest): digest.copy()})
 
 
 @pytest.fixture(scope="module")
@@ -74,7 +82,7 @@ def test_passive_views_are_full_and_hold_others_than_neighbours(overlay: Overlay
 )
 def test_broadcasts_reach_the_survivors_of_simultaneous_failures(share: float, bar: float):
     """Figures 2 and 3, reactive steps on, no shuffles: mean over messages after the links have failed."""
-    network = grown(COUNT, seed=11, cycles=10)
+    network = copy_of(grown(COUNT, seed=11, cycles=10))
     dead = network.rng.sample(sorted(network.hosts), int(share * COUNT))
     network.kill(dead, notice=True)
     network.settle()
@@ -103,7 +111,7 @@ def test_failures_that_only_show_when_a_link_is_used_are_repaired_as_broadcasts_
 @pytest.mark.parametrize("share", [0.3, 0.5, 0.6], ids=str)
 def test_reliability_is_what_it_was_after_two_cycles(share: float):
     """Figure 4: healing time, with ten broadcasts a cycle. Again nobody is told of failures; links are used."""
-    network = grown(COUNT, seed=17, cycles=10)
+    network = copy_of(grown(COUNT, seed=17, cycles=10))
     network.kill(network.rng.sample(sorted(network.hosts), int(COUNT * share)))
     living = [host.id for host in network.living()]
     for _ in range(2):
