@@ -62,15 +62,6 @@ def pytest_collection_finish() -> None:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def delete_temp_files(tmp_path_factory, request):
-    """Delete a worker's temporary files unless one of its tests failed. The whole suite writes over 1 GB."""
-    yield
-    if not request.session.testsfailed:
-        shutil.rmtree(tmp_path_factory.getbasetemp(), ignore_errors=True)
-        tmp_path_factory.getbasetemp().mkdir(exist_ok=True)  # pytest lists the folder at its exit
-
-
-@pytest.fixture(scope="session", autouse=True)
 def nested_temp_root(tmp_path_factory):
     """Give each pytest that a test starts a private root. In the shared root, it deletes earlier suites for minutes."""
     with pytest.MonkeyPatch.context() as patch:
