@@ -37,7 +37,7 @@ _RUN = int(Kind.RUN)
 # would cost both ends as much as all the octets in it.
 _JOINED_BYTES_MAX = 256 * 1024 - 1
 _JOINED_TIMES = 8
-_STAGED_TIMES = 5  # both limits are so many times higher where the batch is copied only once, into shared memory
+_STAGED_TIMES = 7  # factor on both limits in shared memory, so that three bodies of 1 MiB share one wake-up
 
 
 class Outbox(Departures):
