@@ -543,7 +543,9 @@ def _override(settings: Settings, overrides: Mapping[str, Any]) -> Settings:
     known = {field.name for field in dataclasses.fields(Settings)}
     unknown = sorted(set(overrides) - known)
     if unknown:
-        raise ConfigError(f"Node() takes no setting {unknown[0]!r}", hint=f"there are {', '.join(sorted(known))}")
+        is_app = unknown[0] in ("app", "apps")
+        hint = "pass apps by position: Node(app)" if is_app else f"there are {', '.join(sorted(known))}"
+        raise ConfigError(f"Node() takes no setting {unknown[0]!r}", hint=hint)
     return dataclasses.replace(settings, **overrides) if overrides else settings
 
 

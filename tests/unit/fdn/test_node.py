@@ -510,6 +510,8 @@ async def test_a_hundred_facts_nobody_reads_cost_nothing():
 
 
 def test_unknown_settings_are_refused():
+    with pytest.raises(fdn.ConfigError, match="pass apps by position"):
+        fdn.Node(app=fdn.App("shop"))
     with pytest.raises(fdn.ConfigError, match="takes no setting 'nmae'"):
         fdn.Node(nmae="n1")
     with pytest.raises(fdn.ConfigError, match="expected 'thread' or 'inline'"):
