@@ -13,6 +13,7 @@ __all__ = (
     "DETOUR_BYTES_MIN",
     "DETOUR_MARKS",
     "STAGED",
+    "STAGED_BATCH_BYTES_MAX",
     "STAGING_OFFER",
     "STRIPED",
     "STRIPE_JOIN",
@@ -26,6 +27,7 @@ __all__ = (
 DETOUR_MARKS: Final = frozenset(range(0x50, 0x55))
 STAGING_OFFER, STAGED, STRIPE_OFFER, STRIPE_JOIN, STRIPED = sorted(DETOUR_MARKS)
 DETOUR_BYTES_MIN: Final = 96 * 1024  # above a full batch of small messages
+STAGED_BATCH_BYTES_MAX: Final = 4 * 2**20  # a receiver with a lower frame limit declines staging
 
 
 def is_large(frame: bytes, attachments: Sequence[Buffer]) -> bool:

@@ -14,6 +14,7 @@ from typing import Any
 
 from fdn.transports.bulk import OnExpired, SendRank, Transfer, is_bulk, order_key
 from fdn.transports.departures import Departures, QueuedBatch
+from fdn.transports.detours import STAGED_BATCH_BYTES_MAX
 from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.open_run import CLOSED_RUN, OpenRun
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, Buffer, Parcel, lay_out
@@ -351,6 +352,8 @@ class Outbox(Departures):
         if type(octets) is not bytes or len(octets) > min(scale * _JOINED_BYTES_MAX, limits.body_bytes_max):
             return None
         full_at = min(scale * _JOINED_TIMES * self._batch_bytes_max, limits.outbox_bytes_max, limits.body_bytes_max)
+        if scale > 1:  # one small message may follow the last joined one
+            full_at = min(full_at, STAGED_BATCH_BYTES_MAX - self._batch_bytes_max)
         batch = self._open
         if batch.envelopes and (batch.attachments or batch.size + size > full_at):
             self._seal()

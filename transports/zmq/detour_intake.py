@@ -4,7 +4,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from fdn.transports.detours import STAGED, STAGING_OFFER, STRIPE_JOIN, STRIPE_OFFER
+from fdn.transports.detours import STAGED, STAGED_BATCH_BYTES_MAX, STAGING_OFFER, STRIPE_JOIN, STRIPE_OFFER
 from fdn.transports.parcel import Buffer
 from fdn.transports.stripes import TOKEN_BYTES, StripeGroup
 from fdn.transports.transport import Listener
@@ -17,7 +17,6 @@ __all__ = ("DetourIntake",)
 
 logger = logging.getLogger("transports.zmq.listener")
 _MARKED_BYTES_MAX: Final = 1024
-_STAGED_BATCH_BYTES_MAX: Final = 3 * 2**20  # a sender that stages joins medium messages into batches of 2.5 MiB
 _COPY_BYTES_MAX: Final = 32 * 1024  # a smaller batch frame is copied, so that an envelope keeps no staged message
 
 
@@ -43,9 +42,9 @@ class DetourIntake:
         held_bytes_max: int,
         take: Callable[[bytes, Buffer, Sequence[memoryview], bytes | None, bool], None],
         hang_up: Callable[[bytes], None],
-        frame_bytes_max: int = _STAGED_BATCH_BYTES_MAX,
+        frame_bytes_max: int = STAGED_BATCH_BYTES_MAX,
     ) -> None:
-        self._takes_staged = frame_bytes_max >= _STAGED_BATCH_BYTES_MAX
+        self._takes_staged = frame_bytes_max >= STAGED_BATCH_BYTES_MAX
         self._listener = listener
         self._port = port
         self._held_bytes_max = held_bytes_max

@@ -53,7 +53,7 @@ async def send_and_compare(staging_bytes_max, monkeypatch):
     assert (shared.unstaged > 3) == (staging_bytes_max == 2 * MIB)
 
 
-@pytest.mark.parametrize("body_bytes_max", [MIB, 64 * MIB], ids=["receiver with a low limit", "staged"])
+@pytest.mark.parametrize("body_bytes_max", [MIB, 3 * MIB, 4 * MIB], ids=["low limit", "below a staged batch", "staged"])
 def test_joined_messages_fit_the_receivers_frames_and_stream_windows(body_bytes_max):
     app, sizes = fdn.App(), []
 
