@@ -81,7 +81,7 @@ class Departures(abc.ABC):
     It is a base class, so that a message pays for no second object.
     """
 
-    # What every message touches. A transport adds attributes of its own, and a dict of more than 30 of them is slow.
+    # The hot attributes. A transport adds its own, and an instance dict with more than 30 attributes is slow.
     __slots__ = (
         "__dict__",
         "__weakref__",
@@ -340,7 +340,7 @@ class Departures(abc.ABC):
         self._wake()
 
     def _go_on(self) -> None:
-        """What held us up is gone."""
+        """Resume sending after a wait for credit, pacing or the network."""
         if self._pass_ends:
             return
         if self._idle:
@@ -383,7 +383,7 @@ class Departures(abc.ABC):
         self._sent_before = self._messages_sent
         self._share = max(_SHARE_LEAST, (self._messages_sent - before) // 4)
         if self._writable and self._window.open:
-            # What was sent in this pass makes the next one busy too, so that a steady stream is coalesced.
+            # A pass that sent messages marks the next pass as busy, so that a steady stream is coalesced.
             self._pass_ends = True
             self._loop.call_soon(self._end_pass)
         else:
