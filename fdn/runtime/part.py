@@ -1,5 +1,6 @@
 """The base class of a node's parts. `fdn.parts` declares them, and `fdn.runtime.part_host` runs them."""
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from fdn.errors import NotFound, Overloaded
@@ -9,6 +10,7 @@ if TYPE_CHECKING:
 
     from fdn.kernel import Kernel
     from fdn.parts import PartOf
+    from fdn.problems import Problem
     from fdn.runtime.ask_all import ClusterAnswers
     from fdn.runtime.view import View
 
@@ -47,6 +49,10 @@ class Part:
 
     def stats(self) -> Any:
         """Return the part's counters as a frozen dataclass, or None."""
+
+    def problems(self) -> Iterable["Problem"]:
+        """Return what is wrong now, from state in memory. While somebody watches, this runs up to once a second."""
+        return ()
 
     # -- called on the control plane's loop, so also while user code blocks the user's loop
 

@@ -22,6 +22,7 @@ from fdn.transports.offload import offload
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
+    from fdn.problems import Problem
 
 __all__ = ("PartHost",)
 
@@ -49,6 +50,7 @@ class PartHost:
         self._closed: set[str] = set()
         self._importing = asyncio.Lock()
         self._told_ready: set[str] | None = None  # None until the node is ready; belongs to the user's loop
+        self._problems_since: dict[str, dict[str, float]] = {"data": {}, "control": {}}
 
     def attach(self, kernel: "Kernel") -> None:
         """Take the kernel, before any part is used."""
@@ -86,6 +88,22 @@ class PartHost:
         declared = self.declared[name]
         is_here = declared.plane == "data" and asyncio.get_running_loop() is self._kernel.loop
         return await self._run("control", self._load(name, resolve(declared.module) if is_here else None))
+
+    async def problems(self, plane: str) -> "list[Problem]":
+        """Return the problems of the started parts of one plane. The call waits for that plane's loop."""
+        return await self._run(plane, self._read_problems(plane))
+
+    async def _read_problems(self, plane: str) -> "list[Problem]":
+        found: list[Problem] = []
+        for name, part in self._started.items():
+            if part.declared.plane == plane and name not in self._closed:
+                try:
+                    found += part.problems()
+                except Exception as error:
+                    _report(part, error)
+        known, now = self._problems_since[plane], self._kernel.wall()
+        since = self._problems_since[plane] = {it.id: it.since or known.get(it.id, now) for it in found}
+        return [msgspec.structs.replace(it, since=since[it.id]) for it in found]
 
     # -- on the user's loop
 

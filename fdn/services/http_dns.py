@@ -90,6 +90,12 @@ class HttpDns(Part):
 
     async def answer_http(self, route: str, request: Any) -> Any:
         assert self._http is not None
+        if route == "/readyz":
+            problems = (*await self.kernel.problems("data"), *await self.kernel.problems("control"))
+            if reasons := "".join(f"not ready: {each.sentence}\n" for each in problems if each.unready):
+                from aiohttp import web
+
+                return web.Response(status=503, text=reasons)
         return await self._http.answer_http(route, request)
 
     def on_view(self, view: View) -> None:

@@ -1,0 +1,54 @@
+"""A problem: one thing that is wrong now, as a part reports it and as every view of the cluster's health shows it.
+
+`docs/reference/problems.md` lists the kinds.
+"""
+
+from typing import Literal
+
+import msgspec
+
+__all__ = ("Problem",)
+
+
+class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """One entry of the list of problems. It stays in the list only while its condition holds.
+
+    Attributes:
+        kind: The condition, such as `group_behind`. It is also the name of the alert.
+        subject: What has the condition, such as `orders/billing` or `memory@n1`. Reports with equal kind and subject
+            are one problem, whichever members send them.
+        level: `critical` and `warning` raise an alert. A `notice` is shown, and notifies nobody.
+        sentence: The condition with its present figure and window, without a full stop.
+        reason: The evidence, or the remedy.
+        look: A command that shows more.
+        numbers: The figures of the sentence and the reason. Each name ends with its unit, such as `lag_events`.
+        since: The start of the condition, in seconds since 1970. A part may leave 0: the node then notes the time.
+        node: The name of the member that the problem is about, if there is one.
+        service: The name of the service that the problem is about, if there is one.
+        causes: The ids of problems that would explain this one, the best first.
+        hold_s: Seconds that the condition must last before its alert fires.
+        unready: Whether the reporting node cannot do its own work. Only such a problem fails `/readyz`.
+        sources: The names of the members that show the condition. The cluster's list fills it in.
+        under: The id of the present problem that explains this one. The cluster's list fills it in.
+    """
+
+    kind: str
+    subject: str = ""
+    level: Literal["critical", "warning", "notice"] = "warning"
+    sentence: str
+    reason: str = ""
+    look: str = ""
+    numbers: dict[str, float] = {}
+    since: float = 0.0
+    node: str = ""
+    service: str = ""
+    causes: tuple[str, ...] = ()
+    hold_s: float = 0.0
+    unready: bool = False
+    sources: tuple[str, ...] = ()
+    under: str = ""
+
+    @property
+    def id(self) -> str:
+        """`kind:subject`, which is also the id of the problem's alert."""
+        return f"{self.kind}:{self.subject}" if self.subject else self.kind
