@@ -67,21 +67,21 @@ if TYPE_CHECKING:
     from fdn.messages.spans import keep_trace
     from fdn.metrics.api import Metrics
     from fdn.node import Node
+    from fdn.registry.check import Check
+    from fdn.registry.instance import Health, Instance
+    from fdn.registry.service import Registry
+    from fdn.registry.system.topology import Topology
     from fdn.runtime.ask_all import ClusterAnswers, MissingAnswer
     from fdn.runtime.facts import Fact
     from fdn.runtime.view import Member
     from fdn.services.config.api import ClusterConfig, ConfigRelease, LiveConfig
     from fdn.services.config.declaring import Config, Secret, in_share, option
-    from fdn.services.consumers.event import DurableEvent
-    from fdn.services.consumers.subscription import DurableSubscription
-    from fdn.services.registry.check import Check
-    from fdn.services.registry.instance import Health, Instance
-    from fdn.services.registry.service import Registry
-    from fdn.services.system.topology import Topology
+    from fdn.services.streams.api import StreamAdmin, StreamInfo
+    from fdn.services.streams.consumers.event import DurableEvent
+    from fdn.services.streams.consumers.subscription import DurableSubscription
     from fdn.settings.node import Settings
     from fdn.settings.policy import Policy
     from fdn.settings.streams import StreamSettings
-    from fdn.stream_admin import StreamAdmin, StreamInfo
     from fdn.tracing import Span, carry, current_span, trace
     from fdn.verbs.members import NodeStats
 
@@ -200,7 +200,7 @@ _HOMES: Final = {
     "App": "fdn.app",
     "Barrier": "fdn.coordination.barrier",
     "Blob": "fdn.messages.blob",
-    "Check": "fdn.services.registry.check",
+    "Check": "fdn.registry.check",
     "Client": "fdn.client.client",
     "ClientClaim": "fdn.client.held",
     "ClientContext": "fdn.client.handlers",
@@ -216,8 +216,8 @@ _HOMES: Final = {
     "Counter": "fdn.coordination.counter",
     "Delete": "fdn.consensus.machine.commands",
     "DrainReport": "fdn.handlers.draining",
-    "DurableEvent": "fdn.services.consumers.event",
-    "DurableSubscription": "fdn.services.consumers.subscription",
+    "DurableEvent": "fdn.services.streams.consumers.event",
+    "DurableSubscription": "fdn.services.streams.consumers.subscription",
     "Election": "fdn.coordination.election",
     "Event": "fdn.events.subscriptions",
     "Eventual": "fdn.coordination.eventual",
@@ -228,10 +228,10 @@ _HOMES: Final = {
     "Gap": "fdn.events.queue",
     "Gate": "fdn.coordination.latch",
     "Get": "fdn.consensus.machine.commands",
-    "Health": "fdn.services.registry.instance",
+    "Health": "fdn.registry.instance",
     "Hold": "fdn.coordination.claims",
     "Incoming": "fdn.messages.interceptors",
-    "Instance": "fdn.services.registry.instance",
+    "Instance": "fdn.registry.instance",
     "Interceptor": "fdn.messages.interceptors",
     "KeyChange": "fdn.consensus.machine.history",
     "KeyValue": "fdn.consensus.machine.commands",
@@ -264,7 +264,7 @@ _HOMES: Final = {
     "Queue": "fdn.coordination.queue",
     "QuorumRegisters": "fdn.coordination.quorum",
     "QuorumRow": "fdn.coordination.quorum",
-    "Registry": "fdn.services.registry.service",
+    "Registry": "fdn.registry.service",
     "Retry": "fdn.calls.retry",
     "RwLock": "fdn.coordination.lock",
     "Semaphore": "fdn.coordination.semaphore",
@@ -272,11 +272,11 @@ _HOMES: Final = {
     "Settings": "fdn.settings.node",
     "Span": "fdn.tracing",
     "Stream": "fdn.calls.streams",
-    "StreamAdmin": "fdn.stream_admin",
-    "StreamInfo": "fdn.stream_admin",
+    "StreamAdmin": "fdn.services.streams.api",
+    "StreamInfo": "fdn.services.streams.api",
     "StreamSettings": "fdn.settings.streams",
     "Subscription": "fdn.events.subscriptions",
-    "Topology": "fdn.services.system.topology",
+    "Topology": "fdn.registry.system.topology",
     "TxnResult": "fdn.consensus.machine.commands",
     "carry": "fdn.tracing",
     "current_span": "fdn.tracing",

@@ -15,13 +15,13 @@ from fdn.events.subscriptions import policy_of
 from fdn.handlers.services import valid_name
 from fdn.messages.rerun_pauses import subscription_retries, valid_retries
 from fdn.messages.subjects import valid_pattern, valid_queue
+from fdn.registry.check import Looking, checks_of
+from fdn.registry.description import Description
 from fdn.runtime.schedule import Interval, Schedule
-from fdn.services.registry.check import Looking, checks_of
-from fdn.services.registry.description import Description
 
 if TYPE_CHECKING:
     from fdn.node import Node
-    from fdn.services.consumers.moments import Moment
+    from fdn.services.streams.consumers.moments import Moment
 
 __all__ = ("App", "Declared", "DeclaredSubscription", "DeclaredTimer", "Lifespan")
 

@@ -38,6 +38,11 @@ from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.spans import SpanRing
 from fdn.metrics.interpreter import GC
 from fdn.parts import PARTS
+from fdn.registry.directory import RegistryDirectory
+from fdn.registry.index import Change
+from fdn.registry.service import Registry
+from fdn.registry.system.change_recorder import ChangeRecorder
+from fdn.registry.system.topology import topology_answers
 from fdn.runtime.data_plane import DATA_FEATURES, DataPlane
 from fdn.runtime.data_side import LoopSide
 from fdn.runtime.facts import FactStream
@@ -52,11 +57,6 @@ from fdn.runtime.send_options import MATCH, NO_OPTIONS
 from fdn.runtime.sessions import Session
 from fdn.runtime.sharing import SHM, Sharing
 from fdn.runtime.view import EMPTY_VIEW, View
-from fdn.services.registry.directory import RegistryDirectory
-from fdn.services.registry.index import Change
-from fdn.services.registry.service import Registry
-from fdn.services.system.change_recorder import ChangeRecorder
-from fdn.services.system.topology import topology_answers
 from fdn.settings import Settings
 from fdn.settings.journal import JournalSettings
 from fdn.transports.channel import Channel
@@ -105,7 +105,7 @@ class Assembly:
         wall: Callable[[], float],
         injected: Mapping[type, object],
     ) -> None:
-        from fdn.services.registry.announcer import Announcer
+        from fdn.registry.announcer import Announcer
 
         self.settings = settings
         self._interceptors = interceptors
@@ -157,9 +157,9 @@ class Assembly:
     async def _assemble(self, kept: NodeIdentity, stop_soon: Callable[[], None]) -> None:
         """Build the kernel from the bottom up. On the control plane's loop, `stop_soon` is called for `fdn leave`."""
         from fdn.messages.record_acks import KNOWS, RecordAcks
+        from fdn.registry.system.diagnostics import diagnostics
+        from fdn.registry.system.introspection import answers
         from fdn.runtime.control_plane import ControlPlane, features
-        from fdn.services.system.diagnostics import diagnostics
-        from fdn.services.system.introspection import answers
 
         settings = self.settings
         contextvars.Context().run(self._join_opentelemetry)  # the node's tasks must not adopt the current span
@@ -338,8 +338,8 @@ class Assembly:
         from fdn.calls.client_probe import ClientProbe
         from fdn.calls.client_services import ClientServices
         from fdn.calls.gateway import Gateway
-        from fdn.services.balancing.service import Balancing
-        from fdn.services.resilience.service import Resilience
+        from fdn.registry.balancing.service import Balancing
+        from fdn.registry.resilience.service import Resilience
 
         settings = self.settings
         self._dispatcher = Dispatcher(
@@ -443,8 +443,8 @@ class Assembly:
         self._data.on_client_session_closed = self._on_client_session_closed
 
     def _put_registry_on_top(self, kept: NodeIdentity) -> None:
-        from fdn.services.registry.answers import registry_answers
-        from fdn.services.registry.own_services import OwnServices
+        from fdn.registry.answers import registry_answers
+        from fdn.registry.own_services import OwnServices
 
         self._own_services = OwnServices(
             self.settings.registry,

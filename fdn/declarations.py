@@ -8,9 +8,9 @@ from fdn._dataclass import dataclass
 from fdn.events.handlers import OrderedBy
 from fdn.messages.interceptors import Interceptor
 from fdn.messages.observers import Observer
+from fdn.registry.check import Check
+from fdn.registry.description import Description
 from fdn.runtime.schedule import Schedule
-from fdn.services.registry.check import Check
-from fdn.services.registry.description import Description
 
 __all__ = ("AppContents", "Declared", "DeclaredSubscription", "DeclaredTimer")
 

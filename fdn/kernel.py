@@ -14,6 +14,7 @@ from fdn.events.service import Events
 from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.meters import Recorder
 from fdn.metrics.histogram import HistogramMetric
+from fdn.registry.directory import RegistryDirectory
 from fdn.runtime.control_plane import ControlPlane
 from fdn.runtime.data_plane import DataPlane
 from fdn.runtime.facts import Fact
@@ -21,7 +22,6 @@ from fdn.runtime.identity import NodeIdentity
 from fdn.runtime.journal import Journal
 from fdn.runtime.plane_thread import PlaneHost
 from fdn.runtime.view import View
-from fdn.services.registry.directory import RegistryDirectory
 from fdn.settings import Settings
 
 __all__ = ("Kernel",)

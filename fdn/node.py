@@ -28,13 +28,13 @@ from fdn.lifespans import Lifespans
 from fdn.messages.interceptors import Interceptor
 from fdn.messages.observers import Observer, combined
 from fdn.messages.payloads import PLAIN
+from fdn.registry.check import Check, Looking, checks_of
+from fdn.registry.description import Description
 from fdn.runtime.address_watch import AddressWatch
 from fdn.runtime.binding import advertised, bind_all
 from fdn.runtime.facts import DrainStageEnded
 from fdn.runtime.fork import detach_loop
 from fdn.runtime.identity import establish
-from fdn.services.registry.check import Check, Looking, checks_of
-from fdn.services.registry.description import Description
 from fdn.settings import Settings
 from fdn.tracing import carry_through_executors
 from fdn.transports.wire.handshake import Identity

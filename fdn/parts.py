@@ -33,6 +33,9 @@ class PartOf(NamedTuple):
         needed: Gets the `fdn.kernel.Kernel`, and returns whether the part starts with the node.
         settings: Keys of `Settings` that configure the part. A `module:Class` entry adds the section `name`.
         commands: Subcommands of `fdn`: name to module and one line of help.
+        validate: A `module:function` that `fdn config validate` calls with `Settings`, if the section `name` is set.
+        page: The module with the dashboard's `FEEDS` and `ACTIONS`. The browser's modules lie in `static/` beside it.
+        readings: A `module:function` that turns the part's `stats()` into metric readings.
         requests: System requests, each with its permission.
         routes: HTTP paths, each with its role. A path that ends with `/` is a prefix.
         protocols: Names of the part's messages between control planes.
@@ -51,6 +54,9 @@ class PartOf(NamedTuple):
     needed: Callable[[Any], object] = lambda kernel: False
     settings: tuple[str, ...] = ()
     commands: Mapping[str, tuple[str, str]] = {}
+    validate: str = ""
+    page: str = ""
+    readings: str = ""
     requests: Mapping[str, Permission] = {}
     routes: Mapping[str, Literal["public", "reader", "operator"]] = {}
     protocols: tuple[str, ...] = ()
@@ -144,7 +150,7 @@ PARTS: Final = [
         needed=lambda kernel: (
             kernel.settings.streams or (kernel.identity.folder and (kernel.identity.folder / "streams.db").exists())
         ),
-        settings=("streams", "fdn.settings.streaming:StreamingSettings"),
+        settings=("streams", "fdn.services.streams.settings:StreamingSettings"),
         requests={
             **_each("fdn.stream", "create update purge recover delete info ls", ADMIN),
             "fdn.stream.known": Permission("write", "fdn.streams/>"),
@@ -153,20 +159,25 @@ PARTS: Final = [
         audited=("fdn.stream.update", "fdn.stream.purge", "fdn.stream.recover", "fdn.stream.delete"),
         record_bytes_max=32,
         rows="streams",
-        exports=("fdn.services.streams.part", "fdn.services.streams.led", "fdn.services.streams.records"),
     ),
     PartOf(
         "consumers",
-        "fdn.services.consumers.part:ConsumersPart",
-        settings=("fdn.services.consumers.settings:ConsumerSettings",),
+        "fdn.services.streams.consumers.part:ConsumersPart",
+        settings=("fdn.services.streams.consumers.settings:ConsumerSettings",),
         commands={
-            "stream": ("fdn.cli.stream", "Manage durable streams, their consumers and dead letters."),
-            "events": ("fdn.cli.events", "Follow one business key or trace through all nodes."),
+            "stream": (
+                "fdn.services.streams.commands.stream",
+                "Manage durable streams, their consumers and dead letters.",
+            ),
+            "events": ("fdn.services.streams.commands.events", "Follow one business key or trace through all nodes."),
         },
         requests={
             **_each("fdn.stream", "find read join pull settle", Permission("subscribe", "{pattern}")),
             **_each("fdn.stream", "groups group.delete dead.ls dead.show dead.retry dead.drop", ADMIN),
         },
+        page="fdn.services.streams.page",
+        readings="fdn.services.streams.readings:consumer_readings",
+        owns=("fdn.services.streams",),
         audited=("fdn.stream.group.delete", "fdn.stream.dead.retry", "fdn.stream.dead.drop"),
         drains_before="calls",
     ),
@@ -175,6 +186,13 @@ PARTS: Final = [
         "fdn.services.config.part:ConfigPart",
         plane="control",
         settings=("fdn.services.config.settings:ConfigSettings",),
+        commands={
+            "config": (
+                "fdn.services.config.commands.config",
+                "Show, explain and change the settings and the live configuration.",
+            )
+        },
+        page="fdn.services.config.page",
         requests={
             **_each("fdn.config", "get explain status history diff drift suggest", Permission("admin", "config.read")),
             **_each("fdn.config", "set rollback promote keep fix learn", Permission("admin", "config.set")),
@@ -210,11 +228,15 @@ PARTS: Final = [
         "traces",
         "fdn.services.traces.part:TracesPart",
         plane="control",
-        settings=("fdn.settings.traces:TraceSettings",),
+        settings=("fdn.services.traces.settings:TraceSettings",),
         commands={
-            "trace": ("fdn.cli.trace", "Show the traces of slow and failed calls."),
-            "errors": ("fdn.cli.errors", "List the cluster's errors, grouped by exception and place."),
+            "trace": ("fdn.services.traces.commands.trace", "Show the traces of slow and failed calls."),
+            "errors": (
+                "fdn.services.traces.commands.errors",
+                "List the cluster's errors, grouped by exception and place.",
+            ),
         },
+        page="fdn.services.traces.page",
         requests=_each("fdn.trace", "ls get errors spans story", ADMIN),
     ),
     PartOf(
@@ -246,8 +268,12 @@ PARTS: Final = [
         "fdn.services.alerts.part:AlertsPart",
         plane="control",
         needed=lambda kernel: "alerts" in kernel.settings.parts and kernel.settings.section("alerts").may_notify,
-        settings=("fdn.settings.alerts:AlertSettings",),
-        commands={"alerts": ("fdn.cli.alerts", "List, acknowledge, silence and test the cluster's alerts.")},
+        settings=("fdn.services.alerts.settings:AlertSettings",),
+        commands={
+            "alerts": ("fdn.services.alerts.commands", "List, acknowledge, silence and test the cluster's alerts.")
+        },
+        validate="fdn.services.alerts.commands:checked_outputs",
+        page="fdn.services.alerts.page",
         requests=_each("fdn.alerts", "ls history ack silence test vitals", ADMIN),
         audited=("fdn.alerts.ack", "fdn.alerts.silence", "fdn.alerts.test"),
         record_bytes_max=5,
@@ -274,5 +300,6 @@ PARTS: Final = [
         },
         requests=_each("fdn.dashboard", "overview sample audit", ADMIN),
         audited=("fdn.dashboard.audit",),
+        exports=("fdn.services.dashboard.details.queries",),
     ),
 ]

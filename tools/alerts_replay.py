@@ -18,10 +18,10 @@ import numpy
 
 from fdn.metrics.distribution import Distribution
 from fdn.services.alerts.ledger import AlertLedger
+from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.symptoms import symptoms
 from fdn.services.alerts.trends import ResourceTrend
 from fdn.services.alerts.vitals import VitalsTracker
-from fdn.settings.alerts import AlertSettings
 
 __all__ = ("replay",)
 

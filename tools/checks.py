@@ -21,7 +21,7 @@ CHECKS: Final = {
     "types (mypy, strict)": (sys.executable, "-m", "mypy"),
     "import contracts (import-linter)": (str(_BIN / "lint-imports"), "--no-logo"),
     "parts (none imports another part's inside)": (sys.executable, "-m", "tools.part_imports"),
-    "layout (every module: __all__, docstring, test)": (
+    "layout (every module: __all__, docstring)": (
         *(sys.executable, "-m", "pytest", "-q", "--no-header", "tests/house/test_layout.py"),
     ),
 }

@@ -16,7 +16,7 @@ __all__ = ("owner_of", "violations")
 
 def owner_of(module: str, parts: Sequence[PartOf]) -> PartOf | None:
     """Return the part that owns a module, or None for a module of the kernel. The longest match wins."""
-    owners = {name: part for part in parts for name in part.owns or [part.module.rpartition(".")[0]]}
+    owners = {name: part for part in parts for name in _home(part)}
     return owners.get(max((name for name in owners if _is_within(module, name)), key=len, default=""))
 
 
@@ -29,8 +29,13 @@ def violations(root: Path, parts: Sequence[PartOf]) -> Iterator[str]:
             continue
         for line, name in _imports(file, ".".join(path.parent.parts)):
             owner = owner_of(name, parts)
-            if owner and owner is not importer and not any(_is_within(name, each) for each in owner.exports):
+            if owner and _home(owner) != _home(importer) and not any(_is_within(name, each) for each in owner.exports):
                 yield f"{path}:{line}: part {importer.name} imports {name}, which is inside part {owner.name}"
+
+
+def _home(part: PartOf) -> tuple[str, ...]:
+    """Return the packages of a part. Parts with the same packages are one feature."""
+    return part.owns or (part.module.rpartition(".")[0],)
 
 
 def _imports(file: Path, package: str) -> Iterator[tuple[int, str]]:

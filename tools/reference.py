@@ -22,8 +22,8 @@ import click
 
 import fdn
 import fdn.events.delivery.courier
+import fdn.registry.resilience.service
 import fdn.runtime.control_interface
-import fdn.services.resilience.service
 from fdn import config_file, errors, settings, units
 from fdn.cli import exit_codes
 from fdn.cli.examples import examples_of

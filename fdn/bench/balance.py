@@ -11,7 +11,7 @@ from typing import Any, Final
 from fdn.bench.figures import median_of, percentile, tail
 from fdn.bench.plan import ANSWER_S, in_turn
 from fdn.bench.worker import BenchProcess
-from fdn.services.balancing.pool import Choice, Pool, Traits
+from fdn.registry.balancing.pool import Choice, Pool, Traits
 from fdn.settings.policy import BALANCES, Policy
 
 __all__ = ("BalancePlan", "cluster", "measure_balance", "pick")

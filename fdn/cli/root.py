@@ -53,7 +53,6 @@ COMMANDS: Final[Mapping[str, tuple[str, str]]] = {
     "keys": ("fdn.cli.keys", "Manage the keys that let nodes and clients connect."),
     "acl": ("fdn.cli.acl", "Manage the permissions of a cluster that has keys."),
     "audit": ("fdn.cli.audit", "Read a node's audit log of refusals and authorisation changes."),
-    "config": ("fdn.cli.config", "Show, explain and change the settings and the live configuration."),
     "bench": (
         "fdn.cli.bench",
         "Run benchmarks of casts, calls, events, streams and mixed load.",

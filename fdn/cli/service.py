@@ -233,8 +233,8 @@ def service_call(invocation: Invocation, /, **options: Any) -> None:
 def _fits(match: str | None) -> Callable[[dict[str, Any]], bool]:
     if match is None:
         return lambda row: True
-    from fdn.services.registry.answers import instance_from  # here, because only this option needs the library
-    from fdn.services.registry.matching import match_of
+    from fdn.registry.answers import instance_from  # here, because only this option needs the library
+    from fdn.registry.matching import match_of
 
     test = match_of(match).test
     return lambda row: test(instance_from(row))

@@ -69,7 +69,7 @@ def _policies(known: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
 
 
 def _instances(known: Mapping[str, Any], names: Mapping[str, str]) -> Iterator[dict[str, Any]]:
-    from fdn.services.balancing.pool import SHOWN_MAX
+    from fdn.registry.balancing.pool import SHOWN_MAX
 
     if len(known["instances"]) >= SHOWN_MAX:
         note(f"note: a caller reports at most {SHOWN_MAX} instances: the failing ones, then the busiest")

@@ -13,7 +13,6 @@ from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Output, Printer, jsonable, note, printable
-from fdn.cli.stream_groups import event_record
 
 __all__ = ("command",)
 
@@ -49,6 +48,8 @@ def command(
         raise click.UsageError("--raw prints the payload alone, and --headers-only all but it: leave one out")
     with connected(invocation, reconnect=True) as client:
         if durable:
+            from fdn.services.streams.commands.groups import event_record
+
             with contextlib.closing(client.subscribe(subject, queue=queue, durable=durable)) as group:
                 note(f"subscribed to {subject} in the durable group {durable}")
                 for stored in itertools.islice(group, count):

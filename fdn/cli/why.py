@@ -102,8 +102,8 @@ def _print_boxes(boxes: list[dict[str, Any]]) -> None:
 
 
 def _explain_service(invocation: Invocation, rows: list[dict[str, Any]]) -> None:
-    from fdn.services.registry.answers import instance_from  # here, because only this needs the library
-    from fdn.services.registry.instance import why_not
+    from fdn.registry.answers import instance_from  # here, because only this needs the library
+    from fdn.registry.instance import why_not
 
     found = [(row, instance_from(row)) for row in sorted(rows, key=lambda row: str(row["node"]))]
     some_well = any(instance.is_well and not instance.external for _, instance in found)

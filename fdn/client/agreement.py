@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from fdn.runtime.view import Member
     from fdn.services.config.api import ClusterConfig
     from fdn.services.config.declaring import Config
-    from fdn.services.consumers.event import DurableEvent
-    from fdn.services.consumers.moments import Moment
+    from fdn.services.streams.consumers.event import DurableEvent
+    from fdn.services.streams.consumers.moments import Moment
 
 __all__ = ("AgreeingDriver",)
 
@@ -244,7 +244,7 @@ class AgreeingDriver(Driver, Generic[_Claim]):
     @functools.cached_property
     def streams(self) -> Any:
         """The cluster's durable streams. See `fdn.StreamAdmin`."""
-        from fdn.stream_admin import StreamAdmin
+        from fdn.services.streams.api import StreamAdmin
 
         return self._in_our_way(StreamAdmin(lambda *request: resolved(self.call(*request, channel="coordination"))))
 
@@ -262,8 +262,8 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         payload: Any = None,
     ) -> "AsyncIterator[DurableEvent[Any]]":
         """Iterate over the events of durable streams. See `fdn.Node.replay`."""
-        from fdn.services.consumers.clients import client_access
-        from fdn.services.consumers.replay import replay
+        from fdn.services.streams.consumers.clients import client_access
+        from fdn.services.streams.consumers.replay import replay
 
         access = client_access(self.call, self.timeout)
         return self._in_our_way(replay(access, pattern, since, until, from_sequence, stream, speed, follow, payload))

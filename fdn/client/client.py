@@ -34,9 +34,9 @@ if TYPE_CHECKING:
     from fdn.client.claims import ClaimSteps
     from fdn.client.handlers import Handler
     from fdn.client.held import ClientClaim
-    from fdn.services.consumers.event import DurableEvent
-    from fdn.services.consumers.moments import Moment
-    from fdn.services.consumers.subscription import DurableSubscription
+    from fdn.services.streams.consumers.event import DurableEvent
+    from fdn.services.streams.consumers.moments import Moment
+    from fdn.services.streams.consumers.subscription import DurableSubscription
 
 __all__ = ("Client", "ClientService")
 
@@ -377,7 +377,7 @@ class Client(AgreeingDriver["ClientClaim"]):
             Overloaded: The node has too many subscriptions, or their names exceed its record.
         """
         if durable or since is not None or backoff is not None:
-            from fdn.services.consumers.clients import subscribe_durably
+            from fdn.services.streams.consumers.clients import subscribe_durably
 
             return await subscribe_durably(
                 self,

@@ -10,8 +10,8 @@ import msgspec
 
 from fdn.calls.proxy import make_proxy
 from fdn.messages.payloads import decode, decoder_for, encode, wire
+from fdn.registry.matching import match_of
 from fdn.runtime.view import Member
-from fdn.services.registry.matching import match_of
 from fdn.tables import TableTuple
 
 __all__ = ("converter_for", "make_proxy", "match_of", "members_of")

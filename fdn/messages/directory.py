@@ -1,4 +1,4 @@
-"""Who serves this name? The protocol; `fdn.services.registry` keeps it.
+"""Who serves this name? The protocol; `fdn.registry` keeps it.
 
 A lookup is a local read. Names are dotted; `service.method` calls a method, `service` alone a plain function, and
 `@node` behind either picks one node by name or id.

@@ -1,3 +1,3 @@
-"""What a node does for its users on top of messaging and consensus, a folder for each."""
+"""The parts of a node, a folder for each. `fdn.parts` lists them."""
 
 __all__ = ()

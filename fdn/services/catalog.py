@@ -10,7 +10,7 @@ from typing import Protocol
 
 import msgspec
 
-from fdn.services.registry.instance import Health, Instance
+from fdn.registry.instance import Health, Instance
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.errors import EndpointInvalid
 

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Any
 
 from fdn.errors import ConfigError
 from fdn.parts import PartOf
+from fdn.registry.service import Registry
 from fdn.runtime.part import Part
 from fdn.runtime.part_stats import OutsideStats
 from fdn.runtime.view import View
 from fdn.services.catalog import Catalog
 from fdn.services.http.ports import open_first_free
-from fdn.services.registry.service import Registry
 from fdn.transports.endpoint import Endpoint
 
 if TYPE_CHECKING:

@@ -191,8 +191,8 @@ class BlockingAgreement:
 
     def replay(self, pattern: str = ">", **options: Any) -> Iterator[Any]:
         """Blocking form of `fdn.Node.replay`: `for event in node.replay("orders.>", since="2h")`."""
-        from fdn.services.consumers.clients import sleep_blocking
-        from fdn.services.consumers.replay import replay
+        from fdn.services.streams.consumers.clients import sleep_blocking
+        from fdn.services.streams.consumers.replay import replay
 
         access = self._agree(lambda: self._node)._stream_access()
 

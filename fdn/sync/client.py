@@ -33,8 +33,8 @@ from fdn.sync.workers import WorkerThreads
 if TYPE_CHECKING:
     from fdn.calls.retry import Retry
     from fdn.client.claims import ClaimSteps
-    from fdn.services.consumers.event import DurableEvent
-    from fdn.services.consumers.moments import Moment
+    from fdn.services.streams.consumers.event import DurableEvent
+    from fdn.services.streams.consumers.moments import Moment
     from fdn.sync.claims import ClientClaim
     from fdn.sync.durable import BlockingDurableSubscription
 

@@ -11,9 +11,9 @@ from typing import Any, Generic, Self, TypeVar
 
 from fdn.durations import NO_LIMIT_S, Duration
 from fdn.errors import ConfigError
-from fdn.services.consumers.clients import client_access, client_subscription
-from fdn.services.consumers.event import DurableEvent
-from fdn.services.consumers.subscription import DurableSubscription
+from fdn.services.streams.consumers.clients import client_access, client_subscription
+from fdn.services.streams.consumers.event import DurableEvent
+from fdn.services.streams.consumers.subscription import DurableSubscription
 from fdn.sync.workers import WorkerThreads
 
 __all__ = ("BlockingDurableSubscription", "subscribe_client", "subscribe_node")

@@ -28,10 +28,10 @@ from fdn.messages.blob import Blob, Progress
 from fdn.messages.offers import Offer
 from fdn.messages.rerun_pauses import subscription_retries
 from fdn.node import NodeStats
+from fdn.registry.check import Looking
 from fdn.runtime.facts import Fact
 from fdn.runtime.send_options import Key
 from fdn.runtime.view import Member
-from fdn.services.registry.check import Looking
 from fdn.settings import Settings
 from fdn.settings.policy import Policy
 from fdn.sync.agreement import Blocking, BlockingAgreement
@@ -42,8 +42,8 @@ if TYPE_CHECKING:
     import numpy
 
     from fdn.runtime.ask_all import ClusterAnswers, MemberSelection, Merge
-    from fdn.services.consumers.event import DurableEvent
-    from fdn.services.consumers.moments import Moment
+    from fdn.services.streams.consumers.event import DurableEvent
+    from fdn.services.streams.consumers.moments import Moment
     from fdn.sync.durable import BlockingDurableSubscription
 
 __all__ = ("Node",)

@@ -20,11 +20,11 @@ from fdn.runtime.send_options import NO_OPTIONS, Key, SendOptions
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
 
 if TYPE_CHECKING:
-    from fdn.services.consumers.event import DurableEvent
-    from fdn.services.consumers.messages import StreamAccess
-    from fdn.services.consumers.moments import Moment
-    from fdn.services.consumers.subscription import DurableSubscription
-    from fdn.stream_admin import StreamAdmin
+    from fdn.services.streams.api import StreamAdmin
+    from fdn.services.streams.consumers.event import DurableEvent
+    from fdn.services.streams.consumers.messages import StreamAccess
+    from fdn.services.streams.consumers.moments import Moment
+    from fdn.services.streams.consumers.subscription import DurableSubscription
 
 __all__ = ("EventVerbs",)
 
@@ -110,7 +110,7 @@ class EventVerbs(Assembly):
     @property
     def streams(self) -> "StreamAdmin":
         """The cluster's durable streams: `await node.streams.create("orders", ["orders.>"])`."""
-        from fdn.stream_admin import StreamAdmin
+        from fdn.services.streams.api import StreamAdmin
 
         return StreamAdmin(self._administer_streams)
 
@@ -299,12 +299,12 @@ class EventVerbs(Assembly):
             NotFound: No stream stores `pattern`, or retention has removed the next event.
             BadRequest: An argument is invalid, or a payload does not fit.
         """
-        from fdn.services.consumers.replay import replay
+        from fdn.services.streams.consumers.replay import replay
 
         return replay(self._stream_access(), pattern, since, until, from_sequence, stream, speed, follow, payload)
 
     def _stream_access(self) -> "StreamAccess":
-        from fdn.services.consumers.messages import StreamAccess
+        from fdn.services.streams.consumers.messages import StreamAccess
 
         async def ask(request: str, payload: dict[str, Any], timeout_s: float) -> Any:
             self._check_running()

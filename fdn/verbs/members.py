@@ -14,12 +14,12 @@ from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, NotFound
 from fdn.handlers.dispatch import DispatchStats
 from fdn.messages.offers import Offer
+from fdn.registry.service import Registry
+from fdn.registry.system.topology import Topology
 from fdn.runtime.data_plane import DataPlaneStats
 from fdn.runtime.facts import Fact
 from fdn.runtime.part_stats import OutsideStats, TimersStats
 from fdn.runtime.view import Member
-from fdn.services.registry.service import Registry
-from fdn.services.system.topology import Topology
 from fdn.tables import TableTuple
 from fdn.transports.channel import Channel
 from fdn.transports.shm.pool import PoolStats
@@ -27,8 +27,8 @@ from fdn.transports.shm.pool import PoolStats
 if TYPE_CHECKING:
     import fdn.events.delivery.courier
     import fdn.events.service
+    import fdn.registry.resilience.service
     import fdn.runtime.control_interface
-    import fdn.services.resilience.service
     from fdn.metrics.api import Metrics
     from fdn.metrics.query import MetricsQuery, MetricsResult
     from fdn.runtime.ask_all import ClusterAnswers, MemberSelection, Merge
@@ -50,7 +50,7 @@ class NodeStats:
     blobs: BlobsStats
     delivery: "fdn.events.delivery.courier.CourierStats"
     shared: PoolStats
-    services: "fdn.services.resilience.service.ServicesStats"
+    services: "fdn.registry.resilience.service.ServicesStats"
     outside: OutsideStats
     parts: Mapping[str, Any] = dataclasses.field(default_factory=dict)  # counters of the loaded parts, by name
 

@@ -20,8 +20,8 @@ from fdn.events.delivery.classes import DeliveryClass, Promise, promise
 from fdn.messages.interceptors import Outgoing, compose_send
 from fdn.messages.observers import observed, observed_eagerly
 from fdn.messages.payloads import PLAIN, decode, decoder_for
+from fdn.registry.matching import match_of
 from fdn.runtime.send_options import NO_OPTIONS, Key, SendOptions
-from fdn.services.registry.matching import match_of
 from fdn.settings.policy import Policy
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
 

@@ -107,7 +107,7 @@ def test_wheel_holds_every_module_and_nothing_else(wheel: Path):
     files = {
         str(path.relative_to(ROOT)) for package in packages for path in (*package.rglob("*.py"), package / "py.typed")
     }
-    files |= {str(path.relative_to(ROOT)) for path in (ROOT / "fdn/services/dashboard/static").iterdir()}
+    files |= {str(path.relative_to(ROOT)) for path in ROOT.glob("fdn/services/*/static/*")}
     assert held == files | {f"{alias}/__init__.py" for alias in PACKAGES[1:]} | PROGRAMS
 
 

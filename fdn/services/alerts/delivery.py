@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from fdn.services.alerts.ledger import AlertEvent
 from fdn.services.alerts.outputs import RESEND_S, AlertOutputs, message_of, trial_event
+from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.store import LedgerStore
-from fdn.settings.alerts import AlertSettings
 from fdn.transports.offload import OnDemandExecutor
 
 __all__ = ("AlertDelivery",)

@@ -15,9 +15,9 @@ from fdn.services.alerts import outages
 from fdn.services.alerts.ledger import Alert, AlertFinding, AlertLedger
 from fdn.services.alerts.matches import PatternAlerts
 from fdn.services.alerts.rules import MetricRule, load_rules
+from fdn.services.alerts.settings import BUILTIN, AlertSettings
 from fdn.services.alerts.symptoms import symptoms
 from fdn.services.alerts.vitals import Vitals
-from fdn.settings.alerts import BUILTIN, AlertSettings
 
 __all__ = ("AlertEvaluator",)
 

@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from fdn.errors import NotFound, Overloaded
-from fdn.settings.alerts import BUILTIN, AlertSettings
+from fdn.services.alerts.settings import BUILTIN, AlertSettings
 
 __all__ = ("Alert", "AlertEvent", "AlertFinding", "AlertLedger", "AlertSilence", "finding")
 

@@ -14,7 +14,7 @@ from fdn.events.patterns.grammar import parse_pattern
 from fdn.events.patterns.live import PatternWatch
 from fdn.events.patterns.pattern import Pattern
 from fdn.services.alerts.ledger import Alert, AlertFinding, finding
-from fdn.settings.alerts import AlertSettings
+from fdn.services.alerts.settings import AlertSettings
 
 __all__ = ("PatternAlerts",)
 

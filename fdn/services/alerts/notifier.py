@@ -19,8 +19,8 @@ from fdn.runtime.view import View
 from fdn.services.alerts.delivery import AlertDelivery
 from fdn.services.alerts.evaluation import AlertEvaluator
 from fdn.services.alerts.roles import NotifierRole, succession
+from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.store import LedgerStore
-from fdn.settings.alerts import AlertSettings
 
 if TYPE_CHECKING:
     from concurrent.futures import Future

@@ -5,11 +5,11 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from fdn.messages.offers import decode_offers
+from fdn.registry.instance import Instance, instance_of, why_not
 from fdn.runtime.view import Member, View
 from fdn.services.alerts.ledger import AlertFinding, AlertLedger, finding
 from fdn.services.alerts.symptoms import broken_callees
 from fdn.services.alerts.vitals import Vitals
-from fdn.services.registry.instance import Instance, instance_of, why_not
 
 __all__ = ("consensus_dangers", "gone_nodes", "gone_services", "instances_in", "members_by_name", "remember_services")
 

@@ -20,7 +20,7 @@ import msgspec
 
 from fdn.errors import ConfigError
 from fdn.services.alerts.ledger import Alert, AlertEvent, finding
-from fdn.settings.alerts import AlertSettings
+from fdn.services.alerts.settings import AlertSettings
 
 __all__ = ("RESEND_S", "AlertOutputs", "message_of", "trial_event")
 

@@ -12,7 +12,7 @@ from fdn.events.patterns.sentences import SentenceReader
 from fdn.metrics.distribution import Distribution
 from fdn.metrics.query import MetricSeries, MetricsQuery
 from fdn.services.alerts.ledger import AlertFinding, finding
-from fdn.settings.alerts import BUILTIN, AlertSettings
+from fdn.services.alerts.settings import BUILTIN, AlertSettings
 
 __all__ = ("MetricRule", "load_rules")
 

@@ -10,9 +10,9 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from fdn.services.alerts.ledger import AlertFinding, finding
+from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.trends import BURN_WINDOWS_S
 from fdn.services.alerts.vitals import CallBatch, Vitals
-from fdn.settings.alerts import AlertSettings
 from fdn.units import format_duration, format_size
 
 __all__ = ("broken_callees", "symptoms")

@@ -14,6 +14,7 @@ from typing import Annotated, Any, Final, Protocol, TypeVar
 import msgspec
 
 from fdn.errors import BadRequest, Error, Overloaded
+from fdn.registry.directory import RegistryDirectory
 from fdn.runtime.ask_all import ClusterAnswers, MissingAnswer
 from fdn.runtime.journal import JournalEntry
 from fdn.runtime.view import Member, View
@@ -22,7 +23,6 @@ from fdn.services.dashboard.retention import RetainedSteps
 from fdn.services.dashboard.samples import NodeSample, NodeUsage, SampleQuery, ServiceTraffic
 from fdn.services.dashboard.verdicts import LEVELS, needs_of, node_row, service_row, status_of
 from fdn.services.journal.merging import merge_journals
-from fdn.services.registry.directory import RegistryDirectory
 from fdn.settings.dashboard import DashboardSettings
 
 __all__ = ("OverviewCollector", "SampledCluster")

@@ -13,7 +13,7 @@ from aiohttp import web
 from fdn.errors import BadRequest, Denied, Error, NotFound, Overloaded
 from fdn.runtime.redaction import redacted
 from fdn.services.dashboard.admission import DashboardAdmission, DashboardUser, is_cross_site
-from fdn.services.dashboard.details import ACTIONS
+from fdn.services.dashboard.details import ACTIONS, browser_files
 from fdn.services.dashboard.feeds import FeedHub, as_error, merge_patch
 from fdn.services.dashboard.sources import ClientSource, DashboardSource
 from fdn.services.http.listener import HttpListener, is_this_machine, status_of
@@ -55,8 +55,8 @@ class DashboardServer:
         self._listener = HttpListener(self._answer, "dashboard.listen", handler_cancellation=True, keepalive_timeout=15)
         self._viewers = 0
         self._tickets: dict[str, str] = {}
-        files = (path for path in Path(__file__).with_name("static").iterdir() if path.suffix in _TYPES)
-        self._files = {f"/{path.name}": (path.read_bytes(), _TYPES[path.suffix]) for path in files}
+        files = ((name, body, _TYPES.get(Path(name).suffix)) for name, body in browser_files().items())
+        self._files = {f"/{name}": (body, kind) for name, body, kind in files if kind}
         self._files["/"] = self._files["/index.html"]
 
     @property

@@ -4,9 +4,9 @@ import collections
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from fdn.registry.instance import Health, Instance, why_not
 from fdn.runtime.ask_all import MissingAnswer
 from fdn.runtime.view import Member, NodeState
-from fdn.services.registry.instance import Health, Instance, why_not
 
 __all__ = ("LEVELS", "needs_of", "node_row", "service_row", "status_of")
 

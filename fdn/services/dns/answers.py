@@ -32,8 +32,8 @@ import dns.rdtypes.IN.AAAA
 import dns.rdtypes.IN.SRV
 import dns.rrset
 
+from fdn.registry.instance import Health
 from fdn.services.catalog import Catalog, CatalogEntry
-from fdn.services.registry.instance import Health
 
 __all__ = ("UDP_BYTES_MAX", "DnsZone", "Unintelligible", "UnresolvedHosts")
 

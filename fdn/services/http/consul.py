@@ -13,8 +13,8 @@ from typing import Any, Final
 import msgspec
 
 from fdn._dataclass import dataclass
+from fdn.registry.instance import Health
 from fdn.services.catalog import Catalog, CatalogEntry
-from fdn.services.registry.instance import Health
 
 __all__ = ("ConsulApi", "ConsulQuery", "ConsulRefusal")
 

@@ -23,12 +23,12 @@ from aiohttp import web
 
 from fdn.errors import BadRequest, Error
 from fdn.parts import PARTS
+from fdn.registry.service import Registry
 from fdn.services.catalog import Catalog, entry_of
 from fdn.services.http.consul import ConsulApi, ConsulQuery, ConsulRefusal
 from fdn.services.http.listener import HttpListener, is_this_machine, status_of
 from fdn.services.http.prometheus import target_groups
 from fdn.services.http.routes import HttpRoutes
-from fdn.services.registry.service import Registry
 
 if TYPE_CHECKING:
     from multidict import MultiMapping

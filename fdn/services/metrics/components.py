@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fdn.metrics.interpreter import GC, GIL
 from fdn.metrics.readings import Labels, MetricValues, Readings, Value
+from fdn.parts import PARTS, resolve
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
@@ -58,11 +59,6 @@ _WORK: Final[_Table] = {
     "timer_runs_total": ("timers.runs", "Timer runs begun."),
     "timer_failures_total": ("timers.failed", "Timer runs that raised."),
     "blobs_held_bytes": ("blobs.holdings.held_bytes", "Size of the blobs that this node holds."),
-}
-_GROUPS: Final[_Table] = {
-    "consumer_lag_events": ("lag", "Events that a durable group has not finished or examined."),
-    "consumer_dead_letters": ("dead", "Dead letters of a durable group."),
-    "consumer_expired_events": ("expired", "Events that retention removed before a durable group had finished them."),
 }
 _LISTENERS: Final[_Table] = {
     "channel_received_messages_total": ("messages_received", "Messages received by the channel's listener."),
@@ -124,7 +120,7 @@ def data_readings(stats: Any, services: Mapping[str, Any]) -> Readings:
     instances: dict[Labels, Value] = {(("health", each),): counts[each] for each in ("passing", *counts)}
     return (
         _from_table(_WORK, stats)
-        | _consumer_readings(stats.parts.get("consumers"))
+        | _part_readings(stats.parts)
         | _metric("registry_services", "Services in this node's registry.", {(): len(services)})
         | _metric("registry_instances", "Instances in this node's registry.", instances)
     )
@@ -155,16 +151,11 @@ def recorded_readings(kernel: "Kernel") -> Readings:
     }
 
 
-def _consumer_readings(stats: Any) -> Readings:
-    if stats is None:
-        return {}
-    readings = _metric(
-        "consumer_stopped_total", "Durable subscriptions that stopped by themselves.", {(): stats.stopped}
-    )
-    for name, (key, text) in _GROUPS.items():
-        readings |= _metric(
-            name, text, {(("stream", it["stream"]), ("group", it["group"])): it[key] for it in stats.groups}
-        )
+def _part_readings(stats: Mapping[str, Any]) -> Readings:
+    readings: Readings = {}
+    for part in PARTS:
+        if part.readings and stats.get(part.name) is not None:
+            readings |= resolve(part.readings)(stats[part.name])
     return readings
 
 

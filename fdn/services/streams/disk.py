@@ -16,8 +16,8 @@ from typing import Any, Final, TypeVar, TypeVarTuple
 
 from fdn.errors import Corrupt, Unreachable
 from fdn.services.streams.replication import LogWrite
+from fdn.services.streams.settings import StreamingSettings
 from fdn.services.streams.store import StoreWrite, StreamStore
-from fdn.settings.streaming import StreamingSettings
 from fdn.units import format_size
 
 __all__ = ("StreamDisk",)

@@ -20,7 +20,7 @@ from fdn.services.streams.messages import CopyMessage
 from fdn.services.streams.placement import CopyHealth, is_majority
 from fdn.services.streams.records import StreamRow, node_of
 from fdn.services.streams.replication import LogWrite, StreamCopy
-from fdn.settings.streaming import StreamingSettings
+from fdn.services.streams.settings import StreamingSettings
 
 __all__ = ("CopyHolder",)
 

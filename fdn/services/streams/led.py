@@ -14,7 +14,7 @@ from fdn.services.streams.messages import Submission
 from fdn.services.streams.records import EventBatch, EventPage, events_of, overlap
 from fdn.services.streams.replication import StreamCopy
 from fdn.services.streams.sequencer import Sequencer
-from fdn.settings.streaming import StreamingSettings
+from fdn.services.streams.settings import StreamingSettings
 
 __all__ = ("LedStream",)
 

@@ -43,8 +43,8 @@ from fdn.services.streams.placement import CopyHealth, is_majority
 from fdn.services.streams.records import EventPage, NewEvent, StreamRow, node_of
 from fdn.services.streams.requests import LeaderRequests
 from fdn.services.streams.responder import LeaderResponder
+from fdn.services.streams.settings import StreamingSettings
 from fdn.services.streams.store import FILE, StreamStore
-from fdn.settings.streaming import StreamingSettings
 from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey

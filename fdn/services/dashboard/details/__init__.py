@@ -1,41 +1,44 @@
 """The feeds behind the dashboard's detail pages, and the operator's actions. Each is made of system requests."""
 
-import functools
 from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
 from typing import Any, Final
 
-from fdn.services.dashboard.details import alerts, config, debugging, members, store, streams
+from fdn.parts import PARTS, resolve
+from fdn.services.dashboard.details import debugging, members, store
 from fdn.services.dashboard.details.queries import Parameters, SystemAsk
 
-__all__ = ("ACTIONS", "FEEDS", "SystemAsk")
+__all__ = ("ACTIONS", "FEEDS", "SystemAsk", "browser_files")
+
+_PAGES: Final = [part.page for part in PARTS if part.page]
 
 FEEDS: Final[dict[str, Callable[[SystemAsk, Parameters], Awaitable[dict[str, Any]]]]] = {
     "service": members.service,
     "node": members.node,
     "topology": members.topology,
     "channels": members.channels,
-    "traces": debugging.traces,
-    "trace": debugging.trace,
-    "errors": debugging.errors,
     "stacks": debugging.stacks,
     "logs": debugging.logs,
     "consensus": store.consensus,
     "claims": store.claims,
     "keys": store.keys,
     "key": store.key,
-    "config": config.config,
-    "releases": config.releases,
-    "drift": config.drift,
-    "alerts": alerts.alerts,
-    "streams": streams.streams,
-    "stream": streams.stream,
-    "letter": streams.letter,
+    **{name: feed for page in _PAGES for name, feed in resolve(f"{page}:FEEDS").items()},
 }
 ACTIONS: Final[dict[str, Callable[[SystemAsk, Mapping[str, Any]], Awaitable[Any]]]] = {
     "kv.put": store.put,
     "kv.delete": store.delete,
-    "alerts.ack": alerts.acknowledge,
-    "alerts.silence": alerts.silence,
-    **{f"config.{verb}": functools.partial(config.change, verb) for verb in config.VERBS},
-    **{f"dead.{verb}": functools.partial(streams.settle, verb) for verb in ("retry", "drop")},
+    **{name: action for page in _PAGES for name, action in resolve(f"{page}:ACTIONS").items()},
 }
+
+
+def browser_files() -> dict[str, bytes]:
+    """Return the files of the dashboard and of the parts' pages, by name. `parts.js` exports the parts' modules."""
+    added = [
+        path for page in _PAGES for path in sorted(Path(resolve(f"{page}:__file__")).with_name("static").iterdir())
+    ]
+    files = {path.name: path.read_bytes() for path in (*Path(__file__).parents[1].glob("static/*"), *added)}
+    modules = [path.name for path in added if path.suffix == ".js"]
+    imports = "".join(f'import * as m{index} from "./{name}";\n' for index, name in enumerate(modules))
+    names = ", ".join(f"m{index}" for index in range(len(modules)))
+    return files | {"parts.js": f"{imports}export const partModules = () => [{names}];\n".encode()}

@@ -1,37 +1,15 @@
-"""The feeds of traces, errors, stacks and log lines."""
+"""The feeds of stacks and log lines."""
 
 import zlib
 from typing import Any, Final
 
 from fdn.services.dashboard.details.queries import Parameters, SystemAsk, given, selection
 
-__all__ = ("errors", "logs", "stacks", "trace", "traces")
+__all__ = ("logs", "stacks")
 
 _ROWS_MAX: Final = 100
 _SEARCHED_MAX: Final = 1000  # newest rows in which a selected range is looked for
 _MESSAGE_CHARS_MAX: Final = 2000
-
-
-async def traces(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
-    """The newest kept traces of the selected range, filtered by `only`, `target` and `prefix`."""
-    start, end = selection(parameters)
-    query = {"limit": _SEARCHED_MAX if start else _ROWS_MAX, **given(parameters, "only", "target", "prefix")}
-    answer = await ask("fdn.trace.ls", query)
-    rows = [row for row in answer["traces"] if start <= row["at"] <= end]
-    return {"traces": {row["trace_id"]: row for row in rows[:_ROWS_MAX]}, "missing": answer["missing"]}
-
-
-async def trace(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
-    """The trace `id`."""
-    return {**await ask("fdn.trace.get", {"trace_id": parameters["id"]}), "answered": None}
-
-
-async def errors(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
-    """The failures of `target`, grouped by their line. A range selects groups, and leaves their counts whole."""
-    start, end = selection(parameters)
-    answer = await ask("fdn.trace.errors", given(parameters, "target"))
-    groups = [row | {"nodes": None} for row in answer["groups"] if start <= row["last_at"] and row["first_at"] <= end]
-    return {"groups": groups, "missing": answer["missing"]}
 
 
 async def stacks(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:

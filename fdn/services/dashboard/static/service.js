@@ -4,7 +4,7 @@ import { period } from "./address.js";
 import { stacksCard } from "./debug.js";
 import { number } from "./format.js";
 import { timeline } from "./timeline.js";
-import { tracesCard } from "./traces.js";
+import { partModules } from "./parts.js";
 import * as ui from "./widgets.js";
 
 const INSTANCES = [
@@ -44,7 +44,7 @@ export function servicePage({ name }, overview) {
     ),
     ui.live("overview", { service: name, ...period() }, timeline),
     ui.live("service", { name, ...period() }, tables),
-    tracesCard({ target: name }, 5),
+    partModules().map((module) => module.serviceCard?.(name)),
     stacksCard({ service: name }),
   ];
 }

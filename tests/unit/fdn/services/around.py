@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from typing import Any
 
+from fdn.registry.instance import Instance
 from fdn.services.catalog import Catalog
-from fdn.services.registry.instance import Instance
 
 __all__ = ("Held", "catalog", "instance")
 

@@ -2,8 +2,8 @@ from typing import Any
 
 import pytest
 
+from fdn.registry.instance import Health
 from fdn.services.catalog import Catalog, entry_of
-from fdn.services.registry.instance import Health
 from tests.unit.fdn.services.around import Held, instance
 
 

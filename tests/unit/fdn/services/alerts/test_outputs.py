@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from fdn.errors import ConfigError
 from fdn.services.alerts.outputs import AlertOutputs, trial_event
-from fdn.settings.alerts import AlertSettings
+from fdn.services.alerts.settings import AlertSettings
 from tools.alerts import receiving
 
 EVENT = trial_event(60)

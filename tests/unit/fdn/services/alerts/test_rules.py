@@ -4,7 +4,7 @@ from fdn.errors import ConfigError
 from fdn.metrics.distribution import Distribution
 from fdn.metrics.query import MetricSeries
 from fdn.services.alerts.rules import load_rules
-from fdn.settings.alerts import AlertSettings
+from fdn.services.alerts.settings import AlertSettings
 
 
 def judge(text, kind):

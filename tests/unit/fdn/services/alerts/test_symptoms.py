@@ -1,8 +1,8 @@
 import pytest
 
+from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.symptoms import symptoms
 from fdn.services.alerts.vitals import CallBatch, Exhaustion, ServiceErrors, Vitals
-from fdn.settings.alerts import AlertSettings
 from tests.unit.fdn.services.alerts.watching import firing
 
 

@@ -3,8 +3,8 @@
 import contextlib
 
 from fdn.services.alerts.ledger import AlertLedger, finding
+from fdn.services.alerts.settings import BUILTIN, AlertSettings
 from fdn.settings import ConsensusSettings
-from fdn.settings.alerts import BUILTIN, AlertSettings
 from fdn.testing import Cluster
 from tools.alerts import receiving
 

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fdn.registry.instance import Health, Instance
 from fdn.services.dns.answers import UDP_BYTES_MAX, DnsZone, Unintelligible
-from fdn.services.registry.instance import Health, Instance
 from tests.unit.fdn.services.around import catalog, instance
 
 WEB = instance(weight=5)

@@ -5,9 +5,9 @@ from typing import Any
 import msgspec
 import pytest
 
+from fdn.registry.instance import Health, Instance
 from fdn.services.catalog import Catalog
 from fdn.services.http.consul import ConsulApi, ConsulRefusal
-from fdn.services.registry.instance import Health, Instance
 from tests.unit.fdn.services.around import Held, catalog, instance
 
 

@@ -7,11 +7,11 @@ import aiohttp
 import pytest
 
 from fdn.errors import BadRequest, Conflict
+from fdn.registry.instance import Instance
 from fdn.services.catalog import Catalog
 from fdn.services.http import service as service_module
 from fdn.services.http.consul import ConsulApi
 from fdn.services.http.service import HttpService
-from fdn.services.registry.instance import Instance
 from fdn.transports.endpoint import Endpoint
 from tests.unit.fdn.services.around import Held, instance
 

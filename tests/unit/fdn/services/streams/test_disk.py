@@ -6,7 +6,7 @@ import pytest
 
 from fdn.errors import Corrupt
 from fdn.services.streams.disk import StreamDisk
-from fdn.settings.streaming import StreamingSettings
+from fdn.services.streams.settings import StreamingSettings
 from fdn.testing import until, virtual
 
 

@@ -3,7 +3,7 @@ import asyncio
 from fdn.services.streams.pieces import PieceJoiner, pieces_of
 from fdn.settings.messages import DataSettings
 from fdn.testing import Cluster, virtual
-from tests.unit.fdn.services.consumers.orders import ask
+from tests.unit.fdn.services.streams.consumers.orders import ask
 
 
 def test_a_message_with_a_lost_piece_is_dropped_and_never_mixed_with_another():

@@ -3,7 +3,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 import fdn
-from fdn.services.dashboard.details.config import releases
+from fdn.services.config.page import releases
 from fdn.testing import virtual
 from tests.unit.fdn.services.config.shop import started
 from tests.unit.fdn.services.dashboard.details.asking import act, feed

@@ -1,0 +1,119 @@
+"""Publishes this node's services and subscriptions, which travel to every member as one record.
+
+Composing the record takes time in proportion to its size. While it is small, every change is published at once. After
+that, a changed service takes effect on this node at once, and the members get all changes of 50 ms in one record.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from fdn.errors import Overloaded
+from fdn.messages.offers import Interest, Offer, Offers, encode_offers
+from fdn.messages.record_acks import OFFERS_BYTES_MAX
+
+__all__ = ("Announcer",)
+
+_log = logging.getLogger("fdn.services.registry.announcer")
+_AT_ONCE_SERVICES_MAX: Final = 16
+_BATCH_S: Final = 0.05
+_FRAMING_BYTES: Final = 32  # the names and lengths of the record's lists
+
+
+class Announcer:
+    """Keeps the published record up to date. All methods belong to the user's loop.
+
+    Args:
+        compose: Returns the offers of all services.
+        compose_one: Returns the offer of one service, or None if the service has ended.
+        interests: Returns the events that this node wants.
+        send: Hands `encoded` to the members and to this node's own directory.
+        apply_here: Hands one changed offer to this node's own directory.
+
+    Attributes:
+        encoded: The record that was published last.
+        is_offering: Whether the node has started. Until then the record is empty.
+    """
+
+    def __init__(
+        self,
+        compose: Callable[[], Offers],
+        compose_one: Callable[[str], Offer | None],
+        interests: Callable[[], tuple[Interest, ...]],
+        send: Callable[[], None],
+        apply_here: Callable[[str, Offer | None], None],
+    ) -> None:
+        self._compose = compose
+        self._compose_one = compose_one
+        self._interests = interests
+        self._send = send
+        self._apply_here = apply_here
+        self._published = Offers()
+        self._unpublished_bytes = 0
+        self._batch: asyncio.TimerHandle | None = None
+        self.encoded = encode_offers(self._published)
+        self.is_offering = False
+
+    def publish(self, *, only_interests: bool = False) -> None:
+        """Publish the record now. With `only_interests`, services that have not changed are not composed again.
+
+        Raises:
+            Overloaded: The record is larger than members accept. They keep the previous one.
+        """
+        offers = self._published if only_interests and not self._unpublished_bytes else self._services()
+        encoded = self._encode(offers)
+        if len(encoded) > OFFERS_BYTES_MAX:
+            raise Overloaded(
+                f"this node's services and subscriptions take {len(encoded)} bytes; members accept {OFFERS_BYTES_MAX}",
+                hint="prefer few subscriptions with wide patterns, and services with few labels",
+            )
+        self._cancel_batch()
+        self._published, self.encoded, self._unpublished_bytes = offers, encoded, 0
+        self._send()
+
+    def service_changed(self, service: str) -> None:
+        """Publish that one service has begun, changed or ended.
+
+        Raises:
+            Overloaded: The record is larger than members accept. They keep the previous one.
+        """
+        if len(self._published.services) + len(self._published.aside) < _AT_ONCE_SERVICES_MAX:
+            self.publish()
+            return
+        offer = self._compose_one(service)
+        self._unpublished_bytes += len(msgspec.msgpack.encode(offer))
+        if len(self.encoded) + self._unpublished_bytes + _FRAMING_BYTES > OFFERS_BYTES_MAX:
+            self.publish()  # only the exact size can tell
+            return
+        self._apply_here(service, offer)
+        if self._batch is None:
+            self._batch = asyncio.get_running_loop().call_later(_BATCH_S, self._publish_batch)
+
+    def bytes_left(self) -> int:
+        """The room in the record for further services."""
+        return OFFERS_BYTES_MAX - len(self._encode(self._services()))
+
+    async def close(self) -> None:
+        """Drop the changes that wait to be published."""
+        self._cancel_batch()
+
+    def _services(self) -> Offers:
+        return self._compose() if self.is_offering else Offers()
+
+    def _encode(self, offers: Offers) -> bytes:
+        return encode_offers(msgspec.structs.replace(offers, interests=self._interests() if self.is_offering else ()))
+
+    def _cancel_batch(self) -> None:
+        if self._batch is not None:
+            self._batch.cancel()
+            self._batch = None
+
+    def _publish_batch(self) -> None:
+        self._batch = None
+        try:
+            self.publish()
+        except Overloaded as error:  # a subscription or a check's note took the room; the next change tries again
+            _log.warning("members do not know the newest services of this node: %s", error)

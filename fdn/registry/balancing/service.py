@@ -1,0 +1,173 @@
+"""Balancing as a node does it: brings the time, chance, the members' tags and the outcome of each call to the choice.
+
+A service has a pool if there is something to know of its instances: it has a policy, or a caller has named one for
+single calls. All others go by turns, and nobody watches their calls: that costs nothing.
+"""
+
+import asyncio
+import functools
+import random
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from fdn.errors import DeadlineExceeded, RemoteError, Unreachable
+from fdn.messages.directory import Balance
+from fdn.registry.balancing.backend import Backend
+from fdn.registry.balancing.pool import Choice, Pool, Traits
+from fdn.registry.directory import RegistryDirectory
+from fdn.registry.index import Change
+from fdn.registry.instance import Instance
+from fdn.runtime.facts import Fact, InstanceEjected, InstanceReturned
+from fdn.runtime.view import EMPTY_VIEW, View
+from fdn.settings.policy import Policy
+
+__all__ = ("Balancing",)
+
+_NO_POLICY: Final = Policy()
+# What speaks against an instance. An `Overloaded` one is not left out: the others would have to do its work as well.
+_FAILURES: Final = (DeadlineExceeded, RemoteError, Unreachable)
+
+
+class Balancing:
+    """See the module. Everything belongs to the user's loop.
+
+    Args:
+        me: Our node id.
+        policies: By service; `*` for those not named.
+        directory: Asks `balance` from now on.
+        publish: Takes facts.
+    """
+
+    def __init__(
+        self,
+        me: str,
+        policies: Mapping[str, Policy],
+        directory: RegistryDirectory,
+        loop: asyncio.AbstractEventLoop,
+        rng: random.Random,
+        publish: Callable[[Fact], None],
+    ) -> None:
+        self._me = me
+        self._policies = policies
+        self._directory = directory
+        self._now = loop.time
+        self._rng = rng
+        self._publish = publish
+        self._view = EMPTY_VIEW
+        self._home: Mapping[str, str] = {}
+        self._watched: set[str] = set()  # services whose calls somebody wants to know of, beside those with a policy
+        self.pools: dict[str, Pool] = {}
+        self._groups: dict[str, Pool] = {}  # of queue groups
+        directory.balance = self.balance
+
+    def on_view(self, view: View) -> None:
+        """The cluster has changed; to be told before the directory is."""
+        self._view = view
+        me = view.members.get(self._me)
+        self._home = {} if me is None else me.tags
+        for pool in self._groups.values():
+            pool.keep(view.members.keys())
+
+    def on_changes(self, changes: Iterable[Change]) -> None:
+        """The directory has taken over the view. An instance that has gone is a newcomer when it is back."""
+        for service in {change.instance.service for change in changes if change.after is None} & self.pools.keys():
+            pool = self.pools[service]
+            pool.keep({instance.node for instance in self._directory.index.instances(service)})
+            if not pool.backends:
+                del self.pools[service]
+                self._watched.discard(service)
+
+    def policy(self, target: str) -> Policy | None:
+        """What the settings say of a target: by its own name, its service's, or for all."""
+        if not self._policies:
+            return None
+        offered = self._directory.index.serving(target)
+        return self._held(target, offered[0].service if offered else "")
+
+    def balance(self, target: str, nodes: Sequence[str]) -> Balance | None:
+        """Who of these is next, for the directory; None where they simply take turns."""
+        offered = self._directory.index.serving(target)
+        if not offered:
+            return None
+        service = offered[0].service
+        policy = self._held(target, service)
+        is_watched = policy is not None or service in self._watched
+        if not is_watched and len({instance.weight for instance in offered}) == 1:
+            return None
+        return self._choice(_Watched if is_watched else Choice, offered, nodes, policy or _NO_POLICY)
+
+    def _held(self, target: str, service: str) -> Policy | None:
+        return self._policies.get(target) or self._policies.get(service) or self._policies.get("*")
+
+    def balance_group(self, group: str, nodes: Sequence[str]) -> Balance | None:
+        """Whose turn it is in a queue group, by the policy that has its name; None where they simply take turns.
+
+        Nobody hears what becomes of an event, so what is known of calls plays no part.
+        """
+        policy = self._policies.get(group) or self._policies.get("*")
+        if policy is None:
+            return None
+        now = self._now()
+        pool = self._groups.setdefault(group, Pool(policy, now))
+        members = self._view.members
+        backends = [
+            pool.backend(node, Traits(1.0, members[node].tags if node in members else {}), now) for node in nodes
+        ]
+        return Choice(pool, backends, policy, self._home, self._now, self._rng)
+
+    def chosen_by(self, target: str, nodes: Sequence[str], policy: Policy) -> Choice:
+        """Who of these is next, by a policy that holds for single calls.
+
+        Who is left out and who is a newcomer is one thing for all calls to a service: without a policy in the settings
+        it goes by the last one that came this way.
+        """
+        offered = self._directory.index.serving(target)
+        service = offered[0].service
+        if service not in self._watched:
+            self._watched.add(service)
+            self._directory.forget_routes()  # from now on somebody wants to know of its calls
+        choice = self._choice(Choice, offered, nodes, policy)
+        if self._policies.get(service) is None and "*" not in self._policies:
+            self.pools[service].policy = policy
+        return choice
+
+    def _choice(self, kind: type[Choice], offered: Sequence[Instance], nodes: Sequence[str], policy: Policy) -> Choice:
+        service, now = offered[0].service, self._now()
+        pool = self.pools.get(service)
+        if pool is None:
+            held = self._policies.get(service) or self._policies.get("*") or _NO_POLICY
+            pool = self.pools[service] = Pool(held, now, functools.partial(self._on_ejected, service))
+        asked = set(nodes)
+        backends = [pool.backend(one.node, self._traits(one), now) for one in offered if one.node in asked]
+        return kind(pool, backends, policy, self._home, self._now, self._rng)
+
+    def _traits(self, instance: Instance) -> Traits:
+        member = self._view.members.get(instance.node)
+        return Traits(instance.weight, {**({} if member is None else member.tags), **instance.labels})
+
+    def _on_ejected(self, service: str, backend: Backend, seconds: float) -> None:
+        member = self._view.members.get(backend.node)
+        name = backend.node if member is None else member.name
+        if seconds:
+            self._publish(InstanceEjected(self._now(), service, backend.node, name, backend.failures, seconds))
+        else:
+            self._publish(InstanceReturned(self._now(), service, backend.node, name))
+
+
+class _Watched(Choice):
+    """A choice that hears what becomes of the calls."""
+
+    @property
+    def watch(self) -> "Callable[[str, asyncio.Future[Any]], None]":
+        """See `Balance`."""
+        return self._on_call
+
+    def _on_call(self, node: str, answer: "asyncio.Future[Any]") -> None:
+        backend = self._pool.begin(node)
+        if backend is not None:
+            answer.add_done_callback(functools.partial(self._on_answer, backend, self._clock()))
+
+    def _on_answer(self, backend: Backend, began_at: float, answer: "asyncio.Future[Any]") -> None:
+        now = self._clock()
+        failed = None if answer.cancelled() else isinstance(answer.exception(), _FAILURES)
+        self._pool.end(backend, now - began_at, now, failed)

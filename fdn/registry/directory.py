@@ -1,0 +1,276 @@
+"""The registry as the `Directory` of calls: from views of the cluster to routes, by way of the index.
+
+A change of one member costs what it says of itself, and the routes that lead to it.
+"""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Final
+
+import msgspec
+
+from fdn.errors import BadRequest, Error, NotFound, Unreachable
+from fdn.messages.directory import Balance, Route
+from fdn.messages.offers import Offer, decode_offer, decode_offers, sections, split_offers
+from fdn.registry.index import Change, Index
+from fdn.registry.instance import Instance, instance_of, targets_of, why_not
+from fdn.registry.matching import Match, match_of
+from fdn.registry.queries import Queries
+from fdn.registry.watching import Watches
+from fdn.runtime.view import EMPTY_VIEW, Member, View
+
+__all__ = ("RegistryDirectory",)
+
+_LIVING = ("alive", "suspect")
+_MATCHES_MAX: Final = 1024  # routes by match that are kept
+
+
+class RegistryDirectory:
+    """See the module, and `fdn.messages.directory.Directory`.
+
+    Attributes:
+        index: What is known; only to be read.
+        queries: Finds instances by what they must be like.
+        watches: Who follows.
+        routes: See `Directory`.
+        balance: Says whose turn it is among the nodes that serve a target; None leaves it to going round.
+    """
+
+    def __init__(self) -> None:
+        self.index = Index()
+        self.queries = Queries(self.index)
+        self.watches = Watches()
+        self.routes: dict[str, Route] = {}
+        self.balance: Callable[[str, Sequence[str]], Balance | None] = lambda target, nodes: None
+        self._view = EMPTY_VIEW
+        self._known: dict[str, dict[bytes, Instance]] = {}  # by node id and what it says of one, encoded
+        self._to_one: dict[str, set[str]] = {}  # name or id behind the @ -> the routes that are kept for it
+        self._matching: dict[str, dict[str, Route]] = {}  # by target and match
+        self._n_matching = 0
+        self._changes = 0
+        self._unpublished: dict[str, dict[str, Offer | None]] = {}  # by node id and service: see `put_unpublished`
+
+    def on_view(self, view: View) -> list[Change]:
+        """The cluster has changed; returns what that changes of the instances."""
+        former, self._view = self._view, view
+        changes: list[Change] = []
+        for node, member in view.members.items():
+            before, encoded, told = former.members.get(node), view.offers.get(node), former.offers.get(node)
+            if member is before and encoded is told:
+                continue  # nearly all of them, each time
+            stands_the_same = before is not None and _standing(before) == _standing(member)
+            if not stands_the_same or (encoded and sections(encoded)[0]) != (told and sections(told)[0]):
+                self._forget_routes_to(member)
+                changes += self.index.put(node, self._instances(member, encoded, stands_the_same))
+        for node in former.members.keys() - view.members.keys():
+            self._known.pop(node, None)
+            self._forget_routes_to(former.members[node])
+            changes += self.index.put(node, ())
+        return self._spread(changes)
+
+    def put_unpublished(self, node: str, service: str, offer: Offer | None) -> list[Change]:
+        """Apply a change of this node's own that its record does not have yet. None removes the service."""
+        member = self._view.members[node]
+        self._unpublished.setdefault(node, {})[service] = offer
+        self._forget_routes_to(member)
+        return self._spread(self.index.put_one(node, service, instance_of(member, offer) if offer else None))
+
+    def forget_unpublished(self, node: str) -> None:
+        """Have the next view replace all that `put_unpublished` applied, even if the record has not changed."""
+        if self._unpublished.pop(node, None):
+            others = {each: encoded for each, encoded in self._view.offers.items() if each != node}
+            self._view = msgspec.structs.replace(self._view, offers=others)
+
+    def _spread(self, changes: list[Change]) -> list[Change]:
+        if changes:
+            self._changes += 1
+            touched: dict[str, bool] = {}  # targets, and whether it matters to those who ask for no match
+            for change in changes:
+                matters = _matters(change)
+                for target in _touched(change):
+                    touched[target] = touched.get(target, False) or matters
+            for target, matters in touched.items():
+                self._renew(target, matters)
+            self.queries.take_in(changes)
+            self.watches.tell(changes)
+        return changes
+
+    def route(self, target: str) -> Route:
+        """See `Directory`."""
+        route = self.routes.get(target)
+        if route is not None:
+            return route
+        name, at, node = target.partition("@")
+        if at:
+            return self._route_to(name, node)
+        nodes = _best(self.index.serving(target))
+        if not nodes:
+            raise self._none_ready(target)
+        route = self.routes[target] = self._make(target, nodes)
+        return route
+
+    def route_matching(self, target: str, match: str) -> Route:
+        """See `Directory`."""
+        routes = self._matching.get(target)
+        route = None if routes is None else routes.get(match)
+        if route is not None:
+            return route
+        wanted = match_of(match)
+        if "@" in target:
+            raise BadRequest(f"{target!r} with match={match!r}", hint="pass either a node or match=")
+        offered = self.index.serving(target)
+        nodes = _best(tuple(filter(wanted.test, offered)), wanted)
+        if not nodes:
+            raise self._no_match(target, match) if _best(offered) else self._none_ready(target)
+        if self._n_matching >= _MATCHES_MAX:
+            self._matching.clear()
+            self._n_matching = 0
+        route = self._make(target, nodes)
+        self._matching.setdefault(target, {})[match] = route
+        self._n_matching += 1
+        return route
+
+    def forget_routes(self) -> None:
+        """Make each anew when it is next asked for: the balance is another."""
+        self.routes.clear()
+        self._to_one.clear()
+        self._matching.clear()
+        self._n_matching = 0
+
+    def offers(self) -> Mapping[str, tuple[Offer, ...]]:
+        """What may be called on each living member, by node id."""
+        offers = {node: decode_offers(encoded).services for node, encoded in self._view.offers.items()}
+        for node, newer in self._unpublished.items():
+            merged = sorted(({offer.name: offer for offer in offers[node]} | newer).items())
+            offers[node] = tuple(offer for _, offer in merged if offer and offer.ready and not offer.external)
+        return offers
+
+    def _instances(self, member: Member, encoded: bytes | None, stands_the_same: bool) -> Collection[Instance]:
+        """What a member has. Of a service of which it says what it said before nothing is made anew."""
+        known = self._known.get(member.node, {}) if stands_the_same else {}
+        self._known[member.node] = now = {}
+        if encoded is not None and member.status in _LIVING:
+            for part in split_offers(encoded):
+                instance = known.get(part)
+                if instance is None:
+                    offer = decode_offer(part)
+                    if offer is None:
+                        continue  # of another version; its other services are still good
+                    instance = instance_of(member, offer)
+                now[part] = instance
+            if newer := self._unpublished.get(member.node):
+                kept = [instance for instance in now.values() if instance.service not in newer]
+                return kept + [instance_of(member, each) for each in newer.values() if each]
+        return now.values()
+
+    def _renew(self, target: str, matters: bool) -> None:
+        """Those whom a route leads to have changed: the hot path finds the new one in its place."""
+        self._n_matching -= len(self._matching.pop(target, ()))
+        if matters and target in self.routes:
+            nodes = _best(self.index.serving(target))
+            if nodes:
+                self.routes[target] = self._make(target, nodes)
+            else:
+                del self.routes[target]
+
+    def _make(self, target: str, nodes: list[str]) -> Route:
+        # Turns begin elsewhere with each change, so that the first in order is not favoured.
+        return Route(target, nodes, self._changes % len(nodes), self.balance(target, nodes))
+
+    def _forget_routes_to(self, member: Member) -> None:
+        for known_as in (member.node, member.name):
+            for target in self._to_one.pop(known_as, ()):
+                self.routes.pop(target, None)
+
+    def _route_to(self, target: str, node: str) -> Route:
+        member = self._view.named(node)
+        if member is None:
+            raise NotFound(f"no member is named {node!r}", hint="`fdn members` lists them")
+        if member.status not in _LIVING:
+            raise Unreachable(
+                f"node {node!r} is {member.status}: {member.reason}", hint="omit @NODE to call another instance"
+            )
+        if all(instance.node != member.node for instance in self.index.serving(target)):
+            return Route(target, [member.node])  # which answers that; were it kept, there would be no end to them
+        kept = f"{target}@{node}"
+        route = self.routes[kept] = self._make(target, [member.node])
+        self._to_one.setdefault(node, set()).add(kept)
+        return route
+
+    def _no_match(self, target: str, match: str) -> NotFound:
+        offered = self.index.serving(target)
+        can = sorted({word for instance in offered for word in (*instance.capabilities, *_pairs(instance))})
+        return NotFound(
+            f"none of the {len(offered)} that offer {target!r} matches {match!r}",
+            hint=f"they have {', '.join(can[:12])}" if can else "they have neither capabilities nor labels",
+        )
+
+    def _not_found(self, target: str) -> NotFound:
+        close = self.index.hints.closest(target)
+        service = target.rpartition(".")[0]
+        siblings = self.index.hints.starting_with(f"{service}.", 8)
+        if close:
+            hint = f"did you mean {close!r}?"
+        elif siblings:
+            hint = f"{service!r} has {', '.join(siblings)}"
+        else:
+            hint = "`fdn service ls` shows what is offered"
+        return NotFound(f"no node offers {target!r}", hint=hint)
+
+    def _none_ready(self, target: str) -> Error:
+        """None of those that there are takes calls now."""
+        offered = self.index.serving(target)
+        if not offered:
+            return self._not_found(target)
+        why = "; ".join(f"{instance.node_name}: {why_not(instance)}" for instance in offered[:3])
+        return Unreachable(
+            f"none of the {len(offered)} that offer {target!r} takes calls now ({why})",
+            hint=f"try again; `fdn why {offered[0].service}` shows each",
+        )
+
+
+def _standing(member: Member) -> tuple[object, ...]:
+    """What of a member its instances show."""
+    return member.status, member.state, member.name, member.incarnation[0]
+
+
+def _touched(change: Change) -> set[str]:
+    return {target for instance in (change.before, change.after) if instance for target in targets_of(instance)}
+
+
+def _matters(change: Change) -> bool:
+    """Whether it has another share of the calls than before. Of load, which changes most often, it has not."""
+    before, after = change.before, change.after
+    if before is None or after is None:
+        return True
+    return (before.is_well, before.ready, before.weight, before.methods, before.idempotent) != (
+        after.is_well,
+        after.ready,
+        after.weight,
+        after.methods,
+        after.idempotent,
+    )
+
+
+def _pairs(instance: Instance) -> list[str]:
+    pairs = [f"{name}={value}" for name, value in instance.labels.items()]
+    return [*pairs, f"version={instance.version}"] if instance.version else pairs
+
+
+def _best(instances: tuple[Instance, ...], match: Match | None = None) -> list[str]:
+    """Node ids of those that are well, or if there are none, of those that may yet answer.
+
+    Gateways to other clusters only where no member offers it itself. Of these, those that fulfil most wishes.
+    """
+    ready = [instance for instance in instances if instance.ready]
+    if any(instance.beyond is not None for instance in ready):
+        nearest = min(map(_distance, ready))
+        ready = [instance for instance in ready if _distance(instance) == nearest]
+    found = [instance for instance in ready if instance.is_well] or ready
+    if match is not None and match.has_wishes and found:
+        most = max(map(match.score, found))
+        found = [instance for instance in found if match.score(instance) == most]
+    return [instance.node for instance in found]
+
+
+def _distance(instance: Instance) -> int:
+    return 0 if instance.beyond is None else instance.beyond.distance

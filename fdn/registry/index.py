@@ -1,0 +1,139 @@
+"""All instances that this node knows of, by owner, service and target. Pure.
+
+What one node says is put in whole, and costs what has changed of it: instances that are as they were stay the same
+objects. What is handed out is immutable and made when it is first asked for after a change, so readers never wait and
+changes that nobody reads cost little.
+"""
+
+import types
+from collections.abc import Iterable, Mapping
+
+import msgspec
+
+from fdn.messages.name_hints import NameHints
+from fdn.registry.instance import Instance, targets_of
+from fdn.tables import TableTuple
+
+__all__ = ("Change", "Index")
+
+
+class Change(msgspec.Struct, frozen=True):
+    """A change of one service instance.
+
+    Attributes:
+        before: The previous state; None for a new instance.
+        after: The new state; None for a removed instance.
+    """
+
+    before: Instance | None
+    after: Instance | None
+
+    @property
+    def instance(self) -> Instance:
+        """The latest known state of the instance."""
+        found = self.after or self.before
+        assert found is not None
+        return found
+
+
+class Index:
+    """See the module.
+
+    Attributes:
+        revision: Grows with every change.
+    """
+
+    def __init__(self) -> None:
+        self.revision = 0
+        self.hints = NameHints()  # of the targets
+        self._by_node: dict[str, dict[str, Instance]] = {}
+        self._by_service: dict[str, dict[str, Instance]] = {}
+        self._by_target: dict[str, dict[str, Instance]] = {}
+        self._sorted: dict[str, tuple[Instance, ...]] = {}  # of each service, until one of them changes
+        self._all: Mapping[str, tuple[Instance, ...]] | None = None
+
+    def put(self, node: str, instances: Iterable[Instance]) -> list[Change]:
+        """From now on a node has these, and no others; returns what that changes. Of two of one name the last
+        counts.
+        """
+        former = self._by_node.get(node, {})
+        now = {instance.service: instance for instance in instances}
+        changes = []
+        for service, instance in now.items():
+            before = former.get(service)
+            if before is instance:
+                continue
+            if before == instance:
+                now[service] = before
+            else:
+                changes.append(Change(before, instance))
+        changes += [Change(before, None) for service, before in former.items() if service not in now]
+        if now:
+            self._by_node[node] = now
+        else:
+            self._by_node.pop(node, None)
+        return self._apply(changes)
+
+    def put_one(self, node: str, service: str, instance: Instance | None) -> list[Change]:
+        """Replace one instance of a node, or remove it with None. Returns the change, if there is one."""
+        held = self._by_node.setdefault(node, {})
+        before = held.pop(service, None)
+        if instance is not None:
+            held[service] = instance
+        return self._apply([] if before == instance else [Change(before, instance)])
+
+    def _apply(self, changes: list[Change]) -> list[Change]:
+        for change in changes:
+            self._take_in(change)
+        if changes:
+            self.revision += 1
+            self._all = None
+        return changes
+
+    def services(self) -> Mapping[str, tuple[Instance, ...]]:
+        """All instances by service, both sorted; a snapshot that never changes."""
+        if self._all is None:
+            self._all = types.MappingProxyType({name: self.instances(name) for name in sorted(self._by_service)})
+        return self._all
+
+    def instances(self, service: str) -> tuple[Instance, ...]:
+        """The instances of a service, by node id."""
+        found = self._sorted.get(service)
+        if found is None:
+            held = self._by_service.get(service)
+            if held is None:
+                return ()
+            found = self._sorted[service] = TableTuple([held[node] for node in sorted(held)])
+        return found
+
+    def every(self) -> Iterable[Instance]:
+        """All of them, in no order."""
+        return (instance for held in self._by_node.values() for instance in held.values())
+
+    def serving(self, target: str) -> tuple[Instance, ...]:
+        """Who can be called by this name, by node id, however they are."""
+        held = self._by_target.get(target)
+        return () if held is None else tuple([held[node] for node in sorted(held)])
+
+    def _take_in(self, change: Change) -> None:
+        service, node = change.instance.service, change.instance.node
+        self._sorted.pop(service, None)
+        if change.before is not None:
+            _remove(self._by_service, service, node)
+            for target in targets_of(change.before):
+                _remove(self._by_target, target, node)
+                if target not in self._by_target:
+                    self.hints.remove(target)
+        if change.after is not None:
+            self._by_service.setdefault(service, {})[node] = change.after
+            for target in targets_of(change.after):
+                if target not in self._by_target:
+                    self.hints.add(target)
+                self._by_target.setdefault(target, {})[node] = change.after
+
+
+def _remove(table: dict[str, dict[str, Instance]], key: str, node: str) -> None:
+    held = table[key]
+    del held[node]
+    if not held:
+        del table[key]

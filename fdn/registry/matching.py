@@ -1,0 +1,202 @@
+"""Which instances are meant, and which of them best: `gpu & version>=1.2 & (zone=eu | zone=us) & ssd?`.
+
+A word asks for a capability, or a label of that name. `name=value` compares a label, or what every instance has:
+`version`, `weight`, `load`, `health`, `status`, `node`, `service`. `<`, `<=`, `>` and `>=` compare as versions do, so
+numbers as numbers. `*` in a value stands for anything. `&` (or a comma) is and, `|` or, `!` not. A `?` behind a term
+makes it a wish: who does not fulfil it still matches, behind those who do.
+"""
+
+import functools
+import operator
+import re
+from collections.abc import Callable
+from fnmatch import translate
+from typing import Final
+
+from fdn.errors import BadRequest
+from fdn.registry.instance import HEALTH_RANK, Instance
+from fdn.registry.versions import version_of
+
+__all__ = ("Match", "match_of")
+
+_Test = Callable[[Instance], bool]
+_CHARACTERS_MAX: Final = 500
+_NESTED_MAX: Final = 16
+_KEPT_MAX: Final = 512
+_TOKENS: Final = re.compile(r"""\s*(?:([\w.:/*+-]+)|"([^"]*)"|(<=|>=|!=|==|[<>=&|!(),?]))""")
+_ORDERS: Final = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
+_Read = Callable[[Instance], str | None]
+_FIELDS: Final[dict[str, _Read]] = {
+    "version": lambda instance: instance.version,
+    "weight": lambda instance: str(instance.weight),
+    "load": lambda instance: str(instance.load),
+    "health": lambda instance: instance.health.value,
+    "status": lambda instance: instance.status,
+    "node": lambda instance: instance.node_name,
+    "service": lambda instance: instance.service,
+}
+
+
+class Match:
+    """An expression that has been read.
+
+    Attributes:
+        text: The expression.
+        test: Whether an instance matches.
+    """
+
+    __slots__ = ("_wishes", "test", "text")
+
+    def __init__(self, text: str, test: _Test, wishes: tuple[_Test, ...]) -> None:
+        self.text = text
+        self.test = test
+        self._wishes = wishes
+
+    @property
+    def has_wishes(self) -> bool:
+        """Whether some that match do so better than others."""
+        return bool(self._wishes)
+
+    def score(self, instance: Instance) -> int:
+        """How many wishes it fulfils."""
+        return sum([wish(instance) for wish in self._wishes])
+
+    def rank(self, instance: Instance) -> tuple[int, int, int, float, str, str]:
+        """Sorts what matches, best first: who takes work, then by wishes, health and load."""
+        return (
+            not instance.is_well,
+            -self.score(instance),
+            HEALTH_RANK[instance.health],
+            instance.load,
+            instance.service,
+            instance.node,
+        )
+
+
+@functools.lru_cache(_KEPT_MAX)
+def match_of(text: str) -> Match:
+    """Read an expression; the same text is read once.
+
+    Raises:
+        BadRequest: It is none; a caret shows where.
+    """
+    return _Reader(text).read()
+
+
+class _Reader:
+    """Recursive descent over tokens of (kind, text, position)."""
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+        if len(text) > _CHARACTERS_MAX:
+            raise BadRequest(f"a match of {len(text)} characters", hint=f"expected at most {_CHARACTERS_MAX}")
+        self._tokens = self._split()
+        self._at = 0
+        self._nested = 0
+        self._wishes: list[_Test] = []
+
+    def read(self) -> Match:
+        test = self._any_of()
+        kind, found, position = self._tokens[self._at]
+        if kind != "end":
+            raise self._error(f"expected & or | before {found!r}", position)
+        return Match(self._text, test, tuple(self._wishes))
+
+    def _any_of(self) -> _Test:
+        tests = [self._all_of()]
+        while self._take("|"):
+            tests.append(self._all_of())
+        return tests[0] if len(tests) == 1 else lambda instance: any(test(instance) for test in tests)
+
+    def _all_of(self) -> _Test:
+        tests = [self._wish()]
+        while self._take("&", ","):
+            tests.append(self._wish())
+        if len(tests) == 1:
+            return tests[0]
+
+        def all_of(instance: Instance) -> bool:
+            for test in tests:  # noqa: SIM110  a generator costs more than the tests
+                if not test(instance):
+                    return False
+            return True
+
+        return all_of
+
+    def _wish(self) -> _Test:
+        test = self._one()
+        if not self._take("?"):
+            return test
+        self._wishes.append(test)
+        return lambda instance: True
+
+    def _one(self) -> _Test:
+        if self._take("!"):
+            test = self._one()
+            return lambda instance: not test(instance)
+        kind, found, position = self._tokens[self._at]
+        if self._take("("):
+            self._nested += 1
+            if self._nested > _NESTED_MAX:
+                raise self._error(f"expected at most {_NESTED_MAX} ( within one another", position)
+            test = self._any_of()
+            self._nested -= 1
+            if not self._take(")"):
+                raise self._error("expected )", self._tokens[self._at][2])
+            return test
+        if kind != "word":
+            raise self._error(f"expected a name, found {found!r}" if found else "expected a name", position)
+        self._at += 1
+        for sign in ("=", "==", "!=", *_ORDERS):
+            if self._take(sign):
+                return self._compared(found, sign)
+        return lambda instance: found in instance.capabilities or found in instance.labels
+
+    def _compared(self, name: str, sign: str) -> _Test:
+        kind, wanted, position = self._tokens[self._at]
+        if kind != "word":
+            raise self._error(f"expected a value after {name}{sign}", position)
+        self._at += 1
+        read: _Read = _FIELDS.get(name) or (lambda instance: instance.labels.get(name))
+        if sign in _ORDERS:
+            compare, bound = _ORDERS[sign], version_of(wanted)
+
+            def in_order(instance: Instance) -> bool:
+                has = read(instance)
+                return has is not None and has != "" and compare(version_of(has), bound)
+
+            return in_order
+        if "*" in wanted:
+            fits = re.compile(translate(wanted.replace("[", "[[]").replace("?", "[?]"))).match
+            equal: _Test = lambda instance: fits(read(instance) or "") is not None  # noqa: E731
+        elif name == "version":
+            exactly = version_of(wanted)
+            equal = lambda instance: version_of(instance.version) == exactly  # noqa: E731
+        else:
+            equal = lambda instance: read(instance) == wanted  # noqa: E731
+        return equal if sign != "!=" else lambda instance: not equal(instance)
+
+    def _take(self, *signs: str) -> bool:
+        kind, found, _ = self._tokens[self._at]
+        if kind == "sign" and found in signs:
+            self._at += 1
+            return True
+        return False
+
+    def _split(self) -> list[tuple[str, str, int]]:
+        tokens, at, end = [], 0, len(self._text.rstrip())
+        while at < end:
+            found = _TOKENS.match(self._text, at)
+            if found is None:
+                at += len(self._text[at:]) - len(self._text[at:].lstrip())
+                raise self._error(f"{self._text[at]!r} means nothing here", at)
+            group = found.lastindex or 0
+            tokens.append(("sign" if group == 3 else "word", found[group], found.start(group)))
+            at = found.end()
+        return [*tokens, ("end", "", end)]
+
+    def _error(self, what: str, position: int) -> BadRequest:
+        shown = self._text.replace("\n", " ").replace("\t", " ")
+        return BadRequest(
+            f"this match cannot be read: {what}", hint=f"here:\n  {shown}\n  {' ' * position}^", position=position
+        )

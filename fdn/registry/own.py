@@ -1,0 +1,135 @@
+"""What this node says of its own instances: what is declared, and how each is. Pure."""
+
+import dataclasses
+from collections.abc import Iterable
+
+import msgspec
+
+from fdn._dataclass import dataclass
+from fdn.errors import NotFound
+from fdn.messages.offers import Offer, Offers
+from fdn.registry.description import Description
+from fdn.registry.load import CoarseLoad
+from fdn.registry.standing import ServiceStanding
+
+__all__ = ("Condition", "OwnInstances")
+
+
+@dataclass(slots=True)
+class Condition:
+    """How one instance of ours is, beside what was declared of it.
+
+    Attributes:
+        standing: By its checks.
+        is_held: Whether somebody has told it to take none.
+        load: How busy it is, as far as others are told.
+    """
+
+    standing: ServiceStanding = dataclasses.field(default_factory=ServiceStanding)
+    is_held: bool = False
+    load: CoarseLoad = dataclasses.field(default_factory=CoarseLoad)
+
+
+class OwnInstances:
+    """See the module.
+
+    Attributes:
+        conditions: By service; one without an entry is well.
+    """
+
+    def __init__(self) -> None:
+        self.conditions: dict[str, Condition] = {}
+        self._described: dict[str, Description] = {}
+        self._external: dict[str, Offer] = {}
+        self._told: dict[str, Offer] = {}
+        self._changes = 0
+
+    def condition(self, service: str) -> Condition:
+        """How a service is, to be changed."""
+        return self.conditions.setdefault(service, Condition())
+
+    @property
+    def external_count(self) -> int:
+        """How many are registered."""
+        return len(self._external)
+
+    def describe(self, description: Description) -> None:
+        """A service begins, and this is to be said of it."""
+        self._described[description.service] = description
+        self.conditions.pop(description.service, None)
+
+    def register(self, offer: Offer, description: Description) -> None:
+        """Tell of a service that is not ours, or of the same one anew."""
+        self._external[offer.name] = offer
+        self.describe(description)
+
+    def deregister(self, service: str) -> None:
+        """Tell no more of it.
+
+        Raises:
+            NotFound: It was not registered here.
+        """
+        if service not in self._external:
+            raise NotFound(
+                f"no external service {service!r} is registered here",
+                hint="`fdn service ls` shows the node that registered it",
+            )
+        del self._external[service]
+
+    def is_external(self, service: str) -> bool:
+        """Whether it was registered."""
+        return service in self._external
+
+    def compose(self, declared: Iterable[Offer]) -> Offers:
+        """All that there is to say now, but for interests.
+
+        Each offer that is not as it was gets the next revision. What is served takes the place of what is registered.
+        """
+        told, self._told = self._told, {}
+        changes = self._changes
+        for offer in (*declared, *self._external.values()):
+            if offer.name not in self._told:
+                self._revise(offer, told.get(offer.name), changes + 1)
+        for kept in (self.conditions, self._described):
+            for ended in kept.keys() - self._told.keys():
+                del kept[ended]
+        every = sorted(self._told.values(), key=lambda offer: offer.name)
+        return Offers(
+            services=tuple([offer for offer in every if offer.ready and not offer.external]),
+            aside=tuple([offer for offer in every if not offer.ready or offer.external]),
+        )
+
+    def compose_one(self, service: str, declared: Offer | None) -> Offer | None:
+        """The offer that `compose` would make for one service; None if it is neither declared nor registered."""
+        offer = declared or self._external.get(service)
+        if offer is not None:
+            return self._revise(offer, self._told.get(service), self._changes + 1)
+        for kept in (self._told, self.conditions, self._described):
+            kept.pop(service, None)
+        return None
+
+    def _revise(self, offer: Offer, told: Offer | None, revision: int) -> Offer:
+        now = self._in_full(offer)
+        if told is None or msgspec.structs.replace(told, revision=0) != now:
+            self._changes = revision
+            told = msgspec.structs.replace(now, revision=revision)
+        self._told[offer.name] = told
+        return told
+
+    def _in_full(self, offer: Offer) -> Offer:
+        said = self._described.get(offer.name, _PLAIN)
+        condition = self.conditions.get(offer.name, _WELL)
+        return msgspec.structs.replace(
+            offer,
+            labels={**offer.labels, **said.labels},
+            weight=said.weight,
+            endpoint=said.endpoint,
+            health=condition.standing.health.value,
+            note=condition.standing.note,
+            ready=condition.standing.is_ready and not condition.is_held,
+            load=condition.load.told,
+        )
+
+
+_PLAIN = Description("")
+_WELL = Condition()

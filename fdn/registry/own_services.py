@@ -1,0 +1,207 @@
+"""How this node's own services are, and what it says of them.
+
+What it says is one record, spread to all. So that it changes seldom, load goes in coarse steps, checks are believed
+after some results in a row, and what changes within a moment is told together.
+"""
+
+import asyncio
+import dataclasses
+import logging
+import random
+import time
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from fdn.errors import BadRequest, Conflict, NotFound, Overloaded
+from fdn.messages.offers import Offer, Offers
+from fdn.registry.check import Check
+from fdn.registry.checking import Checking
+from fdn.registry.description import Description
+from fdn.registry.own import OwnInstances
+from fdn.registry.standing import ServiceStanding
+from fdn.settings import RegistrySettings
+
+__all__ = ("OwnServices",)
+
+_log = logging.getLogger("fdn.services.registry.upkeep")
+_AT_ONCE: Final = 4  # changes that are told without waiting, if it was quiet before
+
+
+class OwnServices:
+    """See the module.
+
+    Args:
+        settings: The bounds.
+        loop: The user's.
+        rng: For the jitter of checks.
+        call: Calls a target on this node, with its patience in seconds.
+        loads: How busy each service of this node is: 0 idle, 1 all its workers have something to do.
+        announce: Tells the cluster what this node offers now; raises `Overloaded` if that is too much.
+        announce_one: Tells the cluster that one service has changed; raises as `announce` does.
+        declared: Returns the offer of a service that this node serves, or None.
+        counts_cpu: Whether the time that this thread spends computing counts as load.
+
+    Attributes:
+        checking: Runs the checks.
+    """
+
+    def __init__(
+        self,
+        settings: RegistrySettings,
+        loop: asyncio.AbstractEventLoop,
+        rng: random.Random,
+        *,
+        call: Callable[[str, float], Awaitable[Any]],
+        loads: Callable[[], Mapping[str, float]],
+        announce: Callable[[], None],
+        announce_one: Callable[[str], None],
+        declared: Callable[[str], Offer | None],
+        counts_cpu: bool,
+    ) -> None:
+        self._settings = settings
+        self._loop = loop
+        self._own = OwnInstances()
+        self.checking = Checking(loop, rng, call, self._on_standing, settings.scripts_max)
+        self._loads = loads
+        self._cpu = time.thread_time if counts_cpu else lambda: 0.0
+        self._cpu_s = self._measured_at = 0.0
+        self._announce = announce
+        self._announce_one = announce_one
+        self._declared = declared
+        self._paid_until = 0.0  # each change that is told takes `change_interval_s` of the time
+        self._announcing: asyncio.TimerHandle | None = None
+        self._measuring: asyncio.TimerHandle | None = None
+        self._started = False
+
+    # -- what happens to services
+
+    async def start(self, timeout_s: float) -> None:
+        """The node is a member: look after its services. Returns when all checks have said something, or in time."""
+        self._started = True
+        if self._settings.load_interval_s:
+            self._measure_later()
+        await self.checking.start(timeout_s)
+
+    def begin(self, description: Description, checks: Sequence[Check]) -> None:
+        """A service of ours begins; the cluster is told by whoever calls this."""
+        self._own.describe(description)
+        standing = self.checking.watch_over(description.service, checks, description.endpoint)
+        self._set_standing(description.service, standing)
+
+    def end(self, service: str) -> None:
+        """A service of ours has ended."""
+        self.checking.forget(service)
+
+    def compose(self, declared: Iterable[Offer]) -> Offers:
+        """What this node says of its services, now that these are declared."""
+        return self._own.compose(declared)
+
+    def compose_one(self, service: str) -> Offer | None:
+        """The current offer of one service; None if the service has ended."""
+        return self._own.compose_one(service, self._declared(service))
+
+    def register(self, offer: Offer, description: Description, checks: Sequence[Check]) -> None:
+        """Tell of a service that is not ours, and look after it.
+
+        Raises:
+            Conflict: This node serves one of this name.
+            BadRequest: There are too many.
+            Overloaded: This node says more than members accept.
+        """
+        service = offer.name
+        if not self._own.is_external(service):
+            if self._declared(service):
+                raise Conflict(f"service {service!r} is served by this node", hint="register it by another name")
+            if self._own.external_count >= self._settings.external_max:
+                raise BadRequest(f"{self._settings.external_max} services are registered here", hint="deregister some")
+        self._own.register(offer, description)
+        self._set_standing(service, self.checking.watch_over(service, checks, description.endpoint))
+        self._cancel_announcing()  # the record that has this service has all other changes too
+        try:
+            self._announce_one(service)
+        except Overloaded:
+            self.deregister(service)
+            raise
+
+    def deregister(self, service: str) -> None:
+        """Tell no more of it.
+
+        Raises:
+            NotFound: It was not registered here.
+        """
+        self._own.deregister(service)
+        self.checking.forget(service)
+        self._announce_soon()
+
+    def set_held(self, service: str, held: bool) -> None:
+        """Whether a service is to get no new calls.
+
+        Raises:
+            NotFound: This node has no such service.
+        """
+        if not self._declared(service) and not self._own.is_external(service):
+            raise NotFound(
+                f"this node has no service {service!r}", hint="`fdn service ls` lists the nodes that have it"
+            )
+        self._own.condition(service).is_held = held
+        self._announce_soon()
+
+    async def close(self) -> None:
+        """End every look."""
+        for timer in (self._announcing, self._measuring):
+            if timer is not None:
+                timer.cancel()
+        self._started = False
+        await self.checking.close()
+
+    # -- what is worth telling
+
+    def _on_standing(self, service: str, standing: ServiceStanding) -> None:
+        if self._set_standing(service, standing):
+            self._announce_soon()
+
+    def _set_standing(self, service: str, standing: ServiceStanding) -> bool:
+        """Returns whether it is worth telling: that a check says the same in other words is not."""
+        condition = self._own.condition(service)
+        if dataclasses.replace(standing, said="") == dataclasses.replace(condition.standing, said=""):
+            return False
+        condition.standing = standing
+        return True
+
+    def _announce_soon(self) -> None:
+        """Tell at once; but after `_AT_ONCE` times in a row only every `change_interval_s`, and all of it together."""
+        if not self._started or self._announcing is not None:
+            return
+        due_at = self._paid_until - _AT_ONCE * self._settings.change_interval_s
+        if due_at <= self._loop.time():
+            self._announce_if_accepted()
+        else:
+            self._announcing = self._loop.call_at(due_at, self._announce_if_accepted)
+
+    def _announce_if_accepted(self) -> None:
+        self._cancel_announcing()
+        self._paid_until = max(self._paid_until, self._loop.time()) + self._settings.change_interval_s
+        try:
+            self._announce()
+        except Overloaded as error:  # by a few words, since each service was accepted when it came
+            _log.warning("this node cannot announce the health of its services: %s", error)
+
+    def _cancel_announcing(self) -> None:
+        if self._announcing is not None:
+            self._announcing.cancel()
+            self._announcing = None
+
+    def _measure_later(self) -> None:
+        self._cpu_s, self._measured_at = self._cpu(), self._loop.time()
+        self._measuring = self._loop.call_later(self._settings.load_interval_s, self._measure)
+
+    def _measure(self) -> None:
+        computing = (self._cpu() - self._cpu_s) / max(self._loop.time() - self._measured_at, 1e-3)
+        changed = False
+        for service, busy in self._loads().items():
+            condition = self._own.condition(service)
+            if condition.load.take(max(busy, computing)):
+                changed = True
+        if changed:
+            self._announce_soon()
+        self._measure_later()

@@ -1,0 +1,122 @@
+"""Looks at a service from outside: connect, ask by HTTP, run a script. Each says how it is, and why, in a few words.
+
+Whoever calls them sets the limit on time. What a script leaves running when it is cancelled is killed with it.
+"""
+
+import asyncio
+import contextlib
+import os
+import shlex
+import signal
+import ssl
+from typing import Final
+from urllib.parse import urlsplit
+
+from fdn.registry.instance import Health
+from fdn.transports.resolver import addresses_of
+
+__all__ = ("NOTE_CHARACTERS_MAX", "Result", "ask_http", "brief", "connect_tcp", "run_script")
+
+Result = tuple[Health, str]
+NOTE_CHARACTERS_MAX: Final = 160
+_OUTPUT_BYTES_MAX: Final = 4096  # what a script writes beyond is read and dropped
+_STATUS_BYTES_MAX: Final = 4096
+
+
+def brief(text: str) -> str:
+    """The first line that says something, cut to what a record has room for."""
+    first = next((line.strip() for line in text.splitlines() if line.strip()), "")
+    printable = "".join(character if character.isprintable() else "?" for character in first)
+    return printable if len(printable) <= NOTE_CHARACTERS_MAX else printable[: NOTE_CHARACTERS_MAX - 3] + "..."
+
+
+async def _open(host: str, port: int, secure: bool = False) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Connect to the first address of `host` that accepts."""
+
+    async def connect(address: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        return await asyncio.open_connection(
+            address, port, ssl=secure or None, server_hostname=host if secure else None, limit=_STATUS_BYTES_MAX
+        )
+
+    *first, last = await addresses_of(host)
+    for address in first:
+        try:
+            return await connect(address)
+        except ssl.SSLError:
+            raise
+        except OSError:
+            continue
+    return await connect(last)
+
+
+async def connect_tcp(host: str, port: int) -> Result:
+    """Whether somebody listens there."""
+    try:
+        _, writer = await _open(host, port)
+    except OSError as error:
+        return Health.CRITICAL, brief(f"{host}:{port}: {error.strerror or error}")
+    writer.transport.abort()
+    return Health.PASSING, f"{host}:{port} accepts connections"
+
+
+async def ask_http(url: str) -> Result:
+    """What a GET is answered with; redirections are answers like any other, and not followed."""
+    address = urlsplit(url)
+    host, secure = address.hostname or "", address.scheme == "https"
+    port = address.port or (443 if secure else 80)
+    path = (address.path or "/") + (f"?{address.query}" if address.query else "")
+    try:
+        reader, writer = await _open(host, port, secure)
+    except OSError as error:  # what is wrong with a certificate, too
+        return Health.CRITICAL, brief(f"{host}:{port}: {error.strerror or error}")
+    try:
+        request = f"GET {path} HTTP/1.1\r\nHost: {address.netloc}\r\nUser-Agent: fdn\r\nConnection: close\r\n\r\n"
+        writer.write(request.encode("ascii", "replace"))
+        status = (await reader.readline()).decode("ascii", "replace").strip()
+    except (OSError, ValueError) as error:
+        return Health.CRITICAL, brief(f"GET {url}: {error}")
+    finally:
+        writer.transport.abort()
+    version, _, said = status.partition(" ")
+    if not version.startswith("HTTP/") or not said[:3].isdigit():
+        return Health.CRITICAL, brief(f"GET {url}: the answer is not HTTP: {status!r}")
+    health = Health.PASSING if said[0] == "2" else Health.WARNING if said[:3] == "429" else Health.CRITICAL
+    return health, brief(f"GET {url}: {said}")
+
+
+async def run_script(command: str) -> Result:
+    """What a program's exit status says, and the first line that it writes."""
+    starting = asyncio.ensure_future(
+        asyncio.create_subprocess_exec(
+            *shlex.split(command),
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.STDOUT,
+            start_new_session=True,  # so that what it starts can be ended with it
+        )
+    )
+    try:
+        process = await asyncio.shield(starting)
+    except OSError as error:
+        return Health.CRITICAL, brief(f"{command}: {error.strerror or error}")
+    except asyncio.CancelledError:
+        with contextlib.suppress(OSError):
+            await _end(await starting)  # it may have begun to work before asyncio has its pipes
+        raise
+    try:
+        assert process.stdout is not None
+        output = b""
+        while some := await process.stdout.read(_OUTPUT_BYTES_MAX):  # to the end: else it would wait for a reader
+            output += some[: _OUTPUT_BYTES_MAX - len(output)]
+        status = await process.wait()
+    finally:
+        if process.returncode is None:
+            await _end(process)
+    health = {0: Health.PASSING, 1: Health.WARNING}.get(status, Health.CRITICAL)
+    return health, brief(output.decode(errors="replace")) or f"exit status {status}"
+
+
+async def _end(process: asyncio.subprocess.Process) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)
+    await asyncio.shield(process.wait())

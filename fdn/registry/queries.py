@@ -1,0 +1,76 @@
+"""Answers to matches, kept up to date change by change, so that asking again costs a look-up. Pure."""
+
+import bisect
+from collections.abc import Iterable
+from typing import Any, Final
+
+from fdn.registry.index import Change, Index
+from fdn.registry.instance import Instance
+from fdn.registry.matching import Match, match_of
+from fdn.tables import TableTuple
+
+__all__ = ("Queries",)
+
+_KEPT_MAX: Final = 128  # each costs a test for each change
+
+
+class Queries:
+    """See the module."""
+
+    def __init__(self, index: Index) -> None:
+        self._index = index
+        self._kept: dict[tuple[str, str], _Query] = {}  # by service and match, the least lately used first
+
+    def find(self, text: str, service: str = "") -> tuple[Instance, ...]:
+        """The instances that match, best first; of one service, or of all.
+
+        Raises:
+            BadRequest: The match cannot be read.
+        """
+        key = service, text
+        query = self._kept.pop(key, None)
+        if query is None:
+            query = _Query(match_of(text), self._index.instances(service) if service else self._index.every())
+            if len(self._kept) >= _KEPT_MAX:
+                del self._kept[next(iter(self._kept))]
+        self._kept[key] = query
+        return query.found()
+
+    def take_in(self, changes: Iterable[Change]) -> None:
+        """The index has changed."""
+        for change in changes:
+            for (service, _), query in self._kept.items():
+                if service in ("", change.instance.service):
+                    query.take_in(change)
+
+
+class _Query:
+    """One match, and what matches, sorted."""
+
+    __slots__ = ("_found", "_match", "_ranked")
+
+    def __init__(self, match: Match, instances: Iterable[Instance]) -> None:
+        self._match = match
+        # A rank ends in service and node, so no two are equal, and instances are never compared.
+        self._ranked: list[tuple[Any, Instance]] = sorted(
+            [(match.rank(instance), instance) for instance in instances if match.test(instance)], key=_rank
+        )
+        self._found: tuple[Instance, ...] | None = None
+
+    def found(self) -> tuple[Instance, ...]:
+        if self._found is None:
+            self._found = TableTuple([instance for _, instance in self._ranked])
+        return self._found
+
+    def take_in(self, change: Change) -> None:
+        match = self._match
+        if change.before is not None and match.test(change.before):
+            del self._ranked[bisect.bisect_left(self._ranked, match.rank(change.before), key=_rank)]
+            self._found = None
+        if change.after is not None and match.test(change.after):
+            bisect.insort(self._ranked, (match.rank(change.after), change.after), key=_rank)
+            self._found = None
+
+
+def _rank(ranked: tuple[Any, Instance]) -> Any:
+    return ranked[0]

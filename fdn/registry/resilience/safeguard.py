@@ -1,0 +1,143 @@
+"""What one policy knows of one service: how much of what it allows is used, and how the calls fared."""
+
+from collections.abc import Callable
+
+from fdn._dataclass import dataclass
+from fdn.calls.retry_budget import RetryBudget
+from fdn.errors import Overloaded, Unreachable
+from fdn.registry.resilience.breaker import Breaker, BreakerState
+from fdn.registry.resilience.latencies import Latencies
+from fdn.registry.resilience.rates import Rate, SlidingWindow, TokenBucket
+from fdn.settings.policy import Policy
+
+__all__ = ("Safeguard", "SafeguardStats")
+
+
+@dataclass(frozen=True, slots=True)
+class SafeguardStats:
+    """Counters since the start."""
+
+    breaker: str  # closed, open, or trial (one call at a time)
+    under_way: int  # calls in flight
+    calls: int
+    refused: int  # calls that a limit or the breaker refused
+    failed: int  # calls that finally failed, including refused calls
+    retried: int  # retries
+    out_of_budget: int  # retries that `retry_share_max` forbade
+    hedged: int  # calls that were made at a second instance as well
+    hedges_won: int  # hedged calls that the second instance answered first
+
+
+class Safeguard:
+    """See the module.
+
+    Args:
+        service: Its name.
+        now: The time.
+        on_breaker: Told of each change of the breaker.
+
+    Attributes:
+        latencies: Of tries that were answered.
+        n_calls, n_failed, n_retried, n_hedged, n_won: See `SafeguardStats`.
+    """
+
+    def __init__(
+        self,
+        service: str,
+        policy: Policy,
+        now: float = 0.0,
+        on_breaker: Callable[[BreakerState, int, int], None] = lambda *_: None,
+    ) -> None:
+        self.service = service
+        self.policy = policy
+        self._budget = RetryBudget(policy.retry_share_max, now)
+        self.latencies = Latencies()
+        self._breaker = Breaker(policy.breaker_share, policy.breaker_calls_min, policy.breaker_open_s, on_breaker)
+        self._rate: Rate = (TokenBucket if policy.rate_kind == "bucket" else SlidingWindow)(policy.rate_window_s)
+        self._under_way = 0
+        self.n_calls = self.n_failed = self.n_retried = self.n_hedged = self.n_won = 0
+        self._n_refused = self._n_starved = 0
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no call is under way."""
+        return not self._under_way
+
+    def enter(self, members: int, now: float) -> None:
+        """A call begins; `leave` when it has ended.
+
+        Args:
+            members: Among how many nodes a limit of the cluster is shared.
+
+        Raises:
+            Overloaded: There are as many as the policy allows.
+        """
+        policy = self.policy
+        self.n_calls += 1
+        if policy.calls_max and self._under_way >= policy.calls_max:
+            self._n_refused += 1
+            raise Overloaded(
+                f"{self._under_way} calls to {self.service} are under way (calls_max)",
+                hint="make fewer at once, or raise calls_max of its policy",
+            )
+        if policy.rate_max:
+            most = policy.rate_max / (members if policy.rate_scope == "cluster" else 1)
+            if not self._rate.take(most, now):
+                self._n_refused += 1
+                raise Overloaded(
+                    f"more than {most:g} calls to {self.service} in {policy.rate_window_s:g} s (rate_max)",
+                    hint="call more slowly, or raise rate_max of its policy",
+                )
+        self._under_way += 1
+
+    def leave(self) -> None:
+        """A call has ended."""
+        self._under_way -= 1
+
+    def may_try_again(self, now: float) -> bool:
+        """Whether the budget has one more try, which is then counted."""
+        allowed = self._budget.take(self.n_calls, now)
+        self._n_starved += not allowed
+        return allowed
+
+    def admit(self, now: float) -> int:
+        """A try begins; returns what `report` wants with its outcome.
+
+        Raises:
+            Unreachable: The breaker is open.
+        """
+        change = self._breaker.admit(now)
+        if change is None:
+            self._n_refused += 1
+            raise Unreachable(
+                f"the circuit breaker of {self.service} is open: too many calls have failed",
+                hint=f"it is tried again within {self._breaker.refused_s(now):.1f} s; `fdn service policy` shows more",
+                breaker=self._breaker.state.value,
+            )
+        return change
+
+    def report(self, change: int, took_s: float, failed: bool | None, now: float) -> None:
+        """A try has ended; None if its caller gave up."""
+        self._breaker.report(change, failed, now)
+        if failed is False:
+            self.latencies.hear(took_s, now)
+
+    def hedge_after_s(self) -> float:
+        """How long to wait for the first instance before a second is asked; 0 if none is to be."""
+        policy = self.policy
+        usual_s = self.latencies.percentile(policy.hedge_percentile) if policy.hedge_percentile else None
+        return max(policy.hedge_after_s, usual_s or 0.0)
+
+    def stats(self) -> SafeguardStats:
+        """See there."""
+        return SafeguardStats(
+            breaker=self._breaker.state.value,
+            under_way=self._under_way,
+            calls=self.n_calls,
+            refused=self._n_refused,
+            failed=self.n_failed,
+            retried=self.n_retried,
+            out_of_budget=self._n_starved,
+            hedged=self.n_hedged,
+            hedges_won=self.n_won,
+        )

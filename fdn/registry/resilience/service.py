@@ -1,0 +1,386 @@
+"""Calls by a policy: limits, breaker, further tries and hedges around what `Caller.call` does.
+
+A service without a policy, or with one that only says who is next, never comes here: `Resilience.call` hands its calls
+on as they are. The layers have one order, which `fdn.settings.policy` names.
+"""
+
+import asyncio
+import contextlib
+import functools
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from fdn._dataclass import dataclass
+from fdn.calls.caller import Caller
+from fdn.calls.retry import Retry, was_not_begun
+from fdn.context import scope_var
+from fdn.errors import DeadlineExceeded, Error, may_have_run, retry_needs_s
+from fdn.messages.directory import Route
+from fdn.messages.observers import instant
+from fdn.registry.balancing.pool import Choice, InstanceStats
+from fdn.registry.balancing.service import Balancing
+from fdn.registry.directory import RegistryDirectory
+from fdn.registry.resilience.breaker import BreakerState
+from fdn.registry.resilience.safeguard import Safeguard, SafeguardStats
+from fdn.registry.resilience.verdict import is_failure, may_repeat
+from fdn.runtime.facts import BreakerChanged, Fact
+from fdn.runtime.send_options import SendOptions
+from fdn.runtime.view import EMPTY_VIEW, View
+from fdn.settings.policy import Policy
+
+__all__ = ("Resilience", "ServiceStats", "ServicesStats")
+
+_ONCE: Final = Retry(0)
+_AIMS_MAX: Final = 4096  # targets that need not be looked up again
+_MATCHES_MAX: Final = 64  # of one target
+_SAFEGUARDS_MAX: Final = 1024
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceStats:
+    """This node's view of a service that it calls."""
+
+    instances: Mapping[str, InstanceStats]  # by node id; at most 64, failing and busy instances first
+    policies: Mapping[str, SafeguardStats]  # counters for each configured or per-call policy
+
+
+@dataclass(frozen=True, slots=True)
+class ServicesStats:
+    """Services that this node calls by a policy."""
+
+    services: Mapping[str, ServiceStats]
+
+
+class _Aim:
+    """What is known of a target under a policy, until the cluster changes.
+
+    Attributes:
+        idempotent: Whether it may run twice.
+        own: Whether the policy is one of single calls, which the directory does not know.
+        choices: Then, by what instances must be like: who is next.
+    """
+
+    __slots__ = ("choices", "idempotent", "own", "safeguard")
+
+    def __init__(self, safeguard: Safeguard, idempotent: bool, own: bool) -> None:
+        self.safeguard = safeguard
+        self.idempotent = idempotent
+        self.own = own
+        self.choices: dict[str, Choice] = {}
+
+
+class _Call:
+    """One call, over all of its tries.
+
+    Attributes:
+        asked: The nodes that were asked, in order.
+        match: What an instance must be like.
+        may_have_run: Whether any try may have been carried out.
+    """
+
+    __slots__ = ("aim", "asked", "deadline_at", "decoder", "match", "may_have_run", "options", "payload", "target")
+
+    def __init__(
+        self,
+        target: str,
+        payload: Any,
+        aim: _Aim,
+        deadline_at: float,
+        decoder: "msgspec.msgpack.Decoder[Any]",
+        options: SendOptions | None,
+    ) -> None:
+        self.target = target
+        self.payload = payload
+        self.aim = aim
+        self.may_have_run = False
+        self.deadline_at = deadline_at
+        self.decoder = decoder
+        self.options = None if options is None else options.without_match()
+        self.match = "" if options is None else options.match
+        self.asked: list[str] = []
+
+
+class Resilience:
+    """See the module. Everything belongs to the user's loop.
+
+    Args:
+        timeout_s: Of a call that does not say itself.
+        publish: Takes facts.
+    """
+
+    def __init__(
+        self,
+        caller: Caller,
+        balancing: Balancing,
+        directory: RegistryDirectory,
+        timeout_s: float,
+        loop: asyncio.AbstractEventLoop,
+        publish: Callable[[Fact], None],
+    ) -> None:
+        self._caller = caller
+        self._balancing = balancing
+        self._directory = directory
+        self._timeout_s = timeout_s
+        self._loop = loop
+        self._now = loop.time
+        self._publish = publish
+        self._view = EMPTY_VIEW
+        self._members = 0  # that are alive; counted when somebody asks
+        self._revision = 0
+        self._aims: dict[tuple[str, Policy | None], _Aim | None] = {}
+        self._safeguards: dict[tuple[str, Policy], Safeguard] = {}
+
+    def on_view(self, view: View) -> None:
+        """The cluster has changed."""
+        self._view = view
+        self._caller.attempts.on_view(view)
+        self._members = 0
+        if self._directory.index.revision != self._revision:
+            self._revision = self._directory.index.revision
+            self._aims.clear()
+
+    def call(
+        self,
+        target: str,
+        payload: Any,
+        timeout_s: float | None,
+        decoder: "msgspec.msgpack.Decoder[Any]",
+        retry: Retry | None,
+        options: SendOptions | None = None,
+        policy: Policy | None = None,
+    ) -> Coroutine[Any, Any, Any]:
+        """As `Caller.call`, by the policy that is given, or else by that of the service.
+
+        Args:
+            retry: Takes the place of the policy's `retries`. Who gives it says that the call may run twice.
+
+        Raises:
+            As `Caller.call`; and where it is awaited:
+            Overloaded: A limit of the policy is reached.
+            Unreachable: The breaker is open.
+        """
+        try:
+            aim = self._aims[target, policy]
+        except KeyError:
+            try:
+                aim = self._aim(target, policy)
+            except Error as error:
+                return _raise(error)
+        if aim is None:
+            return self._caller.call(target, payload, timeout_s, decoder, retry, options)
+        deadline_at = self._now() + (self._timeout_s if timeout_s is None else timeout_s)
+        return self._guarded(_Call(target, payload, aim, deadline_at, decoder, options), retry)
+
+    def stats(self) -> ServicesStats:
+        """See there."""
+        now = self._now()
+        by_service: dict[str, dict[str, SafeguardStats]] = {service: {} for service in self._balancing.pools}
+        for (service, policy), safeguard in self._safeguards.items():
+            by_service.setdefault(service, {})[str(policy)] = safeguard.stats()
+        return ServicesStats(
+            {
+                service: ServiceStats(
+                    {one.node: one for one in pool.stats(now)} if pool is not None else {}, by_service[service]
+                )
+                for service in sorted(by_service)
+                for pool in (self._balancing.pools.get(service),)
+            }
+        )
+
+    # -- one call
+
+    async def _guarded(self, call: _Call, retry: Retry | None) -> Any:
+        safeguard = call.aim.safeguard
+        scope = scope_var.get()
+        if scope is not None and scope.deadline_at:
+            call.deadline_at = min(call.deadline_at, scope.deadline_at)
+        try:
+            safeguard.enter(self._count_members(), self._now())
+            try:
+                return await self._insist(call, retry)
+            finally:
+                safeguard.leave()
+        except Error as error:
+            safeguard.n_failed += 1
+            observer = self._caller.recorder.beside(self._caller.observer)
+            if not call.asked and observer is not None:  # the policy refused it before any try
+                instant(observer, "call.out", call.target, None, "", error)
+            if call.may_have_run:
+                may_have_run(error)
+            raise
+
+    def _count_members(self) -> int:
+        if not self._members:
+            self._members = max(1, sum(member.status == "alive" for member in self._view.members.values()))
+        return self._members
+
+    async def _insist(self, call: _Call, retry: Retry | None) -> Any:
+        """Try until there is an answer, or no further try is right."""
+        safeguard, policy = call.aim.safeguard, call.aim.safeguard.policy
+        tries = retry or Retry(policy.retries, policy.retry_pause_s, max(1.0, policy.retry_pause_s))
+        may_run_twice = call.aim.idempotent or retry is not None
+        made = 0
+        while True:
+            before = len(call.asked)
+            try:
+                hedge_after_s = safeguard.hedge_after_s() if call.aim.idempotent else 0.0
+                has_retry = may_run_twice and made < tries.attempts
+                if hedge_after_s:
+                    return await self._hedged(call, hedge_after_s, has_retry)
+                return await self._try(call, has_retry)
+            except Error as error:
+                now = self._now()
+                if not error.node and len(call.asked) > before and was_not_begun(error, "") and self._others(call):
+                    continue  # it cannot be reached, and another one can be asked at no cost
+                made += 1
+                if made > tries.attempts or not may_repeat(error, call.asked[-1] if call.asked else "", may_run_twice):
+                    raise
+                pause = tries.pause(made, self._caller.rng)
+                if now + pause + retry_needs_s(error) >= call.deadline_at:
+                    raise
+                if not (error.facts.get("abandoned") and not error.node) and not safeguard.may_try_again(now):
+                    raise
+            safeguard.n_retried += 1
+            if pause:
+                await self._caller.pause(pause)
+
+    async def _try(self, call: _Call, has_retry: bool) -> Any:
+        """Ask one instance. With `has_retry`, the attempt is abandoned when its node becomes suspect."""
+        safeguard = call.aim.safeguard
+        began_at = self._now()
+        left_s = call.deadline_at - began_at
+        if left_s <= 0:
+            raise DeadlineExceeded(f"the deadline had passed before {call.target} was asked", hint="allow more time")
+        change = safeguard.admit(began_at)
+        limit_s = safeguard.policy.try_timeout_s
+        failed: bool | None = None
+        try:
+            target = self._next(call)
+            with self._watched(call) if has_retry else contextlib.nullcontext():
+                answer = await self._caller.call(
+                    target,
+                    call.payload,
+                    min(left_s, limit_s) if limit_s else left_s,
+                    call.decoder,
+                    _ONCE,
+                    call.options,
+                )
+            failed = False
+            return answer
+        except Error as error:
+            call.may_have_run = call.may_have_run or not error.retryable
+            # What was raised here, before anybody was asked, says nothing of the service.
+            failed = is_failure(error) or (False if error.node else None)
+            raise
+        finally:
+            now = self._now()
+            safeguard.report(change, now - began_at, failed, now)
+
+    async def _hedged(self, call: _Call, after_s: float, has_retry: bool) -> Any:
+        """Ask one instance, and when it takes long, a second one as well: the first answer counts."""
+        safeguard = call.aim.safeguard
+        first = self._loop.create_task(self._try(call, has_retry))
+        tries = {first}
+        try:
+            await asyncio.wait(tries, timeout=after_s)
+            if not first.done() and self._others(call) and safeguard.may_try_again(self._now()):
+                safeguard.n_hedged += 1
+                tries.add(self._loop.create_task(self._try(call, has_retry)))
+            waiting = tries
+            while waiting:
+                done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+                for one in done:
+                    if not one.cancelled() and one.exception() is None:
+                        safeguard.n_won += one is not first
+                        return one.result()
+            return first.result()  # which raises
+        finally:
+            for one in tries:
+                one.cancel()
+                one.add_done_callback(_forget)
+
+    def _watched(self, call: _Call) -> contextlib.AbstractContextManager[object]:
+        node = call.asked[-1] or self._route(call).only
+        return self._caller.attempts.begin(node, call.target, SendOptions(match=call.match) if call.match else None)
+
+    def _next(self, call: _Call) -> str:
+        """The instance to ask now, as a target."""
+        if "@" in call.target:
+            call.asked.append("")
+            return call.target
+        route = self._route(call)
+        choice = self._choice(call, route) if call.aim.own else None
+        key = None if call.options is None else call.options.key
+        if call.asked:
+            node = (choice or route).next_but(call.asked)
+        elif key is None:
+            node = (choice or route).next()
+        else:
+            node = (choice and choice.of_key(key)) or route.of_key(key)
+        call.asked.append(node)
+        return f"{call.target}@{node}"
+
+    def _choice(self, call: _Call, route: Route) -> Choice:
+        choices = call.aim.choices
+        choice = choices.get(call.match)
+        if choice is None:
+            if len(choices) >= _MATCHES_MAX:
+                choices.clear()
+            choice = self._balancing.chosen_by(call.target, route.nodes, call.aim.safeguard.policy)
+            choices[call.match] = choice
+        return choice
+
+    def _route(self, call: _Call) -> Route:
+        if call.match:
+            return self._directory.route_matching(call.target, call.match)
+        return self._directory.route(call.target)
+
+    def _others(self, call: _Call) -> bool:
+        """Whether there are instances that this call has not asked yet."""
+        if "@" in call.target:
+            return False
+        try:
+            return any(node not in call.asked for node in self._route(call).nodes)
+        except Error:
+            return False
+
+    # -- what is known of a target
+
+    def _aim(self, target: str, policy: Policy | None) -> _Aim | None:
+        if len(self._aims) >= _AIMS_MAX:
+            self._aims.clear()
+        name = target.partition("@")[0]
+        held = policy or self._balancing.policy(name)
+        offered = self._directory.index.serving(name)
+        aim: _Aim | None = None
+        if held is not None and offered and (policy is not None or held.guards):
+            twice = all(name in instance.idempotent for instance in offered)
+            aim = _Aim(self._safeguard(offered[0].service, held), twice, own=policy is not None)
+        if offered:  # else anybody's misspelling would be kept
+            self._aims[target, policy] = aim
+        return aim
+
+    def _safeguard(self, service: str, policy: Policy) -> Safeguard:
+        safeguard = self._safeguards.get((service, policy))
+        if safeguard is None:
+            if len(self._safeguards) >= _SAFEGUARDS_MAX:
+                self._safeguards = {key: one for key, one in self._safeguards.items() if not one.is_idle}
+            safeguard = Safeguard(service, policy, self._now(), functools.partial(self._on_breaker, service))
+            self._safeguards[service, policy] = safeguard
+        return safeguard
+
+    def _on_breaker(self, service: str, state: BreakerState, failed: int, tries: int) -> None:
+        if state is not BreakerState.TRIAL:
+            self._publish(BreakerChanged(self._now(), service, state.value, failed, tries))
+
+
+async def _raise(error: Error) -> None:
+    raise error
+
+
+def _forget(task: "asyncio.Task[Any]") -> None:
+    """Nobody asks for its outcome any more."""
+    if not task.cancelled():
+        task.exception()

@@ -1,0 +1,30 @@
+"""What the checks of one service amount to. Pure."""
+
+from fdn._dataclass import dataclass
+from fdn.registry.instance import Health
+
+__all__ = ("ServiceStanding",)
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceStanding:
+    """See the module.
+
+    Attributes:
+        health: The worst of those that tell of it.
+        is_ready: Whether each has said something, and those of readiness pass.
+        check: The one that decides; empty when all is well.
+        said: What it said, in other words each time.
+        is_known: Whether it has said anything.
+    """
+
+    health: Health = Health.PASSING
+    is_ready: bool = True
+    check: str = ""
+    said: str = ""
+    is_known: bool = True
+
+    @property
+    def note(self) -> str:
+        """Why it is so, for people."""
+        return f"{self.check}: {self.said}" if self.check else ""

@@ -1,0 +1,133 @@
+"""Writes the kernel's changes into the journal: members, leaders, topology, keys, services and the node's start."""
+
+import binascii
+import contextlib
+import dataclasses
+import functools
+import sys
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, Final
+
+from fdn import __version__
+from fdn.registry.index import Change
+from fdn.runtime import facts
+from fdn.runtime.journal import Journal
+from fdn.runtime.view import View
+from fdn.settings import Settings
+
+if TYPE_CHECKING:
+    from fdn.declarations import AppContents
+
+__all__ = ("ChangeRecorder",)
+
+_REQUESTS: Final = {"fdn.topology.set": "topology", "fdn.keys.put": "keys", "fdn.raft.transfer": "leader"}
+_REQUEST_EFFECT_S: Final = 10.0
+_PER_NODE: Final = ("name", "bind", "advertise", "join", "data_dir", "key_file", "audit_file", "http", "dns")
+_FILES_MAX: Final = 2000
+
+
+class ChangeRecorder:
+    """Each member also records the changes of the other members, so an entry outlives its subject."""
+
+    def __init__(self, journal: Journal, now: Callable[[], float]) -> None:
+        self._journal = journal
+        self._now = now
+        self._callers: dict[str, tuple[str, float]] = {}
+        self._has_joined = False  # the members and services that a node finds when it joins are no changes
+
+    def request_hooks(self) -> dict[str, Callable[[str], None]]:
+        """Return the callbacks that learn which caller asked for a change, by system request."""
+        return {request: functools.partial(self._on_request, kind) for request, kind in _REQUESTS.items()}
+
+    def on_joined(self, name: str, settings: Settings, apps: Sequence["AppContents"]) -> None:
+        """Record the node's start, with checksums of its settings and of its handlers' packages."""
+        self._has_joined = True
+        handlers = [each.target for app in apps for each in app.services]
+        handlers += [each.handler for app in apps for each in app.subscriptions]
+        handlers += [each.handler for app in apps for each in app.timers]
+        modules = {getattr(getattr(each, "func", each), "__module__", None) or "fdn" for each in handlers}
+        packages = frozenset(module.partition(".")[0] for module in modules) - {"fdn"}
+        shared = [getattr(settings, each.name) for each in dataclasses.fields(settings) if each.name not in _PER_NODE]
+        code = f", code {_code_checksum(packages):08x}" if packages else ""
+        text = f"{name} started: fdn {__version__}{code}, settings {binascii.crc32(ascii(shared).encode()):08x}"
+        self._journal.write("deployment", name, text, cause="process start", actor=name)
+
+    def on_keys(self, difference: str) -> None:
+        """Record that another set of keys and rules is in force."""
+        text = "authorised keys or rules changed"
+        self._journal.write("keys", "authorized", text, cause=difference, actor=self._caller("keys"), key=difference)
+
+    def on_fact(self, fact: facts.Fact) -> None:
+        """Record a fact, if it is a change of the cluster."""
+
+        def write(kind: str, subject: str, text: str, cause: str, actor: str, level: str = "info") -> None:
+            age_s = max(0.0, self._now() - fact.at)
+            self._journal.write(kind, subject, text, cause=cause, actor=actor, key=text, level=level, age_s=age_s)
+
+        match fact:
+            case facts.MemberAlive(name=name) if self._has_joined and fact.before != "suspect":
+                write("member", name, f"{name} joined", fact.before and f"it was {fact.before}", name)
+            case facts.MemberDead(name=name) if self._has_joined:
+                write("member", name, f"{name} died", fact.reason, _name(fact.by), "error")
+            case facts.MemberLeft(name=name) if self._has_joined:
+                write("member", name, f"{name} left", fact.reason, name)
+            case facts.LeaderChanged(name=name) if name:
+                write("leader", name, f"{name} leads consensus in term {fact.term}", fact.cause, self._caller("leader"))
+            case facts.TopologyChanged() if self._has_joined:
+                text = f"topology changed from {fact.before} to {fact.after}"
+                write("topology", "topology", text, fact.why, self._caller("topology"))
+            case facts.TopologySwitchEnded() if fact.why_not:
+                text = f"topology switch rolled back to {fact.topology}"
+                write("topology", "topology", text, fact.why_not, self._caller("topology"), "warning")
+            case facts.ClusterLinkUp():
+                write("federation", fact.link, f"link {fact.link} is up", "", fact.gateway)
+            case facts.ClusterLinkDown():
+                write("federation", fact.link, f"link {fact.link} is down", fact.reason, "", "warning")
+            case facts.InstanceEjected():
+                text = f"{fact.service} on {fact.name} was ejected from load balancing"
+                write("healing", fact.service, text, f"{fact.failures} consecutive failures", "balancer", "warning")
+            case facts.InstanceReturned():
+                text = f"{fact.service} on {fact.name} is back in load balancing"
+                write("healing", fact.service, text, "it answers again", "balancer")
+            case facts.BreakerChanged():
+                text = f"the circuit breaker of {fact.service} is {fact.state}"
+                level = "warning" if fact.state == "open" else "info"
+                write("healing", fact.service, text, f"{fact.failed} of {fact.tries} calls failed", "breaker", level)
+
+    def on_instances(self, changes: Iterable[Change], view: View) -> None:
+        """Record the instances that came, went or changed their version."""
+        for change in changes if self._has_joined else ():
+            before, after, cause = change.before, change.after, ""
+            instance = after or before
+            if instance is None or (before and after and before.version == after.version):
+                continue
+            name, node = f"{instance.service} {instance.version}".strip(), instance.node_name
+            if after is None:
+                member = view.members.get(instance.node)
+                cause = f"its node is {member.status}" if member and member.status in ("dead", "left") else "withdrawn"
+            elif before is not None:
+                cause = f"replaces version {before.version or 'none'}"
+            text = f"{name} is up on {node}" if after else f"{name} is gone from {node}"
+            self._journal.write("service", instance.service, text, cause=cause, actor=node, key=text)
+
+    def _on_request(self, kind: str, caller: str) -> None:
+        self._callers[kind] = _name(caller), self._now()
+
+    def _caller(self, kind: str) -> str:
+        caller, at = self._callers.pop(kind, ("", 0.0))
+        return caller if caller and self._now() - at < _REQUEST_EFFECT_S else ""
+
+
+def _name(peer: str) -> str:
+    return peer.rpartition("-")[0] or peer
+
+
+@functools.lru_cache(16)
+def _code_checksum(packages: frozenset[str]) -> int:
+    checksum = 0
+    for name in sorted(name for name in list(sys.modules) if name.partition(".")[0] in packages)[:_FILES_MAX]:
+        path = str(getattr(sys.modules.get(name), "__file__", ""))
+        if path.endswith(".py"):
+            with contextlib.suppress(OSError), open(path, "rb") as file:
+                checksum = binascii.crc32(file.read(), checksum)
+    return checksum

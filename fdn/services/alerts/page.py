@@ -1,0 +1,40 @@
+"""The feed of alerts, and the actions on them."""
+
+import asyncio
+from collections.abc import Mapping
+from typing import Any, Final
+
+from fdn.durations import to_seconds
+from fdn.services.dashboard.details.queries import Parameters, SystemAsk, given, selection
+
+__all__ = ("ACTIONS", "FEEDS")
+
+_ROWS_MAX: Final = 200
+
+
+async def alerts(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+    """The worst open alerts in their order, the silences, and the history of the selected range."""
+    start, end = selection(parameters)
+    state, past = await asyncio.gather(ask("fdn.alerts.ls", {}), ask("fdn.alerts.history", {"limit": _ROWS_MAX}))
+    rows = [row for row in past["history"] if start <= row["at"] <= end]
+    return {
+        "alerts": {alert["id"]: alert | {"order": index} for index, alert in enumerate(state["alerts"][:_ROWS_MAX])},
+        "omitted": len(state["alerts"][_ROWS_MAX:]),
+        "history": {row["id"]: row | {"alert": row["alert"]["text"] or row["alert"]["id"]} for row in rows},
+        **given(state, "silences", "notifier", "outputs"),
+    }
+
+
+async def acknowledge(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
+    """Acknowledge the alerts that fit `match`, or `close` them."""
+    await ask("fdn.alerts.ack", {"match": fields["match"], "by": fields["actor"], **given(fields, "comment", "close")})
+
+
+async def silence(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
+    """Silence the alerts that fit `match` for a `duration`. A duration of 0 ends the silence."""
+    request = {"match": fields["match"], "for_s": to_seconds("duration", fields["duration"]), "by": fields["actor"]}
+    await ask("fdn.alerts.silence", request | given(fields, "comment"))
+
+
+FEEDS: Final = {"alerts": alerts}
+ACTIONS: Final = {"alerts.ack": acknowledge, "alerts.silence": silence}

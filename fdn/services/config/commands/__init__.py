@@ -1,0 +1,3 @@
+"""The subcommands of `fdn config` that read and change the live configuration."""
+
+__all__ = ()

@@ -1,0 +1,273 @@
+"""The subcommands of `fdn config` that change the live configuration of a running cluster."""
+
+import contextlib
+import json
+import re
+import sys
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import click
+
+from fdn.cli.examples import examples
+from fdn.cli.options import Invocation, duration, output_options, target_options
+from fdn.cli.output import note, printable
+from fdn.errors import BadRequest, ConfigError, Conflict, Error, NotFound
+from fdn.services.config.commands.reading import RELEASE, author, emit_rows, node_option, request, tell_silent, written
+from fdn.text import check_encoding, decode, trim, unquote
+from fdn.units import parse_share
+
+__all__ = ("COMMANDS",)
+
+_OUTCOMES: Final = {
+    "stable": "release {number} is in force on {nodes}",
+    "trial": "release {number} is on trial on {nodes}; `fdn config history` shows the outcome",
+    "reverted": "release {number} is reverted",
+    "pending": "there is no majority: the change is in force on {nodes}, and merges when the cluster heals",
+    "override": "the override is in force on {nodes}",
+}
+
+
+def share(text: str) -> float:
+    """The type of an option that takes a share of the nodes."""
+    try:
+        number = parse_share(text)
+    except ValueError:
+        number = 0
+    if not 0 < number < 1:
+        raise click.BadParameter("expected a share above 0 and below 1, such as 0.2 or 20%")
+    return number
+
+
+_why = click.option("--why", default="", help="The reason, which `explain` and `history` show.")
+_first = click.option("--first", type=share, help="Try it on this share of the nodes first (0.2 with --watch).")
+_watch = click.option("--watch", "watch_s", type=duration, help="The length of the trial (10m with --first).")
+_base = click.option("--base", type=RELEASE, help="Refuse paths that have changed since this release.")
+_assignments = click.argument("assignments", nargs=-1, required=True, metavar="PATH=VALUE...")
+
+
+@examples(
+    "fdn config set shop.timeout_s=500ms shop.retries=2 --why 'slow database'",
+    "fdn config set shop.batch=64 --first 20% --watch 10m",
+    "fdn config set fdn.log.level=debug --node n2",
+)
+@click.command("set")
+@output_options
+@target_options
+@_assignments
+@_why
+@node_option
+@_first
+@_watch
+@_base
+@click.pass_obj
+def set_values(invocation: Invocation, /, assignments: Sequence[str], **options: Any) -> None:
+    """Make one release of all given values. The VALUE - reads standard input, which suits a secret."""
+    _change(invocation, "set", values=_values(assignments), **options)
+
+
+@examples("fdn config unset shop.timeout_s", "fdn config unset fdn.log.level --node n2")
+@click.command("unset")
+@output_options
+@target_options
+@click.argument("paths", nargs=-1, required=True)
+@_why
+@node_option
+@_first
+@_watch
+@click.pass_obj
+def unset(invocation: Invocation, /, paths: Sequence[str], **options: Any) -> None:
+    """Make a release without PATHS, so that their lower layers apply."""
+    _change(invocation, "set", unset=paths, **options)
+
+
+@examples("fdn config edit shop --why 'sale'", "fdn config edit --base 17")
+@click.command("edit")
+@output_options
+@target_options
+@click.argument("path", default="")
+@_why
+@_first
+@_watch
+@click.option("--base", "--release", type=RELEASE, help="Edit this release, not the stable one.")
+@click.pass_obj
+def edit(invocation: Invocation, /, path: str, base: int | None, **options: Any) -> None:
+    """Edit the values under PATH in $EDITOR. Others' later changes stay; a change of the same path is refused."""
+    answer = request(invocation, "get", path=path)
+    base = answer["release"] if base is None else base
+    released = {it["path"]: it["after"] for it in request(invocation, "diff", old=0, new=base, path=path)}
+    local = {row["path"]: next(it for it in (row, *row["below"]) if not it["at"])["value"] for row in answer["values"]}
+    before = local | released
+    lines = [f"# Release {base}. Values are JSON or plain text. Deleting a line unsets its path."]
+    text = click.edit("\n".join((*lines, *(f"{key} = {written(before[key])}" for key in sorted(before)), "")))
+    while text and trim(text):
+        after, problems = _read_edited(text, before)
+        values = {key: value for key, value in after.items() if key not in before or value != before[key]}
+        removed = sorted(released.keys() - after.keys())
+        if not (values or removed or problems):
+            break
+        try:
+            if problems:
+                raise BadRequest(problems[0], hint="nothing has changed")
+            _change(invocation, "set", values=values, unset=removed, base=base, **options)
+        except Error as error:
+            if not _edits_again(error):
+                public = {row["path"] for row in answer["values"] if not row["secret"]}
+                edits = [f"{key} = {written(it)}" if key in public else key for key, it in values.items()]
+                if edits := edits + [f"unset {key}" for key in removed]:
+                    note(printable(f"note: your edit was: {', '.join(edits)}"))
+                raise
+            text = click.edit(text, require_save=False)
+        else:
+            return
+    note("nothing has changed")
+    emit_rows(invocation, [])
+
+
+@examples("fdn config rollback", "fdn config rollback 17 --why 'checkout fails'")
+@click.command("rollback")
+@output_options
+@target_options
+@click.argument("release", type=RELEASE, required=False)
+@_why
+@click.pass_obj
+def rollback(invocation: Invocation, /, release: int | None, why: str) -> None:
+    """Release the values of RELEASE again. Without it, revert the trial or undo the last release."""
+    _change(invocation, "rollback", release=release, why=why)
+
+
+@examples("fdn config promote", "fdn config promote --why 'checked by hand'")
+@click.command("promote")
+@output_options
+@target_options
+@_why
+@click.pass_obj
+def promote(invocation: Invocation, /, why: str) -> None:
+    """Give the release on trial to all nodes, without waiting for its watch."""
+    _change(invocation, "promote", why=why)
+
+
+@examples("fdn config override shop.open=false --for 30m --why 'cut off'", "fdn config override fdn.log.level=debug")
+@click.command("override")
+@output_options
+@target_options
+@_assignments
+@click.option("--for", "--ttl", "ttl_s", type=duration, default="1h", show_default=True, help="Its lifetime.")
+@_why
+@node_option
+@click.pass_obj
+def override(invocation: Invocation, /, assignments: Sequence[str], **options: Any) -> None:
+    """Set temporary values on the reachable nodes, above all layers. This needs no majority."""
+    _change(invocation, "override", values=_values(assignments), **options)
+
+
+@examples("fdn config keep shop.open", "fdn config keep shop --why 'still needed'")
+@click.command("keep")
+@output_options
+@target_options
+@click.argument("path")
+@_why
+@click.pass_obj
+def keep(invocation: Invocation, /, path: str, why: str) -> None:
+    """Turn the overrides under PATH into a release."""
+    _change(invocation, "keep", path=path, why=why)
+
+
+@examples("fdn config drop shop.open", "fdn config drop shop")
+@click.command("drop")
+@output_options
+@target_options
+@click.argument("path")
+@_why
+@click.pass_obj
+def drop(invocation: Invocation, /, path: str, why: str) -> None:
+    """End the overrides under PATH."""
+    invocation.emit(request(invocation, "drop", path=path, why=why, author=author(invocation)))
+
+
+@examples("fdn config learn shop.batch --watch 5m", "fdn config learn --stop")
+@click.command("learn")
+@output_options
+@target_options
+@click.argument("path", default="")
+@click.option("--stop", is_flag=True, help="Stop learning, and revert the running experiment.")
+@_first
+@_watch
+@click.pass_obj
+def learn(invocation: Invocation, /, path: str, stop: bool, **options: Any) -> None:
+    """Tune the bounded number PATH: try neighbouring values in trials, and keep those that measure better."""
+    if not (path or stop):
+        raise click.UsageError("give a PATH, or --stop")
+    invocation.emit(request(invocation, "learn", path="" if stop else path, author=author(invocation), **options))
+
+
+def _change(invocation: Invocation, verb: str, **payload: Any) -> None:
+    row = request(invocation, verb, author=author(invocation), **payload)
+    if invocation.is_json:
+        invocation.emit(row)
+    else:
+        emit_rows(invocation, row["changes"], "path", "before", "after")
+        nodes = ", ".join(row["nodes"]) if 0 < len(row["nodes"]) <= 8 else f"{len(row['nodes'])} nodes"
+        click.echo(printable(_OUTCOMES[row["state"]].format(number=row["number"], nodes=nodes)))
+    tell_silent(row, "" if verb == "override" else "; each checks the change before it applies it")
+    for line in row["notes"]:
+        note(printable(f"note: {line}"))
+
+
+def _values(words: Sequence[str]) -> dict[str, str]:
+    """Read PATH=VALUE words, or PATH VALUE. No message repeats a word, which may be a secret."""
+    if "=" not in words[0] and (len(words) == 2 or (len(words) == 3 and words[1] == "=")):
+        words = [f"{words[0]}={words[-1]}"]
+    values = {}
+    for place, word in enumerate(words, 1):
+        path, sign, value = word.partition("=")
+        if not sign or trim(path) in values:
+            raise click.UsageError(f"argument {place} is not PATH=VALUE, or repeats a path")
+        values[trim(path)] = _from_stdin(place) if value == "-" else value
+    return values
+
+
+def _from_stdin(place: int) -> str:
+    """Read one value. Empty input is refused, so that a failed command before the pipe erases no secret."""
+    if sys.stdin.isatty():
+        return str(click.prompt(f"value {place}", hide_input=True, err=True))
+    text = decode(sys.stdin.buffer.read()).removesuffix("\n")
+    try:
+        check_encoding(text)
+    except ValueError as error:
+        raise click.UsageError(f"standard input is {error}") from None
+    if not text:
+        raise click.UsageError(f"standard input has no value for argument {place}; PATH= sets empty text")
+    return text
+
+
+def _edits_again(error: Error) -> bool:
+    if not (isinstance(error, BadRequest | ConfigError | Conflict | NotFound) and sys.stdin.isatty()):
+        return False
+    note(printable("; ".join(filter(None, (error.message, error.hint)))))
+    return click.confirm("Edit again?", default=True, err=True)
+
+
+def _read_edited(text: str, before: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
+    """Return the values, and the problem of each unreadable line. A JSON value may span lines."""
+    values, problems, lines, number = dict[str, Any](), [], text.split("\n"), 0
+    while number < len(lines):
+        line, number = trim(lines[number]), number + 1
+        if not line or line.startswith("#"):
+            continue
+        path, sign, plain = map(trim, line.partition("="))
+        if not sign or path in values:
+            problems.append(f"line {number} {'repeats a path' if sign else 'is not PATH = VALUE'}")
+            continue
+        values[path], rest = unquote(plain), "\n".join((plain, *lines[number:]))
+        with contextlib.suppress(ValueError, RecursionError):
+            parsed, end = json.JSONDecoder().raw_decode(rest)
+            if re.match(r"([ \t]+#.*|[ \t]*)$", rest[end:], re.MULTILINE):
+                # Only the field's type can tell whether 1.10 is a number, a version or a password.
+                is_text = isinstance(parsed, int | float) and isinstance(before.get(path), str | None)
+                values[path] = rest[:end] if is_text else parsed
+                number += rest.count("\n", 0, end)
+    return values, problems
+
+
+COMMANDS: Final = (set_values, unset, edit, rollback, promote, override, keep, drop, learn)

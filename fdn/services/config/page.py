@@ -1,0 +1,79 @@
+"""The feeds of the live configuration, and the actions on it. Values travel as text, and secrets arrive masked."""
+
+import asyncio
+import functools
+import json
+from collections.abc import Mapping
+from typing import Any, Final
+
+from fdn.durations import to_seconds
+from fdn.errors import BadRequest, Conflict
+from fdn.services.dashboard.details.queries import Parameters, SystemAsk, given
+from fdn.units import parse_share
+
+__all__ = ("ACTIONS", "FEEDS")
+
+VERBS: Final = ("set", "rollback", "promote", "keep", "drop", "fix")
+
+_VALUES: Final = ("value", "before", "after", "running", "expected", "ours", "theirs", "kept")
+_DRIFT_ROWS_MAX: Final = 200
+
+
+async def config(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+    """The values under `path` as `node` runs them, the release on trial, and the overrides."""
+    status, found = await asyncio.gather(
+        ask("fdn.config.status", {}), ask("fdn.config.get", given(parameters, "path", "node"))
+    )
+    return {
+        "release": found["release"],
+        "values": {row["path"]: _as_text(row) for row in found["values"]},
+        "missing": dict.fromkeys(found["silent"], "silent"),
+        **_as_text(given(status, "trial", "overrides")),
+    }
+
+
+async def releases(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+    """The newest releases."""
+    return {"releases": _as_text(await ask("fdn.config.history", {}))}
+
+
+async def drift(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+    """The values that differ from the desired ones, and the paths that no program reads."""
+    report = await ask("fdn.config.drift", {})
+    rows = {kind: _as_text(report[kind][:_DRIFT_ROWS_MAX]) for kind in ("drift", "unread")}
+    return rows | {"missing": dict.fromkeys(report["silent"], "silent")}
+
+
+async def change(verb: str, ask: SystemAsk, fields: Mapping[str, Any]) -> None:
+    """Send one of `VERBS`. With `trial`, that release must still be on trial."""
+    request = {"author": fields["actor"], **given(fields, "why", "path", "node", "base", "release")}
+    if verb == "set":
+        # The dialog of a secret opens empty, so an untouched dialog must not erase the secret.
+        if fields["value"] == "" and (await ask("fdn.config.explain", given(fields, "path")))["secret"]:
+            raise BadRequest("the new secret is empty", hint="enter it, or remove it with `fdn config unset`")
+        request["values"] = {request.pop("path"): fields["value"]}
+    if "first" in fields:
+        try:
+            request["first"] = parse_share(str(fields["first"]))
+        except ValueError:
+            raise BadRequest(f"{fields['first']!r} is not a share of the nodes", hint="write 20% or 0.2") from None
+        request["watch_s"] = to_seconds("watch", fields["watch"])
+    if "trial" in fields:
+        status = await ask("fdn.config.status", {})
+        if (status["trial"] or {}).get("release") != fields["trial"]:
+            raise Conflict(f"the trial of release {fields['trial']} has ended", hint="look at the releases")
+        request["release"] = status["release"]
+    await ask(f"fdn.config.{verb}", request)
+
+
+def _as_text(data: Any, field: str = "") -> Any:
+    """Spell each value as an operator types it. A merge patch would drop a null, and JavaScript would round an int."""
+    if field in _VALUES:
+        return data if isinstance(data, str) else json.dumps(data, ensure_ascii=False, default=repr)
+    if isinstance(data, dict):
+        return {name: _as_text(value, name) for name, value in data.items()}
+    return [_as_text(each) for each in data] if isinstance(data, list | tuple) else data
+
+
+FEEDS: Final = {"config": config, "releases": releases, "drift": drift}
+ACTIONS: Final = {f"config.{verb}": functools.partial(change, verb) for verb in VERBS}

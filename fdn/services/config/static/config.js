@@ -1,0 +1,148 @@
+// Live configuration: each value with its origin, the release on trial, overrides, drift and history.
+
+import { action } from "./actions.js";
+import { h } from "./dom.js";
+import { refresh, saved } from "./feeds.js";
+import { number, time } from "./format.js";
+import * as ui from "./widgets.js";
+
+const WHY = { why: ["Reason"] };
+const STATES = { stable: "ok", trial: "warn", reverted: "bad" };
+const EFFECTS = {
+  Stage: "Some nodes try the value first. It is rolled back if they do worse than the other nodes.",
+  Promote: "The trial ends, and all nodes get this release.",
+  Abort: "The trial ends, and its nodes return to the stable release.",
+  "Roll back": "A new release restores all values of that release, and so undoes every later change.",
+  Keep: "All overrides of this path end, and their values become a release.",
+  Drop: "All overrides of this path end, and the values that they hide apply again.",
+  Fix: "The nodes read the release and their files again. Where nodes differ, the majority's value becomes a release.",
+};
+
+const value = (text) => ui.code(text ?? "unset");
+const changes = (all) =>
+  all.map(({ path, before, after }) => h("p", path, " ", ui.quiet(value(before), " → "), value(after)));
+const conflict = ({ path, policy, ours, theirs, kept }) => [
+  h("p", ui.mark("warn"), `Conflict at ${path}: `, value(ours), " met the cut-off edit ", value(theirs)),
+  h("p.quiet", `The policy ${policy} kept `, value(kept)),
+];
+const reasoned = (label, name, values, about, fields = WHY) =>
+  action(label, `config.${name}`, values, { about, effect: EFFECTS[label], fields });
+const controls = (draw) => ui.figure("Action", null, (_, row) => h(".tools", draw(row)));
+
+const OVERRIDES = [
+  ui.column("Path", "path"),
+  ui.prose("Value", "value", (text, row) => [value(text), " ", ui.quiet(row.why)]),
+  ui.column("Nodes", "nodes", (nodes) => ui.several(nodes)),
+  ui.moment("Ends", "ends_at"),
+  controls(({ path }) => [
+    reasoned("Keep", "keep", { path }, `the override of ${path}`),
+    reasoned("Drop", "drop", { path }, `the override of ${path}`),
+  ]),
+];
+const DRIFT = [
+  ui.column("Node", "node", (name) => [ui.mark("warn"), ui.nodeLink(name)]),
+  ui.column("Path", "path"),
+  ui.column("Runs", "running", value),
+  ui.column("Expected", "expected", value),
+  ui.prose("Reason", "reason"),
+];
+
+export const configPage = ({ path, node }) => [
+  ui.heading("Configuration", ui.filter("Path; fdn for node settings", "path"), ui.filter("As seen by node", "node")),
+  ui.live("config", { path, node }, (data) => [
+    data.trial && trialCard(data.trial),
+    ui.card("Values", valueTable(data, path, node), data.release > 0 && ui.tag(`release ${data.release}`)),
+    data.overrides.length > 0 && ui.card("Overrides", ui.table("overrides", data.overrides, OVERRIDES)),
+  ]),
+  ui.card("Releases", ui.live("releases", {}, releaseTable)),
+  ui.live("drift", { once: true }, driftCards),
+];
+
+const driftCards = ({ drift, unread }) => [
+  ui.card(
+    "Drift",
+    ui.table("drift", drift, DRIFT, { none: "Every node that answered runs the desired values." }),
+    !saved && ui.button("Check again", refresh),
+    drift.length > 0 && reasoned("Fix", "fix", {}, "the drift"),
+  ),
+  unread.length > 0 &&
+    ui.card(
+      "Unused paths",
+      ui.table("unread", unread, [ui.column("Path", "path"), ui.prose("Reason", "reason")], { first: 5 }),
+    ),
+];
+
+function trialCard({ release, nodes, at, watch_s, author, why }) {
+  const about = `release ${release}`;
+  return ui.card(
+    `Release ${release} is on trial`,
+    ui.facts({ Nodes: ui.several(nodes), Until: time(at + watch_s), By: author, Reason: why }),
+    reasoned("Promote", "promote", { trial: release }, about),
+    reasoned("Abort", "rollback", { trial: release }, about),
+  );
+}
+
+function valueTable({ values, release: base }, prefix, node) {
+  const origin = (_, { source, author, why, note, below }) => [
+    [source, author, why].filter(Boolean).join(" · "),
+    note && h("p", ui.mark("warn"), note),
+    below.map((lower) => h("p.quiet", `hides ${lower.layer} `, value(lower.value))),
+  ];
+  const edit = ({ name: path, value: text, secret, releasable = true }) => {
+    if (!releasable) return ui.quiet("change it in fdn.toml");
+    const fields = { value: ["Value", secret ? "" : text, "textarea"], ...WHY };
+    const staged = {
+      ...fields,
+      first: ["Share of the nodes that get it first", "20%"],
+      watch: ["Watch them for", "10m"],
+    };
+    const needsRestart = path.startsWith("fdn.") && path !== "fdn.log.level";
+    return [
+      reasoned("Set", "set", { path, base, node }, `${path} on ${node ?? "all nodes"}`, fields),
+      !node && !needsRestart && reasoned("Stage", "set", { path, base }, path, staged),
+    ];
+  };
+  const fields = [
+    ui.column("Path", "name"),
+    ui.column("Value", "value", value, "value"),
+    ui.column("Layer", "layer", ui.tag),
+    ui.prose("Origin", "source", origin),
+    controls(edit),
+  ];
+  return ui.table("values", ui.rowsOf(values), fields, {
+    none: prefix ? "No value has this path." : ["No node has read a ", ui.code("fdn.Config"), " yet."],
+  });
+}
+
+function releaseTable({ releases }) {
+  const current = releases.find(({ state }) => state === "stable");
+  const fields = [
+    ui.column("Release", "number", (release, { state }) => [
+      ui.mark(STATES[state]),
+      number(release),
+      " ",
+      ui.tag(state),
+    ]),
+    ui.moment(),
+    ui.prose("Changes", null, (_, row) => [
+      changes(row.changes),
+      row.conflicts.map(conflict),
+      h("p.quiet", row.why),
+      h("p.quiet", row.evidence),
+    ]),
+    ui.column("By", "author"),
+    controls(
+      (row) =>
+        row !== current &&
+        row.state === "stable" &&
+        reasoned("Roll back", "rollback", { release: row.number }, `to release ${row.number}`),
+    ),
+  ];
+  return ui.table("releases", releases, fields, { first: 10 });
+}
+
+// prettier-ignore
+export const PAGES = [
+  { page: "config", group: "Data", place: 3, title: "Configuration", draw: configPage,
+    icon: "M2 5h12M2 11h12M6 3v4M10 9v4" },
+];

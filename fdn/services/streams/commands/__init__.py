@@ -1,0 +1,3 @@
+"""The commands `fdn stream` and `fdn events`."""
+
+__all__ = ()

@@ -1,0 +1,74 @@
+"""`fdn events`: everything that happened to one business key or trace."""
+
+import json
+from typing import Any, Final
+
+import click
+
+from fdn.cli.connection import connected
+from fdn.cli.examples import examples
+from fdn.cli.gathered import clock, milliseconds, note_missing
+from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.output import Column, jsonable, note
+from fdn.errors import NotFound
+
+__all__ = ("command",)
+
+_COLUMNS: Final = (
+    Column("at", show=clock),
+    Column("kind"),
+    Column("target"),
+    Column("node"),
+    Column("duration_ms", "TOOK", show=milliseconds),
+    Column("trace_id", "TRACE", wide=True),
+    Column("caller", wide=True),
+    Column("detail"),
+)
+
+
+@examples("fdn events story order-4711", "fdn events story 4bf92f3577b34da6a3ce929d0e0e4736")
+@click.group("events")
+def command() -> None:
+    """Follow one business key or trace through all nodes.
+
+    `fdn sub '>'` prints all events as they come, and `fdn stream replay STREAM` prints stored events.
+    """
+
+
+@examples("fdn events story order-4711", "fdn events story 4711 --since 2h --json")
+@command.command("story")
+@output_options
+@target_options
+@click.option("--since", metavar="WHEN", default="7d", help="A time ago, a date, or journal:ID (default 7d).")
+@click.option(
+    "-n", "--limit", type=click.IntRange(1, 10_000), default=200, help="Newest entries to show (default 200)."
+)
+@click.argument("key")
+@click.pass_obj
+def tell(invocation: Invocation, /, key: str, since: str, limit: int) -> None:
+    """Show the events, calls and errors of a business key or trace, in order.
+
+    KEY is a trace id, a header value or a subject token. In durable streams, it also matches an event's key, its id and
+    any value in its payload. The story includes the whole trace of each match.
+    """
+    from fdn.services.streams.consumers.clients import client_access
+    from fdn.services.streams.consumers.story import story
+    from fdn.sync.agreement import blocking_on_client
+
+    with connected(invocation) as client:
+        found = blocking_on_client(story(client_access(client.call, client.timeout), key, since, limit), False)
+    note_missing(found)
+    if found["truncated"]:
+        note("note: older entries are left out; raise --limit, or use a more specific key")
+    if not found["entries"]:
+        hint = "raise --since; to find calls and unstored events, send the key as a header"
+        raise NotFound(f"no stored event and no recent span mentions {key!r}", hint=hint)
+    rows = jsonable(found["entries"])
+    invocation.emit(rows if invocation.is_json else [{**row, "detail": _detail(row)} for row in rows], *_COLUMNS)
+
+
+def _detail(row: dict[str, Any]) -> str:
+    if row["kind"] != "stored":
+        return str(row["error"] or "ok")
+    payload = json.dumps(row["payload"], default=repr, ensure_ascii=False)
+    return f"{row['stream']}/{row['sequence']} {payload if len(payload) <= 80 else payload[:77] + '...'}"

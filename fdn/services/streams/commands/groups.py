@@ -1,0 +1,205 @@
+"""`fdn stream consumer` and `fdn stream dead`: durable groups and their dead letters."""
+
+import json
+import re
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from fdn.cli.confirmation import confirm
+from fdn.cli.connection import connected
+from fdn.cli.examples import examples
+from fdn.cli.gathered import clock, echo
+from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.output import Column, jsonable, note, printable
+from fdn.errors import BadRequest, DeadlineExceeded, NoQuorum, NotFound, Unreachable
+
+if TYPE_CHECKING:
+    from fdn.sync import Client
+
+__all__ = ("GROUP_COLUMNS", "ask_each", "ask_stream", "consumer", "dead", "event_record")
+
+GROUP_COLUMNS: Final = (
+    *map(Column, ("stream", "group", "pattern")),
+    Column("consumers", show=lambda names: ", ".join(names) if 0 < len(names) < 4 else str(len(names))),
+    *map(Column, ("lag", "running", "retrying", "handled", "dead", "expired")),
+    *(Column(key, wide=True) for key in ("position", "redelivered", "ordered_by")),
+    Column("problem", show=lambda text: text or "-"),
+)
+_LETTERS: Final = (Column("id"), Column("at", show=clock), *map(Column, ("subject", "attempts", "consumer", "error")))
+_selection = click.argument("words", metavar="[STREAM[/GROUP[/SEQUENCE]]]", nargs=-1)
+_yes = click.option("--yes", "-y", "--force", "-f", is_flag=True, help="Do not ask for confirmation.")
+
+
+def ask_stream(client: "Client", verb: str, **fields: Any) -> Any:
+    """Send the request `fdn.stream.VERB`."""
+    return client.call(f"fdn.stream.{verb}", fields, channel="coordination")
+
+
+def ask_each(client: "Client", verb: str, streams: Sequence[str], *, partial: bool) -> Iterator[Any]:
+    """Ask the leader of each stream. With `partial`, a stream without an answer is a note instead of an error."""
+    for stream in streams:
+        try:
+            yield ask_stream(client, verb, stream=stream)
+        except (DeadlineExceeded, NoQuorum, Unreachable) as error:
+            if not partial:
+                raise
+            note(printable(f"note: no answer from stream {stream}: {error.message}"))
+
+
+def event_record(event: Any) -> dict[str, Any]:
+    """Return a `DurableEvent` as plain values."""
+    names = ("stream", "sequence", "at", "subject", "id", "key", "origin", "trace_id")
+    fields = {name: getattr(event, name) for name in names}
+    return {**fields, "headers": dict(event.headers), "payload": jsonable(event.payload)}
+
+
+@examples("fdn stream consumer ls", "fdn stream consumer rm orders billing")
+@click.group("consumer")
+def consumer() -> None:
+    """List and remove durable consumer groups."""
+
+
+@examples("fdn stream consumer ls", "fdn stream consumer ls orders billing -o wide")
+@consumer.command("ls")
+@output_options
+@target_options
+@click.argument("words", metavar="[STREAM] [GROUP]", nargs=-1)
+@click.pass_obj
+def list_groups(invocation: Invocation, /, words: tuple[str, ...]) -> None:
+    """List the groups with their consumers and backlog.
+
+    LAG counts the unacknowledged events, and the later events of the stream. EXPIRED counts the events that retention
+    removed before the group had finished them.
+    """
+    with connected(invocation) as client:
+        invocation.emit(_groups(client, _split(words)), *GROUP_COLUMNS)
+
+
+@examples("fdn stream consumer rm orders billing", "fdn stream consumer rm orders billing --yes")
+@consumer.command("rm")
+@output_options
+@target_options
+@_yes
+@click.argument("stream")
+@click.argument("group", default="")
+@click.pass_obj
+def remove_group(invocation: Invocation, /, stream: str, group: str, yes: bool) -> None:
+    """Remove a group's position and dead letters. Its subscriptions stop."""
+    if not group:
+        stream, _, group = stream.partition("/")
+    if not group:
+        raise click.UsageError("name a stream and a group, as in orders/billing")
+    with connected(invocation) as client:
+        confirm(f"Remove group {group} of stream {stream}, with its position and dead letters?", yes)
+        ask_stream(client, "group.delete", stream=stream, group=group)
+    invocation.emit({"stream": stream, "group": group, "removed": True})
+
+
+@examples("fdn stream dead ls", "fdn stream dead show orders/billing/17", "fdn stream dead retry orders/billing")
+@click.group("dead")
+def dead() -> None:
+    """Inspect, retry and drop the events that handlers have given up."""
+
+
+@examples("fdn stream dead ls", "fdn stream dead ls orders/billing --json")
+@dead.command("ls")
+@output_options
+@target_options
+@click.option("-n", "--limit", type=click.IntRange(1, 1000), default=100, help="Letters per group (default 100).")
+@_selection
+@click.pass_obj
+def list_letters(invocation: Invocation, /, words: tuple[str, ...], limit: int) -> None:
+    """List dead letters, the oldest event first."""
+    with connected(invocation) as client:
+        answers = [answer for _, answer in _letters(client, words, limit)]
+    rows = [row for answer in answers for row in answer["letters"]]
+    if (total := sum(answer["total"] for answer in answers)) > len(rows):
+        note(f"note: {len(rows)} of {total} dead letters are shown; --limit shows more")
+    invocation.emit(rows, *_LETTERS)
+
+
+@examples("fdn stream dead show orders/billing/17", "fdn stream dead show orders billing 17 --json")
+@dead.command("show")
+@output_options
+@target_options
+@click.argument("words", metavar="ID", nargs=-1, required=True)
+@click.pass_obj
+def show_letter(invocation: Invocation, /, words: tuple[str, ...]) -> None:
+    """Show a dead letter with its payload and traceback."""
+    from fdn.services.streams.consumers.event import opened, unpack_events
+
+    with connected(invocation) as client:
+        found = _letters(client, words)
+        if (total := sum(answer["total"] for _, answer in found)) != 1:
+            raise _not_one(words, total)
+        letter = ask_stream(client, "dead.show", **found[0][0])
+    events = [event_record(opened(letter["stream"], each)) for each in unpack_events(letter.pop("event"))]
+    if not events:
+        note("note: retention has removed this large payload")
+    letter |= {name: events[0][name] if events else None for name in ("key", "origin", "headers", "payload")}
+    payload = Column("payload", show=lambda value: json.dumps(value, ensure_ascii=False))
+    invocation.emit(letter, *_LETTERS, Column("headers"), payload)
+    if not invocation.is_json:
+        echo("", *letter["traceback"].splitlines())
+
+
+def _add_resolution(verb: str, done: str, line: str) -> None:
+    @examples(f"fdn stream dead {verb} orders/billing/17", f"fdn stream dead {verb} orders/billing")
+    @dead.command(verb, help=f"{line}\n\nName one letter, or a stream or group for all its letters.")
+    @output_options
+    @target_options
+    @click.option("--all", "everything", is_flag=True, help="Without a stream, select the letters of all streams.")
+    @_yes
+    @_selection
+    @click.pass_obj
+    def resolve(invocation: Invocation, /, words: tuple[str, ...], everything: bool, yes: bool) -> None:
+        if not words and not everything:
+            raise click.UsageError("name a dead letter, a stream or a group, or pass --all")
+        with connected(invocation) as client:
+            found = _letters(client, words)
+            if verb == "drop" and found and not found[0][0]["sequence"]:
+                confirm(f"Drop {sum(answer['total'] for _, answer in found)} dead letter(s)?", yes)
+            invocation.emit({done: sum(ask_stream(client, f"dead.{verb}", **query) for query, _ in found)})
+
+
+_add_resolution("retry", "retried", "Deliver dead letters to their group again, with fresh retries.")
+_add_resolution("drop", "dropped", "Remove dead letters. Their events stay in the stream.")
+
+
+def _split(words: Sequence[str]) -> list[str]:
+    return [part for word in words for part in word.split("/")]
+
+
+def _groups(client: "Client", names: list[str]) -> list[dict[str, Any]]:
+    """Return all groups, or those of a stream, of a group name, or of both."""
+    if len(names) > 2 or not all(names):
+        raise click.UsageError(f"{'/'.join(names)!r}: expected a stream, a group, or both")
+    if len(names) == 2:
+        return list(ask_stream(client, "groups", stream=names[0], group=names[1]))
+    streams = ask_stream(client, "find", pattern=">")
+    if names and names[0] in streams:
+        streams, names = names, []
+    answers = ask_each(client, "groups", streams, partial=len(streams) > 1)
+    groups = [row for rows in answers for row in rows if names in ([], [row["group"]])]
+    if names and not groups:
+        raise NotFound(f"no stream or group is named {names[0]!r}", hint="`fdn stream consumer ls` lists them")
+    return groups
+
+
+def _letters(client: "Client", words: Sequence[str], limit: int = 1) -> list[tuple[dict[str, Any], Any]]:
+    """Return the query and the listing of each selected group that has letters. A sequence number must select one."""
+    names = _split(words)
+    sequence = int(names.pop()) if names and re.fullmatch("[1-9][0-9]{0,17}", names[-1]) else 0
+    groups = [row for row in _groups(client, names) if row["dead"]]
+    queries = [{"stream": row["stream"], "group": row["group"], "sequence": sequence} for row in groups]
+    found = [(it, answer) for it in queries if (answer := ask_stream(client, "dead.ls", **it, limit=limit))["total"]]
+    if sequence and len(found) != 1:
+        raise _not_one(words, len(found))
+    return found
+
+
+def _not_one(words: Sequence[str], count: int) -> Exception:
+    kind = BadRequest if count else NotFound
+    return kind(f"{count or 'no'} dead letters match {'/'.join(words)}", hint="pass an id from `fdn stream dead ls`")

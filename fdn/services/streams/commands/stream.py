@@ -1,0 +1,220 @@
+"""`fdn stream`: declare durable streams, and read their events."""
+
+import itertools
+import json
+from collections.abc import Callable
+from typing import Any, Final, TypeVar
+
+import click
+
+from fdn.cli.calling import write_value
+from fdn.cli.confirmation import confirm
+from fdn.cli.connection import connected
+from fdn.cli.examples import examples
+from fdn.cli.gathered import clock, echo
+from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.output import Column, Output, Printer
+from fdn.errors import NotFound
+from fdn.services.streams.commands.groups import GROUP_COLUMNS, ask_each, ask_stream, consumer, dead, event_record
+from fdn.services.streams.commands.match import command as match
+from fdn.units import format_duration, format_size
+
+__all__ = ("command",)
+
+_Command = TypeVar("_Command", bound=Callable[..., Any])
+_FOREVER_S: Final = 36_500 * 86_400
+_COLUMNS: Final = (
+    Column("name"),
+    Column("subjects"),
+    Column("events"),
+    Column("bytes", show=format_size),
+    Column("first", wide=True),
+    Column("last"),
+    Column("keep", show=lambda seconds: format_duration(seconds) if 0 < seconds < _FOREVER_S else "forever"),
+    Column("events_max", wide=True, show=lambda count: str(count or "-")),
+    Column("bytes_max", wide=True, show=lambda size: format_size(size) if size else "-"),
+    Column("dedup_window", wide=True, show=format_duration),
+    Column("copies", wide=True, show=lambda count: str(count or "up to 3")),
+    Column("leader"),
+    Column("holders"),
+    Column("epoch", wide=True),
+    Column("behind", wide=True),
+    Column("problem", show=lambda text: text or "-"),
+)
+
+
+@examples(
+    "fdn stream create orders --subjects 'orders.>' --copies 3 --keep 7d",
+    "fdn stream replay orders --since 2h",
+    "fdn stream dead ls",
+)
+@click.group("stream", commands=[consumer, dead, match])
+def command() -> None:
+    """Manage durable streams, their consumers and dead letters."""
+
+
+def _declaration(function: _Command) -> _Command:
+    for option in (
+        click.argument("more", metavar="[SUBJECT]...", nargs=-1),
+        click.argument("name"),
+        click.option("--dedup-window", "--dupe-window", metavar="DURATION", help="Time in which an id is stored once."),
+        click.option("--bytes-max", "--max-bytes", metavar="SIZE", help="Remove the oldest events beyond this size."),
+        click.option("--events-max", "--max-msgs", type=int, help="Remove the oldest events beyond this count."),
+        click.option("--keep", "--max-age", metavar="DURATION", help="Remove older events (7d for a new stream)."),
+        click.option("--copies", "--replicas", type=int, help="Nodes that store it (up to 3 for a new stream)."),
+        click.option("--subjects", "--subject", metavar="PATTERN", multiple=True, help="Repeat it, or use commas."),
+    ):
+        function = option(function)
+    return function
+
+
+def _fields(subjects: tuple[str, ...], more: tuple[str, ...], **limits: Any) -> dict[str, Any]:
+    patterns = [each for text in (*subjects, *more) for each in text.replace(",", " ").split() or [text]]
+    return {name: value for name, value in {"subjects": patterns or None, **limits}.items() if value is not None}
+
+
+@examples("fdn stream create orders", "fdn stream create audit --subjects 'login.*,logout.*' --keep 90d --copies 3")
+@command.command("create")
+@output_options
+@target_options
+@_declaration
+@click.pass_obj
+def create(invocation: Invocation, /, name: str, **given: Any) -> None:
+    """Create a stream. Without subjects, it stores NAME.>."""
+    with connected(invocation) as client:
+        made = ask_stream(client, "create", name=name, **{"subjects": [f"{name}.>"], **_fields(**given)})
+    invocation.emit(made, *_COLUMNS)
+
+
+@examples("fdn stream update orders --keep 30d", "fdn stream update orders --copies 5")
+@command.command("update")
+@output_options
+@target_options
+@_declaration
+@click.pass_obj
+def update(invocation: Invocation, /, name: str, **given: Any) -> None:
+    """Change a stream's subjects, copies or retention."""
+    with connected(invocation) as client:
+        invocation.emit(ask_stream(client, "update", name=name, **_fields(**given)), *_COLUMNS)
+
+
+@examples("fdn stream ls", "fdn stream ls -o wide")
+@command.command("ls")
+@output_options
+@target_options
+@click.pass_obj
+def ls(invocation: Invocation, /) -> None:
+    """List the streams."""
+    with connected(invocation) as client:
+        invocation.emit(client.streams.list(), *_COLUMNS)
+
+
+@examples("fdn stream info orders", "fdn stream info orders --json")
+@command.command("info")
+@output_options
+@target_options
+@click.argument("name")
+@click.pass_obj
+def info(invocation: Invocation, /, name: str) -> None:
+    """Show a stream's settings, copies and consumer groups."""
+    with connected(invocation) as client:
+        found = ask_stream(client, "info", name=name)
+        groups = [row for rows in ask_each(client, "groups", [name], partial=True) for row in rows]
+    invocation.emit({**found, "groups": groups}, *_COLUMNS)
+    if groups and not invocation.is_json:
+        echo("")
+        invocation.emit(groups, *GROUP_COLUMNS[1:])
+
+
+@examples("fdn stream rm orders", "fdn stream rm orders --yes")
+@command.command("rm")
+@output_options
+@target_options
+@click.option("--yes", "-y", "--force", "-f", is_flag=True, help="Do not ask for confirmation.")
+@click.argument("name")
+@click.pass_obj
+def rm(invocation: Invocation, /, name: str, yes: bool) -> None:
+    """Delete a stream with its events, groups and dead letters."""
+    with connected(invocation) as client:
+        confirm(f"Delete stream {name} with all its events?", yes)
+        ask_stream(client, "delete", name=name)
+    invocation.emit({"name": name, "deleted": True})
+
+
+@examples("fdn stream purge orders", "fdn stream purge orders --yes")
+@command.command("purge")
+@output_options
+@target_options
+@click.option("--yes", "-y", "--force", "-f", is_flag=True, help="Do not ask for confirmation.")
+@click.argument("name")
+@click.pass_obj
+def purge(invocation: Invocation, /, name: str, yes: bool) -> None:
+    """Remove a stream's events. Its groups and dead letters stay."""
+    with connected(invocation) as client:
+        confirm(f"Remove all events of stream {name}?", yes)
+        invocation.emit(ask_stream(client, "purge", name=name), *_COLUMNS)
+
+
+@examples("fdn stream recover orders", "fdn stream recover orders --yes")
+@command.command("recover")
+@output_options
+@target_options
+@click.option("--yes", "-y", "--force", "-f", is_flag=True, help="Do not ask for confirmation.")
+@click.argument("name")
+@click.pass_obj
+def recover(invocation: Invocation, /, name: str, yes: bool) -> None:
+    """Continue a stream after the permanent loss of most copies.
+
+    A stream with a majority of its copies stays unchanged.
+    """
+    with connected(invocation) as client:
+        confirm(f"Give up the events that only the unavailable copies of stream {name} hold?", yes)
+        invocation.emit(ask_stream(client, "recover", name=name), *_COLUMNS)
+
+
+@examples("fdn stream get orders 4711", "fdn stream get orders 4711 --json")
+@command.command("get")
+@output_options
+@target_options
+@click.argument("name")
+@click.argument("sequence", type=click.IntRange(1, 2**62))
+@click.pass_obj
+def get(invocation: Invocation, /, name: str, sequence: int) -> None:
+    """Show one stored event."""
+    with connected(invocation) as client:
+        event = next(client.replay(stream=name, from_sequence=sequence), None)
+    if event is None:
+        raise NotFound(f"stream {name} has no event {sequence}", hint=f"`fdn stream info {name}` shows the last one")
+    invocation.emit(event_record(event) | ({} if invocation.is_json else {"at": clock(event.at)}))
+
+
+@examples(
+    "fdn stream replay orders --since 2h",
+    "fdn stream replay 'orders.*.created' --from-sequence 4711 --json",
+    "fdn stream replay orders --since 2030-01-31T12:00 --speed 1 --follow",
+)
+@command.command("replay")
+@output_options
+@target_options
+@click.option("--since", metavar="WHEN", help="Start at a time ago (2h), a date, or journal:ID.")
+@click.option("--until", metavar="WHEN", help="End at a time ago, a date, or journal:ID.")
+@click.option("--from-sequence", type=click.IntRange(1, 2**62), metavar="N", help="Start at this sequence number.")
+@click.option("--speed", type=float, help="1 keeps the original pauses, and 10 is ten times as fast.")
+@click.option("--follow", "-f", is_flag=True, help="Go on with new events, until Ctrl-C.")
+@click.option("--count", type=click.IntRange(min=1), help="Exit after this number of events.")
+@click.option("--raw", is_flag=True, help="Print only the payload: text without quotes, bytes as they are.")
+@click.argument("source", metavar="STREAM|PATTERN")
+@click.pass_obj
+def replay(invocation: Invocation, /, source: str, count: int | None, raw: bool, **options: Any) -> None:
+    """Print stored events. With --json, each event is one line."""
+    with connected(invocation, reconnect=True) as client:
+        is_name = "." not in source and source not in "*>" and source in ask_stream(client, "find", pattern=">")
+        events = client.replay(stream=source, **options) if is_name else client.replay(source, **options)
+        for event in map(event_record, itertools.islice(events, count)):
+            if raw:
+                write_value(invocation, event["payload"], raw=True)
+            elif invocation.is_json:
+                Printer(Output.NDJSON).emit(event)
+            else:
+                payload = json.dumps(event["payload"], default=repr, ensure_ascii=False)
+                echo(f"{event['stream']}/{event['sequence']}  {clock(event['at'])}  {event['subject']}  {payload}")

@@ -1,0 +1,162 @@
+"""A consumer's side of one stream: one task pulls events, and another reports their outcomes in batches."""
+
+import asyncio
+import contextlib
+import itertools
+import logging
+import traceback
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+from fdn.context import loop_time
+from fdn.errors import Error
+from fdn.log_ring import clipped
+from fdn.runtime.redaction import redacted
+from fdn.services.streams.consumers.event import unpack_events
+from fdn.services.streams.consumers.messages import POLL_S, StreamAccess, is_passing
+from fdn.services.streams.consumers.options import DurableOptions
+from fdn.services.streams.records import StoredEvent
+
+__all__ = ("EventRun", "GroupFeed")
+
+_log = logging.getLogger("fdn.services.consumers.feed")
+_RETRY_PAUSE_S: Final = 0.5
+_PATIENCE_S_MAX: Final = 45.0
+_TRACEBACK_CHARACTERS_MAX: Final = 6000
+_REPORT_CHARACTERS_MAX: Final = 300_000  # a request takes 2 MiB
+
+
+class EventRun(NamedTuple):
+    """Unbegun events with one key, each with its attempt number. An event begins when the one before has succeeded."""
+
+    feed: "GroupFeed"
+    pull: int
+    events: list[tuple[StoredEvent, int]]  # the next event last
+
+
+class GroupFeed:
+    """The membership of one consumer in one stream's group.
+
+    Args:
+        identity: The fields that name the stream, the group and the consumer in each request.
+        wanted: Returns the number of events to pull.
+        on_runs: Takes the events of one pull.
+
+    Attributes:
+        problem: Why the last request has failed, or empty.
+        room: Set it when `wanted` may have grown.
+    """
+
+    def __init__(
+        self,
+        access: StreamAccess,
+        options: DurableOptions,
+        identity: dict[str, Any],
+        wanted: Callable[[], int],
+        on_runs: Callable[[list[EventRun]], None],
+    ) -> None:
+        self.stream: str = identity["stream"]
+        self.problem = ""
+        self._patience_s = POLL_S
+        self.room = asyncio.Event()
+        self._access, self._options, self._identity = access, options, identity
+        self._wanted, self._on_runs = wanted, on_runs
+        self._holding: dict[int, int] = {}  # by pull, the number of events whose outcome the leader has not confirmed
+        self._outcomes: list[tuple[int, int, str, str, str]] = []
+        self._has_outcomes = asyncio.Event()
+
+    async def run(self) -> None:
+        """Pull and report until cancelled.
+
+        Raises:
+            Error: The group or stream is gone, or access is denied.
+        """
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._pull_forever())
+                tasks.create_task(self._report_forever())
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None
+
+    def report(self, pull: int, sequence: int, kind: str, error: BaseException | None = None) -> None:
+        """Queue an outcome for the leader. `kind` is one of `EventOutcome.kind`."""
+        self._outcomes.append((sequence, pull, kind, *(("", "") if error is None else _described(error))))
+        self._has_outcomes.set()
+
+    async def leave(self) -> None:
+        """Report the last outcomes, and leave the group. `run` has ended."""
+        while await self._settle(leave=True):
+            pass
+
+    async def _pull_forever(self) -> None:
+        beat_s, number = 0.0, 1
+        while True:
+            if not self._wanted():
+                with contextlib.suppress(TimeoutError):  # a pull for no events is the heartbeat
+                    async with asyncio.timeout(beat_s):
+                        while not self._wanted():
+                            self.room.clear()
+                            await self.room.wait()
+            pull = {"number": number, "count": self._wanted(), "holding": list(self._holding)}
+            try:
+                answer = await self._ask("fdn.stream.pull", pull, POLL_S)
+            except Error as error:
+                await self._outlast(error)
+                continue  # with the same number, which finds the events of a late answer
+            beat_s = answer["beat_s"]
+            if events := unpack_events(answer["events"]):
+                self._holding[number], take = len(events), iter(events).__next__
+                runs = ([(take(), attempt) for attempt in run][::-1] for run in answer["runs"])
+                self._on_runs([EventRun(self, number, run) for run in runs])
+            number += 1
+
+    async def _report_forever(self) -> None:
+        while await self._has_outcomes.wait():
+            if not await self._settle(leave=False):
+                self._has_outcomes.clear()
+
+    async def _settle(self, *, leave: bool) -> bool:
+        """Send one batch of outcomes. Returns whether another request is needed."""
+        sizes = itertools.accumulate(16 + len(each[3]) + len(each[4]) for each in self._outcomes)
+        batch = self._outcomes[: sum(size <= _REPORT_CHARACTERS_MAX for size in sizes)]
+        report = {"outcomes": batch, "retries": self._options.retries, "backoff_s": self._options.backoff_s}
+        try:
+            await self._ask("fdn.stream.settle", {**report, "leave": leave and len(batch) == len(self._outcomes)})
+        except Error as error:
+            await self._outlast(error)
+            return True
+        del self._outcomes[: len(batch)]
+        for outcome in batch:
+            if left := self._holding.pop(outcome[1]) - 1:
+                self._holding[outcome[1]] = left
+        return bool(self._outcomes)
+
+    async def _ask(self, request: str, fields: dict[str, Any], wait_s: float = 0.0) -> Any:
+        began = loop_time()
+        try:
+            answer = await self._access.ask(request, self._identity | fields, self._patience_s + wait_s)
+        finally:  # with a fixed timeout, an overloaded leader would only see repeated requests
+            self._patience_s = min(max(POLL_S, 3 * (loop_time() - began - wait_s)), _PATIENCE_S_MAX)
+        if self.problem:
+            _log.info("durable subscription %s reads stream %s again", self._options.group, self.stream)
+        self.problem = ""
+        return answer
+
+    async def _outlast(self, error: Error) -> None:
+        if not is_passing(error):
+            raise error
+        if not self.problem:
+            _log.warning("durable subscription %s waits for stream %s: %s", self._options.group, self.stream, error)
+        self.problem = str(error)
+        await asyncio.sleep(_RETRY_PAUSE_S)
+
+
+def _described(error: BaseException) -> tuple[str, str]:
+    """Return one line and the end of the traceback, without credentials and without the frames that ran the handler."""
+    frames = error.__traceback__
+    while frames is not None and frames.tb_frame.f_globals.get("__package__") == __package__:
+        frames = frames.tb_next
+    told = traceback.TracebackException(type(error), error, frames)
+    text = "".join(clipped(piece, _TRACEBACK_CHARACTERS_MAX // 3) for piece in told.format())
+    line = clipped(next(told.format_exception_only()).strip(), 300)
+    return redacted(line)[:1024], redacted(text)[-_TRACEBACK_CHARACTERS_MAX:]

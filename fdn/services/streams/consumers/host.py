@@ -1,0 +1,351 @@
+"""Runs one durable group on its stream's leader: feeds it from the log, serves pulls, and watches the consumers.
+
+An answer leaves only when its effect is on a majority of the disks. The next leader therefore knows every holder and
+every attempt, and a deposed leader delivers nothing.
+"""
+
+import asyncio
+import contextlib
+import logging
+import math
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from fdn.errors import Error, NotFound, Overloaded, Unreachable
+from fdn.services.streams.consumers.event import order_key
+from fdn.services.streams.consumers.group import DurableGroup, UnackedEvent
+from fdn.services.streams.consumers.messages import POLL_S, PullEvents, SettleEvents
+from fdn.services.streams.consumers.settings import ConsumerSettings
+from fdn.services.streams.consumers.store import DeadLetter, GroupStore
+from fdn.services.streams.records import StoredEvent, overlap
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+    from fdn.services.streams.led import LedStream
+
+__all__ = ("GroupHost", "answer_bytes_max")
+
+_log = logging.getLogger("fdn.services.consumers.host")
+_BEATS: Final = 5  # in `consumers.timeout_s`. Silence is counted in beats, so a stalled leader expires nobody.
+_PULL_BYTES_MAX: Final = 2**20
+_EVENT_BYTES: Final = 256  # an estimate of what an event takes in an answer beside its payload
+_SCAN_EVENTS_MIN: Final = 64
+_PAGE_EVENTS_MIN: Final = 256
+_WARNING_PAUSE_S: Final = 60.0
+_Runs = list[list[UnackedEvent]]
+
+
+def answer_bytes_max(kernel: "Kernel") -> int:
+    """Return a size for the events of one answer that a node can pass on to a client, with room to spare."""
+    return min(kernel.settings.data.body_bytes_max, kernel.settings.data.frame_bytes_max) // 2
+
+
+class _Consumer(msgspec.Struct):
+    number: int = 0  # of its newest pull
+    silent_beats: int = 0
+
+
+class GroupHost:
+    """One group for the duration of one leadership. A group without consumers has no task and no timer."""
+
+    def __init__(self, name: str, group: DurableGroup, led: "LedStream", store: GroupStore, kernel: "Kernel") -> None:
+        self.name, self.group, self.position = name, group, group.position
+        self._led, self._store, self._kernel, self._loop = led, store, kernel, kernel.loop
+        self._settings: ConsumerSettings = kernel.settings.section("consumers")
+        self._beat_s = self._settings.timeout_s / _BEATS
+        self._events: dict[int, StoredEvent] = {}  # of `group.unacked`; a new leader reads them on demand
+        self._consumers = {each.holder: _Consumer() for each in group.unacked.values() if each.holder}
+        self._waiting: dict[str, tuple[PullEvents, asyncio.Future[_Runs]]] = {}  # the longest wait first
+        self._saved_cursor = self.position.cursor
+        self._warned_at: dict[str, float] = {}
+        self._lacks_room = self._is_closed = False
+        self._beat: asyncio.TimerHandle | None = None
+        self._pause: asyncio.TimerHandle | None = None
+        self._serving: asyncio.Task[None] | None = None
+        self._on_beat()
+
+    def close(self) -> None:
+        """End all activity, because the leadership has ended or the group is removed."""
+        self._is_closed = True
+        for each in (self._beat, self._pause, self._serving):
+            if each is not None:
+                each.cancel()
+        for consumer in list(self._waiting):
+            self._answer(consumer, [])
+
+    async def save(self) -> None:
+        """Return when the group's state is on a majority of the disks."""
+        self.wake()
+        await asyncio.shield(self._write())
+
+    def wake(self) -> None:
+        """Serve the waiting pulls, because events may have become available."""
+        if self._waiting and (self._serving is None or self._serving.done()):
+            self._serving = self._loop.create_task(self._serve(), name=f"fdn-group-{self.name}")
+
+    # -- consumers
+
+    async def pull(self, pull: PullEvents) -> dict[str, Any]:
+        """Wait for events, and answer with them and with the attempt numbers of each run."""
+        if pull.consumer not in self._consumers and len(self._consumers) >= self._settings.group_consumers_max:
+            raise Overloaded(f"group {self.name} has {len(self._consumers)} consumers (consumers.group_consumers_max)")
+        consumer = self._consumers.setdefault(pull.consumer, _Consumer())
+        runs = self.group.runs_of(pull.consumer, pull.number)  # a repeated pull gets the same events
+        self._beat = self._beat or self._loop.call_later(self._beat_s, self._on_beat)
+        consumer.silent_beats = 0
+        if pull.number > consumer.number:
+            consumer.number = pull.number
+            self._answer(pull.consumer, [])
+            for event in self.group.held_by(pull.consumer):
+                if event.pull < pull.number and event.pull not in pull.holding:  # the answer was lost
+                    self.group.give_back(event)
+                    self.wake()
+            if pull.count and not runs:
+                runs = await self._wait(pull)
+        if runs:
+            await self._load([event for run in runs for event in run])
+            suspect = self.group.holding(pull.consumer, runs[0][0].sequence, pull.number)
+            if suspect is not None and suspect.crashes >= self._settings.crashes_max:
+                self.group.give_back(suspect)
+                self._bury(suspect, f"{suspect.crashes} consumers vanished while they held the event", "")
+            await self.save()
+            runs = [[it for it in run if self.group.holding(pull.consumer, it.sequence, pull.number)] for run in runs]
+        return {
+            "events": msgspec.msgpack.encode([self._events[event.sequence] for run in runs for event in run]),
+            "runs": [[event.attempts for event in run] for run in runs if run],
+            "beat_s": self._beat_s,
+        }
+
+    async def settle(self, report: SettleEvents) -> None:
+        """Apply a consumer's outcomes. An acknowledgement also counts after the consumer has lost the event."""
+        group = self.group
+        failed = (group.unacked.get(each.sequence) for each in report.outcomes if each.kind == "failed")
+        await self._load(list(filter(None, failed)))
+        for sequence, pull, kind, error, traceback in report.outcomes:
+            if kind == "handled" and sequence in group.unacked:
+                self.position.handled += 1
+                self._remove(group.unacked[sequence])
+            elif (event := group.holding(report.consumer, sequence, pull)) is None:
+                continue
+            elif kind == "unbegun":
+                group.give_back(event)
+            elif kind == "interrupted":
+                group.release(event)
+            elif event.failures < report.retries:
+                pause_s = min(report.backoff_s * 2 ** min(event.failures, 64), self._settings.backoff_max_s)
+                event.failures += 1
+                group.release(event, self._loop.time() + pause_s)
+            else:
+                self._bury(event, error, traceback)
+        if report.leave:
+            self._consumers.pop(report.consumer, None)
+            self._answer(report.consumer, [])
+            for event in group.held_by(report.consumer):
+                group.give_back(event)
+        await self.save()
+
+    def expire_consumers(self) -> None:
+        """Release the events of consumers that are silent, or whose member has died or restarted."""
+        members = self._kernel.view().members
+        for name, consumer in list(self._consumers.items()):
+            node, generation, *_ = *name.split("/"), ""
+            member = members.get(node) if generation.isdecimal() else None
+            # A member that is wrongly declared dead goes on, so its next pull makes it a consumer again.
+            is_gone = member is not None and (
+                (member.incarnation[0], member.status in ("dead", "left")) > (int(generation), False)
+            )
+            if not is_gone and consumer.silent_beats <= _BEATS:
+                continue
+            del self._consumers[name]
+            self._answer(name, [])
+            for event in self.group.held_by(name):
+                event.crashes += 1
+                self.group.release(event)
+            self._warn("lost a consumer", f"{_name_of(name)} has vanished; {len(self._consumers)} remain")
+            self._save_soon()
+
+    # -- operators
+
+    def dead_sequences(self) -> list[int]:
+        """Return the sequence numbers of the dead letters."""
+        return [each for each in self._store.dead_sequences(self.name) if each not in self.group.unacked]
+
+    async def resolve(self, sequences: list[int], *, retry: bool) -> None:
+        """Drop dead letters, or deliver them again with fresh retries."""
+        for sequence in sequences:
+            if retry:
+                letter = self._store.letter(self.name, sequence)
+                self.group.admit(UnackedEvent(sequence, letter.key, letter.size, True, letter.attempts))
+            else:
+                self._store.drop_letter(self.name, sequence)
+        self._lacks_room = False
+        await self.save()
+
+    def describe(self) -> dict[str, Any]:
+        """Return the group's row of `fdn.stream.groups`."""
+        position, unacked = self.position, self.group.unacked
+        skipped = max(0, self._led.first - 1 - position.cursor)
+        lag = len(unacked) + self._led.last - position.cursor - skipped
+        problems = {
+            "no consumer runs": lag and not self._consumers,
+            "dead letters fill consumers.dead_bytes_max": self._lacks_room,
+            "unacknowledged events fill consumers.unacked_max or unacked_bytes_max": self._is_full,
+        }
+        return {
+            "stream": self._led.name,
+            "group": self.name,
+            "pattern": position.pattern,
+            "ordered_by": position.ordered_by,
+            "consumers": sorted(map(_name_of, self._consumers)),
+            "position": min(unacked, default=position.cursor + 1) - 1,
+            "lag": lag,
+            "running": sum(bool(each.holder) for each in unacked.values()),
+            "retrying": sum(each.due_at is not None for each in unacked.values()),
+            "handled": position.handled,
+            "redelivered": position.redelivered,
+            "dead": len(self.dead_sequences()),
+            "expired": position.expired + skipped,
+            "problem": next(filter(problems.get, problems), ""),
+        }
+
+    # -- serving
+
+    @property
+    def _is_full(self) -> bool:
+        limits = self._settings
+        return len(self.group.unacked) >= limits.unacked_max or self.group.size >= limits.unacked_bytes_max
+
+    async def _wait(self, pull: PullEvents) -> _Runs:
+        answer: asyncio.Future[_Runs] = self._loop.create_future()
+        self._waiting[pull.consumer] = pull, answer
+        self.wake()
+        try:
+            await asyncio.wait([answer], timeout=min(POLL_S, 2 * self._beat_s))
+        finally:
+            if not answer.done():
+                self._answer(pull.consumer, [])
+        return answer.result()
+
+    def _answer(self, consumer: str, runs: _Runs) -> None:
+        if consumer in self._waiting:
+            self._waiting.pop(consumer)[1].set_result(runs)
+
+    async def _serve(self) -> None:
+        group, bytes_max = self.group, min(_PULL_BYTES_MAX, answer_bytes_max(self._kernel))
+        while pull := next((it for it, _ in self._waiting.values() if not group.is_isolated(it.consumer)), None):
+            backlog = len(group.unacked) + self._led.last - self.position.cursor
+            count = min(pull.count, backlog // len(self._waiting) + 1)  # waiting consumers share a burst
+            count = min(count, bytes_max // _EVENT_BYTES)
+            if runs := group.take(pull.consumer, pull.number, count, bytes_max, self._loop.time()):
+                self._answer(pull.consumer, runs)
+            elif self.position.cursor < self._led.last and not self._is_full:
+                try:
+                    await self._scan(count)
+                except Exception as error:
+                    while self._waiting:
+                        self._waiting.popitem()[1][1].set_exception(error)
+            else:
+                if self._pause is not None:
+                    self._pause.cancel()
+                if group.due_at < math.inf:
+                    self._pause = self._loop.call_at(group.due_at + 1e-3, self.wake)
+                return
+
+    async def _scan(self, count: int) -> None:
+        """Move the cursor over one page of the log."""
+        position, count = self.position, max(count, _SCAN_EVENTS_MIN)
+        page = await self._led.read(position.cursor + 1, limit=max(count, _PAGE_EVENTS_MIN))
+        begin = page.events[0].sequence if page.events else page.next
+        if begin > position.cursor + 1:
+            self._count_expired(begin - 1 - position.cursor)
+        position.cursor = page.next - 1
+        wanted = {subject for subject in {event.subject for event in page.events} if overlap(position.pattern, subject)}
+        for admitted, event in enumerate(each for each in page.events if each.subject in wanted):
+            if admitted == count or self._is_full:
+                position.cursor = event.sequence - 1
+                break
+            self._keep(event)
+            self.group.admit(UnackedEvent(event.sequence, order_key(event, position.ordered_by), len(event.body)))
+        if not wanted:
+            await asyncio.sleep(0)
+
+    async def _load(self, events: list[UnackedEvent]) -> None:
+        """Bring the payloads into memory. An event that retention has removed counts as expired."""
+        unacked = self.group.unacked
+        for event in events:
+            if event.sequence in self._events or event.sequence not in unacked:
+                continue
+            if event.is_revived and (kept := self._store.letter(self.name, event.sequence).event):
+                self._keep(kept)
+                continue
+            page = await self._led.read(event.sequence, limit=_SCAN_EVENTS_MIN)
+            for found in page.events:
+                if found.sequence in unacked:
+                    self._keep(found)
+            self._check_open()
+            if event.sequence not in self._events and unacked.get(event.sequence) is event:
+                if page.first <= event.sequence <= page.last:
+                    raise Unreachable(f"the leader of stream {self._led.name} waits for its disk", hint="try again")
+                self._remove(event)
+                self._count_expired(1)
+
+    def _keep(self, event: StoredEvent) -> None:
+        self._events[event.sequence] = msgspec.structs.replace(event, body=event.body.copy())  # not its whole batch
+
+    def _remove(self, event: UnackedEvent) -> None:
+        self.group.remove(event)
+        self._events.pop(event.sequence, None)
+        if event.is_revived:
+            self._store.drop_letter(self.name, event.sequence)
+
+    def _bury(self, event: UnackedEvent, error: str, traceback: str) -> None:
+        stored = self._events[event.sequence]
+        history = self._kernel.wall(), event.attempts, _name_of(event.holder), error, traceback
+        letter = DeadLetter(event.sequence, stored.subject, *history, event.key, event.size, stored)
+        self._lacks_room = not self._store.add_letter(self.name, letter)
+        if self._lacks_room:
+            self.group.release(event, self._loop.time() + self._settings.backoff_max_s)
+            self._warn("has no room for dead letters", "retry or drop some, or raise consumers.dead_bytes_max")
+        else:
+            event.is_revived = False  # the new letter stays
+            self._remove(event)
+            self._warn("has new dead letters", f"event {event.sequence}: {error}; see `fdn stream dead ls`")
+
+    def _count_expired(self, count: int) -> None:
+        self.position.expired += count
+        self._warn("has missed events", f"retention removed up to {count} before they were handled")
+
+    def _on_beat(self) -> None:
+        for consumer in self._consumers.values():
+            consumer.silent_beats += 1
+        self.expire_consumers()
+        if self._saved_cursor != self.position.cursor:
+            self._save_soon()
+        self._beat = self._loop.call_later(self._beat_s, self._on_beat) if self._consumers else None
+
+    def _save_soon(self) -> None:
+        self.wake()
+        with contextlib.suppress(Error):  # the next write takes the changes along
+            self._write()
+
+    def _write(self) -> "asyncio.Future[None]":
+        self._check_open()
+        self._saved_cursor = self.position.cursor
+        return self._store.save(self.name, self.group, self._loop.time())
+
+    def _check_open(self) -> None:
+        if self._is_closed and not self._led.ended:
+            raise NotFound(f"group {self.name} of stream {self._led.name} was removed")
+
+    def _warn(self, what: str, cause: str) -> None:
+        if self._loop.time() >= self._warned_at.get(what, -math.inf) + _WARNING_PAUSE_S:
+            self._warned_at[what] = self._loop.time()
+            text = f"group {self.name} of stream {self._led.name} {what}"
+            _log.warning("%s: %s", text, cause, extra={"stream": self._led.name, "group": self.name})
+            self._kernel.journal.write("stream", self._led.name, text, cause=cause, level="warning")
+
+
+def _name_of(consumer: str) -> str:
+    node, generation, *_ = *consumer.split("/"), ""
+    return node.rpartition("-")[0] if generation else node

@@ -1,0 +1,139 @@
+"""Answers the requests of readers and operators on the leader of one stream."""
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from fdn.errors import BadRequest, Conflict, NotFound, Overloaded
+from fdn.messages.subjects import valid_pattern, valid_queue
+from fdn.runtime.request_fields import read
+from fdn.services.streams.consumers.event import mentions
+from fdn.services.streams.consumers.group import DurableGroup, GroupPosition
+from fdn.services.streams.consumers.host import GroupHost, answer_bytes_max
+from fdn.services.streams.consumers.messages import POLL_S, GroupQuery, JoinGroup, PullEvents, ReadEvents, SettleEvents
+from fdn.services.streams.consumers.store import GroupStore
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+    from fdn.services.streams.led import LedStream
+
+__all__ = ("LedGroups",)
+
+
+class LedGroups:
+    """The groups of one stream, for the duration of one leadership."""
+
+    def __init__(self, led: "LedStream", kernel: "Kernel") -> None:
+        self._led, self._kernel = led, kernel
+        self._settings = kernel.settings.section("consumers")
+        self._store = store = GroupStore(led, self._settings.dead_bytes_max)
+        groups = store.restore(kernel.loop.time())
+        self.hosts = {name: GroupHost(name, group, led, store, kernel) for name, group in groups.items()}
+        led.on_commit.append(self._on_commit)
+
+    def close(self) -> None:
+        """End the groups' activity."""
+        for host in self.hosts.values():
+            host.close()
+
+    async def answer(self, verb: str, payload: Any) -> Any:
+        """Answer the request `fdn.stream.VERB` with plain values."""
+        match verb:
+            case "read":
+                return await self._read(read(payload, ReadEvents))
+            case "join":
+                return await self._join(read(payload, JoinGroup))
+            case "pull":
+                pull = read(payload, PullEvents)
+                return await self._joined(pull).pull(pull)
+            case "settle":
+                report = read(payload, SettleEvents)
+                return await self._joined(report).settle(report)
+        query = read(payload, GroupQuery)
+        hosts = [self._host(name) for name in ([query.group] if query.group else sorted(self.hosts))]
+        if verb == "groups":
+            return [host.describe() for host in hosts]
+        if verb == "group.delete":
+            self._host(query.group).close()
+            del self.hosts[query.group]
+            return await asyncio.shield(self._store.delete(query.group))
+        return await self._answer_dead(verb, query, hosts)
+
+    def _on_commit(self) -> None:
+        for host in self.hosts.values():
+            host.wake()
+
+    def _host(self, name: str) -> GroupHost:
+        if name not in self.hosts:
+            hint = "`fdn stream consumer ls` lists the groups"
+            raise NotFound(f"stream {self._led.name} has no durable group {name[:200]!r}", hint=hint)
+        return self.hosts[name]
+
+    def _joined(self, request: PullEvents | SettleEvents) -> GroupHost:
+        host = self.hosts.get(request.group)  # the caller's permission covers the request's pattern
+        if host is None or (host.position.id, host.position.pattern) != (request.id, request.pattern):
+            raise NotFound(f"group {request.group[:200]} of stream {self._led.name} was removed")
+        return host
+
+    async def _read(self, query: ReadEvents) -> dict[str, Any]:
+        pattern, words = valid_pattern(query.pattern), set(query.about)
+        page = await self._led.read(query.start, since=query.since, pattern=pattern, wait_s=POLL_S * query.wait)
+        found = [it for it in page.events if mentions(it, words)] if words else page.events
+        while len(events := msgspec.msgpack.encode(found)) > answer_bytes_max(self._kernel) and len(found) > 1:
+            found = found[: len(found) // 2]
+            page.next = found[-1].sequence + 1
+        return {"events": events, "next": page.next, "first": page.first, "last": page.last, "uid": self._led.uid}
+
+    async def _join(self, join: JoinGroup) -> int:
+        led, name = self._led, valid_queue(join.group)
+        if not name:
+            raise BadRequest("the group has no name", hint="pass `group`")
+        cursor = led.last if join.since is None else led.first - 1
+        if join.since and name not in self.hosts:
+            page = await led.read(1, since=join.since, limit=1)
+            cursor = (page.events[0].sequence if page.events else page.next) - 1
+        if name not in self.hosts:
+            if len(self.hosts) >= self._settings.groups_max:
+                hint = "remove unused groups with `fdn stream consumer rm`"
+                raise Overloaded(f"stream {led.name} has {len(self.hosts)} groups (consumers.groups_max)", hint=hint)
+            position = GroupPosition(
+                valid_pattern(join.pattern), join.ordered_by, self._kernel.rng.getrandbits(52), cursor
+            )
+            self.hosts[name] = GroupHost(name, DurableGroup(position, (), 0.0), led, self._store, self._kernel)
+        position = self.hosts[name].position
+        if (position.pattern, position.ordered_by) != (join.pattern, join.ordered_by):
+            raise Conflict(
+                f"durable group {name} of stream {led.name} reads {position.pattern!r} with "
+                f"ordered_by={position.ordered_by or None!r}, not {join.pattern!r} with {join.ordered_by or None!r}",
+                hint=f"choose another name, or remove the group with `fdn stream consumer rm {led.name} {name}`",
+            )
+        await self.hosts[name].save()
+        return position.id
+
+    async def _answer_dead(self, verb: str, query: GroupQuery, hosts: list[GroupHost]) -> Any:
+        def selected(host: GroupHost) -> list[int]:
+            return [each for each in host.dead_sequences() if query.sequence in (0, each)]
+
+        letters = [(host.name, sequence) for host in hosts for sequence in selected(host)]
+        if verb == "dead.ls":
+            return {"total": len(letters), "letters": [self._row(*each) for each in letters[: query.limit]]}
+        if not letters and (query.sequence or verb == "dead.show"):
+            hint = "`fdn stream dead ls` lists the dead letters"
+            raise NotFound(f"event {query.sequence} of stream {self._led.name} is not a dead letter", hint=hint)
+        if verb == "dead.show":
+            row, letter = self._row(*letters[0]), self._store.letter(*letters[0])
+            found = [letter.event] if letter.event else (await self._led.read(letter.sequence, limit=1)).events
+            event = msgspec.msgpack.encode([each for each in found if each.sequence == letter.sequence])
+            return {**row, "traceback": letter.traceback, "event": event}
+        for host in hosts:
+            if sequences := selected(host):
+                await host.resolve(sequences, retry=verb == "dead.retry")
+        return len(letters)
+
+    def _row(self, group: str, sequence: int) -> dict[str, Any]:
+        stream, letter = self._led.name, self._store.letter(group, sequence)
+        fields = {
+            name: getattr(letter, name) for name in ("sequence", "subject", "at", "attempts", "consumer", "error")
+        }
+        return {"id": f"{stream}/{group}/{sequence}", "stream": stream, "group": group, **fields}

@@ -1,0 +1,151 @@
+"""Durable subscriptions and replay as a part: the node's own consumers, and the groups of the streams that it leads."""
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from fdn._dataclass import dataclass
+from fdn.errors import BadRequest, NotFound, NotLeader
+from fdn.keys.acts import acts_of
+from fdn.messages.subjects import valid_pattern
+from fdn.runtime.part import Part
+from fdn.services.streams.consumers.handling import event_handler, payload_handler
+from fdn.services.streams.consumers.leader import LedGroups
+from fdn.services.streams.consumers.messages import POLL_S, StreamAccess
+from fdn.services.streams.consumers.options import durable_options
+from fdn.services.streams.consumers.subscription import DurableSubscription
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+    from fdn.parts import PartOf
+    from fdn.runtime.view import View
+    from fdn.services.streams.led import LedStream
+
+__all__ = ("ConsumerStats", "ConsumersPart")
+
+
+@dataclass(frozen=True, slots=True)
+class ConsumerStats:
+    """Durable subscriptions on one node."""
+
+    subscriptions: int
+    stopped: int  # subscriptions that have stopped by themselves
+    groups: tuple[dict[str, Any], ...]  # of the streams that this node leads
+
+
+class ConsumersPart(Part):
+    """Loaded by the first durable subscription, replay or request."""
+
+    def __init__(self, kernel: "Kernel", declared: "PartOf") -> None:
+        super().__init__(kernel, declared)
+        self.access = StreamAccess(self._ask, asyncio.sleep, kernel.wall, kernel.settings.calls.timeout_s)
+        self._led: dict[LedStream, LedGroups] = {}
+        self._subscriptions: dict[DurableSubscription[Any], None] = {}
+        self._unstarted: list[DurableSubscription[Any]] = []
+        self._stopped = 0
+
+    def declare(self, pattern: str, handler: Callable[..., Any], **options: Any) -> None:
+        """Add an app's subscription. It starts when the node is ready, and waits for its stream."""
+        self._unstarted.append(self._add(pattern, handler, **options))
+
+    async def subscribe(
+        self, pattern: str, handler: Callable[..., Any] | None, timeout: float | None, **options: Any
+    ) -> DurableSubscription[Any]:
+        """Add a subscription, and return when its group is stored."""
+        subscription = self._add(pattern, handler, **options)
+        await subscription._open(timeout)
+        return subscription
+
+    def on_ready(self) -> None:
+        while self._unstarted:
+            self._unstarted.pop(0)._start()
+
+    def on_view(self, view: "View") -> None:
+        for groups in self._led.values():
+            for host in groups.hosts.values():
+                host.expire_consumers()
+
+    async def drain(self) -> None:
+        await asyncio.gather(*(each.close() for each in self._subscriptions))
+
+    def unfinished(self) -> int:
+        return sum(each.pending for each in self._subscriptions)
+
+    async def leave(self) -> None:
+        await asyncio.gather(*(each._abort() for each in self._subscriptions))
+
+    async def close(self) -> None:
+        for groups in self._led.values():
+            groups.close()
+        await asyncio.gather(*(each._abort(leave_s=0.0) for each in self._subscriptions))
+
+    def stats(self) -> ConsumerStats:
+        rows = tuple(host.describe() for groups in self._led.values() for host in groups.hosts.values())
+        return ConsumerStats(len(self._subscriptions), self._stopped, rows)
+
+    async def answer(self, name: str, payload: Any) -> Any:
+        work = self._ask(name, payload, 2 * POLL_S)
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self.kernel.loop))
+
+    def on_leading(self, led: "LedStream") -> LedGroups:
+        """Return the groups of a stream that this node leads. The first call restores them."""
+        if led.ended:
+            raise NotLeader(f"this node has stopped leading stream {led.name}")
+        if led not in self._led:
+            self._led[led] = LedGroups(led, self.kernel)
+            led.on_end.append(lambda: self._led.pop(led).close())
+        return self._led[led]
+
+    async def answer_stream(self, led: "LedStream", sender: str, request: str, body: msgspec.Raw) -> Any:
+        """Answer a member's request to a stream that this node leads."""
+        verb, payload = request.removeprefix("consumers."), msgspec.msgpack.decode(body)
+        if verb == "find" or f"fdn.stream.{verb}" not in self.declared.requests:
+            raise NotFound(f"a stream's leader does not answer {request[:200]!r}")
+        self._check(sender, f"fdn.stream.{verb}", payload)
+        answer = await self.on_leading(led).answer(verb, payload)
+        self._check(sender, f"fdn.stream.{verb}", payload)  # the rules may have changed during a long wait
+        return answer
+
+    async def _ask(self, request: str, payload: Any, timeout_s: float) -> Any:
+        kernel, verb = self.kernel, request.removeprefix("fdn.stream.")
+        if verb == request:
+            return await kernel.host.run(kernel.control.requests.answer_here(request, payload))
+        field = "pattern" if verb == "find" else "stream"
+        if not isinstance(payload, dict) or not isinstance(payload.get(field), str):
+            raise BadRequest(f"the request has no {field}", hint=f"expected a map with the text `{field}`")
+        streams = await kernel.load("streaming")
+        if verb == "find":
+            await streams.settled()
+            return sorted(streams.overlapping(valid_pattern(payload[field])))
+        return await streams.ask(payload[field], f"consumers.{verb}", payload, reply=Any, timeout_s=timeout_s)
+
+    def _check(self, member: str, request: str, payload: Any) -> None:
+        if (object_to := self.kernel.events.object_to) is not None:
+            for act, subject in acts_of(request, payload):
+                if denied := object_to(member, act, subject):
+                    raise denied
+
+    def _add(
+        self, pattern: str, handler: Any, *, payload: Any = None, takes_event: bool = False, **options: Any
+    ) -> DurableSubscription[Any]:
+        kernel, checked = self.kernel, durable_options(pattern, handler, **options)
+        kernel.events.check_room(pattern, len(self._subscriptions))
+        if handler is not None:
+            handler = (
+                event_handler(handler, payload, kernel) if takes_event else payload_handler(handler, pattern, kernel)
+            )
+        consumer = f"{kernel.identity.node}/{kernel.identity.generation}/{kernel.rng.getrandbits(40):x}"
+        subscription = DurableSubscription[Any](
+            self.access, checked, consumer, handler, payload, self._on_closed, self._subscriptions
+        )
+        self._subscriptions[subscription] = None
+        return subscription
+
+    def _on_closed(self, subscription: DurableSubscription[Any]) -> None:
+        del self._subscriptions[subscription]
+        if subscription.error is not None:
+            self._stopped += 1
+            text = f"durable subscription {subscription.durable} to {subscription.pattern} has stopped"
+            self.kernel.journal.write("stream", subscription.durable, text, cause=subscription.problem, level="error")

@@ -1,0 +1,149 @@
+"""Reads stored events again, page by page. The events of several streams are merged by time."""
+
+import collections
+import heapq
+import logging
+import math
+from collections.abc import AsyncIterator, Sequence
+from typing import Any, Final
+
+from fdn.context import loop_time
+from fdn.errors import BadRequest, Error, NotFound
+from fdn.messages.payloads import PLAIN, decoder_for
+from fdn.messages.subjects import valid_pattern
+from fdn.services.streams.consumers.event import DurableEvent, opened, unpack_events
+from fdn.services.streams.consumers.messages import POLL_S, StreamAccess, is_passing
+from fdn.services.streams.consumers.moments import Moment, resolve_moment
+from fdn.services.streams.records import StoredEvent
+
+__all__ = ("ReplayCursor", "find_streams", "replay")
+
+_log = logging.getLogger("fdn.services.consumers.replay")
+_FOLLOW_PAUSE_S: Final = 0.1  # between polls of several streams; one stream answers as soon as it has an event
+_OUTAGE_S: Final = 30.0  # longer than a change of leader
+
+
+class ReplayCursor:
+    """A reader's place in one stream.
+
+    Attributes:
+        events: The events that are fetched and not yet read.
+        end: The last sequence number to read. None takes the stream's end at the next fetch.
+    """
+
+    def __init__(
+        self, access: StreamAccess, stream: str, pattern: str, start: int, since: float, about: Sequence[str] = ()
+    ) -> None:
+        self.stream = stream
+        self.events: collections.deque[StoredEvent] = collections.deque()
+        self.end: int | None = None
+        self._access = access
+        self._next = start  # 0 is the oldest retained event
+        self._query = {"stream": stream, "pattern": pattern, "since": since, "about": list(about)}
+        self._uid = None
+
+    async def fill(self, *, wait: bool = False, outage_s: float = _OUTAGE_S) -> bool:
+        """Fetch until there are events or the end is reached. Returns whether there are events.
+
+        Raises:
+            NotFound: Retention has removed the next event, or the stream was deleted.
+        """
+        while not self.events and (self.end is None or self._next <= self.end):
+            page = await self._fetch(wait, outage_s)
+            events = unpack_events(page["events"])
+            if self._uid not in (None, page["uid"]):
+                raise NotFound(f"stream {self.stream} was deleted during the replay")
+            if 0 < self._next < min(page["first"], events[0].sequence if events else page["first"]):
+                raise NotFound(
+                    f"retention has removed the events {self._next} to {page['first'] - 1} of stream {self.stream}",
+                    hint=f"replay from sequence {page['first']}",
+                )
+            self.end = end = page["last"] if self.end is None else self.end
+            self._uid, self._next = page["uid"], max(self._next, min(page["next"], end + 1))
+            self.events.extend(events if page["next"] <= end + 1 else (it for it in events if it.sequence <= end))
+        return bool(self.events)
+
+    async def _fetch(self, wait: bool, outage_s: float) -> Any:
+        access, ends_at = self._access, loop_time() + outage_s
+        query = {**self._query, "start": self._next or 1, "wait": wait}
+        while True:
+            try:
+                return await access.ask("fdn.stream.read", query, access.timeout_s + POLL_S * wait)
+            except Error as error:
+                if not is_passing(error) or self._uid is None or loop_time() >= ends_at:
+                    raise
+                _log.warning("the replay of stream %s waits: %s", self.stream, error)
+                await access.sleep(1.0)
+
+
+async def find_streams(access: StreamAccess, pattern: str) -> list[str]:
+    """Return the names of the streams that can hold subjects of `pattern`.
+
+    Raises:
+        NotFound: There is no such stream.
+    """
+    names: list[str] = await access.ask("fdn.stream.find", {"pattern": pattern}, access.timeout_s)
+    if not names:
+        hint = f"declare a stream, for example with `fdn stream create NAME --subjects '{pattern}'`"
+        if "." not in pattern and pattern not in "*>":
+            hint = f"pass a pattern such as '{pattern}.>' instead of a stream's name, or {hint}"
+        raise NotFound(f"no stream stores {pattern!r}", hint=hint)
+    return names
+
+
+async def replay(
+    access: StreamAccess,
+    pattern: str = ">",
+    since: Moment | None = None,
+    until: Moment | None = None,
+    from_sequence: int | None = None,
+    stream: str = "",
+    speed: float | None = None,
+    follow: bool = False,
+    payload: Any = None,
+) -> AsyncIterator[DurableEvent[Any]]:
+    """Yield stored events. `fdn.Node.replay` describes the arguments."""
+    valid_pattern(pattern)
+    if from_sequence is not None and (type(from_sequence) is not int or from_sequence < 1):
+        raise BadRequest(f"from_sequence={from_sequence!r}", hint="expected a whole number, 1 or more")
+    if speed is not None and (type(speed) not in (int, float) or not speed > 0):
+        raise BadRequest(f"speed={speed!r}", hint="expected a number above 0; 1 is real time, and None is full speed")
+    decoder = PLAIN if payload is None else decoder_for(payload)
+    since_at = 0.0 if since is None else await resolve_moment("since", since, access)
+    until_at = math.inf if until is None else await resolve_moment("until", until, access)
+    names = [stream] if stream else await find_streams(access, pattern)
+    if from_sequence and len(names) > 1:
+        raise BadRequest(f"from_sequence is ambiguous: {pattern!r} spans {len(names)} streams", hint="pass stream=")
+    cursors = [ReplayCursor(access, name, pattern, from_sequence or 0, since_at) for name in names]
+    outage_s, origin = math.inf if follow else _OUTAGE_S, None
+    while True:
+        is_last = not follow or access.wall() > until_at
+        heads = [
+            (cursor.events[0].time, place)
+            for place, cursor in enumerate(cursors)
+            if await cursor.fill(wait=not is_last and len(cursors) == 1, outage_s=outage_s)
+        ]
+        heapq.heapify(heads)
+        while heads and heads[0][0] <= until_at:
+            at, place = heapq.heappop(heads)
+            cursor = cursors[place]
+            if speed:
+                origin = origin or (at, loop_time())
+                await access.sleep(max(0.0, origin[1] + (at - origin[0]) / speed - loop_time()))
+            stored = cursor.events.popleft()
+            try:
+                event = opened(cursor.stream, stored, decoder)
+            except BadRequest as error:
+                hint = "narrow the pattern, or omit payload="
+                raise BadRequest(
+                    f"event {stored.sequence} of stream {cursor.stream}: {error.message}", hint=hint
+                ) from None
+            yield event
+            if cursor.events or await cursor.fill(outage_s=outage_s):
+                heapq.heappush(heads, (cursor.events[0].time, place))
+        if is_last:
+            return
+        for cursor in cursors:
+            cursor.end = None
+        if heads or len(cursors) > 1:
+            await access.sleep(_FOLLOW_PAUSE_S)

@@ -1,0 +1,396 @@
+"""A durable subscription as its user holds it: one consumer of a group, with a handler or as an iterator.
+
+A consumer prefetches as many events as its handler finishes in a quarter of a second, and gives back what it has not
+begun within a second. A slow consumer therefore holds up only the events that it is running.
+"""
+
+import asyncio
+import collections
+import contextlib
+import contextvars
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Sized
+from typing import Any, Final, Generic, Self, TypeVar
+
+from fdn.context import scope_var
+from fdn.durations import Duration, to_seconds
+from fdn.errors import BadRequest, Error, NotFound
+from fdn.exits import ends_task
+from fdn.messages.payloads import PLAIN, decoder_for
+from fdn.messages.reporting import FailureLog
+from fdn.services.streams.consumers.event import DurableEvent, opened
+from fdn.services.streams.consumers.feed import EventRun, GroupFeed
+from fdn.services.streams.consumers.messages import POLL_S, PULL_EVENTS_MAX, StreamAccess, is_passing
+from fdn.services.streams.consumers.moments import resolve_moment
+from fdn.services.streams.consumers.options import DurableOptions
+from fdn.services.streams.consumers.replay import find_streams
+from fdn.services.streams.records import StoredEvent
+
+__all__ = ("DurableSubscription", "StoredHandler")
+
+T = TypeVar("T")
+StoredHandler = Callable[[str, StoredEvent, int], Awaitable[object]]  # takes the stream, the event and the attempt
+_Begun = tuple[EventRun, StoredEvent, int, float]  # with the attempt and the loop time
+_log = logging.getLogger("fdn.services.consumers.subscription")
+_PREFETCH_S: Final = 0.25
+_PREFETCH_STEP: Final = 8  # growth with each finished event
+_NODE_PREFETCH_MAX: Final = 32_768
+_DECAY: Final = 0.9  # of the mean handler time
+_UNBEGUN_S: Final = 1.0
+_TURN_S: Final = 0.005  # of handlers that never wait, before the loop gets its turn
+_LEAVE_S: Final = 3.0
+_handling: contextvars.ContextVar[object] = contextvars.ContextVar("fdn_durable", default=None)
+
+
+class DurableSubscription(Generic[T]):
+    """The result of `subscribe(..., durable=NAME)`. Closing it keeps the group and its position.
+
+    Without a handler, iterate over it. An event is acknowledged when its task requests the next event, or calls
+    `mark_handled`. An exception that leaves `async with` or ends the task fails the event.
+
+    Attributes:
+        pattern: The subject or pattern.
+        durable: The name of the group.
+        handled: Events that this consumer has finished.
+        failed: Runs that raised, and payloads that did not fit.
+        error: The reason why the subscription has stopped by itself, or None.
+    """
+
+    def __init__(
+        self,
+        access: StreamAccess,
+        options: DurableOptions,
+        consumer: str,
+        handler: StoredHandler | None,
+        payload: Any,
+        on_closed: Callable[[Any], object],
+        siblings: Sized = (),
+    ) -> None:
+        self.pattern, self.durable = options.pattern, options.group
+        self.handled = self.failed = 0
+        self.error: Exception | None = None
+        self._access, self._options, self._consumer = access, options, consumer
+        self._handler, self._on_closed = handler, on_closed
+        self._siblings = siblings  # the subscriptions that share the node's loop and memory
+        self._decoder = PLAIN if payload is None else decoder_for(payload)
+        self._loop = asyncio.get_running_loop()
+        self._context = contextvars.copy_context()
+        self._context.run(scope_var.set, None)
+        self._failures = FailureLog(self._loop, f"%d event(s) failed in group {self.durable}, the last of %s: %s")
+        self._since: float | None = None
+        self._problem = ""
+        self._feeds: dict[str, GroupFeed] = {}
+        self._runs: collections.deque[EventRun] = collections.deque()
+        self._unbegun = self._running = 0
+        self._prefetch, self._mean_s = 0, 0.0
+        self._turn_at, self._leave_s = 0.0, _LEAVE_S
+        self._idle: dict[asyncio.Future[None], None] = {}  # workers and readers that wait for an event
+        self._reading: dict[asyncio.Task[Any] | None, _Begun] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._workers: set[asyncio.Task[None]] = set()
+        self._closing: asyncio.Task[None] | None = None
+        self._ended = asyncio.Event()
+
+    def __repr__(self) -> str:
+        return f"<subscription {self.pattern!r} durable={self.durable!r} pending={self.pending}>"
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if isinstance(error, Exception):
+            self.mark_failed(error)
+        await self.close()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> DurableEvent[T]:
+        if self._handler is not None:
+            raise TypeError(f"the events of {self.pattern!r} go to its handler; subscribe without one to iterate")
+        self.mark_handled()
+        while begun := await self._begin():
+            try:
+                event = opened(begun[0].feed.stream, begun[1], self._decoder, begun[2])
+            except BadRequest as misfit:
+                self._end(begun, "failed", misfit)
+            else:
+                self._reading[reader := asyncio.current_task()] = begun
+                if reader is not None:
+                    reader.add_done_callback(self._on_reader_done)
+                return event
+        raise self.error or StopAsyncIteration
+
+    @property
+    def pending(self) -> int:
+        """Events that this consumer has fetched and not finished."""
+        return self._unbegun + self._running
+
+    @property
+    def closed(self) -> bool:
+        """Whether no further event will begin."""
+        return self._closing is not None
+
+    @property
+    def problem(self) -> str:
+        """Why the subscription has stopped or is waiting for its stream; empty while it works."""
+        return str(self.error or self._problem or max((feed.problem for feed in self._feeds.values()), default=""))
+
+    async def next(self, timeout: Duration) -> DurableEvent[T] | None:
+        """Return the next event, or None after `timeout` or after `close`."""
+        with contextlib.suppress(TimeoutError, StopAsyncIteration):
+            async with asyncio.timeout(to_seconds("timeout", timeout, required=True)):
+                return await anext(self)
+        return None
+
+    def mark_handled(self) -> None:
+        """Acknowledge this task's last event without requesting the next one, for example before `break`."""
+        self._end_reading(None)
+
+    def mark_failed(self, error: BaseException) -> None:
+        """Fail this task's last event, as a handler does by raising `error`."""
+        if not isinstance(error, BaseException):
+            raise TypeError(f'mark_failed takes an exception, such as ValueError("why"), and got {error!r:.100}')
+        self._end_reading(error)
+
+    async def close(self) -> None:
+        """Let running handlers finish, and give all other events back to the group. Repeated calls are harmless."""
+        self._stop()
+        if _handling.get() is not self:  # a handler cannot wait for its own end
+            await self._ended.wait()
+
+    async def aclose(self) -> None:
+        """Alias of `close`, for `contextlib.aclosing`."""
+        await self.close()
+
+    async def drain(self) -> None:
+        """Alias of `close`, which loses no event."""
+        await self.close()
+
+    async def wait_closed(self) -> None:
+        """Wait until the subscription has ended.
+
+        Raises:
+            Error: The subscription has stopped by itself, because its group or stream is gone, or access is denied.
+        """
+        await self._ended.wait()
+        if self.error is not None:
+            raise self.error
+
+    # -- the start and the end, for the node or client
+
+    async def _open(self, timeout_s: float | None) -> None:
+        """Join the groups, and start. Raises the errors that `_start` only logs."""
+        try:
+            await self._join(self._access._replace(timeout_s=timeout_s or self._access.timeout_s))
+        except BaseException:
+            await self._abort()
+            raise
+        self._start()
+
+    def _start(self) -> None:
+        self._spawn(self._join_forever(), self._tasks)
+        for _ in range(self._options.concurrency):
+            self._add_worker()
+
+    def _add_worker(self) -> None:
+        if self._handler is not None and not self.closed:
+            self._spawn(self._work(self._handler), self._workers)
+
+    async def _abort(self, leave_s: float = _LEAVE_S) -> None:
+        """Cancel the running handlers, and close. The last report may take `leave_s`."""
+        self._leave_s = leave_s
+        if _handling.get() is not self:
+            for worker in self._workers:
+                worker.cancel()
+        await self.close()
+
+    def _spawn(self, work: Coroutine[Any, Any, None], tasks: "set[asyncio.Task[None]]") -> None:
+        def on_done(task: "asyncio.Task[None]") -> None:
+            tasks.discard(task)
+            if not task.cancelled() and isinstance(error := task.exception(), Exception) and not self.closed:
+                self.error = error
+                _log.error("durable subscription %s to %s has stopped: %s", self.durable, self.pattern, error)
+                self._stop()
+
+        task = self._loop.create_task(work, name=f"fdn-durable-{self.durable}", context=self._context.copy())
+        tasks.add(task)
+        task.add_done_callback(on_done)
+
+    def _stop(self) -> None:
+        if self._closing is None:
+            self._closing = self._loop.create_task(self._close(), context=self._context.copy())
+            self._give_back(list(self._runs))
+            self._wake(len(self._idle))
+
+    async def _close(self) -> None:
+        try:
+            await asyncio.gather(*self._workers, return_exceptions=True)
+            for reader in tuple(self._reading):
+                self._end_read(reader, "interrupted")
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.gather(*self._tasks, return_exceptions=True)
+            async with asyncio.timeout(self._leave_s):
+                await asyncio.gather(*(feed.leave() for feed in self._feeds.values()), return_exceptions=True)
+        except TimeoutError:
+            _log.warning("durable subscription %s reached no leader; its last events may run again", self.durable)
+        finally:
+            self._ended.set()
+            self._on_closed(self)
+
+    # -- streams
+
+    async def _join(self, access: StreamAccess) -> None:
+        options, from_end = self._options, self._since is None and self._options.since == "now"
+        if self._since is None:
+            self._since = 0.0 if options.since is None else await resolve_moment("since", options.since, access)
+        for stream in await find_streams(access, self.pattern):
+            if stream not in self._feeds:
+                identity = {"stream": stream, "pattern": self.pattern, "group": self.durable}
+                join = {**identity, "ordered_by": options.ordered_by, "since": None if from_end else self._since}
+                identity |= {
+                    "id": await access.ask("fdn.stream.join", join, access.timeout_s),
+                    "consumer": self._consumer,
+                }
+                self._feeds[stream] = GroupFeed(self._access, options, identity, self._wanted, self._on_runs)
+                self._spawn(self._read(self._feeds[stream]), self._tasks)
+
+    async def _join_forever(self) -> None:
+        """Wait for the first stream, and notice the streams that are created later."""
+        while True:
+            await asyncio.sleep(2 * POLL_S if self._feeds else 0.5 * bool(self._problem))
+            try:
+                await self._join(self._access)
+                self._problem = ""
+            except Error as error:
+                if not is_passing(error) and not isinstance(error, NotFound):
+                    raise
+                if not self._problem:
+                    _log.warning("durable subscription %s waits: %s", self.durable, error)
+                self._problem = str(error)
+
+    async def _read(self, feed: GroupFeed) -> None:
+        try:
+            await feed.run()
+        except NotFound as error:
+            if len(self._feeds) == 1 or feed.stream in await find_streams(self._access, self.pattern):
+                raise
+            _log.warning("durable subscription %s goes on with its other streams: %s", self.durable, error)
+            del self._feeds[feed.stream]
+
+    # -- events
+
+    def _wanted(self) -> int:
+        ahead = self._prefetch - self._unbegun
+        if self.closed or (ahead < self._prefetch / 2 and not self._idle):
+            return 0
+        return min(len(self._idle) + max(0, ahead), PULL_EVENTS_MAX)
+
+    def _on_runs(self, runs: list[EventRun]) -> None:
+        self._unbegun += sum(len(run.events) for run in runs)
+        self._runs += runs
+        self._wake(len(runs))
+        self._loop.call_later(0 if self.closed else _UNBEGUN_S, self._on_stale, runs)
+
+    def _on_stale(self, runs: list[EventRun]) -> None:
+        if any(run.events for run in runs):
+            self._prefetch = 0
+            self._give_back(runs)
+
+    def _wake(self, count: int) -> None:
+        while count and self._idle:
+            waiter, _ = self._idle.popitem()
+            if not waiter.done():
+                waiter.set_result(None)
+                count -= 1
+
+    def _give_back(self, runs: list[EventRun]) -> None:
+        for run in runs:
+            while run.events:
+                self._unbegun -= 1
+                run.feed.report(run.pull, run.events.pop()[0].sequence, "unbegun")
+
+    async def _begin(self) -> _Begun | None:
+        """Wait for an event that may begin. Returns None once the subscription is closed."""
+        if self._runs and self._loop.time() > self._turn_at:
+            await asyncio.sleep(0)
+            await asyncio.sleep(0)  # overdue timers run behind the first pass
+            self._turn_at = self._loop.time() + _TURN_S
+        while self._closing is None:
+            for feed in self._feeds.values():
+                feed.room.set()
+            while self._runs:
+                if (run := self._runs.popleft()).events:
+                    self._unbegun, self._running = self._unbegun - 1, self._running + 1
+                    return run, *run.events.pop(), self._loop.time()
+            waiter = self._loop.create_future()
+            self._idle[waiter] = None
+            try:
+                await waiter
+            finally:
+                self._idle.pop(waiter, None)
+            self._turn_at = self._loop.time() + _TURN_S
+        return None
+
+    def _end(self, begun: _Begun, kind: str, error: BaseException | None = None) -> None:
+        run, event, _, began = begun
+        self._running -= 1
+        seconds, options = self._loop.time() - began, self._options
+        self._mean_s = seconds + _DECAY * (self._mean_s - seconds) if self._prefetch else seconds
+        in_time = int(options.concurrency * _PREFETCH_S / (self._mean_s + 1e-9))
+        share = _NODE_PREFETCH_MAX // (len(self._siblings) or 1)
+        self._prefetch = min(self._prefetch + _PREFETCH_STEP, in_time, share, options.prefetch_max)
+        self.handled += kind == "handled"
+        run.feed.report(run.pull, event.sequence, kind, error)
+        if error is not None:
+            self.failed += 1
+            self._failures.report(event.subject, error)
+        if kind != "handled" or self._closing is not None:
+            self._give_back([run])
+        elif run.events:
+            self._runs.appendleft(run)
+
+    def _end_reading(self, error: BaseException | None) -> None:
+        """End this task's event, and those of finished tasks: `asyncio.wait_for` reads in a task of its own."""
+        for reader in tuple(self._reading):
+            if reader is not None and reader.cancelled():
+                self._end_read(reader, "interrupted")
+            elif reader is None or reader.done() or reader is asyncio.current_task():
+                cause = (reader.exception() if reader is not None and reader.done() else None) or error
+                self._end_read(reader, "handled" if cause is None else "failed", cause)
+
+    def _on_reader_done(self, reader: "asyncio.Task[Any]") -> None:
+        """Release the event of a task that has died. No other task may ever read again."""
+        if reader not in self._reading:
+            return
+        if reader.cancelled():
+            self._end_read(reader, "interrupted")
+        elif (error := reader.exception()) is not None:
+            if isinstance(error, Exception):
+                self._end_read(reader, "failed", error)
+            else:  # Ctrl-C or an exit
+                self._end_read(reader, "interrupted")
+
+    def _end_read(self, reader: "asyncio.Task[Any] | None", kind: str, error: BaseException | None = None) -> None:
+        if reader is not None:
+            reader.remove_done_callback(self._on_reader_done)
+        self._end(self._reading.pop(reader), kind, error)
+
+    async def _work(self, handler: StoredHandler) -> None:
+        _handling.set(self)
+        context = contextvars.copy_context()
+        while begun := await self._begin():
+            try:
+                await handler(begun[0].feed.stream, begun[1], begun[2])
+            except BaseException as error:
+                if ends_task(error):
+                    self._end(begun, "interrupted")
+                    self._loop.call_later(_UNBEGUN_S, self._add_worker)  # the handler may have cancelled its own task
+                    raise
+                self._end(begun, "failed", error)
+            else:
+                self._end(begun, "handled")
+            if contextvars.copy_context() != context:  # the next event must not see this handler's variables
+                self._add_worker()
+                return

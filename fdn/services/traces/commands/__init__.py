@@ -1,0 +1,3 @@
+"""The commands `fdn trace` and `fdn errors`."""
+
+__all__ = ()

@@ -1,0 +1,46 @@
+from typing import Any
+
+import pytest
+
+from fdn.messages.offers import Offer
+from fdn.registry.instance import Health, instance_of, targets_of
+from fdn.runtime.view import Member, NodeState
+
+
+def member(**facts: Any) -> Member:
+    given = {"status": "alive", "incarnation": (3, 0), "endpoints": {}, "tags": {}} | facts
+    return Member(node="a-id", name="a", **given)
+
+
+def test_it_says_who_speaks_for_it_and_when_it_last_did():
+    made = instance_of(member(), Offer("math", ("add",), "1.2", ("gpu",), {"zone": "eu"}, load=3, revision=7))
+    assert (made.node, made.node_name, made.revision) == ("a-id", "a", (3, 7))
+    assert (made.capabilities, made.labels, made.load) == (frozenset({"gpu"}), {"zone": "eu"}, 0.3)
+    assert made.is_well
+
+
+@pytest.mark.parametrize(
+    ("facts", "offer", "health", "ready"),
+    [
+        ({}, Offer("math", health="warning"), Health.WARNING, True),
+        ({}, Offer("math", health="under repair"), Health.WARNING, True),
+        ({}, Offer("math", ready=False), Health.PASSING, False),
+        ({"state": NodeState.STALLED}, Offer("math"), Health.CRITICAL, True),
+        ({"state": NodeState.WEDGED}, Offer("math"), Health.CRITICAL, False),
+        ({"state": NodeState.DRAINING}, Offer("math"), Health.PASSING, False),
+    ],
+)
+def test_its_node_has_a_say_in_how_it_is(facts: dict[str, Any], offer: Offer, health: Health, ready: bool):
+    made = instance_of(member(**facts), offer)
+    assert (made.health, made.ready) == (health, ready)
+
+
+def test_a_peer_cannot_claim_what_is_not_possible():
+    made = instance_of(member(), Offer("math", weight=-5, load=99))
+    assert (made.weight, made.load) == (1, 1.0)
+
+
+def test_what_can_be_called():
+    assert targets_of(instance_of(member(), Offer("math", ("add", "sub")))) == ("math.add", "math.sub")
+    assert targets_of(instance_of(member(), Offer("who"))) == ("who",)
+    assert targets_of(instance_of(member(), Offer("db", external=True))) == ()

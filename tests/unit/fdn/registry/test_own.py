@@ -1,0 +1,51 @@
+import pytest
+
+from fdn.errors import NotFound
+from fdn.messages.offers import Offer
+from fdn.registry.description import Description
+from fdn.registry.instance import Health
+from fdn.registry.own import OwnInstances
+from fdn.registry.standing import ServiceStanding
+
+MATH, WHO = Offer("math", ("add",)), Offer("who")
+
+
+def test_only_what_changes_gets_another_revision():
+    own = OwnInstances()
+    assert [(one.name, one.revision) for one in own.compose([MATH, WHO]).services] == [("math", 1), ("who", 1)]
+    assert [one.revision for one in own.compose([MATH, WHO]).services] == [1, 1]
+    own.condition("who").standing = ServiceStanding(Health.WARNING)
+    assert [one.revision for one in own.compose([MATH, WHO]).services] == [1, 2]
+    assert [one.revision for one in own.compose([WHO]).services] == [2]
+    assert [one.revision for one in own.compose([MATH, WHO]).services] == [3, 2]
+
+
+def test_what_must_not_be_called_is_set_aside():
+    own = OwnInstances()
+    own.condition("math").is_held = True
+    own.register(Offer("db", external=True), Description("db", {"zone": "eu"}, 5, "10.0.0.5:5432"))
+    said = own.compose([MATH, WHO])
+    assert [one.name for one in said.services] == ["who"]
+    assert [(one.name, one.ready, one.external) for one in said.aside] == [("db", True, True), ("math", False, False)]
+    assert (said.aside[0].labels, said.aside[0].weight, said.aside[0].endpoint) == ({"zone": "eu"}, 5, "10.0.0.5:5432")
+
+
+def test_a_service_that_ends_takes_its_condition_with_it():
+    own = OwnInstances()
+    own.describe(Description("math", {"zone": "eu"}))
+    own.condition("math").standing = ServiceStanding(Health.CRITICAL)
+    assert own.compose([MATH]).services[0].health == "critical"
+    own.compose([])
+    (again,) = own.compose([MATH]).services
+    assert (again.health, again.labels) == ("passing", {})
+
+
+def test_external_ones_come_and_go():
+    own = OwnInstances()
+    own.register(Offer("math", external=True), Description("math"))
+    assert own.compose([]).aside[0].external
+    assert own.compose([MATH]).aside == ()  # what is served counts
+    own.deregister("math")
+    assert own.compose([MATH]).aside == ()
+    with pytest.raises(NotFound):
+        own.deregister("math")

@@ -1,0 +1,51 @@
+import asyncio
+
+import pytest
+
+import fdn
+from fdn.testing import virtual
+from tests.unit.fdn.services.streams.consumers.orders import ordering
+
+
+@virtual
+async def test_streams_merge_by_time_from_any_start_and_at_any_speed():
+    async with ordering() as cluster:
+        node, now = cluster[0], asyncio.get_running_loop().time
+        await node.streams.create("users", ["users.>"])
+        for number, subject in enumerate(["orders.a", "users.a", "orders.b", "users.b"]):
+            node._journal.write("config", str(number), "changed")
+            await node.publish(subject, number)
+            await cluster.advance(1)
+        (entry,) = (await node._stream_access().ask("fdn.journal.read", {"subject": "1"}, 5))["entries"]
+        for pattern, options, numbers, seconds in [
+            (">", {"since": "3.5s", "until": 1.5}, [1, 2], 0),
+            (">", {"since": f"journal:{entry['id']}"}, [1, 2, 3], 0),
+            (">", {"since": "now"}, [], 0),
+            ("orders.>", {"from_sequence": 2}, [2], 0),
+            ("*.a", {"speed": 1}, [0, 1], 1),
+            (">", {"speed": 2}, [0, 1, 2, 3], 1.5),
+        ]:
+            began = now()
+            assert [it.payload async for it in node.replay(pattern, **options)] == numbers
+            assert now() - began == pytest.approx(seconds, abs=0.1)
+        for options in [{"from_sequence": 1}, {"speed": 0}, {"payload": str}]:
+            with pytest.raises(fdn.BadRequest):
+                await anext(node.replay(**options))
+
+
+@virtual
+async def test_a_replay_ends_or_follows_and_never_skips_silently():
+    async with ordering(events=[1], events_max=2) as cluster:
+        node = cluster[0]
+        async for event in node.replay():
+            await node.publish("orders.new", event.payload + 1)
+        events = node.replay(follow=True)
+        assert [(await anext(events)).payload for _ in range(2)] == [1, 2]
+        waiting = asyncio.ensure_future(anext(events))
+        await cluster.advance(7)
+        await node.publish("orders.new", 3)
+        assert (await waiting).sequence == 3
+        for number in range(4):
+            await node.publish("orders.new", number)
+        with pytest.raises(fdn.NotFound, match="removed the events 4 to 5"):
+            await anext(events)

@@ -1,0 +1,96 @@
+import asyncio
+
+import pytest
+
+import fdn
+from fdn.testing import virtual
+from tests.unit.fdn.services.streams.consumers.orders import ask, collect, group, ordering, refuse
+
+
+@virtual
+async def test_a_stuck_consumer_holds_up_one_event_and_keeps_it():
+    seen, go = [], asyncio.Event()
+
+    async def bill(order):
+        if order == 50:
+            await go.wait()
+        seen.append(order)
+
+    async with ordering(events=range(200), consumers={"timeout_s": 1}) as cluster:
+        stuck = await cluster[0].subscribe("orders.>", bill, durable="billing")
+        await cluster.advance(0.5)
+        assert stuck.pending > 1
+        await cluster[0].subscribe("orders.>", collect(seen), durable="billing")
+        await cluster.advance(5)
+        assert set(range(200)) - set(seen) == {50}
+        go.set()
+        await stuck.close()
+        assert (len(seen), await group(cluster[0], "lag", "redelivered")) == (200, [0, 0])
+
+
+@virtual
+async def test_an_iterator_acknowledges_fails_or_returns_each_event():
+    async with ordering(events=[1, "misfit", 3, 4]) as cluster:
+        async with await cluster[0].subscribe("orders.>", payload=int, durable="billing", retries=0) as events:
+            assert [(await asyncio.wait_for(anext(events), 1)).payload for _ in range(2)] == [1, 3]
+        events = await cluster[0].subscribe("orders.>", durable="billing", retries=0)
+        with pytest.raises(ValueError, match="no card for 3"):
+            async with events:
+                refuse((await anext(events)).payload)
+        assert await group(cluster[0], "handled", "dead", "lag") == [1, 2, 1]
+
+
+@virtual
+async def test_a_subscription_follows_its_streams_and_says_when_it_stops(caplog):
+    async with ordering(events=[1]) as cluster:
+        node, seen = cluster[0], []
+        subscription = await node.subscribe("*.new", collect(seen), durable="audit")
+        await node.streams.create("users", ["users.>"])
+        await node.publish("users.old", 0)
+        await node.publish("users.new", 2)
+        await cluster.advance(11)
+        await node.streams.delete("users")
+        await node.publish("orders.new", 3)
+        await cluster.advance(1)
+        assert (seen, subscription.closed) == ([1, 2, 3], False)
+        await ask(node, "group.delete", group="audit")
+        with pytest.raises(fdn.NotFound, match="was removed"):
+            await subscription.wait_closed()
+        assert "durable subscription audit to *.new has stopped" in caplog.text
+
+
+@virtual
+async def test_a_slow_link_does_not_shrink_the_batches():
+    async with ordering(events=range(500)) as cluster:
+        part = await cluster[0]._parts.load("consumers")
+        access = part.access
+
+        async def ask_slowly(*request):
+            await asyncio.sleep(0.5)
+            return await access.ask(*request)
+
+        part.access = access._replace(ask=ask_slowly)
+        subscription = await cluster[0].subscribe("orders.>", collect([]), durable="billing")
+        await cluster.advance(6)
+        assert subscription.handled == 500
+
+
+@virtual
+async def test_a_reader_that_dies_or_names_no_exception_does_not_keep_its_event():
+    async with ordering(events=[1, 2]) as cluster:
+        events = await cluster[0].subscribe("orders.>", durable="billing", retries=0)
+
+        async def read():
+            async for event in events:
+                refuse(event.payload)
+
+        await asyncio.gather(read(), return_exceptions=True)
+        await cluster.advance(0.1)
+        assert await group(cluster[0], "dead") == [1]
+        await anext(events)
+        for wrong in (None, "no card", ValueError):
+            with pytest.raises(TypeError, match="takes an exception"):
+                events.mark_failed(wrong)
+        events.mark_failed(ValueError())
+        await events.close()
+        assert await group(cluster[0], "handled", "dead") == [0, 2]
