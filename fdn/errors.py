@@ -25,10 +25,15 @@ An error crosses the network as the body of an ERROR envelope (`docs/spec/0001-w
 and travel without a traceback; whatever else a handler raises is a crash there, and arrives as a `RemoteError` that
 shows it. When that error leaves the next node's handler too, its note is part of the next traceback: so they are
 stitched.
+
+An application's subclass of `Error` also travels with its name. The receiver raises that class if it has defined or
+imported it, and else the nearest base class that it has. A name from a peer never causes an import.
 """
 
 import functools
+import sys
 import traceback
+import weakref
 from collections.abc import Mapping
 from typing import Any, ClassVar, Final, TypeVar
 
@@ -62,6 +67,8 @@ MESSAGE_BYTES_MAX: Final = 4 * 1024
 TRACEBACK_BYTES_MAX: Final = 16 * 1024
 _FACTS_MAX: Final = 16
 _FACT_CHARACTERS_MAX: Final = 256
+_CLASSES_MAX: Final = 16
+_subclasses: "weakref.WeakValueDictionary[str, type[Error]]" = weakref.WeakValueDictionary()  # by `_names_of`
 
 
 class Error(Exception):
@@ -80,6 +87,12 @@ class Error(Exception):
     code: ClassVar[int] = 1
     wire_code: str = "error"
     retryable: bool = False
+    _subclass: dict[str, Any] | None = None  # as received, so that a relay without the class passes it on
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        if cls.__module__ != __name__:
+            _subclasses.update(dict.fromkeys(_names_of(cls), cls))
 
     def __init__(self, message: str, *, hint: str = "", **facts: Any) -> None:
         super().__init__(message)
@@ -106,7 +119,7 @@ class Error(Exception):
         return self.node.rpartition("-")[0] or self.node
 
     def __str__(self) -> str:
-        return f"{self.message}; {self.hint}" if self.hint else self.message
+        return f"{self.message}; {self.hint}" if self.hint else str(self.message)
 
 
 class BadRequest(Error):
@@ -262,6 +275,7 @@ _BY_WIRE_CODE: Final[Mapping[str, type[Error]]] = {
 def may_have_run(error: E) -> E:
     """Mark `error` as that of a request that may have been carried out, in whole or in part. Returns `error`."""
     if isinstance(error, Error) and error.retryable:
+        _complete(error)
         error.retryable = False
         error.facts.pop("not_begun", None)
         error.facts["maybe_carried_out"] = True
@@ -278,6 +292,7 @@ def raised_by_handler(error: E) -> E:
     """
     if not isinstance(error, Error) or not error.retryable:
         return error
+    _complete(error)
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     if error.node or (frames and frames[-1].f_globals.get("__name__", "").startswith("fdn.")):
         return may_have_run(error)
@@ -311,9 +326,10 @@ def to_wire(error: BaseException, *, node: str = "") -> dict[str, Any]:
                 "type": kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
             },
         }
+    _complete(error)
     body: dict[str, Any] = {
         "code": error.wire_code,
-        "message": _head(error.message, MESSAGE_BYTES_MAX),
+        "message": _head(str(error.message), MESSAGE_BYTES_MAX),
         "node": error.node or node,
         "retryable": error.retryable,
     }
@@ -326,6 +342,8 @@ def to_wire(error: BaseException, *, node: str = "") -> dict[str, Any]:
         body["traceback"] = _tail("".join(traceback.format_exception(error)), TRACEBACK_BYTES_MAX)
     if details:
         body["details"] = details
+    if subclass := error._subclass or _subclass_of(error):
+        body["subclass"] = subclass
     return body
 
 
@@ -358,8 +376,61 @@ def from_wire(body: object) -> Error:
             error.wire_code = wire_code  # passed on as it came: whoever hears of it next may know it
     # Not through the constructor: a peer's fact named "hint" must not become an argument.
     error.facts = facts
+    if isinstance(subclass := fields.get("subclass"), Mapping):
+        error = _as_subclass(error, subclass)
     if fields.get("retryable") is False or facts.get("maybe_carried_out"):
         error.retryable = False
+    return error
+
+
+def _names_of(kind: type) -> list[str]:
+    """Return the names of a class on the wire. A script's class also has the name under which others import it."""
+    modules = [kind.__module__]
+    if kind.__module__ in ("__main__", "__mp_main__"):
+        main = sys.modules.get(kind.__module__)
+        stem = (getattr(main, "__file__", None) or "").rpartition("/")[2].removesuffix(".py")
+        modules = ["__main__", getattr(getattr(main, "__spec__", None), "name", stem)]
+    return [f"{module}:{kind.__qualname__}" for module in modules if module]
+
+
+def _complete(error: Error) -> None:
+    """Initialise an error whose own constructor, such as a dataclass's, has not called that of `Error`."""
+    if not hasattr(error, "facts"):
+        defaults = vars(Error(getattr(error, "message", "") or repr(error), hint=getattr(error, "hint", "")))
+        vars(error).update(defaults | vars(error))
+
+
+def _subclass_of(error: Error) -> dict[str, Any] | None:
+    if type(error).__module__ == __name__:
+        return None
+    kinds = (kind for kind in type(error).__mro__ if issubclass(kind, Error) and kind.__module__ != __name__)
+    names = [name for kind in kinds for name in _names_of(kind)]
+    return {"names": names[:_CLASSES_MAX], "attributes": _own_attributes(vars(error))}
+
+
+def _own_attributes(found: Mapping[Any, Any]) -> dict[str, Any]:
+    """Return the public attributes that a subclass has added."""
+    base = RemoteError("")
+    return _plain({key: it for key, it in found.items() if str(key)[:1] != "_" and not hasattr(base, str(key))})
+
+
+def _as_subclass(error: Error, subclass: Mapping[Any, Any]) -> Error:
+    """Return `error` as the first of the named classes that this process has. Its constructor does not run."""
+    listed, sent = subclass.get("names"), subclass.get("attributes")
+    names = [str(name)[:_FACT_CHARACTERS_MAX] for name in listed[:_CLASSES_MAX]] if isinstance(listed, list) else []
+    attributes = _own_attributes(sent) if isinstance(sent, Mapping) else {}
+    error._subclass = {"names": names, "attributes": attributes}
+    for kind in filter(None, map(_subclasses.get, names)):
+        if kind.wire_code == error.wire_code:
+            try:
+                rebuilt = kind.__new__(kind)
+                rebuilt.args = error.args
+                vars(rebuilt).update(vars(error))
+                vars(rebuilt).update({key: it for key, it in attributes.items() if not callable(getattr(kind, key, 0))})
+                str(rebuilt)
+            except Exception:  # the class needs arguments or attributes that did not travel
+                continue
+            return rebuilt
     return error
 
 

@@ -12,8 +12,9 @@ import asyncio
 import collections
 import itertools
 import threading
+import weakref
 from collections.abc import Callable, Collection, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 from fdn.transports.answers import ListenerSender, SendOutcome
 from fdn.transports.channel import Channel
@@ -27,7 +28,21 @@ from fdn.transports.parcel import Buffer
 from fdn.transports.transport import Batch, ConnectionEvent, ConnectionStats, EventKind, ListenerStats, OnEvent, Receive
 from fdn.transports.wire.envelope import Envelope
 
-__all__ = ("MemoryConnection", "MemoryListener", "MemoryNetwork", "MemoryTransport")
+__all__ = ("MemoryConnection", "MemoryListener", "MemoryNetwork", "MemoryTransport", "find_listener")
+
+_networks: "weakref.WeakValueDictionary[int, MemoryNetwork]" = weakref.WeakValueDictionary()  # the oldest first
+_network_numbers = itertools.count()
+
+
+class _Link(Protocol):
+    """The dialling end of a connection, as its listener sees it: a `MemoryConnection`, or a thin client's socket."""
+
+    key: bytes | None
+
+    def post(self, callback: Callable[..., None], *arguments: Any) -> None: ...
+    def on_frame(self, frame: bytes, attachments: Sequence[memoryview] = ()) -> None: ...
+    def on_read(self) -> None: ...
+    def on_cable(self) -> None: ...
 
 
 class MemoryNetwork:
@@ -35,6 +50,7 @@ class MemoryNetwork:
 
     Attributes:
         delay_s: What everything takes to the other end. Only for transports that are all on one loop.
+        blocking_links: The connections of blocking clients, whose threads wait in real time.
     """
 
     def __init__(self) -> None:
@@ -47,6 +63,8 @@ class MemoryNetwork:
         self._cuts: set[frozenset[str]] = set()
         self._names = itertools.count(1)
         self._sources = itertools.count(1)
+        self.blocking_links: set[_Link] = set()
+        _networks[next(_network_numbers)] = self
 
     def cut(self, one: str, other: str) -> None:
         """Cut everything between the transports that listen on these two endpoints.
@@ -119,7 +137,7 @@ class MemoryListener:
 
     def __init__(self, transport: "MemoryTransport", channel: Channel, endpoint: str, receive: Receive) -> None:
         self.transport = transport
-        self.links: dict[bytes, MemoryConnection] = {}
+        self.links: dict[bytes, _Link] = {}
         self._under_way: dict[bytes, int] = {}  # batches sent to each source that it has not read
         self._answers = ListenerSender(transport.loop, transport.limits, self._write)
         self._gone = False
@@ -448,6 +466,12 @@ class MemoryTransport:
             raise TransportClosed
         if Endpoint.parse(endpoint).scheme != "memory":
             raise EndpointInvalid(endpoint, "the in-memory transport has memory://NAME endpoints only")
+
+
+def find_listener(endpoint: str) -> MemoryListener | None:
+    """Return the listener at `endpoint` in the newest running network that has one, for a client without a network."""
+    found = (network.listeners.get(endpoint) for network in reversed([*_networks.values()]))
+    return next((each for each in found if each is not None and each.transport.loop.is_running()), None)
 
 
 def _post(loop: asyncio.AbstractEventLoop, callback: Callable[..., None], *arguments: Any) -> None:

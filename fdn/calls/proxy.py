@@ -28,15 +28,14 @@ from collections.abc import (
 )
 from typing import Any, Final
 
-import msgspec
-
 from fdn._dataclass import own_annotations
-from fdn.arrays import is_array_type
 from fdn.calls.retry import Retry
 from fdn.calls.streams import Stream
 from fdn.context import Context
 from fdn.errors import ConfigError
 from fdn.handlers.services import valid_name
+from fdn.messages.decodability import HINT, undecodable_class
+from fdn.messages.payloads import decoder_of
 from fdn.settings.policy import Policy
 
 __all__ = ("ProxyTarget", "make_proxy")
@@ -308,24 +307,13 @@ def _type_of(name: str, what: str, hint: Any) -> Any:
         return None
     kind = type(None) if hint is None else hint
     try:
-        msgspec.msgpack.Decoder(kind)
-        foreign = _foreign(msgspec.inspect.type_info(kind))
+        decoder_of(kind)
+        foreign = undecodable_class(kind)
     except TypeError as error:
         raise _cannot(name, f"{what} is {hint!r}: {error}", "use types that MessagePack can hold") from error
     if foreign is not None:
-        raise _cannot(
-            name, f"{what} is of type {foreign.__qualname__}", "use plain types, dataclasses or msgspec.Structs"
-        )
+        raise _cannot(name, f"{what} is of type {foreign.__qualname__}", HINT)
     return kind
-
-
-def _foreign(info: Any) -> type | None:
-    """The first class in a type that only Python knows, or None. It looks through containers, not into fields."""
-    if isinstance(info, msgspec.inspect.CustomType):
-        return None if info.cls is object or is_array_type(info.cls) else info.cls
-    parts = [getattr(info, part, None) for part in ("item_type", "key_type", "value_type", "type")]
-    parts += [*getattr(info, "types", ()), *getattr(info, "item_types", ())]
-    return next((found for part in parts if part is not None and (found := _foreign(part)) is not None), None)
 
 
 def _is_one_of(hint: Any, origins: tuple[Any, ...]) -> bool:

@@ -43,8 +43,6 @@ _TTL_S: Final = 15.0
 class AgreeingDriver(Driver, Generic[_Claim]):
     """A `Driver` with the coordination verbs. They need `await` on `fdn.Client`, and block on `fdn.sync.Client`."""
 
-    _BLOCKS = False
-
     if TYPE_CHECKING:
         _do: Callable[[Steps[Any]], Any]
         _spawn: Callable[[Steps[None]], None]  # runs a verb in the background
@@ -67,7 +65,7 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         """The cluster's key-value store: `client.kv.put("color", "red")`."""
         from fdn.client.kv import ClientKv
 
-        return ClientKv(self._do, self._verbs, time.monotonic, self._in_our_way)
+        return ClientKv(self._do, self._verbs, self._clock, self._in_our_way)
 
     def lock(
         self,
@@ -313,13 +311,14 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         """The store with coroutines on both clients, as counters and latches expect it."""
         from fdn.client.kv import ClientKv
 
-        return ClientKv(lambda steps: resolved(self._do(steps)), self._verbs, time.monotonic)
+        return ClientKv(lambda steps: resolved(self._do(steps)), self._verbs, self._clock)
 
     def _claim_steps(self, kind: str, name: str, ttl: Duration | None, fields: dict[str, Any]) -> "ClaimSteps":
         from fdn.client.claims import ClaimSteps
 
         ttl_s = _TTL_S if ttl is None else to_seconds("ttl", ttl, longest=TTL_S_MAX)
-        return ClaimSteps(self._verbs, _since_boot, f"{os.uname().nodename} pid {self._pid}", kind, name, ttl_s, fields)
+        clock = self._clock if self._in_memory else _since_boot
+        return ClaimSteps(self._verbs, clock, f"{os.uname().nodename} pid {self._pid}", kind, name, ttl_s, fields)
 
     async def _acquire(self, steps: "ClaimSteps", timeout: float | None) -> bool:
         """Open a session, keep renewing it, and wait for a turn. A failure leaves nothing behind."""

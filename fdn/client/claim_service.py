@@ -4,7 +4,6 @@ Clients therefore return the same classes as nodes. On a blocking client these c
 """
 
 import contextlib
-import time
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any, Final
 
@@ -69,9 +68,9 @@ class ClientClaimService:
 
     async def wait_left(self, kind: ClaimKind, name: str, token: int, *, timeout: float | None = None) -> None:
         """Wait until no holder has `token`."""
-        ends_at = time.monotonic() + (self._client.timeout if timeout is None else timeout)
+        ends_at = self._client._clock() + (self._client.timeout if timeout is None else timeout)
         while inside := [one for line in await self.look(kind, name) for one in line.holders if one.token == token]:
-            wait_s = min(ends_at - time.monotonic(), self._client.timeout / 2)
+            wait_s = min(ends_at - self._client._clock(), self._client.timeout / 2)
             if wait_s <= 0:
                 raise DeadlineExceeded(
                     f"{kind} {name!r}: {len(inside)} participants did not leave in time",

@@ -7,13 +7,13 @@ importing this costs a script nothing.
 import atexit
 import contextlib
 import os
-import time
 import weakref
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from fdn.client.agreement import AgreeingDriver
 from fdn.client.core import StartJob, Stop
+from fdn.client.decoded import Decoded
 from fdn.client.driver import converter
 from fdn.client.inbox import ClientEvent
 from fdn.client.pending import Pending
@@ -29,6 +29,8 @@ from fdn.messages.rerun_pauses import subscription_retries
 
 if TYPE_CHECKING:
     import asyncio
+
+    from typing_extensions import TypeForm
 
     from fdn.calls.retry import Retry
     from fdn.client.claims import ClaimSteps
@@ -59,13 +61,13 @@ class Client(AgreeingDriver["ClientClaim"]):
     Use a client on one event loop only.
 
     Args:
-        *seeds: Base addresses of nodes, `tcp://HOST:PORT`, tried in order.
-        cluster: The cluster's name.
+        *seeds: Base addresses of nodes, `tcp://HOST:PORT`, tried in order. The default is `FDN_JOIN`.
+        cluster: The cluster's name. None uses `FDN_CLUSTER`, or else `fdn`.
         timeout: The time limit of the handshake, and the default time limit of every method.
         reconnect: Reconnect after losing the node. If false, pending work fails at once, and the next call dials the
             seeds.
         key_file: The client's secret key from `fdn keys issue`. The file `authorized` beside it lists the trusted
-            nodes.
+            nodes. None uses `FDN_KEY_FILE`; an empty path uses no key.
 
     Attributes:
         id: This client's id.
@@ -76,10 +78,10 @@ class Client(AgreeingDriver["ClientClaim"]):
     def __init__(
         self,
         *seeds: str,
-        cluster: str = "fdn",
+        cluster: str | None = None,
         timeout: Duration = 5.0,
         reconnect: bool = True,
-        key_file: str = "",
+        key_file: str | None = None,
     ) -> None:
         super().__init__(seeds, cluster, timeout, reconnect, key_file)
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -92,7 +94,7 @@ class Client(AgreeingDriver["ClientClaim"]):
         self._soon: asyncio.Handle | None = None
         self._wires = Wires(
             self._core,
-            time.monotonic,
+            self._clock,
             watch=self._watch,
             unwatch=self._unwatch,
             run=self._run,
@@ -166,13 +168,13 @@ class Client(AgreeingDriver["ClientClaim"]):
         key: str | bytes | None = None,
         priority: int = 0,
         match: str | None = None,
-        returns: Any = None,
-    ) -> Any:
+        returns: "TypeForm[Decoded] | None" = None,
+    ) -> Decoded:
         """Call a service anywhere in the cluster, and return the result.
 
         Args:
             target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
-            payload: The handler's argument: plain values, a dataclass or a `msgspec.Struct`.
+            payload: The handler's argument: plain values, a dataclass, a `msgspec.Struct` or a pydantic model.
             items: A request stream for the handler. A call with `items` is never retried.
             timeout: The time limit for all attempts together. None uses the client's timeout.
             headers: Baggage for the handler and for every message that the handler sends.
@@ -191,12 +193,12 @@ class Client(AgreeingDriver["ClientClaim"]):
             Unreachable: The connection was lost. `facts["maybe_carried_out"]` is true if the call had been sent.
             VersionMismatch: The connected node is too old for `match`.
         """
-        convert = None if returns is None else converter(returns)
+        convert: Callable[[Any], Decoded] | None = None if returns is None else converter(returns)
         wishes = meta_of(key, priority, match)
         if channel == "data":
             timeout = within_deadline(target, timeout, self._verbs.timeout_s)
         if items is None:
-            result = await self._do(
+            result: Decoded = await self._do(
                 self._verbs.call(
                     target, payload, timeout=timeout, headers=headers, retry=retry, channel=channel, wishes=wishes
                 )
@@ -232,13 +234,13 @@ class Client(AgreeingDriver["ClientClaim"]):
         key: str | bytes | None = None,
         priority: int = 0,
         match: str | None = None,
-        returns: Any = None,
-    ) -> "ClientStream":
+        returns: "TypeForm[Decoded] | None" = None,
+    ) -> "ClientStream[Decoded]":
         """Call a streaming handler, and iterate over its items: `async for item in client.stream(...)`.
 
         Args:
             target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
-            payload: The handler's argument: plain values, a dataclass or a `msgspec.Struct`.
+            payload: The handler's argument: plain values, a dataclass, a `msgspec.Struct` or a pydantic model.
             items: A request stream, which a task sends while the reply is read.
             timeout: The longest wait for each item. None uses the client's timeout.
             headers: Baggage for the handler and for every message that the handler sends.
@@ -318,13 +320,13 @@ class Client(AgreeingDriver["ClientClaim"]):
     async def subscribe(
         self,
         pattern: str,
-        handler: Callable[[ClientEvent], Any] | None = None,
+        handler: Callable[[ClientEvent[Decoded]], Any] | None = None,
         *,
-        payload: Any = None,
+        payload: "TypeForm[Decoded] | None" = None,
         queue: str = "",
         retries: int | None = None,
         timeout: Duration | None = None,
-    ) -> "ClientSubscription": ...
+    ) -> "ClientSubscription[Decoded]": ...
 
     @overload
     async def subscribe(
@@ -474,7 +476,7 @@ class Client(AgreeingDriver["ClientClaim"]):
             if not future.done():
                 future.set_result(None)
 
-        timer = None if wait.until == FOREVER else loop.call_later(max(0.0, wait.until - time.monotonic()), wake)
+        timer = None if wait.until == FOREVER else loop.call_later(self._delay_s(wait.until), wake)
         wait.signal.add(wake)  # before sending, which may make it fire
         self._pump_soon()
         try:
@@ -483,6 +485,10 @@ class Client(AgreeingDriver["ClientClaim"]):
             wait.signal.discard(wake)
             if timer is not None:
                 timer.cancel()
+
+    def _delay_s(self, until: float) -> float:
+        left_s = until - self._clock()
+        return max(left_s, 1e-6) if left_s > 0 else 0.0  # a shorter timer would not move a virtual clock
 
     def _now(self, act: Callable[..., T], *arguments: Any) -> T:
         """What needs no waiting."""
@@ -537,7 +543,7 @@ class Client(AgreeingDriver["ClientClaim"]):
                 self._timer.cancel()
             self._timer, self._timer_at = None, deadline
             if deadline is not None:
-                self._timer = self._loop.call_later(max(0.0, deadline - time.monotonic()), self._on_time)
+                self._timer = self._loop.call_later(self._delay_s(deadline), self._on_time)
 
     def _on_time(self) -> None:
         self._timer_at = None
@@ -568,14 +574,14 @@ class Client(AgreeingDriver["ClientClaim"]):
                 answer = handler.call(job, None)
                 replied()
         except BaseException as error:
-            self._core.fail(job, self._failure(error), time.monotonic())
+            self._core.fail(job, self._failure(error), self._clock())
         else:
-            self._core.reply(job, answer, time.monotonic())
+            self._core.reply(job, answer, self._clock())
 
     def _on_done(self, job: ClientJob) -> None:
         self._jobs.pop(job, None)
         # For one that was cancelled before its first step; to any other it is no news.
-        self._now(self._core.fail, job, Error("the handler was cancelled"), time.monotonic())
+        self._now(self._core.fail, job, Error("the handler was cancelled"), self._clock())
 
     def _stop(self, effect: Stop) -> None:
         task = self._jobs.get(effect.job)
@@ -587,12 +593,12 @@ class Client(AgreeingDriver["ClientClaim"]):
             answer = handler.call(job, self._requests(job) if handler.takes_items else None)
             if handler.is_generator:
                 await self._serve_items(job, answer)
-                self._now(self._core.end_reply, job, time.monotonic())
+                self._now(self._core.end_reply, job, self._clock())
             else:
-                self._now(self._core.reply, job, await answer, time.monotonic())
+                self._now(self._core.reply, job, await answer, self._clock())
                 replied()
         except BaseException as error:
-            self._now(self._core.fail, job, self._failure(error), time.monotonic())
+            self._now(self._core.fail, job, self._failure(error), self._clock())
 
     def _failure(self, error: BaseException) -> BaseException:
         """Return what a handler raised, as its caller should see it. Raise what is meant for the task or process."""

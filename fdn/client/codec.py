@@ -1,4 +1,7 @@
-"""Batches and envelopes, with msgpack alone. Wire format: `docs/spec/0001-wire.md`, section 4."""
+"""Batches and envelopes. Wire format: `docs/spec/0001-wire.md`, section 4.
+
+msgpack packs plain values, which have only one encoding. Every other value goes through the node's encoder.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
@@ -6,7 +9,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from fdn.arrays import is_array
-from fdn.client.parts import array_of, on_ext, put_back
+from fdn.client.parts import on_ext, put_back
 from fdn.client.unpacking import UNDECODABLE, elements, unpack
 from fdn.errors import BadRequest
 
@@ -105,7 +108,7 @@ def encode(value: Any) -> bytes:
         BadRequest: MessagePack cannot hold it, or a frame cannot.
     """
     try:
-        packed: bytes = msgpack.packb(value, default=_plain, datetime=True)
+        packed = _packed(value)
         if len(packed) > _DEPTH_MAX and not isinstance(value, (bytes, str)) and not is_array(value):
             _check_depth(packed)
     except UnicodeEncodeError as error:
@@ -113,10 +116,10 @@ def encode(value: Any) -> bytes:
             f"{error.object!r:.200} cannot be sent: it is not UTF-8",
             hint="convert names and keys to UTF-8; send other data as bytes",
         ) from error
-    except (TypeError, ValueError, OverflowError, RecursionError) as error:
+    except (TypeError, ValueError, OverflowError, RecursionError, BufferError) as error:
         raise BadRequest(
             f"a {type(value).__name__} cannot be sent: {error}",
-            hint="send plain values that MessagePack holds, dataclasses or Structs",
+            hint="send plain values, dataclasses, msgspec.Structs or pydantic models; convert other objects first",
         ) from error
     if len(packed) > _BODY_BYTES_MAX:
         raise BadRequest(
@@ -297,14 +300,23 @@ def _body_sizes(frame: bytes) -> list[int]:
     return sizes
 
 
-def _plain(value: Any) -> Any:
-    """What msgpack does not know and others send as a map: dataclasses, and msgspec's Structs without importing it."""
-    if isinstance(value, int):
+class _NotPlain(Exception):
+    """Ends the packing of a value that needs the node's encoder."""
+
+
+def _packed(value: Any) -> bytes:
+    try:
+        packed: bytes = msgpack.packb(value, default=_plain, datetime=True, strict_types=True)
+    except _NotPlain:
+        from fdn.messages.encoding import encode_inline  # loads msgspec, which a script with plain values never needs
+
+        return encode_inline(value)
+    return packed
+
+
+def _plain(value: Any) -> list[Any]:
+    if type(value) is tuple:
+        return list(value)
+    if type(value) is int:
         raise OverflowError("an integer is outside -2**63 to 2**64 - 1; send it as text")
-    from_numpy = array_of(value)
-    if from_numpy is not None:
-        return from_numpy
-    names = getattr(value, "__dataclass_fields__", None) or getattr(value, "__struct_fields__", None)
-    if names is None or isinstance(value, type):
-        raise TypeError(f"no MessagePack type for {type(value).__name__}")
-    return {name: getattr(value, name) for name in names}
+    raise _NotPlain

@@ -16,7 +16,7 @@ awaited get a moment.
 """
 
 import enum
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from fdn.client.addresses import SeedAddresses, host_name
@@ -37,6 +37,7 @@ __all__ = (
     "Owner",
     "Phase",
     "Sweep",
+    "joined_hints",
 )
 
 CHANNELS: Final = ("coordination", "data", "events")
@@ -46,6 +47,7 @@ ATTEMPT_S_MAX: Final = 30.0  # even without a time limit, a silent address yield
 _ADDRESS_S_LEAST: Final = 0.25
 _FAREWELL: Final = batch([envelope(Kind.BYE, "", 0, 0, None, encode({"reason": "closed"}))])
 _GOODBYE_S: Final = 0.25  # between a BYE and the end of what is under way
+_SILENCE_HINT: Final = "is the node running, and the address right?"
 _LASTING_S: Final = 1.0  # a connection lost sooner than that is followed by a pause
 
 
@@ -260,11 +262,9 @@ class ClientConnection:
             return type(only)(only.message, hint=only.hint)
         kinds = {type(each) for each in self._failures}
         reasons = "; ".join(each.message for each in self._failures)  # each names its address
-        if kinds == {Denied}:
-            return Denied(f"{len(self._failures)} nodes were tried: {reasons}", hint=self._failures[0].hint)
+        causes = filter(None, (self._channel_failure, *self._failures))
         return (kinds.pop() if len(kinds) == 1 else Unreachable)(
-            f"{len(self._failures)} nodes were tried: {reasons}",
-            hint=self._channel_failure.hint if self._channel_failure else "are they running, and the addresses right?",
+            f"{len(self._failures)} nodes were tried: {reasons}", hint=joined_hints(causes)
         )
 
     def hang_up(self) -> None:
@@ -520,12 +520,19 @@ class ClientConnection:
                 link.end()
 
 
+def joined_hints(failures: Iterable[Error]) -> str:
+    """Return the distinct hints of several failed addresses. A specific hint replaces the hint for silence."""
+    hints = dict.fromkeys(each.hint for each in failures if each.hint not in ("", _SILENCE_HINT))
+    return "; ".join(hints) or "are they running, and the addresses right?"
+
+
 def _advertised(error: Error, by: str, what: str) -> Unreachable:
     """Add to a failed dial that the node at `by` gave the address, for `what`."""
     return Unreachable(
         f"{error.message}; the node at {by} gave that address for {what}",
         hint="if that node runs behind forwarded ports or a firewall, open its four ports and "
-        "set its `advertise` to a host that this machine reaches",
+        "set its `advertise` to a host that this machine reaches; "
+        "otherwise a slow `def` or a blocking client may be stalling the node's event loop",
     )
 
 
@@ -541,7 +548,7 @@ def _unresolved(endpoint: str, reason: str) -> Unreachable:
 
 
 def _silence(endpoint: str, why: str = "") -> Unreachable:
-    return Unreachable(f"no node answers at {endpoint}{why}", hint="is the node running, and the address right?")
+    return Unreachable(f"no node answers at {endpoint}{why}", hint=_SILENCE_HINT)
 
 
 def _identity(welcome: Mapping[str, Any]) -> dict[str, Any] | None:
@@ -559,7 +566,10 @@ def _refusal(endpoint: str, body: Mapping[str, Any]) -> Error:
         case "no_common_version":
             return VersionMismatch(reason, hint="use the fdn version of the cluster")
         case "wrong_cluster":
-            return ConfigError(reason, hint="name the cluster: FDN_CLUSTER, `fdn context add --cluster`, or cluster=")
+            return ConfigError(
+                reason,
+                hint="name the cluster: cluster= of a client, `fdn context add --cluster` for commands, or FDN_CLUSTER",
+            )
         case "denied":
             return Denied(reason, hint="`fdn keys ls` lists the authorised keys")
     return Unreachable(reason, hint="try another node")

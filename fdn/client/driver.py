@@ -6,10 +6,9 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from fdn.client.core import Core
+from fdn.client.environment import cluster_of, key_file_of, seeds_of
 from fdn.client.verbs import Verbs
 from fdn.durations import Duration, to_seconds
-from fdn.errors import BadRequest
-from fdn.text import full_address
 
 if TYPE_CHECKING:
     from fdn.client.keys import ClientKeys
@@ -21,22 +20,29 @@ class Driver:
     """A client that has yet to be told how to wait: on asyncio (`fdn.Client`), or in threads (`fdn.sync.Client`).
 
     Args:
-        seeds: Coordination endpoints, at least one.
-        cluster: The cluster's name.
+        seeds: Coordination endpoints; none reads the environment.
+        cluster: The cluster's name; None reads the environment.
         timeout: Seconds for the handshake, and for verbs that are given no timeout.
         reconnect: Whether to go on when the node is lost.
-        key_file: Our secret key, or empty.
+        key_file: Our secret key, or empty; None reads the environment.
     """
 
+    _BLOCKS = False
+
     def __init__(
-        self, seeds: tuple[str, ...], cluster: str, timeout: Duration, reconnect: bool, key_file: str = ""
+        self, seeds: tuple[str, ...], cluster: str | None, timeout: Duration, reconnect: bool, key_file: str | None = ""
     ) -> None:
-        if not seeds:
-            raise BadRequest("Client() needs an address", hint="name a node: Client('tcp://127.0.0.1:7400')")
-        seeds = tuple(map(full_address, seeds))
+        seeds = seeds_of(seeds, os.environ)
         timeout = to_seconds("timeout", timeout, required=True)
-        self.cluster = cluster
-        self.key_file = key_file
+        self.cluster = cluster = cluster_of(cluster, os.environ)
+        self.key_file = key_file = key_file_of(key_file, os.environ)
+        self._in_memory = seeds[0].startswith("memory://")
+        self._clock: Callable[[], float] = time.monotonic
+        chance: Callable[[], float] = _chance
+        if self._in_memory and not self._BLOCKS:
+            from fdn.client.memory import loop_clock, seeded_chance
+
+            self._clock, chance = loop_clock, seeded_chance()
         self._keys = _keys_of(key_file) if key_file else None
         self.id = f"{self._keys.name if self._keys else 'client'}-{os.urandom(8).hex()}"
         self._seeds = seeds
@@ -48,10 +54,10 @@ class Driver:
             name=f"client pid {self._pid}",
             timeout_s=timeout,
             reconnect=reconnect,
-            chance=_chance,
+            chance=chance,
             number=int.from_bytes(os.urandom(7), "big"),
         )
-        self._verbs = Verbs(self._core, time.monotonic, _chance, timeout)
+        self._verbs = Verbs(self._core, self._clock, chance, timeout)
 
     def __repr__(self) -> str:
         phase = self._core.connection.phase.name.lower()

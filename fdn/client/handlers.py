@@ -2,8 +2,9 @@
 
 import collections.abc
 import inspect
+import types
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any, NamedTuple
 
 from fdn.client.serving import ClientJob
@@ -16,6 +17,11 @@ _STREAMS = (
     collections.abc.AsyncIterable,
     collections.abc.Iterator,
     collections.abc.Iterable,
+)
+# A handler receives values of these types as they arrive, without a check.
+_PLAIN = (
+    *(Any, object, type(None), bool, int, float, str, bytes, list, dict),
+    *(collections.abc.Mapping, collections.abc.Sequence, typing.Union, types.UnionType),
 )
 _VARIADIC = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
@@ -41,7 +47,8 @@ class Handler:
 
     One parameter: the payload is its value. None: the payload is nil. Several: the payload is a map by name, or a list
     by position. A parameter annotated `ClientContext` takes no part, nor does one annotated `Iterator[T]` or
-    `AsyncIterator[T]`: it is given the items that the caller streams.
+    `AsyncIterator[T]`: it is given the items that the caller streams. A parameter whose annotation is not plain, such
+    as a Struct, a pydantic model or a UUID, is decoded as on a node.
 
     Attributes:
         function: The function.
@@ -50,7 +57,7 @@ class Handler:
         is_generator: Whether its answer is a stream.
 
     Raises:
-        ConfigError: It takes `*args`, `**kwargs` or two streams, or an annotation cannot be resolved.
+        ConfigError: It takes `*args`, `**kwargs` or two streams, or an annotation cannot be resolved or decoded.
     """
 
     def __init__(self, name: str, function: Callable[..., Any]) -> None:
@@ -77,6 +84,13 @@ class Handler:
         self._contexts = contexts
         self._names = [each.name for each in taken]
         self._required = [each.name for each in taken if each.default is inspect.Parameter.empty]
+        self._converters: dict[str, Callable[[Any], Any]] = {}
+        kinds = {each: hints.get(each, Any) for each in self._names}
+        kinds |= {each: next(iter(typing.get_args(hints[each])), Any) for each in streams}
+        if typed := {each: kind for each, kind in kinds.items() if not _is_plain(kind)}:
+            from fdn.client.typed import converters_for
+
+            self._converters = converters_for(name, typed, [*self._required, *streams])
 
     def call(self, job: ClientJob, items: Any) -> Any:
         """Call the function for a job: what it returns, be it a value, a coroutine or a generator.
@@ -85,6 +99,11 @@ class Handler:
             BadRequest: The payload does not fit. Whatever the function raises.
         """
         arguments = self._arguments(job.payload)
+        for name, convert in self._converters.items():
+            if name in arguments:
+                arguments[name] = convert(arguments[name])
+            elif name == self._stream:
+                items = (convert(it) async for it in items) if isinstance(items, AsyncIterator) else map(convert, items)
         if self._stream is not None:
             arguments[self._stream] = items
         for each in self._contexts:
@@ -117,6 +136,13 @@ def _annotated(function: Callable[..., Any]) -> Callable[..., Any]:
     """Where annotations stand: an object with `__call__` has them there."""
     is_plain = inspect.isroutine(function) or inspect.isclass(function)
     return function if is_plain else getattr(function, "__call__", function)  # noqa: B004
+
+
+def _is_plain(hint: Any) -> bool:
+    origin = typing.get_origin(hint)
+    if origin is typing.Literal or typing.is_typeddict(hint) or isinstance(hint, typing.TypeVar):
+        return True
+    return (origin or hint) in _PLAIN and all(map(_is_plain, typing.get_args(hint)))
 
 
 def _is_stream(hint: Any) -> bool:

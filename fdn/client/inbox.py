@@ -3,9 +3,10 @@
 import collections
 import types
 from collections.abc import Mapping
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Generic, NamedTuple
 
 from fdn.client.codec import Meta, ReceivedEnvelope
+from fdn.client.decoded import Decoded
 from fdn.client.signals import Signal
 from fdn.errors import Error, from_wire
 
@@ -16,16 +17,16 @@ _UNKNOWN: Final = -1
 _NO_HEADERS: Final[Mapping[str, str]] = types.MappingProxyType({})
 
 
-class _EventFields(NamedTuple):
+class _EventFields(NamedTuple, Generic[Decoded]):
     subject: str
-    payload: Any
+    payload: Decoded
     origin: str
     missed: int
     headers: Mapping[str, str] = _NO_HEADERS
     redelivered: bool = False
 
 
-class ClientEvent(_EventFields):
+class ClientEvent(_EventFields[Decoded]):
     """An event that a client has received.
 
     Attributes:

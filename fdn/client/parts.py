@@ -3,33 +3,20 @@
 A client sends everything in one piece, arrays too. It takes attachments, so that a node need not copy what is large.
 """
 
-import array
 from collections.abc import Sequence
 from typing import Any, Final
 
 import msgpack
 
-from fdn.arrays import describe, is_array, plain_scalar, rebuild
+from fdn.arrays import rebuild
 from fdn.client.unpacking import unpack
 
-__all__ = ("FEATURE", "array_of", "on_ext", "put_back")
+__all__ = ("FEATURE", "on_ext", "put_back")
 
 FEATURE: Final = "attachments"
 _BUFFER: Final = 1
 _ARRAY: Final = 2
 _BODY: Final = 3
-
-
-def array_of(value: Any) -> Any:
-    """What arrays and numpy's numbers are in MessagePack; None for anything else.
-
-    Raises:
-        TypeError: Arrays of this dtype cannot be sent.
-    """
-    if is_array(value):
-        dtype, shape, order, octets = describe(value)
-        return msgpack.ExtType(_ARRAY, msgpack.packb((dtype, shape, order, octets)))
-    return value.tobytes() if type(value) is array.array else plain_scalar(value)
 
 
 def on_ext(code: int, data: bytes) -> Any:

@@ -1,9 +1,9 @@
 """The handles that an asyncio client returns: services, streamed replies and subscriptions."""
 
-import time
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Generic
 
+from fdn.client.decoded import Decoded
 from fdn.client.inbox import ClientEvent, Inbox
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.scopes import handling
@@ -64,7 +64,7 @@ class ClientService:
         await self._client._do(self._client._verbs.ended(self._service))
 
 
-class ClientStream:
+class ClientStream(Generic[Decoded]):
     """A streamed reply to a client. Read it from one task.
 
     The first read sends the call. A handler's error follows its last item. Use `async with` or `aclose()` to stop the
@@ -96,17 +96,17 @@ class ClientStream:
     def __repr__(self) -> str:
         return f"<stream {self.target!r}{' closed' * self._closed}>"
 
-    async def __aenter__(self) -> "ClientStream":
+    async def __aenter__(self) -> "ClientStream[Decoded]":
         await self._begin()
         return self
 
     async def __aexit__(self, *exception: object) -> None:
         await self.aclose()
 
-    def __aiter__(self) -> "ClientStream":
+    def __aiter__(self) -> "ClientStream[Decoded]":
         return self
 
-    async def __anext__(self) -> Any:
+    async def __anext__(self) -> Decoded:
         client = self._client
         stream = self._stream or await self._begin()
         if self._closed or stream is None:
@@ -158,7 +158,7 @@ class ClientStream:
         return self._stream
 
 
-class ClientSubscription:
+class ClientSubscription(Generic[Decoded]):
     """A client's subscription. Iteration waits for each event, and ends when a task calls `close`.
 
     Attributes:
@@ -188,16 +188,16 @@ class ClientSubscription:
     def __repr__(self) -> str:
         return f"<subscription {self.pattern!r} queue={self.queue!r} pending={len(self._inbox)}>"
 
-    async def __aenter__(self) -> "ClientSubscription":
+    async def __aenter__(self) -> "ClientSubscription[Decoded]":
         return self
 
     async def __aexit__(self, *exception: object) -> None:
         await self.close()
 
-    def __aiter__(self) -> "ClientSubscription":
+    def __aiter__(self) -> "ClientSubscription[Decoded]":
         return self
 
-    async def __anext__(self) -> ClientEvent:
+    async def __anext__(self) -> ClientEvent[Decoded]:
         event = await self._next(FOREVER)
         if event is None:
             raise StopAsyncIteration
@@ -208,14 +208,14 @@ class ClientSubscription:
         """The names of the members that had not confirmed the subscription when `subscribe` returned."""
         return self._inbox.unaware
 
-    async def next(self, timeout: Duration) -> ClientEvent | None:
+    async def next(self, timeout: Duration) -> ClientEvent[Decoded] | None:
         """Return the next event, or None after `timeout`.
 
         Raises:
             Error: The node ended the subscription, or the client lost the node and has `reconnect=False`.
         """
         timeout = to_seconds("timeout", timeout, required=True)
-        return await self._next(time.monotonic() + timeout)
+        return await self._next(self._client._clock() + timeout)
 
     async def close(self) -> None:
         """End the subscription. Repeated calls are harmless."""

@@ -3,24 +3,41 @@
 They need msgspec, so a client imports this module on first use.
 """
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import msgspec
 
 from fdn.calls.proxy import make_proxy
-from fdn.messages.payloads import decode, decoder_for, encode, wire
+from fdn.errors import BadRequest
+from fdn.messages.payloads import decode, decoder_for, encode, obstacle_of, wire
 from fdn.registry.matching import match_of
 from fdn.runtime.view import Member
 from fdn.tables import TableTuple
 
-__all__ = ("converter_for", "make_proxy", "match_of", "members_of")
+__all__ = ("converter_for", "converters_for", "make_proxy", "match_of", "members_of")
 
 
 def converter_for(kind: Any) -> Callable[[Any], Any]:
     """Return a function that converts plain values to `kind` with a node's decoder, or raises `BadRequest`."""
     decoder = decoder_for(kind)
     return lambda value: decode(wire(encode(value)), decoder)
+
+
+def converters_for(name: str, kinds: Mapping[str, Any], required: Collection[str]) -> dict[str, Callable[[Any], Any]]:
+    """Return the converters of a handler's parameters. A type that msgspec refuses, such as `A | B`, gets none.
+
+    Raises:
+        ConfigError: No payload can fit a required parameter.
+    """
+    converters = {}
+    for parameter, kind in kinds.items():
+        with contextlib.suppress(BadRequest, TypeError):
+            if parameter in required and (obstacle := obstacle_of(name, {parameter: kind})):
+                raise obstacle
+            converters[parameter] = converter_for(kind)
+    return converters
 
 
 def members_of(rows: list[dict[str, Any]]) -> tuple[Member, ...]:

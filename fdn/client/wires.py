@@ -6,7 +6,7 @@ A ZeroMQ socket's descriptor is edge-triggered, so the socket's state is read ag
 import os
 import struct
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 import zmq
 
@@ -78,6 +78,11 @@ class _Wire:
             self.socket.curve_serverkey = self.key
         self.socket.connect(self.endpoint)
 
+    @property
+    def is_lost(self) -> bool:
+        """Whether the connection was refused or has ended."""
+        return bool(_events(self.monitor) & zmq.POLLIN)
+
     def lost_how(self) -> int:
         """The event with which the connection ended."""
         event, _ = _HEAD.unpack(self.monitor.recv_multipart(zmq.NOBLOCK)[0])
@@ -100,6 +105,7 @@ class Wires:
         run: Begin a handler.
         stop: Cancel one.
         keys: With them everything is encrypted; None has none.
+        blocks: Whether the client blocks threads.
     """
 
     def __init__(
@@ -112,6 +118,7 @@ class Wires:
         run: Callable[[StartJob], object],
         stop: Callable[[Stop], object],
         keys: "ClientKeys | None" = None,
+        blocks: bool = False,
     ) -> None:
         self._core = core
         self._clock = clock
@@ -120,6 +127,7 @@ class Wires:
         self._run = run
         self._stop = stop
         self._keys = keys
+        self._blocks = blocks
         self._context: zmq.Context[zmq.Socket[bytes]] | None = None
         self._open: dict[str, _Wire] = {}
         self._lookups: dict[str, NameLookup] = {}
@@ -192,7 +200,7 @@ class Wires:
                             return False
             except zmq.Again:
                 pass
-            if self._is_lost(wire):
+            if wire.is_lost:
                 how = wire.lost_how()
                 if wire.key is not None and not link.ready and how == zmq.EVENT_DISCONNECTED and wire.other_keys:
                     self._try_next_key(wire, link)
@@ -224,9 +232,6 @@ class Wires:
         wire.connect()
         if wire.first is not None:
             link.hold(wire.first)
-
-    def _is_lost(self, wire: _Wire) -> bool:
-        return bool(_events(wire.monitor) & zmq.POLLIN)
 
     def _take_in(self, wire: _Wire, link: ClientLink, now: float) -> None:
         """All that has come on a socket: it is read before its end is believed."""
@@ -282,9 +287,14 @@ class Wires:
             self._lookups[channel] = NameLookup(host)
             self._watch(self._lookups[channel].descriptor)
             return
-        wire = _Wire(self._context, channel, endpoint, self._keys)
-        if self._keys is not None:
-            wire.other_keys = self._keys.nodes([each.key for each in self._open.values() if each.key is not None])
+        if endpoint.startswith("memory://"):
+            from fdn.client.memory import MemoryWire
+
+            wire = cast("_Wire", MemoryWire(endpoint, self._keys and self._keys.public, self._blocks))
+        else:
+            wire = _Wire(self._context, channel, endpoint, self._keys)
+            if self._keys is not None:
+                wire.other_keys = self._keys.nodes([each.key for each in self._open.values() if each.key is not None])
         try:
             wire.connect()
         except zmq.ZMQError as error:
@@ -329,7 +339,9 @@ def _explain(wire: _Wire, how: int) -> Error | None:
     if how != zmq.EVENT_DISCONNECTED:
         return None
     if wire.key is None:
-        return Unreachable(f"{wire.endpoint} hung up", hint="does it want a key? Name one with key_file")
+        return Unreachable(
+            f"{wire.endpoint} hung up", hint="does it want a key? Name one with key_file or FDN_KEY_FILE"
+        )
     return Unreachable(
         f"{wire.endpoint} hung up on every key that nodes are authorised to listen with",
         hint="is `authorized`, beside our key, that of the cluster? Does the cluster use keys?",

@@ -3,6 +3,7 @@
 import contextvars
 import functools
 import inspect
+import logging
 import re
 from collections.abc import Callable, Collection, Coroutine
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +21,7 @@ from fdn.messages.rerun_pauses import valid_retries
 __all__ = ("Method", "Relay", "Service", "idempotent", "valid_name")
 
 Relay = Callable[[Any], Coroutine[Any, Any, Any]]  # does one of the dispatcher's jobs
+_log = logging.getLogger(__name__)
 _NAME = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
 _NAME_CHARACTERS_MAX = 200
 _MARK = "fdn_idempotent"
@@ -112,7 +114,7 @@ class Method:
         self.target = target
         whole = function.func if isinstance(function, functools.partial) else function
         self.idempotent = bool(getattr(whole, _MARK, False))
-        self.signature: Signature = signature_of(target, function)
+        self.signature: Signature = signature_of(target, function, strict=False)
         self.function = self.signature.adapt(function)
         self.is_coroutine = is_async_handler(function)
         self.is_stream = inspect.isasyncgenfunction(function)
@@ -219,6 +221,11 @@ class Service:
             for attribute in found:
                 full = f"{name}.{attribute}"
                 self.methods[full] = Method(full, getattr(instance, attribute), self)
+        obstacles = [method.signature.obstacle for method in self.methods.values() if method.signature.obstacle]
+        if len(obstacles) == len(self.methods):
+            raise obstacles[0]
+        for obstacle in obstacles:  # such a method may be a local helper, and the other methods work
+            _log.warning("%s, or begin the method's name with _", obstacle)
 
     @property
     def offer(self) -> Offer:

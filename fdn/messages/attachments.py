@@ -8,29 +8,29 @@ the annotation says; only `memoryview`, and arrays, are views of what was receiv
 import array
 import copy
 import dataclasses
-import datetime
 import functools
 from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeVar
 
 import msgspec
 
-from fdn.arrays import describe, is_array, plain_scalar, rebuild
+from fdn.arrays import is_array, rebuild
 from fdn.messages.blob import Blob
 from fdn.messages.blob_reference import EXT_BLOB, pack_reference, unpack_reference
+from fdn.messages.encoding import array_ext, to_encodable
+from fdn.messages.models import load_model
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, EXT_ARRAY, EXT_BUFFER, Buffer, Parcel, claim, index_of
 
 __all__ = ("TooLarge", "encode_rest", "on_ext", "pack", "unpack")
 
 _ATTACHMENTS_MAX: Final = 60  # of one payload; what is beyond stays inside. The wire allows 64.
 _LOOKED_AT_MAX: Final = 4096  # values of one payload looked at for parts, so that a million numbers cost no time
-_encoder = msgspec.msgpack.Encoder()
 _plain = msgspec.msgpack.Decoder()
 _BUFFER_TYPES: Final = (memoryview, bytes, Any)
 _NOTHING: Final = claim(())
 _BUFFERS: Final = (bytes, bytearray, memoryview, array.array)
-# What MessagePack holds itself: a text in its place is no more welcome than in a small payload.
-_BUILTINS: Final = (bytes, bytearray, memoryview, datetime.datetime)
+# Text does not stand for these types. It does stand for a datetime without a time zone.
+_BUILTINS: Final = (bytes, bytearray, memoryview)
 
 T = TypeVar("T")
 
@@ -46,20 +46,11 @@ def encode_rest(value: Any) -> Any:
         TooLarge: It is large.
         TypeError: It cannot be sent.
     """
-    if is_array(value):
-        if value.nbytes >= ATTACHED_BYTES_MIN:
-            raise TooLarge
-        return _array(value, bytes)
-    if type(value) is array.array:
-        if len(value) * value.itemsize >= ATTACHED_BYTES_MIN:
-            raise TooLarge
-        return value.tobytes()
+    if (is_array(value) or type(value) is array.array) and _size(value) >= ATTACHED_BYTES_MIN:
+        raise TooLarge
     if type(value) is Blob:
         return msgspec.msgpack.Ext(EXT_BLOB, pack_reference(value.reference))
-    scalar = plain_scalar(value)
-    if scalar is None:
-        raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
-    return scalar
+    return to_encodable(value)
 
 
 def pack(value: Any) -> msgspec.Raw | Parcel:
@@ -99,7 +90,7 @@ def unpack(parcel: Parcel, decoder: "msgspec.msgpack.Decoder[T]") -> T:
     value = msgspec.msgpack.Decoder(ext_hook=on_part).decode(parcel.body)
     if kind is Any:
         return value  # type: ignore[no-any-return]
-    converted: T = msgspec.convert(value, kind, builtin_types=_BUILTINS)
+    converted: T = msgspec.convert(value, kind, builtin_types=_BUILTINS, dec_hook=load_model)
     return converted
 
 
@@ -156,11 +147,9 @@ class _Packing:
     def encode_rest(self, value: Any) -> Any:
         """As the function of this name, but takes large parts out."""
         if is_array(value) and value.nbytes >= ATTACHED_BYTES_MIN and len(self.attachments) < _ATTACHMENTS_MAX:
-            return _array(value, self._attach)
-        if is_array(value):
-            return _array(value, bytes)
-        if type(value) is array.array:
-            return value.tobytes()  # a large one is taken out before, unless there are too many
+            return array_ext(value, self._attach)
+        if is_array(value) or type(value) is array.array:
+            return to_encodable(value)  # a large one is taken out before, unless there are too many
         return encode_rest(value)
 
     def _lighten_items(self, value: Any, items: Iterable[tuple[Any, Any]]) -> Any:
@@ -192,9 +181,8 @@ class _Packing:
         return len(self.attachments) - 1
 
 
-def _array(value: Any, place: Callable[[memoryview], bytes | int]) -> msgspec.msgpack.Ext:
-    dtype, shape, order, octets = describe(value)
-    return msgspec.msgpack.Ext(EXT_ARRAY, _encoder.encode((dtype, shape, order, place(octets))))
+def _size(value: Any) -> int:
+    return len(value) * value.itemsize if type(value) is array.array else int(value.nbytes)
 
 
 def _octets(value: Any) -> Buffer:

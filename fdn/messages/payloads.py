@@ -1,7 +1,7 @@
 """Payloads: from Python values to the body of an envelope and back, typed where the handler is typed.
 
-A payload is anything that MessagePack holds, a dataclass or a `msgspec.Struct`, and numpy arrays. There is no pickle,
-ever. Large buffers and arrays in it travel beside the MessagePack (`fdn.messages.attachments`).
+A payload is anything that MessagePack holds, a dataclass, a `msgspec.Struct`, a pydantic model or a numpy array.
+There is no pickle. Large buffers and arrays in it travel beside the MessagePack (`fdn.messages.attachments`).
 """
 
 import functools
@@ -15,6 +15,8 @@ import msgspec
 from fdn.context import Context
 from fdn.errors import BadRequest, ConfigError
 from fdn.messages.attachments import TooLarge, encode_rest, on_ext, pack, unpack
+from fdn.messages.decodability import HINT, undecodable_class
+from fdn.messages.models import decodable, load_model
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, Body, Parcel
 from fdn.transports.wire.envelope import NIL, Envelope
 
@@ -29,6 +31,7 @@ __all__ = (
     "does_not_fit",
     "encode",
     "is_async_handler",
+    "obstacle_of",
     "open_parcel",
     "signature_of",
     "wire",
@@ -87,7 +90,7 @@ def _encode_parts(value: object) -> Any:
 def _unsendable(value: object, error: Exception) -> BadRequest:
     return BadRequest(
         f"{type(value).__name__} cannot be sent: {error}",
-        hint="send plain values, dataclasses or msgspec.Structs; convert other objects first",
+        hint="send plain values, dataclasses, msgspec.Structs or pydantic models; convert other objects first",
     )
 
 
@@ -152,7 +155,7 @@ def decoder_of(kind: Any) -> "msgspec.msgpack.Decoder[Any]":
     Raises:
         TypeError: It cannot be decoded.
     """
-    return PLAIN if kind is Any else msgspec.msgpack.Decoder(kind, ext_hook=on_ext)
+    return PLAIN if kind is Any else msgspec.msgpack.Decoder(decodable(kind), ext_hook=on_ext, dec_hook=load_model)
 
 
 @functools.lru_cache(maxsize=1024)
@@ -163,9 +166,11 @@ def decoder_for(returns: Any) -> "msgspec.msgpack.Decoder[Any]":
         BadRequest: MessagePack cannot hold such a type.
     """
     try:
+        if (foreign := undecodable_class(returns)) is not None:
+            raise TypeError(f"fdn cannot decode the class {foreign.__qualname__}")
         return decoder_of(returns)
     except TypeError as error:
-        raise BadRequest(f"returns={returns!r}: {error}", hint="name a type that MessagePack can hold") from error
+        raise BadRequest(f"returns={returns!r}: {error}", hint=HINT) from error
 
 
 def does_not_fit(error: Exception) -> BadRequest:
@@ -186,6 +191,7 @@ class Signature:
         stream_decoder: For its items.
         names: Of the parameters that the body gives.
         single: The decoder when the body is the one argument and always given: the hot path calls it directly.
+        obstacle: The reason why no payload can ever fit, or None.
     """
 
     def __init__(self, name: str, parameters: Mapping[str, inspect.Parameter], hints: Mapping[str, Any]) -> None:
@@ -217,6 +223,8 @@ class Signature:
             self._by_name = decoder_of(_struct(name, taken, hints, array_like=False))
             self._by_position = decoder_of(_struct(name, taken, hints, array_like=True))
         self.single = None if self._optional else self._value
+        required = {each.name: hints.get(each.name, Any) for each in taken if each.default is each.empty}
+        self.obstacle = obstacle_of(name, required | {self.stream_name or "": item})
 
     def arguments(self, body: Body) -> tuple[Any, ...]:
         """The positional arguments for one call.
@@ -244,8 +252,10 @@ class Signature:
         return lambda *values, **context: function(**dict(zip(names, values, strict=False)), **context)
 
 
-def signature_of(name: str, function: Callable[..., Any]) -> Signature:
+def signature_of(name: str, function: Callable[..., Any], *, strict: bool = True) -> Signature:
     """Read a handler's parameters and annotations (a bound method's `self` is not among them).
+
+    Without `strict`, the caller decides what follows from `Signature.obstacle`.
 
     Raises:
         ConfigError: It takes `*args` or `**kwargs`, or an annotation names a type that cannot be decoded.
@@ -255,11 +265,26 @@ def signature_of(name: str, function: Callable[..., Any]) -> Signature:
         if not hints and not hasattr(function, "__annotations__"):  # Python 3.14 finds none on a partial or an object
             parameters = inspect.signature(function, eval_str=True).parameters.values()
             hints = {each.name: each.annotation for each in parameters if each.annotation is not each.empty}
-        return Signature(name, inspect.signature(function).parameters, hints)
+        signature = Signature(name, inspect.signature(function).parameters, hints)
     except (TypeError, NameError) as error:
         raise ConfigError(
             f"handler {name} cannot be served: {error}", hint="annotate it with types that MessagePack can hold"
         ) from error
+    if strict and signature.obstacle is not None:
+        raise signature.obstacle
+    return signature
+
+
+def obstacle_of(name: str, required: Mapping[str, Any]) -> ConfigError | None:
+    """Return the error of a handler whose required parameters, given with their types, no payload can fit."""
+    for parameter, kind in required.items():
+        if (foreign := undecodable_class(kind)) is not None:
+            return ConfigError(
+                f"handler {name} cannot be served: its parameter {parameter!r} needs the class "
+                f"{foreign.__qualname__}, which fdn cannot decode",
+                hint=HINT,
+            )
+    return None
 
 
 def is_async_handler(function: Callable[..., Any]) -> bool:
@@ -280,7 +305,7 @@ def _needs_keywords(parameters: Mapping[str, inspect.Parameter], asides: Collect
 def _struct(name: str, taken: list[inspect.Parameter], hints: Mapping[str, Any], array_like: bool) -> Any:
     fields: list[Any] = []
     for parameter in taken:
-        hint = hints.get(parameter.name, Any)
+        hint = decodable(hints.get(parameter.name, Any))
         if parameter.default is inspect.Parameter.empty:
             fields.append((parameter.name, hint))
         else:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from fdn.client.agreement import AgreeingDriver
 from fdn.client.core import StartJob, Stop
+from fdn.client.decoded import Decoded
 from fdn.client.driver import converter
 from fdn.client.inbox import ClientEvent
 from fdn.client.pending import Pending, ReplyStream
@@ -31,6 +32,8 @@ from fdn.sync.waiter import Waiter
 from fdn.sync.workers import WorkerThreads
 
 if TYPE_CHECKING:
+    from typing_extensions import TypeForm
+
     from fdn.calls.retry import Retry
     from fdn.client.claims import ClaimSteps
     from fdn.services.streams.consumers.event import DurableEvent
@@ -60,13 +63,13 @@ class Client(AgreeingDriver["ClientClaim"]):
     Ctrl-C cancels a waiting call.
 
     Args:
-        *seeds: Base addresses of nodes, `tcp://HOST:PORT`, tried in order.
-        cluster: The cluster's name.
+        *seeds: Base addresses of nodes, `tcp://HOST:PORT`, tried in order. The default is `FDN_JOIN`.
+        cluster: The cluster's name. None uses `FDN_CLUSTER`, or else `fdn`.
         timeout: The time limit of the handshake, and the default time limit of every method.
         reconnect: Reconnect after losing the node. If false, pending work fails at once, and the next call dials the
             seeds.
         key_file: The client's secret key from `fdn keys issue`. The file `authorized` beside it lists the trusted
-            nodes.
+            nodes. None uses `FDN_KEY_FILE`; an empty path uses no key.
 
     Attributes:
         id: This client's id.
@@ -79,10 +82,10 @@ class Client(AgreeingDriver["ClientClaim"]):
     def __init__(
         self,
         *seeds: str,
-        cluster: str = "fdn",
+        cluster: str | None = None,
         timeout: Duration = 5.0,
         reconnect: bool = True,
-        key_file: str = "",
+        key_file: str | None = None,
     ) -> None:
         super().__init__(seeds, cluster, timeout, reconnect, key_file)
         self._lock = threading.Lock()  # around everything below, and the core
@@ -99,6 +102,7 @@ class Client(AgreeingDriver["ClientClaim"]):
             run=self._run,
             stop=_ignore,  # a thread cannot be stopped; it notices when it sends
             keys=self._keys,
+            blocks=True,
         )
 
     def __enter__(self) -> "Client":
@@ -150,13 +154,13 @@ class Client(AgreeingDriver["ClientClaim"]):
         key: str | bytes | None = None,
         priority: int = 0,
         match: str | None = None,
-        returns: Any = None,
-    ) -> Any:
+        returns: "TypeForm[Decoded] | None" = None,
+    ) -> Decoded:
         """Call a service anywhere in the cluster, and return the result.
 
         Args:
             target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
-            payload: The handler's argument: plain values, a dataclass or a `msgspec.Struct`.
+            payload: The handler's argument: plain values, a dataclass, a `msgspec.Struct` or a pydantic model.
             items: A request stream for the handler. A call with `items` is never retried.
             timeout: The time limit for all attempts together. None uses the client's timeout.
             headers: Baggage for the handler and for every message that the handler sends.
@@ -175,12 +179,12 @@ class Client(AgreeingDriver["ClientClaim"]):
             Unreachable: The connection was lost. `facts["maybe_carried_out"]` is true if the call had been sent.
             VersionMismatch: The connected node is too old for `match`.
         """
-        convert = None if returns is None else converter(returns)
+        convert: Callable[[Any], Decoded] | None = None if returns is None else converter(returns)
         wishes = meta_of(key, priority, match)
         if channel == "data":
             timeout = within_deadline(target, timeout, self._verbs.timeout_s)
         if items is None:
-            result = self._do(
+            result: Decoded = self._do(
                 self._verbs.call(
                     target, payload, timeout=timeout, headers=headers, retry=retry, channel=channel, wishes=wishes
                 )
@@ -215,13 +219,13 @@ class Client(AgreeingDriver["ClientClaim"]):
         key: str | bytes | None = None,
         priority: int = 0,
         match: str | None = None,
-        returns: Any = None,
-    ) -> "ClientStream":
+        returns: "TypeForm[Decoded] | None" = None,
+    ) -> "ClientStream[Decoded]":
         """Call a streaming handler, and iterate over its items: `for item in client.stream(...)`.
 
         Args:
             target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
-            payload: The handler's argument: plain values, a dataclass or a `msgspec.Struct`.
+            payload: The handler's argument: plain values, a dataclass, a `msgspec.Struct` or a pydantic model.
             items: A request stream, which a thread sends while the reply is read.
             timeout: The longest wait for each item. None uses the client's timeout.
             headers: Baggage for the handler and for every message that the handler sends.
@@ -301,13 +305,13 @@ class Client(AgreeingDriver["ClientClaim"]):
     def subscribe(
         self,
         pattern: str,
-        handler: Callable[[ClientEvent], Any] | None = None,
+        handler: Callable[[ClientEvent[Decoded]], Any] | None = None,
         *,
-        payload: Any = None,
+        payload: "TypeForm[Decoded] | None" = None,
         queue: str = "",
         retries: int | None = None,
         timeout: Duration | None = None,
-    ) -> "ClientSubscription": ...
+    ) -> "ClientSubscription[Decoded]": ...
 
     @overload
     def subscribe(
@@ -442,6 +446,10 @@ class Client(AgreeingDriver["ClientClaim"]):
     def _do(self, steps: Steps[T]) -> T:
         """Run a verb to its end."""
         self._check_process()
+        if self._in_memory:
+            from fdn.client.memory import refuse_loop_thread
+
+            refuse_loop_thread(self.endpoint)
         with self._lock:
             try:
                 while True:

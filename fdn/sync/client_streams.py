@@ -3,8 +3,9 @@
 import threading
 import time
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Generic
 
+from fdn.client.decoded import Decoded
 from fdn.client.inbox import ClientEvent, Inbox
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.scopes import handling
@@ -63,7 +64,7 @@ class ClientService:
         self._client._do(self._client._verbs.ended(self._service))
 
 
-class ClientStream:
+class ClientStream(Generic[Decoded]):
     """A streamed reply to a client. Read it from one thread.
 
     The first read sends the call. A handler's error follows its last item. Use `with` or `close()` to stop the remote
@@ -94,17 +95,17 @@ class ClientStream:
     def __repr__(self) -> str:
         return f"<stream {self.target!r}{' closed' * self._closed}>"
 
-    def __enter__(self) -> "ClientStream":
+    def __enter__(self) -> "ClientStream[Decoded]":
         self._begin()
         return self
 
     def __exit__(self, *exception: object) -> None:
         self.close()
 
-    def __iter__(self) -> "ClientStream":
+    def __iter__(self) -> "ClientStream[Decoded]":
         return self
 
-    def __next__(self) -> Any:
+    def __next__(self) -> Decoded:
         stream = self._stream or self._begin()
         if self._closed or stream is None:
             raise StopIteration
@@ -145,7 +146,7 @@ class ClientStream:
         return self._stream
 
 
-class ClientSubscription:
+class ClientSubscription(Generic[Decoded]):
     """A client's subscription. Iteration waits for each event, and ends when any thread calls `close`.
 
     Attributes:
@@ -174,16 +175,16 @@ class ClientSubscription:
     def __repr__(self) -> str:
         return f"<subscription {self.pattern!r} queue={self.queue!r} pending={len(self._inbox)}>"
 
-    def __enter__(self) -> "ClientSubscription":
+    def __enter__(self) -> "ClientSubscription[Decoded]":
         return self
 
     def __exit__(self, *exception: object) -> None:
         self.close()
 
-    def __iter__(self) -> "ClientSubscription":
+    def __iter__(self) -> "ClientSubscription[Decoded]":
         return self
 
-    def __next__(self) -> ClientEvent:
+    def __next__(self) -> ClientEvent[Decoded]:
         event = self._next(FOREVER)
         if event is None:
             raise StopIteration
@@ -194,7 +195,7 @@ class ClientSubscription:
         """The names of the members that had not confirmed the subscription when `subscribe` returned."""
         return self._inbox.unaware
 
-    def next(self, timeout: Duration) -> ClientEvent | None:
+    def next(self, timeout: Duration) -> ClientEvent[Decoded] | None:
         """Return the next event, or None after `timeout`.
 
         Raises:

@@ -36,6 +36,7 @@ class _JumpingSelector(selectors.DefaultSelector):
         self._busy_s_max = busy_s_max
         self.now = STARTS_AT
         self.threads = 0  # calls in executors that the loop has not heard the end of
+        self.needs_real_time: list[Callable[[], object]] = []
         self._ends_at = time.thread_time() + busy_s_max
         self._checks_from = time.perf_counter() + busy_s_max  # reading processor time costs a system call
 
@@ -48,6 +49,11 @@ class _JumpingSelector(selectors.DefaultSelector):
             )
         ready = super().select(0)
         if ready or (timeout is not None and timeout <= 0):
+            return ready
+        if self.threads and timeout is not None and any(needs() for needs in self.needs_real_time):
+            began = time.monotonic()
+            ready = super().select(timeout)
+            self.now += min(timeout, time.monotonic() - began) if ready else timeout
             return ready
         if self.threads:
             ready = super().select(_THREAD_S_MAX)
@@ -80,6 +86,10 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def stand_still(self, seconds: float) -> None:
         """Let time pass in which nothing runs: what the loop sees of a process that was stopped, or not scheduled."""
         self._jumping.now += seconds
+
+    def keep_real_time(self, needs: Callable[[], object]) -> None:
+        """While `needs()` is true and the loop waits for a thread, run the clock at real speed."""
+        self._jumping.needs_real_time.append(needs)
 
     def run_in_executor(
         self, executor: concurrent.futures.Executor | None, func: Callable[[*_Ts], _T], *args: *_Ts

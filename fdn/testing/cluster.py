@@ -13,10 +13,11 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from fdn.app import App
+from fdn.client.client import Client
 from fdn.durations import Duration, to_seconds
 from fdn.messages.interceptors import Interceptor
 from fdn.node import Node
-from fdn.testing.clock import STARTS_AT, until
+from fdn.testing.clock import STARTS_AT, VirtualLoop, until
 from fdn.transports.keys import Keys
 from fdn.transports.limits import Limits
 from fdn.transports.memory import MemoryNetwork, MemoryTransport
@@ -70,6 +71,7 @@ class Cluster:
     def __init__(self, count: int = 0, *, app: App | Sequence[App] = (), seed: int = 0, **settings: Any) -> None:
         self.network = MemoryNetwork()
         self.nodes: list[Node] = []
+        self._clients: list[Client] = []
         self._count = count
         self._apps: tuple[App, ...] = (app,) if isinstance(app, App) else tuple(app)
         self._settings = settings
@@ -98,8 +100,10 @@ class Cluster:
         await self.close()
 
     async def close(self) -> None:
-        """Stop all nodes, the last first."""
+        """Close the clients of `client`, and stop all nodes, the last first."""
         try:
+            while self._clients:
+                await self._clients.pop().close()
             for node in reversed(self.nodes):
                 if node not in self._killed:
                     await node.stop()
@@ -115,6 +119,19 @@ class Cluster:
 
     def __getitem__(self, which: int | str) -> Node:
         return self._find(which)
+
+    def client(self, *nodes: Which, **options: Any) -> Client:
+        """Return a client in the cluster's virtual time. The cluster closes it.
+
+        Args:
+            *nodes: The client's seeds. The default is all running nodes.
+            **options: The keyword arguments of `fdn.Client`.
+        """
+        seeds = [*map(self._find, nodes)] or self._running()
+        assert seeds, "no node runs"
+        defaults: dict[str, Any] = {"cluster": seeds[0].settings.cluster, "key_file": ""}
+        self._clients.append(Client(*(node.endpoint for node in seeds), **defaults | options))
+        return self._clients[-1]
 
     # -- nodes
 
@@ -255,6 +272,8 @@ class Cluster:
             return plugs[-1]
 
         loop = asyncio.get_running_loop()
+        if not self._starts and isinstance(loop, VirtualLoop):
+            loop.keep_real_time(self.network.blocking_links.__len__)
         self._starts += 1
         node = Node(
             *(apps or self._apps),

@@ -65,7 +65,7 @@ def finished(coroutine):
 
 
 def test_service_refusals_and_resize():
-    client = mock.Mock(_ask_node=mock.AsyncMock(), timeout=1)
+    client = mock.Mock(_ask_node=mock.AsyncMock(), timeout=1, _clock=lambda: 0.0)
     service, kind = ClientClaimService(client), ClaimKind.SEMAPHORE
     with pytest.raises(fdn.BadRequest, match="timeout=-1"):
         finished(service.enter(None, timeout=-1))

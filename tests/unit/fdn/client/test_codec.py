@@ -83,7 +83,7 @@ def test_plain_values_dataclasses_and_structs():
         assert received.body == plain
 
 
-@pytest.mark.parametrize("value", [object(), {1: object()}, 2**70, int, datetime.datetime(2026, 1, 1)])
+@pytest.mark.parametrize("value", [object(), {1: object()}, 2**70, int])
 def test_what_cannot_be_sent(value: Any):
     with pytest.raises(BadRequest, match="cannot be sent"):
         encode(value)

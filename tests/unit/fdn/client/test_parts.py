@@ -9,7 +9,7 @@ import pytest
 
 from fdn.arrays import describe
 from fdn.client.codec import Kind, decode, encode
-from fdn.client.parts import array_of, on_ext, put_back
+from fdn.client.parts import on_ext, put_back
 
 VECTORS = json.loads((Path(__file__).parents[3] / "interop" / "vectors.json").read_text(encoding="utf-8"))
 GOOD = [pytest.param(vector, id=vector["name"]) for vector in VECTORS["attachments"]]
@@ -66,7 +66,6 @@ def test_arrays_go_in_one_piece_and_come_back(dtype: str):
 
 def test_numbers_of_numpy_and_arrays_of_the_standard_library():
     assert msgpack.unpackb(encode([numpy.int8(0), numpy.bool_(False), array.array("b", [1])])) == [0, False, b"\x01"]
-    assert array_of("text") is None
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,41 @@
+"""The `FDN_*` variables that a client reads for the arguments that its program leaves out."""
+
+import re
+from collections.abc import Mapping, Sequence
+
+from fdn.errors import BadRequest
+from fdn.text import full_address, unquote
+
+__all__ = ("cluster_of", "key_file_of", "seeds_of")
+
+
+def seeds_of(given: Sequence[str], env: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the given addresses, or else those of `FDN_JOIN`.
+
+    Raises:
+        BadRequest: There is no address, or an address is not text.
+    """
+    if not given:
+        listed = unquote(env.get("FDN_JOIN", ""))
+        if re.fullmatch(r"""\[\s*(["'].*)?\]""", listed, re.DOTALL):  # as in TOML or JSON
+            listed = listed[1:-1]
+        given = [*filter(None, map(unquote, re.split(r"[,\s]", listed)))]
+    if not given:
+        raise BadRequest(
+            "Client() needs an address", hint="name a node: Client('tcp://127.0.0.1:7400'), or set FDN_JOIN"
+        )
+    if not all(isinstance(seed, str) for seed in given):
+        raise BadRequest(
+            f"Client{tuple(given)!r}: expected addresses as text", hint="unpack a list: Client(*addresses)"
+        )
+    return tuple(map(full_address, given))
+
+
+def cluster_of(given: str | None, env: Mapping[str, str]) -> str:
+    """Return the given cluster name, or else `FDN_CLUSTER`, or else the default name."""
+    return unquote(env.get("FDN_CLUSTER", "")) or "fdn" if given is None else given
+
+
+def key_file_of(given: str | None, env: Mapping[str, str]) -> str:
+    """Return the given key file, or else `FDN_KEY_FILE`. An empty path means no key."""
+    return unquote(env.get("FDN_KEY_FILE", "")) if given is None else given

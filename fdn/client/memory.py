@@ -1,0 +1,159 @@
+"""A client's socket on the in-memory network of `fdn.testing.Cluster`.
+
+It offers the few methods of a ZeroMQ socket that `fdn.client.wires` uses. A pipe stands in for the socket's descriptor,
+so that both drivers wait for it as for any other socket.
+"""
+
+import asyncio
+import collections
+import os
+import random
+import threading
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import zmq
+
+from fdn.errors import Error
+from fdn.transports.memory import MemoryListener, find_listener
+
+__all__ = ("MemoryWire", "loop_clock", "refuse_loop_thread", "seeded_chance")
+
+
+class MemoryWire:
+    """One channel's connection to an in-memory node. It is its own `socket`.
+
+    Args:
+        endpoint: The `memory://` address of the channel.
+        key: The client's public key, or None.
+        blocks: Whether a blocking client uses it.
+    """
+
+    def __init__(self, endpoint: str, key: bytes | None, blocks: bool) -> None:
+        self.socket = self
+        self.endpoint = endpoint
+        self.key = key
+        self.other_keys: list[bytes] = []
+        self.first: bytes | None = None
+        self.is_full = self.closed = False
+        self._blocks = blocks
+        self._reader, self._writer = os.pipe()
+        self.descriptors = (self._reader,)
+        self._lock = threading.Lock()  # the node's loop writes, and a blocking client's threads read
+        self._messages: collections.deque[list[bytes]] = collections.deque()
+        self._is_readable = False
+        self._ended_by = 0  # the event that a ZeroMQ monitor would report
+        self._listener: MemoryListener | None = None
+        self._source = b""
+
+    # -- for the client
+
+    def connect(self) -> None:
+        """Connect to the listener at `endpoint`. A failure shows in `is_lost`."""
+        listener = find_listener(self.endpoint)
+        keys = None if listener is None else listener.transport.keys
+        if listener is None:
+            self._end(zmq.EVENT_CLOSED)
+        elif (keys is None) != (self.key is None):
+            self._end(zmq.EVENT_DISCONNECTED)
+        elif keys is not None and self.key is not None and keys.refusal(self.key):
+            self._end(zmq.EVENT_HANDSHAKE_FAILED_AUTH)
+        else:
+            network = listener.transport.network
+            with network.lock:
+                self._listener, self._source = listener, network.new_source()
+                listener.links[self._source] = self
+                if self._blocks:
+                    network.blocking_links.add(self)
+            self.on_cable()
+
+    def send(self, frame: bytes, flags: int) -> None:
+        """Send one frame."""
+        if self._listener is not None:
+            self._listener.post(self._listener.on_frame, self._source, frame)
+
+    def recv_multipart(self, flags: int) -> list[bytes]:
+        """Return the next message, or raise `zmq.Again`."""
+        with self._lock:
+            if not self._messages:
+                if self._is_readable and not self._ended_by:
+                    self._is_readable = not os.read(self._reader, 1)
+                raise zmq.Again
+            message = self._messages.popleft()
+        if self._listener is not None:
+            self._listener.post(self._listener.on_read, self._source)
+        return message
+
+    def getsockopt(self, option: int) -> int:
+        """Return the value of `zmq.EVENTS`."""
+        return zmq.POLLOUT | (zmq.POLLIN if self._messages else 0)
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the connection was refused or has ended."""
+        return bool(self._ended_by)
+
+    def lost_how(self) -> int:
+        """Return the event with which the connection ended."""
+        return self._ended_by
+
+    def close(self, linger_ms: int = 0) -> None:
+        """Disconnect. Frames that were sent still arrive."""
+        with self._lock:
+            self.closed = True
+            os.close(self._reader)
+            os.close(self._writer)
+        if self._listener is not None:
+            self._listener.transport.network.blocking_links.discard(self)
+            self._listener.post(self._listener.forget, self._source)
+
+    # -- for the listener
+
+    def post(self, callback: Callable[..., None], *arguments: Any) -> None:
+        """Run a callback on the node's loop, after the network's delay."""
+        if self._listener is not None:
+            self._listener.post(callback, *arguments)
+
+    def on_frame(self, frame: bytes, attachments: Sequence[memoryview] = ()) -> None:
+        """Take a message from the node."""
+        self._messages.append([bytes(frame), *map(bytes, attachments)])
+        self._wake()
+
+    def on_read(self) -> None:
+        """The node has read a frame. The client's credit already bounds the frames under way."""
+
+    def on_cable(self) -> None:
+        """End the connection if the listener has closed."""
+        if self._listener is not None and not self._listener.open:
+            self._end(zmq.EVENT_DISCONNECTED)
+
+    def _end(self, event: int) -> None:
+        self._ended_by = event
+        self._wake()
+
+    def _wake(self) -> None:
+        with self._lock:
+            if not self._is_readable and not self.closed:
+                self._is_readable = bool(os.write(self._writer, b"\0"))
+
+
+def loop_clock() -> float:
+    """Return the time of the running loop, which is virtual in a test; 0 after the loop has ended."""
+    try:
+        return asyncio.get_running_loop().time()
+    except RuntimeError:
+        return 0.0
+
+
+def seeded_chance() -> Callable[[], float]:
+    """Return a source of random numbers that repeats in every run of a test."""
+    return random.Random(0).random
+
+
+def refuse_loop_thread(endpoint: str) -> None:
+    """Raise `Error` on a thread with a running event loop, where a blocking client would stop its own nodes."""
+    if loop_clock():
+        raise Error(
+            f"a blocking client cannot wait for {endpoint} on the event loop that runs this node",
+            hint="use fdn.Client, or call it in `await asyncio.to_thread(...)`",
+        )

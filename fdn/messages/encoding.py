@@ -1,0 +1,62 @@
+"""The one mapping from Python values to MessagePack, for nodes and clients.
+
+msgspec encodes most types itself. This module adds arrays, pydantic models and subclasses of plain types.
+"""
+
+import array
+import sys
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgspec
+
+from fdn.arrays import describe, is_array, plain_scalar
+from fdn.messages.models import dump_model, is_model
+from fdn.transports.parcel import EXT_ARRAY
+
+__all__ = ("array_ext", "encode_inline", "to_encodable")
+
+# Each function returns the built-in value of a subclass instance, such as Django's `SafeString`.
+_BASES: Final[dict[type, Callable[[Any], Any]]] = {
+    str: str.__str__,
+    int: int.__int__,
+    float: float.__float__,
+    bytes: bytes,
+}
+
+
+def to_encodable(value: Any) -> Any:
+    """The `enc_hook` of all payloads: return a value that msgspec knows.
+
+    Raises:
+        TypeError: The value cannot be sent.
+    """
+    if is_array(value):
+        return array_ext(value, bytes)
+    if type(value) is array.array:
+        return value.tobytes()
+    if is_model(type(value)):
+        return msgspec.Raw(_encode_fields(dump_model(value)))
+    if (scalar := plain_scalar(value)) is not None:
+        return scalar
+    for base, convert in _BASES.items():
+        if isinstance(value, base):
+            return convert(value)
+    raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
+
+
+def array_ext(value: Any, place: Callable[[memoryview], bytes | int]) -> msgspec.msgpack.Ext:
+    """Return a numpy array as an extension. `place` returns its bytes, or the index of their attachment."""
+    dtype, shape, order, octets = describe(value)
+    return msgspec.msgpack.Ext(EXT_ARRAY, encode_inline((dtype, shape, order, place(octets))))
+
+
+def _field_to_encodable(value: Any) -> Any:
+    try:
+        return to_encodable(value)
+    except TypeError:  # pydantic also knows URLs, paths and IP addresses
+        return sys.modules["pydantic_core"].to_jsonable_python(value)
+
+
+encode_inline: Final = msgspec.msgpack.Encoder(enc_hook=to_encodable).encode  # in one piece, without attachments
+_encode_fields: Final = msgspec.msgpack.Encoder(enc_hook=_field_to_encodable).encode

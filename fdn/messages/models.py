@@ -1,0 +1,133 @@
+"""Pydantic models in payloads and rows. fdn never imports pydantic: a program that has models has imported it.
+
+A model travels as the map of its fields, so a Struct, a dataclass or a dict can receive it. The receiver's annotation
+runs the model's validators.
+"""
+
+import collections
+import functools
+import sys
+import typing
+from collections.abc import Mapping
+from typing import Any, ClassVar, Final
+
+import msgspec
+import msgspec.inspect
+
+__all__ = ("decodable", "dump_model", "is_model", "load_model")
+
+_ERRORS_SHOWN: Final = 3
+# A strict model raises these errors for the text or list that stands for a UUID, a date, an Enum or a set on the wire.
+_WIRE_FORMS: Final = (
+    *("dataclass_exact_type", "is_instance_of", "decimal_type", "tuple_type", "set_type", "frozen_set_type"),
+    *("date_type", "datetime_type", "time_type", "time_delta_type"),
+)
+
+
+class _AcceptsAll(type):
+    def __instancecheck__(cls, instance: object) -> bool:
+        return True
+
+
+class _StandIn(metaclass=_AcceptsAll):
+    """Stands in for a type that pydantic can decode and msgspec cannot, such as a union of models."""
+
+    original: ClassVar[Any]
+
+
+def is_model(kind: object) -> bool:
+    """Return whether `kind` is a class that pydantic validates."""
+    base = getattr(sys.modules.get("pydantic.main"), "BaseModel", None)
+    return base is not None and isinstance(kind, type) and issubclass(kind, base | _StandIn)
+
+
+def decodable(kind: Any) -> Any:
+    """Return the type to give msgspec for the annotation `kind`."""
+    if "pydantic.main" not in sys.modules or isinstance(kind, type) or not _names_model(kind):
+        return kind
+    try:
+        msgspec.inspect.type_info(kind)
+    except TypeError:
+        stand_in = _AcceptsAll("model", (_StandIn,), {"original": kind})
+        _adapter(stand_in)  # raises if pydantic cannot decode it either
+        return stand_in
+    return kind
+
+
+def dump_model(model: Any, *, for_json: bool = False) -> Any:
+    """Return the fields of a model as values that msgspec encodes. Secrets are revealed, or the receiver gets stars."""
+    fields = _revealed(model.model_dump(by_alias=_reads_own_aliases(type(model)), round_trip=True))
+    if not for_json:
+        return fields
+    return sys.modules["pydantic_core"].to_jsonable_python(
+        fields, bytes_mode=model.model_config.get("ser_json_bytes", "utf8")
+    )
+
+
+def load_model(kind: Any, value: Any) -> Any:
+    """The `dec_hook` of all decoders. It returns the value of any other class unchanged, for msgspec to check.
+
+    Raises:
+        ValueError: The model refuses the value.
+    """
+    if not is_model(kind):
+        return value
+    validate = _adapter(kind)
+    invalid = sys.modules["pydantic_core"].ValidationError
+    try:
+        try:
+            return validate(value)
+        except invalid as error:
+            if not all(each["type"] in _WIRE_FORMS for each in error.errors()):
+                raise
+            return validate(value, strict=False)
+    except invalid as error:
+        faults = [
+            f"{'.'.join(map(str, (error.title, *each['loc'])))}: {each['msg']}"
+            for each in error.errors()[:_ERRORS_SHOWN]
+        ]
+        raise ValueError("; ".join(faults)) from error
+    except Exception as error:  # from a validator; it must fail this message only
+        raise ValueError(f"a validator of {kind.__name__} raised {error!r}") from error
+
+
+@functools.lru_cache(maxsize=1024)
+def _adapter(kind: type) -> Any:
+    pydantic = sys.modules["pydantic"]
+    try:
+        validate = pydantic.TypeAdapter(kind.original if issubclass(kind, _StandIn) else kind).validate_python
+    except pydantic.PydanticUserError as error:
+        raise TypeError(str(error).partition("\n")[0]) from error
+    knows_by_name = tuple(map(int, pydantic.VERSION.split(".")[:2])) >= (2, 11)
+    return functools.partial(validate, by_name=True) if knows_by_name else validate
+
+
+@functools.lru_cache(maxsize=1024)
+def _reads_own_aliases(kind: Any) -> bool:
+    """Return whether a model accepts every alias that it writes. Otherwise it is sent with its field names."""
+    waiting, seen = [kind.__pydantic_core_schema__], set()
+    while waiting:
+        part = waiting.pop()
+        if not isinstance(part, Mapping | list | tuple) or id(part) in seen:
+            continue
+        seen.add(id(part))
+        if isinstance(part, Mapping):
+            written, read = part.get("serialization_alias"), part.get("validation_alias")
+            if isinstance(written, str) and written != read and not (isinstance(read, list) and [written] in read):
+                return False
+        waiting += part.values() if isinstance(part, Mapping) else part
+    return True
+
+
+def _revealed(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {_revealed(key): _revealed(item) for key, item in value.items()}
+    if isinstance(value, tuple):
+        return tuple(map(_revealed, value))
+    if isinstance(value, list | set | frozenset | collections.deque):
+        return [*map(_revealed, value)]
+    return _revealed(value.get_secret_value()) if hasattr(value, "get_secret_value") else value
+
+
+def _names_model(kind: Any) -> bool:
+    return is_model(kind) or any(map(_names_model, typing.get_args(getattr(kind, "__value__", kind))))

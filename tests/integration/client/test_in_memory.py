@@ -1,0 +1,75 @@
+"""Clients in `fdn.testing.Cluster`, and the arguments that a client takes from the environment."""
+
+import asyncio
+
+import fastapi
+import httpx
+import pytest
+
+import fdn
+import fdn.sync
+from fdn.testing import Cluster, virtual
+
+app = fdn.App()
+
+
+@app.service("slow")
+async def slow(seconds: float) -> float:
+    await asyncio.sleep(seconds)
+    return seconds
+
+
+@virtual
+async def test_a_web_front_runs_in_virtual_time():
+    async with Cluster(3, app=app) as cluster, fdn.Client(cluster[0].endpoint, timeout=60) as client:
+        blocking = fdn.sync.Client(cluster[1].endpoint)
+        front = fastapi.FastAPI()
+
+        @front.get("/async")
+        async def on_loop(seconds: float) -> float:
+            return await client.call("slow", seconds, returns=float)
+
+        @front.get("/def")
+        def on_thread() -> float:
+            return blocking.call("slow", 0, returns=float)
+
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(front), base_url="http://front") as web:
+            assert (await web.get("/def")).json() == 0
+            assert (await web.get("/async?seconds=50")).json() == 50
+            with pytest.raises(fdn.DeadlineExceeded):
+                await web.get("/async?seconds=70")
+        await asyncio.to_thread(blocking.kv.put, "k", "v")
+        with pytest.raises(fdn.Error, match="to_thread"):
+            blocking.call("slow", 0)
+        await asyncio.to_thread(blocking.close)
+
+
+@virtual
+async def test_a_client_keeps_its_lock_and_subscription_when_its_node_is_killed():
+    async with Cluster(3, cluster="shop") as cluster:
+        client = cluster.client(2)
+        events = await client.subscribe("news")
+        async with client.lock("job", timeout=30):
+            await cluster.advance(20)
+            cluster.kill(2)
+            await cluster.advance(40)
+            assert await cluster[0].lock("job").try_acquire() is None
+        await cluster[0].publish("news", 1)
+        assert (await anext(events)).payload == 1
+        assert client.connections == 2
+        assert await events.next("10s") is None
+
+
+@virtual
+async def test_a_client_reads_the_variables_that_its_hints_name(monkeypatch: pytest.MonkeyPatch):
+    async with Cluster(2, cluster="shop") as cluster:
+        monkeypatch.setenv("FDN_JOIN", f"memory://gone, {cluster[0].endpoint},{cluster[1].endpoint}")
+        with pytest.raises(fdn.Error, match=r"3 nodes were tried.*cluster=.*FDN_CLUSTER$"):
+            await fdn.Client().connect()
+        monkeypatch.setenv("FDN_CLUSTER", ' "shop"\r')
+        async with fdn.Client() as client:
+            assert client.node_name == "n1"
+        monkeypatch.setenv("FDN_KEY_FILE", "missing.key")
+        with pytest.raises(fdn.ConfigError, match=r"missing\.key"):
+            fdn.sync.Client()
+        assert fdn.Client(cluster="other", key_file="").cluster == "other"
