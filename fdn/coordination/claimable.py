@@ -13,13 +13,14 @@ from fdn.coordination.lease import LeaseState
 from fdn.coordination.messages import LineShown
 from fdn.durations import TTL_S_MAX, Duration, to_seconds
 from fdn.errors import BadRequest, Error, NoQuorum
+from fdn.handle import Handle
 
 __all__ = ("Claimable",)
 
 _log = logging.getLogger(__name__)
 
 
-class Claimable:
+class Claimable(Handle):
     """The base of locks, semaphores, elections, barriers and queues. Many tasks may share one object."""
 
     def __init__(

@@ -22,6 +22,7 @@ from fdn.coordination.lease import LeaseState
 from fdn.coordination.messages import Answer, LineFor, LineIs, LineShown, QuestionKind, Until
 from fdn.coordination.time_limit import before_deadline
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, NoQuorum
+from fdn.handle import Handle
 
 if TYPE_CHECKING:
     from fdn.coordination.bridge import Bridge
@@ -39,7 +40,7 @@ _WATCHED: Final = frozenset({ClaimKind.LOCK, ClaimKind.SEMAPHORE, ClaimKind.QUEU
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class Hold:
+class Hold(Handle):
     """An acquired lock, permit, leadership, barrier place or queue item. `async with hold:` releases it.
 
     A hold is a lease with a fencing token. A process that pauses beyond its lease can resume while another process
@@ -59,9 +60,9 @@ class Hold:
         self, claim_service: "MemberClaimService", kind: ClaimKind, name: str, claim: Claim, lease: "HeldLease"
     ) -> None:
         self.name = name
-        self.token = claim.token
-        self.value = claim.value if claim.item is None else claim.item.value
-        self.attempt = 0 if claim.item is None else claim.item.attempt
+        self.token: int = claim.token
+        self.value: bytes = claim.value if claim.item is None else claim.item.value
+        self.attempt: int = 0 if claim.item is None else claim.item.attempt
         self._claim_service = claim_service
         self._kind = kind
         self._claim = claim.number

@@ -6,11 +6,12 @@ from fdn.consensus.machine import Add
 from fdn.coordination.kv import Kv
 from fdn.durations import Duration
 from fdn.errors import BadRequest
+from fdn.handle import Handle
 
 __all__ = ("Counter", "Sequence")
 
 
-class Counter:
+class Counter(Handle):
     """A cluster-wide atomic counter, stored under the key `fdn.counter/NAME`.
 
     Each `add` passes through consensus, and applies once. Use a metric for values that you only monitor. Methods raise
@@ -35,7 +36,7 @@ class Counter:
         return 0 if row is None else int(row.value)
 
 
-class Sequence:
+class Sequence(Handle):
     """A generator of unique numbers from 1. A stopped process leaves the rest of its block as a gap."""
 
     def __init__(self, kv: Kv, name: str, block: int = 100) -> None:

@@ -3,12 +3,14 @@
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from fdn.handle import Handle
+
 __all__ = ("Eventual", "EventualCounter", "EventualMap", "EventualSet")
 
 Ask = Callable[[str, dict[str, Any], float | None], Awaitable[Any]]
 
 
-class Eventual:
+class Eventual(Handle):
     """CRDTs that every member replicates: `node.eventual`. Reads and writes are local.
 
     ```python
@@ -44,7 +46,7 @@ class Eventual:
         return EventualMap(self._ask, "map", name)
 
 
-class _Object:
+class _Object(Handle):
     def __init__(self, ask: Ask, kind: str, name: str) -> None:
         self._ask = ask
         self._fields = {"kind": kind, "name": name}

@@ -33,6 +33,7 @@ from fdn.coordination.paging import Pager, is_oversized
 from fdn.coordination.time_limit import before_deadline
 from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, NoQuorum
+from fdn.handle import Handle
 from fdn.tables import TableTuple
 
 __all__ = ("Compacted", "Consistency", "Guarding", "Kv", "compacted")
@@ -58,7 +59,7 @@ class Guarding(Protocol):
     def guard(self) -> Guard: ...
 
 
-class Kv:
+class Kv(Handle):
     """The cluster's key-value store: `node.kv`. Use it on the node's event loop.
 
     An acknowledged write survives the loss of any minority of voters. Keys are strings, and values are bytes. Every

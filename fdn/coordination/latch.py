@@ -3,11 +3,12 @@
 from fdn.consensus.machine import ABSENT, Add, Compare, Get, Operator, Property, Put
 from fdn.coordination.kv import Kv
 from fdn.durations import Duration
+from fdn.handle import Handle
 
 __all__ = ("Gate", "Latch")
 
 
-class Latch:
+class Latch(Handle):
     """A countdown latch, stored under the key `fdn.latch/NAME`. It opens at zero, and stays open.
 
     Each countdown applies once. If a participant dies before counting down, the waiters time out. Use `fdn.Barrier` to
@@ -40,7 +41,7 @@ class Latch:
         await self._kv.delete(self._key)
 
 
-class Gate:
+class Gate(Handle):
     """A gate that blocks waiters while it is closed, stored under the key `fdn.gate/NAME`.
 
     A gate starts open. It stays closed even if the closing process dies. Methods raise the errors of `fdn.Kv`.

@@ -6,6 +6,7 @@ from fdn.consensus.claims import ClaimKind, Enter
 from fdn.coordination.claimable import Claimable
 from fdn.coordination.claims import ClaimService
 from fdn.durations import Duration
+from fdn.handle import Handle
 
 __all__ = ("Lock", "RwLock")
 
@@ -28,7 +29,7 @@ class Lock(Claimable):
     """
 
 
-class RwLock:
+class RwLock(Handle):
     """A read-write lock: many readers or one writer. Both sides have the guarantees of `fdn.Lock`.
 
     ```python

@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import Any, NamedTuple
 
 from fdn.durations import Duration, to_seconds
+from fdn.handle import Handle
 
 __all__ = ("QuorumRegisters", "QuorumRow")
 
@@ -25,7 +26,7 @@ class QuorumRow(NamedTuple):
         return self._asdict()[field] if isinstance(field, str) else tuple.__getitem__(self, field)
 
 
-class QuorumRegisters:
+class QuorumRegisters(Handle):
     """Leaderless registers on N replicas, with a read quorum `r` and a write quorum `w`.
 
     ```python

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from fdn.errors import BadRequest
+from fdn.handle import Handle
 from fdn.handlers.services import valid_name
 from fdn.messages.offers import Offer
 from fdn.registry.check import Looking, checks_of
@@ -15,7 +16,7 @@ from fdn.registry.watching import Watch
 __all__ = ("Registry",)
 
 
-class Registry:
+class Registry(Handle):
     """The service registry: `node.registry`. Reads use a local, eventually consistent copy."""
 
     def __init__(

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fdn.durations import Duration
 from fdn.errors import BadRequest
+from fdn.handle import Handle
 from fdn.runtime.control_requests import Answer
 
 if TYPE_CHECKING:
@@ -21,7 +22,7 @@ _TIMEOUT_S: Final = 60.0  # a switch gives up by itself long before
 Ask = Callable[..., Awaitable[Any]]
 
 
-class Topology:
+class Topology(Handle):
     """The cluster's overlay topology: `node.topology`."""
 
     def __init__(self, ask: Ask) -> None:
