@@ -6,7 +6,16 @@ from typing import Final
 
 from fdn.text import unquote
 
-__all__ = ("format_duration", "format_size", "parse_duration", "parse_number", "parse_share", "parse_size")
+__all__ = (
+    "AmbiguousValue",
+    "format_duration",
+    "format_size",
+    "parse_duration",
+    "parse_long_duration",
+    "parse_number",
+    "parse_share",
+    "parse_size",
+)
 
 _SECONDS: Final = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 _UNIT_NAMES: Final = {
@@ -32,6 +41,11 @@ _SIZE_NAMES: Final = {"byte": 1, "bytes": 1} | {
 _SIZE: Final = re.compile(_NUMBER + r"\s*([a-z]*)")
 # More digits than a double holds exactly are a slip of the hand, or hostile: both deserve a message, not a number.
 _CHARACTERS_MAX: Final = 32
+_CALENDAR_DAYS: Final = {"mo": 30, "mon": 30, "month": 30, "months": 30, "y": 365, "yr": 365, "year": 365, "years": 365}
+
+
+class AmbiguousValue(ValueError):
+    """A value has two readings. The message names both."""
 
 
 def parse_number(text: str, expected: str = "expected a number") -> float:
@@ -42,7 +56,7 @@ def parse_number(text: str, expected: str = "expected a number") -> float:
     """
     text = unquote(text)
     if re.fullmatch(r"\+?[1-9][0-9]{0,2},[0-9]{3}", text):
-        raise ValueError(
+        raise AmbiguousValue(
             f"{text} is ambiguous; write {text.replace(',', '')} or {text.replace(',', '.').rstrip('0').rstrip('.')}"
         )
     try:
@@ -80,11 +94,28 @@ def parse_duration(text: str) -> float:
         raise ValueError(expected)
     if not text[-1:].isalpha():
         return parse_number(text, expected)
+    if (whole := _DURATION_PART.fullmatch(text)) and whole[2] in _CALENDAR_DAYS:
+        days = parse_number(whole[1]) * _CALENDAR_DAYS[whole[2]]
+        raise ValueError(f'{expected}; months and years have no fixed length, so write days: "{days:g}d"')
     parts = [(number, _UNIT_NAMES.get(unit, 0.0)) for number, unit in _DURATION_PART.findall(text)]
     units = [unit for _, unit in parts]
     if _DURATION_PART.sub("", text) or not all(units) or units != sorted(set(units), reverse=True):
         raise ValueError(expected)
     return math.fsum(parse_number(number) * unit for number, unit in parts)
+
+
+def parse_long_duration(text: str) -> float:
+    """Seconds, for a period that may last months, such as a retention. NATS and others read "6M" as six months.
+
+    Raises:
+        ValueError: It is not a duration, or its only unit is a capital M.
+    """
+    seconds = parse_duration(text)
+    if seconds and (found := re.fullmatch(_NUMBER + r"\s*M", unquote(text))):
+        raise AmbiguousValue(
+            f"{found[0]} is ambiguous; write {found[1]}m for minutes, or {seconds / 2:g}d for months of 30 days"
+        )
+    return seconds
 
 
 def parse_size(text: str) -> int:

@@ -1,5 +1,7 @@
 """Values on the command line: those that start with a dash, raw bytes, and NAME=VALUE fields."""
 
+import base64
+import decimal
 import json
 import math
 import re
@@ -9,10 +11,19 @@ from typing import Any, Final
 
 import click
 
+from fdn.cli.output import note
+
 __all__ = ("fields_of", "is_field", "protect_values", "value_bytes")
 
 _OPTION: Final = re.compile(r"-[A-Za-z].*|--[A-Za-z][\w-]*(=.*)?", re.DOTALL)
 _FIELD: Final = re.compile(r"(\w[\w.-]*)(:?=)(.*)", re.DOTALL)
+_BASE64: Final = re.compile(r"(?:[A-Za-z0-9]{4})+(?:[A-Za-z0-9]{2}==|[A-Za-z0-9]{3}=)")
+_HASH: Final = re.compile(r"[0-9]{3,}[eE][0-9]+|[0-9]+[eE][0-9]{3,}")
+# The last word of a name whose digits are a label, not a quantity.
+_LABEL: Final = re.compile(
+    r"(^|[_.-])(v|ver|version|release|revision|rev|build|tag|firmware|python|api|sdk|schema|sha|hash|commit|id|ref|"
+    r"code|sku|name|label|section|chapter)s?$"
+)
 
 
 def protect_values(command: click.Command, words: Sequence[str]) -> list[str]:
@@ -44,12 +55,17 @@ def value_bytes(value: str) -> bytes:
 
 
 def is_field(word: str) -> bool:
-    """Whether an argument has the form NAME=VALUE or NAME:=JSON."""
+    """Whether an argument has the form NAME=VALUE or NAME:=JSON. Base64 with its padding is no field."""
+    is_base64 = _BASE64.fullmatch(word) and base64.b64encode(base64.b64decode(word)).decode() == word
+    if is_base64 and (word.endswith("==") or sum(map(str.isupper, word)) > 2):
+        return False
     return _FIELD.fullmatch(word) is not None
 
 
 def fields_of(words: Sequence[str]) -> dict[str, Any]:
     """Read NAME=VALUE arguments as a map. A value is JSON if it parses as JSON, and else text.
+
+    A version such as 1.10 and a hash such as 1234e56 stay text, because a number would lose digits.
 
     Raises:
         click.UsageError: An argument is not a field, repeats a name, or holds broken JSON.
@@ -68,7 +84,19 @@ def fields_of(words: Sequence[str]) -> dict[str, Any]:
             if sign == ":=" or text.startswith(("{", "[")):
                 raise click.UsageError(f"{name} is not JSON: {error}; write text as {name}='\"text\"'") from None
             fields[name] = text
+        if sign == "=" and isinstance(fields[name], float):
+            fields[name] = _number_or_text(name, text.strip(), fields[name])
     return fields
+
+
+def _number_or_text(name: str, text: str, number: float) -> float | str:
+    if repr(number) == text:
+        return number
+    if _HASH.fullmatch(text) or _LABEL.search(re.sub("(?<=[a-z])(?=[A-Z])", "_", name).lower()):
+        return text
+    if re.search(r"\.[0-9]+0$", text) or decimal.Decimal(text) != decimal.Decimal(repr(number)):
+        note(f"note: {name}={text} is sent as the number {number!r}; write {name}='\"{text}\"' to send text")
+    return number
 
 
 def _finite(text: str) -> float:

@@ -1,14 +1,14 @@
 """`fdn journal`: what changed in the cluster."""
 
-import time
-from typing import Final
+from typing import Any, Final
 
 import click
 
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.gathered import ask_cluster, clock, note_missing
-from fdn.cli.options import Invocation, duration, output_options, target_options
+from fdn.cli.moment_options import moment_option, wall_time
+from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, note
 
 __all__ = ("command",)
@@ -30,23 +30,22 @@ _COLUMNS: Final = (
 @click.command("journal")
 @output_options
 @target_options
-@click.option(
-    "--since", type=duration, metavar="DURATION", help="List only the changes of this last period, such as 15m."
-)
+@moment_option("--since")
+@moment_option("--until")
 @click.option(
     "--kind", "kinds", type=click.Choice(_KINDS.split()), metavar="KIND", multiple=True, help=f"One of: {_KINDS}."
 )
 @click.option("-n", "--limit", type=click.IntRange(1, 2000), default=100, help="Changes to list (default 100).")
 @click.argument("subject", metavar="[NODE|SERVICE]", default="")
 @click.pass_obj
-def command(invocation: Invocation, /, subject: str, since: float | None, kinds: tuple[str, ...], limit: int) -> None:
+def command(invocation: Invocation, /, subject: str, since: str | None, until: str | None, kinds: tuple[str, ...], limit: int) -> None:
     """List what changed in the cluster, with cause and actor.
 
     The newest change comes last. A change that several nodes have seen is listed once.
     """
-    start = None if since is None else time.time() - since
     with connected(invocation) as client:
-        answer = ask_cluster(client, "fdn.journal.read", subject=subject, since=start, kinds=kinds, limit=limit)
+        period: dict[str, Any] = {"since": wall_time(client, "--since", since), "until": wall_time(client, "--until", until)}
+        answer = ask_cluster(client, "fdn.journal.read", subject=subject, **period, kinds=kinds, limit=limit)
     note_missing(answer)
     if len(answer["entries"]) == limit:
         note(f"note: the last {limit} changes are shown; --limit shows more")

@@ -15,7 +15,7 @@ from fdn.cli.output import Column, note
 from fdn.errors import ConfigError
 from fdn.keys.authorized import Authorized, AuthorizedKey, utc
 from fdn.keys.files import AUTHORIZED, KeyFolder, write_authorized
-from fdn.units import parse_duration
+from fdn.units import parse_long_duration
 
 __all__ = ("command", "folder_option", "key_folder", "refuse_bad_lines")
 
@@ -31,7 +31,7 @@ folder_option = click.option(
 
 
 def _read_days(text: str) -> float | None:
-    days = parse_duration(text) / (_DAY_S if text.strip()[-1:].isalpha() else 1)
+    days = parse_long_duration(text) / (_DAY_S if text.strip()[-1:].isalpha() else 1)
     if 36_500 < days < math.inf:
         raise ValueError("expected at most 36500 days")
     return None if days == math.inf else days

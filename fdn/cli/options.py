@@ -20,13 +20,13 @@ from fdn.durations import NO_LIMIT_S
 from fdn.errors import ConfigError, Unreachable
 from fdn.text import unquote
 from fdn.text_files import user_path
-from fdn.units import parse_duration
+from fdn.units import parse_duration, parse_long_duration
 
 if TYPE_CHECKING:  # imported at first use, because `fdn --help` needs no settings
     from fdn.cli.contexts import ContextStore
     from fdn.config_file import Loaded
 
-__all__ = ("DEFAULT_TARGET", "Invocation", "UserPath", "default_target", "duration", "output_options", "target_options")
+__all__ = ("DEFAULT_TARGET", "Invocation", "UserPath", "default_target", "duration", "long_duration", "output_options", "target_options",)
 
 DEFAULT_TARGET: Final = "tcp://127.0.0.1:7400"
 _PORTS: Final = range(7400, 7432, 4)  # where nodes with `bind = "tcp://127.0.0.1:7400+"` listen, one after another
@@ -49,6 +49,14 @@ def duration(text: str) -> float:
     """The type of an option that takes a duration, in seconds or with a unit; `inf` sets no limit."""
     try:
         return min(parse_duration(text), NO_LIMIT_S)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+
+
+def long_duration(text: str) -> float:
+    """The type of an option that takes a duration of up to months, so that "6M" has two readings."""
+    try:
+        return min(parse_long_duration(text), NO_LIMIT_S)
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 
@@ -120,21 +128,47 @@ class Invocation:
             return None
         return store.path(name)
 
-    def load(self, flags: Mapping[str, object] | None = None, config: Path | None = None) -> "Loaded":
+    def load(
+        self, flags: Mapping[str, object] | None = None, config: Path | None = None, *, serves: bool = False
+    ) -> "Loaded":
         """The settings in force for this run.
 
         Args:
             flags: The command's own flags, by the settings' full keys; None counts as not given.
             config: The one file to read in place of the usual ones.
+            serves: Whether the command runs a node. The current context cannot move a node to another cluster than
+                its file names. A context that `--context` or `FDN_CONTEXT` names can.
         """
         from fdn.config_file import load
 
         given = {"join": self.join or None, **(flags or {})}
-        return load(given, self.env, self.context_file(), None if config is None else [config])
+        context, files = self.context_file(), None if config is None else [config]
+        if serves and context is not None and not (self.context or unquote(self.env.get("FDN_CONTEXT", ""))):
+            own = load(given, self.env, None, files)
+            if _leads_elsewhere(context, own):
+                if not self._noted:
+                    self._noted = True
+                    note(
+                        f'note: the current context "{context.stem}" is ignored, because {own.files[0]} names another '
+                        f"cluster; pass --context {context.stem} to join the context's cluster"
+                    )
+                return own
+        return load(given, self.env, context, files)
 
     def targets(self) -> tuple[str, ...]:
         """Base addresses of nodes to talk to, in the order to try."""
         return self.load().settings.join or (default_target(),)
+
+
+def _leads_elsewhere(context: Path, own: "Loaded") -> bool:
+    """Whether a context names another cluster than the settings files do, by its name or else by its addresses."""
+    from fdn.config_file import load
+
+    files, theirs = load(files=own.files), load(context=context, files=())
+    if files.origins["cluster"] != "default":
+        return theirs.origins["cluster"] != "default" and theirs.settings.cluster != own.settings.cluster
+    has_addresses = bool(files.settings.join or files.settings.discovery.sources)
+    return has_addresses and not set(files.settings.join) & set(theirs.settings.join)
 
 
 def default_target() -> str:

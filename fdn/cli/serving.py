@@ -75,7 +75,7 @@ class NodeOptions:
     def load(self, invocation: Invocation) -> Loaded:
         """The settings in force; reads the files anew. Where nothing says `bind`, the node is where commands look."""
         invocation.context = self.context or invocation.context
-        loaded = invocation.load(self.flags, self.config)
+        loaded = invocation.load(self.flags, self.config, serves=True)
         if loaded.origins["bind"] != "default":
             return loaded
         return dataclasses.replace(loaded, settings=dataclasses.replace(loaded.settings, bind=f"{DEFAULT_TARGET}+"))

@@ -5,10 +5,10 @@ import math
 import os
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
-from fdn.durations import Duration, read_seconds
+from fdn.durations import NO_LIMIT_S, Duration, read_seconds
 from fdn.text import trim, unquote
 from fdn.text_files import user_path
-from fdn.units import format_size, parse_number, parse_size
+from fdn.units import format_size, parse_long_duration, parse_number, parse_size
 
 __all__ = ("Seconds", "check_field", "duration", "is_path", "one_of", "read_field", "within")
 
@@ -68,6 +68,8 @@ def read_field(field: dataclasses.Field[Any], value: object) -> object:
     if value is field.default or isinstance(value, bool):
         return value
     if kind is float and ("seconds" in field.metadata or name.endswith("_s")) and not name.endswith("_per_s"):
+        if isinstance(value, str) and field.metadata.get("high", 0) >= NO_LIMIT_S:
+            value = parse_long_duration(value)
         seconds = value if isinstance(value, int | float) else read_seconds(value)
         return field.metadata.get("high", seconds) if seconds == math.inf else seconds
     if kind is str and is_path(name) and isinstance(value, str | os.PathLike):

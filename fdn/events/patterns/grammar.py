@@ -1,11 +1,13 @@
 """The four forms of a pattern, and the fields of an event that they can name. Pure."""
 
+import re
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from fdn.errors import Error
 from fdn.events.patterns.sentences import FieldTest, SentenceReader
 from fdn.messages.subjects import valid_pattern
+from fdn.text import unquote
 
 __all__ = ("ABSENT", "PatternForm", "PatternStep", "field_of", "parse_pattern")
 
@@ -56,7 +58,7 @@ def parse_pattern(text: str) -> PatternForm:
         steps.append(_step(reader))
     if not reader.word(keyword := "for" if holds else "within"):
         reader.fail(keyword)
-    seconds = reader.duration()
+    seconds = reader.duration(may_be_months=not holds)
     by = reader.fields() if reader.take(r",?\s*by\b") else ()
     reader.end()
     return PatternForm("times" if times else verb, tuple(steps), holds, times, seconds, by)
@@ -79,7 +81,12 @@ def field_of(event: Any, path: str) -> Any:
 
 
 def _step(reader: SentenceReader) -> PatternStep:
-    subject = reader.take(r"\S+")
+    reader.next_event()
+    written = reader.take(r"\S+").removesuffix(",")
+    subject = unquote(written)
+    if subject == written and re.search("[,\"'\u2018-\u201e]", subject):
+        why = f"the subject {subject} has a comma or a quote; name one subject, or enclose it in quotes"
+        reader.refuse_ambiguous(why)
     try:
         valid_pattern(subject)
     except Error:

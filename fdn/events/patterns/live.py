@@ -106,6 +106,9 @@ class PatternWatch:
         """Return whether each recent key matches at this moment. Only `holds` and `A without A` have such states."""
         return {key: match is not None for key, match in self._matcher.lasting.items()}
 
+    def _unknown_fields(self) -> list[str]:
+        return sorted(self._matcher.unknown_fields)
+
     def _handler(self, index: int) -> Callable[..., None]:
         def take(payload: Any, context: Context) -> None:
             if index == 0 or 0 not in self._matcher.steps_of(context.target):  # both subscriptions may get one event

@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from fdn.events.patterns.grammar import ABSENT, PatternForm, field_of
+from fdn.events.patterns.sentences import FieldTest
 from fdn.messages.subjects import Patterns
 
 __all__ = ("PatternMatch", "PatternMatcher")
@@ -41,6 +42,7 @@ class PatternMatcher:
     Attributes:
         lasting: For a lasting pattern, each recent key's current match, or None if its last event ended the match.
         lost: Counts of what could not be judged, by the reason.
+        unknown_fields: The fields that the pattern has looked for, and that no event has had so far.
     """
 
     def __init__(self, name: str, form: PatternForm, state_max: int) -> None:
@@ -56,6 +58,8 @@ class PatternMatcher:
         self._size = 0
         self.lasting: collections.OrderedDict[str, PatternMatch | None] = collections.OrderedDict()
         self.lost: collections.Counter[str] = collections.Counter()
+        self.unknown_fields: set[str] = set()
+        self._known_fields: set[str] = set()
 
     @property
     def due_at(self) -> float:
@@ -72,12 +76,12 @@ class PatternMatcher:
         steps = [
             index
             for index in self.steps_of(event.subject)
-            if all((it := field_of(event, t.field)) is not ABSENT and t.passes(it) for t in form.steps[index].where)
+            if all(self._passes(event, test) for test in form.steps[index].where)
         ]
         if not steps:
             return []
         paths = (*form.by, *(test.field for test in form.holds))
-        values = {path: field_of(event, path) for path in paths}
+        values = {path: self._field(event, path) for path in paths}
         for path in paths:
             if values[path] is ABSENT or values[path] is None:
                 self.lost[f"events lacked the field {path}"] += 1
@@ -121,6 +125,24 @@ class PatternMatcher:
             self.lost["windows were dropped because this node was cut off"] += self._size
             self._open.clear()
             self._size = 0
+
+    def _field(self, event: Any, path: str) -> Any:
+        value = field_of(event, path)
+        if path in self._known_fields:
+            return value
+        if value is ABSENT:
+            self.unknown_fields.add(path)
+        else:
+            self._known_fields.add(path)
+            self.unknown_fields.discard(path)
+            self.lost.pop(f"events were tested for the field {path}, which no event has", None)
+        return value
+
+    def _passes(self, event: Any, test: FieldTest) -> bool:
+        value = self._field(event, test.field)
+        if test.field in self.unknown_fields:  # a field that some events have is optional, not misspelled
+            self.lost[f"events were tested for the field {test.field}, which no event has"] += 1
+        return value is not ABSENT and test.passes(value)
 
     def _count(self, key: str, now: float) -> list[PatternMatch]:
         times = self._close(key)

@@ -9,9 +9,9 @@ from typing import Any, Final, NamedTuple, NoReturn
 from fdn.durations import NO_LIMIT_S
 from fdn.errors import ConfigError
 from fdn.text import trim
-from fdn.units import parse_duration, parse_number, parse_size
+from fdn.units import AmbiguousValue, parse_duration, parse_long_duration, parse_number, parse_size
 
-__all__ = ("FieldTest", "SentenceReader")
+__all__ = ("AmbiguousSentence", "FieldTest", "SentenceReader")
 
 _OPERATORS: Final[dict[str, Callable[[Any, Any], Any]]] = {
     ">=": operator.ge,
@@ -24,6 +24,18 @@ _OPERATORS: Final[dict[str, Callable[[Any, Any], Any]]] = {
 }
 _CONSTANTS: Final = {"true": True, "false": False, "null": None, "none": None}
 _FIELD: Final = r"[\w.-]+"
+_IN_SECONDS: Final = re.compile(r"(?<!per)_s\b|(\b|_)(seconds|secs|age|duration|elapsed|latency|uptime)(\b|_)")
+_IN_BYTES: Final = re.compile(r"(\b|_)bytes(\b|_)")
+
+
+class AmbiguousSentence(ConfigError):
+    """A sentence has two readings.
+
+    Attributes:
+        fallback: The sentence in the reading that a running node keeps for a stored rule; empty if none is safe.
+    """
+
+    fallback = ""
 
 
 class FieldTest(NamedTuple):
@@ -52,11 +64,24 @@ class SentenceReader:
             raise ConfigError(f"{text!r} is not a sentence", hint=hint)
         self._text = self._rest = trim(text)
         self._hint = hint
+        self._equalities: dict[str, tuple[FieldTest, tuple[int, int]]] = {}
 
     def fail(self, expected: str) -> NoReturn:
         """Refuse the sentence at the current position."""
         place = f'at "{self._rest[:30]}"' if self._rest else "at the end"
         raise ConfigError(f'"{self._text[:200]}": expected {expected} {place}', hint=self._hint)
+
+    @property
+    def position(self) -> int:
+        """The number of characters that are consumed."""
+        return len(self._text) - len(self._rest)
+
+    def refuse_ambiguous(self, why: str, span: tuple[int, int] | None = None, instead: str = "") -> NoReturn:
+        """Refuse a sentence with two readings. Its fallback has `instead` in place of `span`."""
+        error = AmbiguousSentence(f'"{self._text[:200]}": {why}')
+        if span is not None:
+            error.fallback = f"{self._text[: span[0]]}{instead} {self._text[span[1] :]}"
+        raise error
 
     def take(self, expression: str) -> str:
         """Consume and return a match of a regular expression, or return an empty string."""
@@ -70,11 +95,15 @@ class SentenceReader:
         """Consume one of the keywords in `a|b`, or return an empty string."""
         return self.take(rf"(?:{choices})(?!\S)").lower()
 
-    def duration(self) -> float:
+    def duration(self, *, may_be_months: bool = False) -> float:
         """Consume a duration above 0."""
-        before = self._rest
+        before, start = self._rest, self.position
+        written = self.take(r"(?:(?:[.,_]?\d)+\s*(?!(?:by|for|over|where)\b)[^\W\d]*\s*)+")
         with contextlib.suppress(ValueError):
-            seconds = parse_duration(self.take(r"(?:(?:[.,_]?\d)+\s*(?!(?:by|for|over|where)\b)[^\W\d]*\s*)+"))
+            try:
+                seconds = (parse_long_duration if may_be_months else parse_duration)(written)
+            except AmbiguousValue as error:
+                self.refuse_ambiguous(str(error), (start, self.position) if "M" in written else None, written.lower())
             if 0 < seconds <= NO_LIMIT_S:
                 return seconds
         self._rest = before
@@ -91,16 +120,37 @@ class SentenceReader:
         """Consume comparisons that are joined by `and`."""
         tests: list[FieldTest] = []
         while not tests or self.word("and"):
-            tests.append(self.test(self.take(_FIELD) or self.fail("a name")))
+            start = self.position
+            tests.append(test := self.test(self.take(_FIELD) or self.fail("a name")))
+            if test.sign[0] == "=":
+                first, span = self._equalities.setdefault(test.field, (test, (start, self.position)))
+                if first.value != test.value:
+                    why = f"{test.field} stands twice, and cannot equal both {first.written} and {test.written}"
+                    self.refuse_ambiguous(why, span, self._text[start : self.position])
         return tuple(tests)
 
-    def test(self, field: str) -> FieldTest:
-        """Consume a sign and a value: a number, duration, size, percentage, constant or text."""
+    def next_event(self) -> None:
+        """Begin the comparisons of another event, which may give each field another value."""
+        self._equalities.clear()
+
+    def test(self, field: str, *, is_number: bool = False) -> FieldTest:
+        """Consume a sign and a value: a number, duration, size, percentage, constant or text.
+
+        Args:
+            field: The left side, whose name may say that it holds seconds or bytes.
+            is_number: Whether the left side is never text.
+        """
         sign = self.take("|".join(_OPERATORS)) or self.fail("one of == != < <= > >=")
         if quoted := self.take("\"[^\"]*\"|'[^']*'"):
             return FieldTest(field, sign, quoted[1:-1], quoted[1:-1])
         before = self._rest
-        written = self.take("[^\\s\"'<>=\u2018-\u201e]+") or self.fail("a value")
+        written = self.take("[^\\s\"'<>=\u2018-\u201e]+").removesuffix(",") or self.fail("a value")
+        found = re.fullmatch(r"([0-9][0-9_]*(?:\.[0-9]+)?)([Mm])", written)
+        if found and (_IN_BYTES.search(field) or (found[2] == "M" and not _IN_SECONDS.search(field))):
+            if sign[0] not in "<>" and not is_number:
+                return FieldTest(field, sign, written, written)  # a name, as in `vendor == 3M`
+            millions = f"{parse_number(found[1]) * 1e6:.0f} for millions, {found[1]}MiB for bytes"
+            self.refuse_ambiguous(f"{written} is ambiguous; write {millions}, or {found[1]}min for minutes")
         for parse in (int, parse_number, parse_duration, parse_size, _percentage):
             with contextlib.suppress(ValueError):
                 return FieldTest(field, sign, parse(written), written)

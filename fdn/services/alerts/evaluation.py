@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from fdn.errors import Error
+from fdn.events.patterns.sentences import AmbiguousSentence
 from fdn.runtime.loop_call import run_on
 from fdn.runtime.part import Part
 from fdn.services.alerts import outages
@@ -42,13 +43,13 @@ class AlertEvaluator:
         self._part = part
         self._kernel = part.kernel
         self._settings = settings
-        self._rules, patterns = load_rules(settings)
+        self.problems: dict[str, str] = {}
+        self._rules, patterns = load_rules(settings, self._on_ambiguous)
         self.patterns = [PatternAlerts(entry, pattern, settings) for entry, pattern in patterns]
         self._queries = asyncio.Semaphore(_QUERIES_MAX)
         self._vitals: dict[str, Vitals] = {}
         self._judged: dict[str, _Judgement] = {}
         self.missing: dict[str, str] = {}
-        self.problems: dict[str, str] = {}
 
     async def collect(self, ledger: AlertLedger) -> None:
         """Read the vitals, the rules' metrics and the patterns' matches."""
@@ -112,13 +113,22 @@ class AlertEvaluator:
         def is_unknown(alert: Alert) -> bool:
             return not (set(alert.sources) <= set(result.answered) and (alert.id in seen or rule.counts))
 
-        self._note(rule.entry.name, (found, is_unknown), "" if seen else f"no series of {rule.query.names[0]} matches")
+        metric, labels = rule.query.names[0], ", ".join(rule.unknown_labels(list(result.series)))
+        problem = labels and f"no series of {metric} has the label {labels}"
+        self._note(rule.entry.name, (found, is_unknown), problem if seen else f"no series of {metric} matches")
 
     async def _read_pattern(self, pattern: PatternAlerts) -> None:
         try:
-            self._note(pattern.entry.name, await run_on(self._kernel.loop, pattern.judge, _TIMEOUT_S), "")
+            self._note(pattern.entry.name, await run_on(self._kernel.loop, pattern.judge, _TIMEOUT_S), pattern.problem)
         except (TimeoutError, RuntimeError):
             self._note(pattern.entry.name, ([], lambda alert: True), "the notifier's event loop is blocked")
+
+    def _on_ambiguous(self, name: str, error: AmbiguousSentence) -> None:
+        if error.fallback:
+            _log.warning('the alert %s runs as "%s": %s', name, error.fallback.strip(), error, extra={"alert": name})
+        else:
+            _log.error("the alert %s cannot fire: %s", name, error, extra={"alert": name})
+            self.problems[name] = error.message
 
     def _note(self, name: str, judgement: _Judgement, problem: str) -> None:
         self._judged[name] = judgement

@@ -32,6 +32,7 @@ class PatternAlerts:
         self._watch: PatternWatch | None = None
         self._began_at = 0.0
         self._recent: collections.OrderedDict[str, float] = collections.OrderedDict()
+        self.problem = ""  # why the pattern cannot match, as of the last `judge`
 
     async def run(self, node: Any, on_new_key: Callable[[], None]) -> None:
         """Watch until cancelled, or until the node stops."""
@@ -57,7 +58,8 @@ class PatternAlerts:
         oldest = asyncio.get_running_loop().time() - self._settings.match_s
         while self._recent and next(iter(self._recent.values())) < oldest:
             self._recent.popitem(last=False)
-        states = watch.states()
+        states, unknown = watch.states(), watch._unknown_fields()
+        self.problem = f"no event has had the field {', '.join(unknown)}" if unknown else ""
         keys = (key for key, matches in states.items() if matches) if self._is_lasting else iter(self._recent)
         found = [
             finding(

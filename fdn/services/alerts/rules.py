@@ -5,10 +5,12 @@ import shlex
 from collections.abc import Callable, Iterable
 from typing import Final, TypeVar
 
+import msgspec
+
 from fdn.errors import ConfigError
 from fdn.events.patterns.files import NamedSentence, named_sentence, read_sentences
 from fdn.events.patterns.pattern import Pattern
-from fdn.events.patterns.sentences import SentenceReader
+from fdn.events.patterns.sentences import AmbiguousSentence, SentenceReader
 from fdn.metrics.distribution import Distribution
 from fdn.metrics.query import MetricSeries, MetricsQuery
 from fdn.services.alerts.ledger import AlertFinding, finding
@@ -43,12 +45,15 @@ class MetricRule:
         metric = reader.take(r"[a-z_:][\w:]*") or reader.fail("the name of a metric")
         if self._function and not reader.take(r"\)"):
             reader.fail(")")
-        self._test = reader.test(f"{self._function}({metric})" if self._function else metric)
+        self._test = reader.test(f"{self._function}({metric})" if self._function else metric, is_number=True)
         if not isinstance(self._test.value, int | float):
             reader.fail(f"a number, not {self._test.written},")
         self._hold_s, self._by = 0.0, tuple[str, ...]()
         window_s, where = None if self._function in ("", "min", "max") else _WINDOW_S, {}
+        clauses, start = dict[str, tuple[int, int]](), reader.position
         while keyword := reader.word("for|over|where|by"):
+            if keyword in clauses and keyword != "where":
+                reader.refuse_ambiguous(f'the clause "{keyword}" stands twice; write it once', clauses[keyword])
             if keyword == "for":
                 self._hold_s = 0.0 if reader.word("0[sm]?") else reader.duration()
             elif keyword == "over":
@@ -58,6 +63,7 @@ class MetricRule:
             else:
                 for test in reader.tests():
                     where[test.field] = test.written if test.sign[0] == "=" else reader.fail(f"=, not {test.sign},")
+            clauses[keyword], start = (start, reader.position), reader.position
         reader.end()
         self.query = MetricsQuery([metric], where, [*(self._by or ["*"]), "node"], window_s)
 
@@ -65,6 +71,10 @@ class MetricRule:
     def counts(self) -> bool:
         """Whether the rule reads what happened in a window, so that a series which is absent means zero."""
         return self.query.last_s is not None
+
+    def unknown_labels(self, series: list[MetricSeries]) -> list[str]:
+        """Return the labels after `by` that none of the series has. `cluster` merges all series on purpose."""
+        return [it for it in self._by if it != "cluster" and series and not any(it in each.labels for each in series)]
 
     def judge(self, series: Iterable[MetricSeries]) -> tuple[list[AlertFinding], set[str]]:
         """Return the findings, and the ids of all alerts whose series exist.
@@ -113,8 +123,14 @@ class MetricRule:
         raise ConfigError(f"{self._test.field} does not fit a {kind}; choose another function")
 
 
-def load_rules(settings: AlertSettings) -> tuple[list[MetricRule], list[tuple[NamedSentence, Pattern]]]:
+def load_rules(
+    settings: AlertSettings, on_ambiguous: Callable[[str, AmbiguousSentence], None] | None = None
+) -> tuple[list[MetricRule], list[tuple[NamedSentence, Pattern]]]:
     """Return the rules and the patterns of the settings and of `rules_file`.
+
+    Args:
+        on_ambiguous: Takes the name and the refusal of an entry with two readings, so that a stored rule cannot keep
+            a node from starting. The entry runs in its fallback reading, or is left out. None refuses such an entry.
 
     Raises:
         ConfigError: An entry is invalid, or its name is taken.
@@ -122,11 +138,20 @@ def load_rules(settings: AlertSettings) -> tuple[list[MetricRule], list[tuple[Na
     taken = {*BUILTIN, "overflow", "test"}
 
     def section(key: str, lines: Iterable[str], parse: Callable[[NamedSentence], _T]) -> list[_T]:
-        def checked(entry: NamedSentence) -> _T:
+        def checked(entry: NamedSentence) -> _T | None:
             if entry.name in taken:
                 raise ConfigError(f"another alert has the name {entry.name}", hint="choose another name")
             taken.add(entry.name)
-            return parse(entry)
+            while True:
+                try:
+                    return parse(entry)
+                except AmbiguousSentence as error:
+                    if on_ambiguous is None:
+                        raise
+                    on_ambiguous(entry.name, error)
+                    if not error.fallback:
+                        return None
+                    entry = msgspec.structs.replace(entry, when=error.fallback)
 
         parsed = []
         for line in lines:
@@ -137,7 +162,8 @@ def load_rules(settings: AlertSettings) -> tuple[list[MetricRule], list[tuple[Na
                 parsed.append(checked(named_sentence(name.strip(), text.strip())))
             except ConfigError as error:
                 raise ConfigError(f"alerts.{key}: {error.message}", hint=error.hint, key=f"alerts.{key}") from None
-        return parsed + (read_sentences(settings.rules_file, key, checked) if settings.rules_file else [])
+        parsed += read_sentences(settings.rules_file, key, checked) if settings.rules_file else []
+        return [each for each in parsed if each is not None]
 
     def pattern(entry: NamedSentence) -> tuple[NamedSentence, Pattern]:
         return entry, Pattern(entry.when, name=entry.name, state_max=settings.pattern_state_max)

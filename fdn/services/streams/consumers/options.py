@@ -1,5 +1,6 @@
 """The checked arguments of a durable subscription."""
 
+import time
 from typing import Any, Final, NamedTuple
 
 from fdn.durations import Duration, to_seconds
@@ -68,7 +69,7 @@ def durable_options(
         if not is_valid:
             raise ConfigError(given, hint=hint)
     try:
-        read_moment("since", since or 0, 0.0)
+        read_moment("since", since or 0, time.time())
     except BadRequest as error:
         raise ConfigError(error.message, hint=error.hint) from None
     retries = min(subscription_retries(retries, handler, durable), 2**62)

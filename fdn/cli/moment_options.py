@@ -1,0 +1,55 @@
+"""The options `--since` and `--until`, which have the grammar of `fdn.moments` in every command."""
+
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import click
+
+from fdn.cli.gathered import ask_cluster, clock
+from fdn.cli.output import note
+
+if TYPE_CHECKING:
+    from fdn.sync import Client
+
+__all__ = ("moment_option", "wall_time")
+
+_Command = TypeVar("_Command", bound=Callable[..., Any])
+_FORMS: Final = "a time ago (2h), a date, a time of day (14:30), or journal:ID"
+
+
+def moment_option(name: str, default: str | None = None) -> Callable[[_Command], _Command]:
+    """Add `--since` or `--until`. The command gets the checked text."""
+    line = f"{'Start' if name == '--since' else 'End'} at {_FORMS}."
+    return click.option(name, metavar="WHEN", default=default, callback=_checked, help=line)
+
+
+def wall_time(client: "Client", name: str, text: str | None) -> float | None:
+    """Return the seconds since 1970 of an option, or None if it was not given.
+
+    Raises:
+        NotFound: No member has the journal entry.
+    """
+    from fdn.moments import read_moment, search_journal
+
+    moment = None if text is None else read_moment(name, text, time.time())
+    if not isinstance(moment, str):
+        return moment
+    search = search_journal(name, moment)
+    try:
+        query = next(search)
+        while True:
+            query = search.send(ask_cluster(client, "fdn.journal.read", **query))
+    except StopIteration as found:
+        return float(found.value)
+
+
+def _checked(ctx: click.Context, param: click.Parameter, text: str | None) -> str | None:
+    if text is not None:
+        from fdn.moments import read_moment
+
+        now = time.time()
+        moment = read_moment(param.opts[0], text, now)
+        if param.name == "since" and not isinstance(moment, str) and moment > now:
+            note(f"note: --since {text} is {clock(moment)}, which lies in the future")
+    return text
