@@ -5,14 +5,18 @@ Strongest first: flag, `FDN_*` variable, context, `./fdn.toml`, `/etc/fdn/fdn.to
 found when it is made, not when the flag goes away.
 
 Nested keys of variables take two underscores: `FDN_DATA__CREDIT_BYTES=8MiB` is `data.credit_bytes`, and
-`FDN_SERVICES__MATH__RETRIES=2` is `services.math.retries`. An empty
-variable counts as not set. A flat `FDN_` variable that is no setting is left alone (Kubernetes makes `FDN_PORT` and
+`FDN_SERVICES__MATH__RETRIES=2` is `services.math.retries`. A list is JSON, or entries between commas. A whole
+section is a JSON object, which also reaches names that no variable can spell: `FDN_SERVICES='{"*": {"retries": 2}}'`.
+An empty variable counts as not set.
+A flat `FDN_` variable that is no setting is left alone (Kubernetes makes `FDN_PORT` and
 the like for a service named "fdn") and reported in `Loaded.ignored`; a nested one can only be meant for us, and is an
 error.
 """
 
+import contextlib
 import dataclasses
 import difflib
+import json
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -25,7 +29,7 @@ from fdn.parts import resolve
 from fdn.settings import TABLES, Settings, check_value, setting_fields
 from fdn.settings.fields import is_path, read_field
 from fdn.settings.node import part_sections
-from fdn.text import unprintable, unquote
+from fdn.text import split_list, unprintable, unquote
 from fdn.toml_file import read_toml
 
 __all__ = (
@@ -35,6 +39,7 @@ __all__ = (
     "Loaded",
     "checked_value",
     "field_of",
+    "live_sections",
     "live_values",
     "load",
     "read_toml",
@@ -62,6 +67,13 @@ _TABLE: Final = re.compile(r"\s*\[\s*([^\[\]]+?)\s*\]\s*(?:#.*)?$")
 _KEY: Final = re.compile(
     r"""\s*((?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*')(?:\s*\.\s*(?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*'))*)\s*="""
 )
+# For lists whose entries hold commas of their own: the commas that separate entries.
+_NAMED: Final = re.compile(r"""\n|,(?=\s*(?:["']|[\w.-]+\s*:|$))""")
+_SEPARATORS: Final = {
+    "alerts.rules": _NAMED,
+    "alerts.patterns": _NAMED,
+    "discovery.sources": re.compile(r"""\n|,(?=\s*(?:["'\[]|[\w.-]+:|$))"""),
+}
 _WORDS: Final = {
     "1": True,
     "true": True,
@@ -171,20 +183,41 @@ def live_values(
 
     def leaves(prefix: str, tree: object) -> Iterator[tuple[str, object]]:
         for name, value in tree.items() if isinstance(tree, Mapping) else ():
-            if prefix + name in tables and isinstance(value, Mapping):
-                yield from leaves(f"{prefix}{name}.", value)
+            path = prefix + name if prefix else name.lower()
+            if path in tables and isinstance(value, Mapping):
+                yield from leaves(f"{path}.", value)
             elif prefix:
                 yield prefix + name, value
 
     for file in reversed(files):
         tree, text = read_toml(file)
-        lines = _lines_of_keys(text)
+        lines = {key.lower(): line for key, line in _lines_of_keys(text).items()}
         for path, value in leaves("", tree.get("config")):
-            yield "file", path, value, f"{file}:{lines.get(f'config.{path}', '')}".rstrip(":")
+            yield "file", path, value, f"{file}:{lines.get(f'config.{path.lower()}', '')}".rstrip(":")
     for variable, written in sorted(env.items()):
         path = variable.removeprefix("FDN_CONFIG__").lower().replace("__", ".")
         if variable.startswith("FDN_CONFIG__") and path.partition(".")[0] in tables and unquote(written):
-            yield "environment", path, unquote(written), variable
+            if path in tables and unquote(written).startswith("{"):
+                for inner, value in leaves(f"{path}.", _json_object(variable, unquote(written))):
+                    yield "environment", inner, value, variable
+            else:
+                yield "environment", path, unquote(written), variable
+
+
+def live_sections(files: Sequence[Path], env: Mapping[str, str]) -> dict[str, str]:
+    """Return the name of each section that `[config.SECTION]` or `FDN_CONFIG__SECTION__*` sets, with its source."""
+    found = {}
+    for file in reversed(files):
+        tree, text = read_toml(file)
+        lines = _lines_of_keys(text)
+        for name, value in tree["config"].items() if isinstance(tree.get("config"), Mapping) else ():
+            if isinstance(value, Mapping):
+                found[name.lower()] = f"[config.{name}] in {file}:{lines.get(f'config.{name}', '')}".rstrip(":")
+    for variable, written in env.items():
+        section, _, field = variable.removeprefix("FDN_CONFIG__").lower().partition("__")
+        if variable.startswith("FDN_CONFIG__") and unquote(written) and (field or unquote(written).startswith("{")):
+            found[section] = variable
+    return found
 
 
 def _from_file(path: Path, source: str, also: frozenset[str] = frozenset()) -> Iterator[_Found]:
@@ -210,13 +243,26 @@ def _from_env(env: Mapping[str, str], ignored: list[str]) -> Iterator[_Found]:
         key = _ALIASES.get(variable) or variable.removeprefix("FDN_").lower().replace("__", ".")
         if field_of(key) is not None or key == _ENVIRONMENT:
             yield _Found(key, raw, variable)
-        elif key.startswith("config.") and key.count(".") > 1:
+        elif key.startswith("config.") and (key.count(".") > 1 or raw.startswith("{")):
             continue  # see `live_values`
+        elif raw.startswith("{") and (key in _SECTIONS or key.partition(".")[0] in TABLES):
+            section, _, name = key.partition(".")
+            tree = _json_object(variable, raw)
+            for inner, value in _leaves({section: {name: tree} if name else tree}):
+                yield _Found(inner, value, variable)
         elif "." in key:
             raise _unknown(key, raw, variable, spell=variable_of)
         else:
             near = difflib.get_close_matches(variable, [variable_of(key) for key in _FIELDS], n=1, cutoff=0.8)
             ignored.append(f"{variable} (did you mean {near[0]}?)" if near else variable)
+
+
+def _json_object(variable: str, text: str) -> dict[str, Any]:
+    try:
+        return dict(json.loads(text))
+    except (ValueError, RecursionError) as error:
+        hint = """write a section as '{"name": "value"}'"""
+        raise ConfigError(f"{variable} is not JSON: {error}", hint=hint) from None
 
 
 def _leaves(tree: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
@@ -321,8 +367,7 @@ def _converted(found: _Found, kind: object) -> object:
     raw = found.raw
     if kind == tuple[str, ...]:
         if isinstance(raw, str) and not found.typed:
-            listed = re.fullmatch(r"""\[\s*(["'].*)?\]""", raw, re.DOTALL)  # as in TOML or JSON
-            return tuple(filter(None, map(unquote, re.split(r"[,\n]", listed[1] or "" if listed else raw))))
+            return tuple(_entries(found.key, raw))
         return tuple(raw) if isinstance(raw, list | tuple) else raw
     if kind is float and isinstance(raw, int) and not isinstance(raw, bool):
         return float(raw)
@@ -335,6 +380,18 @@ def _converted(found: _Found, kind: object) -> object:
     if kind is bool and not found.typed:
         return _WORDS.get(raw.strip().lower(), raw)
     return raw
+
+
+def _entries(key: str, text: str) -> list[Any]:
+    if listed := re.fullmatch(r"""\[\s*(["'].*)?\]""", text, re.DOTALL):  # as in JSON or TOML
+        with contextlib.suppress(ValueError, RecursionError):
+            return [entry for entry in json.loads(text) if entry != ""]
+        return split_list(listed[1] or "")
+    if key not in _SEPARATORS or text.startswith(("'", '"')):
+        return split_list(text)
+    pieces = filter(None, map(unquote, _SEPARATORS[key].split(text)))
+    # Only the options of a source hold commas.
+    return [entry for it in pieces for entry in ([it] if _SEPARATORS[key] is _NAMED or "?" in it else split_list(it))]
 
 
 def _assemble(values: Mapping[str, object], origins: Mapping[str, str]) -> Settings:

@@ -7,7 +7,7 @@ import codecs
 import re
 from typing import Final
 
-__all__ = ("check_encoding", "decode", "full_address", "trim", "unprintable", "unquote")
+__all__ = ("check_encoding", "decode", "full_address", "split_list", "trim", "unprintable", "unquote")
 
 # UTF-32 comes first: its little-endian mark begins with that of UTF-16.
 _MARKS: Final = {
@@ -53,6 +53,18 @@ def unquote(text: str) -> str:
     text = trim(text)
     closing = _QUOTES.get(text[:1])
     return trim(text[1:-1]) if closing and text.find(closing, 1) == len(text) - 1 else text
+
+
+def split_list(text: str) -> list[str]:
+    """The entries of a list that commas or line ends separate. An entry in quotes may hold both."""
+    entries = []
+    while text := trim(text):
+        closing = _QUOTES.get(text[0])
+        quoted = closing and re.match(rf".[^{closing}]*{closing}(?=[ \t\r]*(,|\n|$))", text, re.DOTALL)
+        entry = quoted[0] if quoted else re.split("[,\n]", text, maxsplit=1)[0]
+        entries.append(unquote(entry))
+        text = text[len(entry) :].lstrip(" \t\r")[1:]
+    return [entry for entry in entries if entry]
 
 
 def full_address(text: str) -> str:

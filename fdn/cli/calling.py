@@ -136,6 +136,8 @@ def _advise_quotes(error: Error, words: Sequence[str]) -> None:
     for name, _, value in (word.partition("=") for word in words if is_field(word)):
         if "Expected `str" in error.message and error.message.endswith(f"`$.{name}`"):
             error.hint = f"to send text, write {name}={shlex.quote(json.dumps(value))}"
+        elif "got `str`" in error.message and error.message.endswith(f"`$.{name}`") and value[:1].isdigit():
+            error.hint = f"to send a number, write {name}:={value}"
 
 
 class _Kept:

@@ -38,13 +38,18 @@ _COLUMNS: Final = (
 @click.option("-n", "--limit", type=click.IntRange(1, 2000), default=100, help="Changes to list (default 100).")
 @click.argument("subject", metavar="[NODE|SERVICE]", default="")
 @click.pass_obj
-def command(invocation: Invocation, /, subject: str, since: str | None, until: str | None, kinds: tuple[str, ...], limit: int) -> None:
+def command(
+    invocation: Invocation, /, subject: str, since: str | None, until: str | None, kinds: tuple[str, ...], limit: int
+) -> None:
     """List what changed in the cluster, with cause and actor.
 
     The newest change comes last. A change that several nodes have seen is listed once.
     """
     with connected(invocation) as client:
-        period: dict[str, Any] = {"since": wall_time(client, "--since", since), "until": wall_time(client, "--until", until)}
+        period: dict[str, Any] = {
+            "since": wall_time(client, "--since", since),
+            "until": wall_time(client, "--until", until),
+        }
         answer = ask_cluster(client, "fdn.journal.read", subject=subject, **period, kinds=kinds, limit=limit)
     note_missing(answer)
     if len(answer["entries"]) == limit:

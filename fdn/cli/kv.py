@@ -33,6 +33,13 @@ _consistency = click.option(
 )
 
 
+def _revision(text: str) -> int:
+    try:
+        return int(text)
+    except ValueError:
+        raise ValueError(f"{text!r}: expected a revision such as 4711; the store keeps no times") from None
+
+
 @examples("fdn kv put color red", "fdn kv get color", "fdn kv ls", "fdn kv watch --json")
 @click.group("kv")
 def command() -> None:
@@ -139,7 +146,15 @@ def ls(invocation: Invocation, /, prefix: str, consistency: str) -> None:
 @command.command("watch")
 @output_options
 @target_options
-@click.option("--since", type=int, default=0, help="Begin with the changes of this revision, in place of new ones.")
+@click.option(
+    "--since",
+    "--from-revision",
+    "since",
+    type=_revision,
+    metavar="REVISION",
+    default="0",
+    help="Begin with the changes of this revision, in place of new ones.",
+)
 @click.argument("prefix", default="")
 @click.pass_obj
 def watch(invocation: Invocation, /, prefix: str, since: int) -> None:

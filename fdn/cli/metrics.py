@@ -2,6 +2,7 @@
 
 import collections
 import difflib
+import fnmatch
 import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
@@ -86,6 +87,8 @@ def query(
     with connected(invocation) as client:
         result = query_cluster(client, names=names, where=wanted, by=kept, last_s=last, step_s=step)
         _existing(client, result, names)
+        if wanted and not result.series:
+            _note_unmatched(query_cluster(client, names=names, by=list(wanted), last_s=last), wanted)
     for label in kept or ():
         if result.series and label != "*" and not any(label in each.labels for each in result.series):
             note(f"note: no series has the label {label}; `fdn metrics ls` lists the labels")
@@ -175,6 +178,16 @@ def _existing(client: Any, result: "MetricsResult", names: Sequence[str]) -> "Me
     near = difflib.get_close_matches(names[0], known, n=1) or [name for name in known if names[0] in name]
     hint = f'did you mean "{near[0]}"?' if near else "`fdn metrics ls` lists them"
     raise NotFound(f'no metric "{names[0]}"', hint=hint)
+
+
+def _note_unmatched(result: "MetricsResult", wanted: dict[str, str]) -> None:
+    """Name each `--where` that selects none of the series."""
+    for label, value in wanted.items() if result.series else ():
+        values = sorted({each.labels[label] for each in result.series if label in each.labels})
+        if not values:
+            note(f"note: no series has the label {label}; `fdn metrics ls` lists the labels")
+        elif not fnmatch.filter(values, value):
+            note(printable(f"note: no series has {label}={value}; its values include {', '.join(values[:10])}"))
 
 
 def _row(series: "MetricSeries") -> dict[str, Any]:

@@ -26,7 +26,16 @@ if TYPE_CHECKING:  # imported at first use, because `fdn --help` needs no settin
     from fdn.cli.contexts import ContextStore
     from fdn.config_file import Loaded
 
-__all__ = ("DEFAULT_TARGET", "Invocation", "UserPath", "default_target", "duration", "long_duration", "output_options", "target_options",)
+__all__ = (
+    "DEFAULT_TARGET",
+    "Invocation",
+    "UserPath",
+    "default_target",
+    "duration",
+    "long_duration",
+    "output_options",
+    "target_options",
+)
 
 DEFAULT_TARGET: Final = "tcp://127.0.0.1:7400"
 _PORTS: Final = range(7400, 7432, 4)  # where nodes with `bind = "tcp://127.0.0.1:7400+"` listen, one after another

@@ -3,8 +3,9 @@
 import math
 import re
 import threading
+import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from typing import Any, Final, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 
 import msgspec
 
@@ -14,6 +15,9 @@ from fdn.metrics.histogram import HistogramMetric
 from fdn.metrics.query import MetricsQuery, MetricsResult
 from fdn.metrics.readings import MetricKind, MetricValues, Readings
 from fdn.metrics.settings import MetricsSettings
+
+if TYPE_CHECKING:
+    from fdn.moments import Moment
 
 __all__ = ("CounterMetric", "GaugeMetric", "MetricFamily", "Metrics", "own_readings")
 
@@ -190,7 +194,7 @@ class Metrics:
         where: Mapping[str, str] | None = None,
         by: Sequence[str] | None = None,
         last: Duration | None = None,
-        until: float | None = None,
+        until: "Moment | None" = None,
         step: Duration | None = None,
         members: Collection[str] | None = None,
         timeout: Duration = 2.0,
@@ -202,7 +206,7 @@ class Metrics:
             where: Label values that a series must have, with `*` as a wildcard.
             by: Labels to keep, which may include `node`. None keeps all but `node`; `*` stands for those.
             last: Length of the period, widened to whole intervals of the history. None means since each node's start.
-            until: End of the period in seconds since 1970. None means now. Needs `last`.
+            until: End of the period: a time ago, a date, or seconds since 1970. None means now. Needs `last`.
             step: Length of each of the series' `points`. Needs `last`.
             members: Names or ids of the members to ask. None asks every member.
             timeout: Time for all answers together.
@@ -210,6 +214,10 @@ class Metrics:
         Raises:
             BadRequest: An argument is invalid.
         """
+        if not isinstance(until, int | float | None):
+            from fdn.moments import read_moment
+
+            until = read_moment("until", until, time.time())
         fields = {
             "names": names,
             "where": where or {},

@@ -10,7 +10,8 @@ import click
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.gathered import clock, echo
-from fdn.cli.options import Invocation, duration, output_options, target_options
+from fdn.cli.moment_options import moment_option, wall_time
+from fdn.cli.options import Invocation, long_duration, output_options, target_options
 from fdn.cli.output import Column, note, printable
 from fdn.text import unquote
 
@@ -83,7 +84,7 @@ def ack(invocation: Invocation, /, match: str, comment: str, close: bool) -> Non
 @output_options
 @target_options
 @click.argument("match", required=False)
-@click.option("--for", "for_s", type=duration, help="The length of the silence (default 1h).")
+@click.option("--for", "for_s", type=long_duration, help="The length of the silence (default 1h).")
 @click.option("--end", is_flag=True, help="End the silence.")
 @_comment
 @click.pass_obj
@@ -140,15 +141,16 @@ def try_outputs(invocation: Invocation, /) -> int:
 @output_options
 @target_options
 @click.argument("match", default="*")
-@click.option("--since", type=duration, help="Only entries of this period.")
+@moment_option("--since")
 @click.option("-n", "--limit", type=click.IntRange(1, 2000), default=100, help="Entries to list (default 100).")
 @click.pass_obj
-def history(invocation: Invocation, /, match: str, since: float | None, limit: int) -> None:
+def history(invocation: Invocation, /, match: str, since: str | None, limit: int) -> None:
     """Show what fired, resolved and was sent, the oldest first.
 
     MATCH is an alert's id, name, node or service, and may contain *.
     """
-    oldest = 0 if since is None else time.time() - since
+    with connected(invocation) as client:
+        oldest = wall_time(client, "--since", since) or 0.0
     events = _ask(invocation, "history", match=unquote(match), since=oldest, limit=limit)["history"]
     for event in () if invocation.is_json else events:
         notes = event["comment"], "perhaps twice" * event["perhaps_twice"], "delivery pending" * event["due"]

@@ -1,8 +1,9 @@
 """The layers of one node: default < file < environment < cluster < node < override."""
 
+import contextlib
 import difflib
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -42,16 +43,32 @@ def local_layers(schema: ConfigSchema, files: Sequence[Path], env: Mapping[str, 
     """
     layers = {path: [LayerValue("default", it, schema.kind.__name__)] for path, it in schema.defaults.items()}
     by_lower = {path.lower(): path for path in layers}
+    records: dict[str, LayerValue] = {}  # a record is checked when all variables have set their fields in it
     for layer, name, written, source in live_values(schema.groups, files, env):
-        if (path := name if name in layers else by_lower.get(name)) is None:
-            # Not an error: during a deployment, old and new code share one file.
-            _log.warning("%s: %s is ignored, because it is no field; %s", source, name, nearest(name, layers))
-            continue
+        holders = (path for lower, path in by_lower.items() if f"{name}.".startswith(f"{lower}."))
+        path = name if name in layers else next(holders, "")
         try:
-            layers[path].append(LayerValue(layer, schema.fields[path].stored(written, is_lenient=True), source))
-        except ConfigError as error:
-            raise ConfigError(f"{source}: {error.message}", hint=error.hint, key=path) from None
+            field = schema.fields[path]
+            with _blaming(source, path):
+                if inner := name.split(".")[path.count(".") + 1 :]:
+                    below = records.get(path, layers[path][-1]).value
+                    records[path] = LayerValue(layer, field.patched(below, inner, written), source)
+                else:
+                    layers[path].append(LayerValue(layer, field.stored(written, is_lenient=True), source))
+        except KeyError:  # not an error: during a deployment, old and new code share one file
+            _log.warning("%s: %s is ignored, because it is no field; %s", source, name, nearest(name, layers))
+    for path, record in records.items():
+        with _blaming(record.source, path):
+            layers[path].append(msgspec.structs.replace(record, value=schema.fields[path].stored(record.value)))
     return layers
+
+
+@contextlib.contextmanager
+def _blaming(source: str, path: str) -> Iterator[None]:
+    try:
+        yield
+    except ConfigError as error:
+        raise ConfigError(f"{source}: {error.message}", hint=error.hint, key=path) from None
 
 
 def released_layers(state: ConfigState, node: str) -> Layers:

@@ -10,8 +10,9 @@ import math
 import os
 import pathlib
 import re
+import types
 import typing
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -20,14 +21,17 @@ import msgspec.inspect
 from fdn.errors import ConfigError, Denied
 from fdn.keys.sealed import MASK, is_sealed, seal, unseal
 from fdn.services.config.declaring import Config, Secret, declared_subclasses, frozen
-from fdn.text import unquote
-from fdn.units import parse_duration, parse_number, parse_share, parse_size
+from fdn.text import split_list, unquote
+from fdn.units import parse_duration, parse_long_duration, parse_number, parse_share, parse_size
 
 __all__ = ("ConfigField", "ConfigSchema", "imported_sections", "plain")
 
 _log = logging.getLogger(__name__)
 _BOOLEANS: Final = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "false", "no", "off"), False)
 _COMMENT: Final = re.compile(r"""\s#\s[^"'#]*$""")
+# Words in a field's name that decide whether "6M" may mean months.
+_LONG: Final = re.compile(r"keep|retain|retention|expir|history|lifetime|valid|trial|period|(\b|_)(age|ttl)(\b|_)")
+_SHORT: Final = re.compile(r"timeout|deadline|delay|wait|pause|backoff|poll|retry|latency")
 _MISFITS: Final = (ValueError, TypeError, OverflowError, RecursionError, msgspec.MsgspecError)
 
 
@@ -97,6 +101,20 @@ class ConfigField:
             raise self._misfit(written, error) from None
         return seal(value) if is_secret else value
 
+    def patched(self, stored: Any, names: Sequence[str], written: Any) -> Any:
+        """Return a stored record with one of its fields replaced. A record that is None starts from its defaults.
+
+        Raises:
+            KeyError: The type has no field with these names.
+            ConfigError: The value does not fit the field.
+        """
+        record = _record_of(self._annotation)
+        hints = typing.get_type_hints(record, include_extras=True) if record else {}
+        name = {each.lower(): each for each in hints}[names[0].lower()]
+        inner, fields = ConfigField(f"{self._path}.{name}", hints[name]), dict(unseal(stored) or {})
+        value = inner.patched(fields.get(name), names[1:], written) if names[1:] else inner.stored(written)
+        return fields | {name: unseal(value)}
+
     def typed(self, stored: Any) -> Any:
         """Return the immutable value that a snapshot holds.
 
@@ -120,7 +138,7 @@ class ConfigField:
         if kind == "bool":
             return _BOOLEANS.get(text.lower(), text)
         if kind == "timedelta":
-            return f"PT{parse_duration(text):f}S"
+            return f"PT{self._seconds(text):f}S"
         with contextlib.suppress(msgspec.DecodeError):
             value = msgspec.json.decode(text)
             if isinstance(value, list) or kind not in ("list", "tuple", "set", "frozenset"):
@@ -128,14 +146,21 @@ class ConfigField:
         if kind in ("int", "float"):
             if unit == "bytes":
                 return parse_size(text)
-            number = parse_duration(text) if unit else self._percent(text) if "%" in text else parse_number(text)
+            if re.fullmatch(r"[+-]?[0-9]+(_[0-9]+)*", text):  # a float would round a large one
+                return int(text)
+            number = self._seconds(text) if unit else self._percent(text) if "%" in text else parse_number(text)
             return self.facts.get("le", number) if number == math.inf else int(number) if number % 1 == 0 else number
         if text.startswith(("[", "{")):
             raise ValueError("expected JSON, with double quotes around strings")
         if kind in ("list", "tuple", "set", "frozenset"):
-            items = [unquote(item) for item in text.split(",") if item.strip()]
-            return plain(msgspec.convert(items, self._annotation, dec_hook=_decode, strict=False))
+            return plain(msgspec.convert(split_list(text), self._annotation, dec_hook=_decode, strict=False))
         return text
+
+    def _seconds(self, text: str) -> float:
+        name = self._path.rpartition(".")[2]
+        is_long = not _SHORT.search(name) and (self.facts["type"] == "timedelta" or _LONG.search(name))
+        may_be_months = is_long and self.facts.get("le", self.facts.get("lt", math.inf)) >= 28 * 86_400
+        return parse_long_duration(text) if may_be_months else parse_duration(text)
 
     def _percent(self, text: str) -> float:
         """Read 20% as 20 or as 0.2, by the field's name and upper bound."""
@@ -209,6 +234,15 @@ class ConfigSchema:
             raise ConfigError(f"{self.name}: {text:.300}") from None
         return typed[self.name]
 
+    def fits(self, path: str, stored: Any) -> bool:
+        """Return whether a stored value has the type of its field. A path without a field fits."""
+        try:
+            if path in self.fields:
+                self.fields[path].typed(stored)
+        except ConfigError:
+            return False
+        return True
+
     def _is_secret(self, path: str) -> bool:
         return path in self.fields and bool(self.fields[path].facts["secret"])
 
@@ -251,6 +285,14 @@ def plain(value: Any) -> Any:
     """Return a typed value as JSON data, with its secrets revealed."""
     data = msgspec.to_builtins(value, enc_hook=_encode, str_keys=True, order="deterministic")
     return msgspec.msgpack.decode(msgspec.msgpack.encode(data))  # tuples become lists
+
+
+def _record_of(annotation: Any) -> type | None:
+    """Return the dataclass or `Struct` of a type such as `Database | None`."""
+    if isinstance(annotation, type):
+        return annotation if dataclasses.is_dataclass(annotation) or issubclass(annotation, msgspec.Struct) else None
+    is_wrapper = typing.get_origin(annotation) in (typing.Annotated, typing.Union, types.UnionType)
+    return next(filter(None, map(_record_of, typing.get_args(annotation) if is_wrapper else ())), None)
 
 
 def _unknown_fields(given: Any, typed: Any) -> Iterator[str]:

@@ -84,6 +84,7 @@ class ConfigTree:
 
     Attributes:
         abandoned: The number of a trial that this node has left, by a restart or for lack of a verdict.
+        undeclared: Returns the sections that files or variables set and no class declares, each with its source.
     """
 
     def __init__(
@@ -100,6 +101,7 @@ class ConfigTree:
         self.lock = threading.RLock()
         self._wall = wall
         self._read_local = read_local
+        self.undeclared: Callable[[], dict[str, str]] = dict
 
     @property
     def release(self) -> int:
@@ -146,27 +148,55 @@ class ConfigTree:
         """Check a change of `state`. Returns the stored value and the merge facts of each key that this node knows.
 
         Raises:
-            ConfigError: The change does not fit, with or without the running trial.
+            ConfigError: The change causes a misfit, with or without the running trial.
         """
         known: dict[str, dict[str, Any]] = {}
         for key in (*written, *unset):
             path = path_of(key)
             section = self.sections.get(path.partition(".")[0])
             if section is not None and (field := section.schema.fields.get(path)):
-                known[key] = {"eventual": field.facts.get("eventual"), "below": section.local[path][-1].value}
-                known[key] |= {"value": field.stored(written[key], is_lenient=is_stored)} if key in written else {}
+                try:
+                    value = {"value": field.stored(written[key], is_lenient=is_stored)} if key in written else {}
+                except ConfigError:
+                    if key.partition("@")[2] in ("", self.saved.node):
+                        raise
+                    continue  # the value is for another node, whose class decides
+                known[key] = {"eventual": field.facts.get("eventual"), "below": section.local[path][-1].value, **value}
             elif self.own.knows(path):
                 known[key] = {"value": self.own.stored(path, written[key])} if key in written else {}
         changes = {key: it.get("value", msgspec.UNSET) for key, it in known.items()}
         head = replace(state.head, stable=next_release(state.head, changes, Authorship()))
         for trial in [None, replace(head.trial, nodes={self.saved.node: ""})] if head.trial else [None]:
-            released = released_layers(ConfigState(replace(head, trial=trial)), self.saved.node)
+            before, after = (
+                tops(released_layers(ConfigState(replace(each, trial=trial)), self.saved.node))
+                for each in (state.head, head)
+            )
             for name in sorted({key.partition(".")[0] for key in known}):
-                if name == "fdn":
-                    self.own.build(tops(released))
-                else:
-                    self.sections[name].schema.build(tops(stacked(self.sections[name].local, released)))
+                self._check_section(name, before, after, {path_of(key) for key in known})
         return known
+
+    def _check_section(self, name: str, before: dict[str, Any], after: dict[str, Any], changed: set[str]) -> None:
+        """Refuse the released values `after`, unless their misfit is older than the change."""
+        section = self.sections.get(name)
+        local, running = (tops(section.local), tops(section.layers)) if section else ({}, tops(self.own.applied))
+
+        def misfit(values: dict[str, Any]) -> ConfigError | None:
+            try:
+                (section.schema.build if section else self.own.build)(local | values)
+            except ConfigError as error:
+                return error
+            return None
+
+        if (error := misfit(after)) is None:
+            return
+        if misfit(before) is not None:
+            kept = {path: it for path, it in running.items() if path not in changed}
+            if misfit(kept | {path: it for path, it in after.items() if path in changed}) is None:
+                return
+            old = {path for path, it in after.items() if section and not section.schema.fits(path, it)} - changed
+            error = misfit(kept | {path: it for path, it in after.items() if path not in old})
+        if error is not None:
+            raise error
 
     def describe(self, prefix: str) -> list[dict[str, Any]]:
         """Return each running path under `prefix` with its layers. An empty prefix omits unreleased `fdn.*` paths."""
@@ -258,14 +288,20 @@ class ConfigTree:
             if name in self.saved.good:
                 yield self.saved.good[name]
             if section.snapshot is None:  # no release has fitted this type yet
-                fitting = {}
-                for path in fields.keys() & released.keys():
-                    with contextlib.suppress(ConfigError):
-                        fields[path].typed(released[path][-1].value)
-                        fitting[path] = released[path]
+                paths = fields.keys() & released.keys()
+                fitting = {
+                    path: released[path] for path in paths if section.schema.fits(path, released[path][-1].value)
+                }
                 yield from ((0, fitting), (0, {}))
 
-        for number, layers, top in ((*it, top) for it in candidates() for top in (overrides, {})):
+        def attempts() -> Iterable[tuple[int, Layers, Layers]]:
+            for number, layers in candidates():
+                yield number, layers, overrides
+                if some := _fitting_overrides(section, layers, overrides):
+                    yield number, layers, some
+                yield number, layers, {}
+
+        for number, layers, top in attempts():
             try:
                 section.run(stacked(section.local, layers, top))
             except ConfigError as error:
@@ -278,6 +314,17 @@ class ConfigTree:
         if problem and problem != section.problem:
             _log.error("section %s runs release %d; %s", name, section.release, problem, extra={"section": name})
         section.problem = problem
+
+
+def _fitting_overrides(section: RunningSection, layers: Layers, overrides: Layers) -> Layers:
+    """Return the overrides that fit together, so that one misfit cancels no other. The newest has priority."""
+    chosen: Layers = {}
+    paths = sorted(overrides.keys() & section.local.keys(), key=lambda path: -(overrides[path][-1].at or 0))
+    for path in paths * 2:  # an override may fit only beside an older one
+        with contextlib.suppress(ConfigError):
+            section.schema.build(tops(stacked(section.local, layers, chosen, {path: overrides[path]})))
+            chosen[path] = overrides[path]
+    return chosen
 
 
 def _guarded(value: Any, facts: Mapping[str, Any]) -> Any:

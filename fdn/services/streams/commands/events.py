@@ -8,6 +8,7 @@ import click
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.gathered import clock, milliseconds, note_missing
+from fdn.cli.moment_options import moment_option
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, jsonable, note
 from fdn.errors import NotFound
@@ -39,7 +40,7 @@ def command() -> None:
 @command.command("story")
 @output_options
 @target_options
-@click.option("--since", metavar="WHEN", default="7d", help="A time ago, a date, or journal:ID (default 7d).")
+@moment_option("--since", "7d")
 @click.option(
     "-n", "--limit", type=click.IntRange(1, 10_000), default=200, help="Newest entries to show (default 200)."
 )

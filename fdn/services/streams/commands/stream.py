@@ -2,8 +2,10 @@
 
 import itertools
 import json
+import sys
+import time
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import click
 
@@ -12,6 +14,7 @@ from fdn.cli.confirmation import confirm
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
 from fdn.cli.gathered import clock, echo
+from fdn.cli.moment_options import moment_option
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, Output, Printer
 from fdn.errors import NotFound
@@ -19,10 +22,14 @@ from fdn.services.streams.commands.groups import GROUP_COLUMNS, ask_each, ask_st
 from fdn.services.streams.commands.match import command as match
 from fdn.units import format_duration, format_size
 
+if TYPE_CHECKING:
+    from fdn.sync import Client
+
 __all__ = ("command",)
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 _FOREVER_S: Final = 36_500 * 86_400
+_SOON_S: Final = 60.0  # an event that a change removes within this time counts as removed by it
 _COLUMNS: Final = (
     Column("name"),
     Column("subjects"),
@@ -70,7 +77,31 @@ def _declaration(function: _Command) -> _Command:
 
 def _fields(subjects: tuple[str, ...], more: tuple[str, ...], **limits: Any) -> dict[str, Any]:
     patterns = [each for text in (*subjects, *more) for each in text.replace(",", " ").split() or [text]]
-    return {name: value for name, value in {"subjects": patterns or None, **limits}.items() if value is not None}
+    fields = {name: value for name, value in {"subjects": patterns or None, **limits}.items() if value is not None}
+    _limits(fields)  # a node of an older version would take "6M" for minutes
+    return fields
+
+
+def _limits(fields: dict[str, Any]) -> dict[str, float]:
+    from fdn.config_file import checked_value
+
+    names = fields.keys() & {"keep", "dedup_window", "events_max", "bytes_max"}
+    flags = {name: f"--{name.replace('_', '-')}" for name in names}
+    return {name: cast(float, checked_value(f"streams.NAME.{name}", fields[name], flags[name])) for name in names}
+
+
+def _exceeded_limit(client: "Client", name: str, fields: dict[str, Any]) -> str:
+    """Describe the stored events that the new limits would remove, or return an empty string."""
+    stream, limits = ask_stream(client, "info", name=name), _limits(fields)
+    if 0 < limits.get("events_max", 0) < stream["events"]:
+        return f"{stream['events'] - limits['events_max']} of its {stream['events']} events"
+    if 0 < limits.get("bytes_max", 0) < stream["bytes"]:
+        return f"its oldest events, from {format_size(stream['bytes'])} to {format_size(int(limits['bytes_max']))}"
+    if 0 < (keep_s := limits.get("keep", 0)) < (stream["keep"] or _FOREVER_S):
+        oldest = next(client.replay(stream=name), None)
+        if oldest is not None and oldest.at + keep_s < time.time() + _SOON_S:
+            return f"its events that are older than {format_duration(keep_s)}"
+    return ""
 
 
 @examples("fdn stream create orders", "fdn stream create audit --subjects 'login.*,logout.*' --keep 90d --copies 3")
@@ -90,12 +121,19 @@ def create(invocation: Invocation, /, name: str, **given: Any) -> None:
 @command.command("update")
 @output_options
 @target_options
+@click.option("--yes", "-y", "--force", "-f", is_flag=True, help="Do not ask for confirmation.")
 @_declaration
 @click.pass_obj
-def update(invocation: Invocation, /, name: str, **given: Any) -> None:
-    """Change a stream's subjects, copies or retention."""
+def update(invocation: Invocation, /, name: str, yes: bool, **given: Any) -> None:
+    """Change a stream's subjects, copies or retention.
+
+    At a terminal, the command asks before a lower limit removes stored events.
+    """
+    fields = _fields(**given)
     with connected(invocation) as client:
-        invocation.emit(ask_stream(client, "update", name=name, **_fields(**given)), *_COLUMNS)
+        if not yes and sys.stdin.isatty() and (lost := _exceeded_limit(client, name, fields)):
+            confirm(f"Stream {name} will lose {lost}. Go on?", yes)
+        invocation.emit(ask_stream(client, "update", name=name, **fields), *_COLUMNS)
 
 
 @examples("fdn stream ls", "fdn stream ls -o wide")
@@ -196,8 +234,8 @@ def get(invocation: Invocation, /, name: str, sequence: int) -> None:
 @command.command("replay")
 @output_options
 @target_options
-@click.option("--since", metavar="WHEN", help="Start at a time ago (2h), a date, or journal:ID.")
-@click.option("--until", metavar="WHEN", help="End at a time ago, a date, or journal:ID.")
+@moment_option("--since")
+@moment_option("--until")
 @click.option("--from-sequence", type=click.IntRange(1, 2**62), metavar="N", help="Start at this sequence number.")
 @click.option("--speed", type=float, help="1 keeps the original pauses, and 10 is ten times as fast.")
 @click.option("--follow", "-f", is_flag=True, help="Go on with new events, until Ctrl-C.")

@@ -5,6 +5,7 @@ import click
 import pytest
 
 from fdn.cli.options import Invocation
+from fdn.cli.root import run
 from fdn.cli.serving import NodeOptions
 
 NOTHING: dict[str, Any] = {"config": None, "context": None, "join": (), "alone": False, "insecure": False}
@@ -56,3 +57,21 @@ def test_files_are_read_anew() -> None:
     assert options.load(invocation).settings.cluster == "fdn"
     Path("fdn.toml").write_text('cluster = "c"\n')
     assert options.load(invocation).settings.cluster == "c"
+
+
+@pytest.mark.parametrize(
+    ("file", "named", "cluster", "join"),
+    [
+        ('cluster = "beta"', "", "beta", ()),
+        ('join = ["tcp://127.0.0.1:2"]', "", "fdn", ("tcp://127.0.0.1:2",)),
+        ('cluster = "beta"', "staging", "staging", ("tcp://127.0.0.1:1",)),
+        ('cluster = "staging"', "", "staging", ("tcp://127.0.0.1:1",)),
+        ('name = "n1"', "", "staging", ("tcp://127.0.0.1:1",)),
+    ],
+)
+def test_only_a_named_context_moves_a_node_to_another_cluster(file, named, cluster, join):
+    Path("fdn.toml").write_text(file)
+    assert run(["context", "add", "staging", "127.0.0.1:1", "--cluster", "staging", "--use"]) == 0
+    settings = NodeOptions(None, named, {}).load(Invocation()).settings
+    assert (settings.cluster, settings.join) == (cluster, join)
+    assert Invocation().load().settings.cluster == "staging"  # a command that only inspects follows the context

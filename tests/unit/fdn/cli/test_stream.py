@@ -1,3 +1,5 @@
+import click
+
 from tests.unit.fdn.cli.stream_shop import stream_shop
 
 
@@ -15,3 +17,22 @@ def test_a_stream_is_declared_read_and_removed(capsys, tmp_path):
         typed("stream rm audit", 2)
         typed("stream rm audit --yes")
         assert "audit" not in typed("stream ls")
+
+
+def test_a_lower_limit_asks_at_a_terminal_before_it_removes_events(capsys, tmp_path, monkeypatch):
+    with stream_shop(capsys, tmp_path) as (typed, _):
+        monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+        asked = []
+
+        def decline(question, **_):
+            asked.append(question)
+            raise click.Abort
+
+        monkeypatch.setattr("click.confirm", decline)
+        typed("stream update orders --keep 1d --max-msgs 3")
+        assert not asked
+        for lower in ("--keep 7", "--max-msgs 2", "--max-bytes 10"):
+            typed(f"stream update orders {lower}", 1)
+        assert len(asked) == 3
+        assert typed("stream replay orders --since 0 --raw").split() == ["71", "72", "73"]
+        assert typed("stream update orders --max-msgs 2 --yes --json")["events_max"] == 2

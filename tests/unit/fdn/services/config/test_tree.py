@@ -1,4 +1,5 @@
 import msgspec
+import pytest
 
 import fdn
 from fdn.services.config.layers import (
@@ -7,6 +8,7 @@ from fdn.services.config.layers import (
 from fdn.services.config.model import (
     Authorship,
     ConfigHead,
+    ConfigOverride,
     ConfigState,
     next_release,
 )
@@ -36,3 +38,26 @@ def test_a_release_that_does_not_fit_is_skipped_whole_also_after_a_restart():
     ]
     fresh = running(SavedTree(state=bad))[1].snapshot
     assert (fresh.batch, fresh.open) == (1, False)
+
+
+def test_only_a_misfit_that_the_change_causes_refuses_it():
+    tree, _ = running(SavedTree(state=state(1, batch=2)))
+    tree.apply(bad := state(2, batch=99, **{"db.limit": 50}))
+    for change in ({"shop.open": False}, {"shop.db.pool": 20}, {"shop.batch": 3}, {"shop.batch@other": 99}):
+        tree.check(bad, change, ())
+    for change, why in (({"shop.db.pool": 60}, "pool exceeds limit"), ({"shop.batch": 98}, "98")):
+        with pytest.raises(fdn.ConfigError, match=why):
+            tree.check(bad, change, ())
+
+
+def test_an_override_that_does_not_fit_cancels_no_other():
+    tree, section = running(SavedTree(node="n1", state=state(1, batch=2)))
+    values = {"shop.batch": 99, "shop.db.pool": 8, "shop.db.limit": 5, "shop.open": False}
+    overrides = {
+        path: ConfigOverride(path, value, ("n1",), Authorship(at=at), 60.0)
+        for at, (path, value) in enumerate(values.items())
+    }
+    tree.apply(ConfigState(state(1, batch=2).head, overrides=overrides))
+    now = section.snapshot
+    assert (now.batch, now.db.pool, now.db.limit, now.open) == (2, 4, 5, False)
+    assert "shop.batch" in section.problem
