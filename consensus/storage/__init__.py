@@ -1,10 +1,13 @@
-"""Where a Raft group's log lies: the one shell in this room. The core never imports it; a driver runs it on a thread.
+"""Everything that fdn keeps on a disk goes through this folder. No core imports it; a driver runs it on a thread.
 
-`SqliteStorage` keeps log, term, vote and snapshots in a directory of its own; `MemoryStorage` keeps them nowhere, for
-tests and for clusters that may forget. `CopyStorage` holds what needs no log.
+`files`, `database` and `mark` serve every store. `SqliteStorage` keeps a Raft log in a directory, `MemoryStorage` keeps
+one in memory, and `CopyStorage` keeps values that need no log. These names load on first use, so that writing a file
+does not import Raft.
 """
 
-from fdn.consensus.storage.copies import Copy, CopyStorage, Forget
+import importlib
+from typing import TYPE_CHECKING
+
 from fdn.consensus.storage.errors import (
     DirectoryLocked,
     LogCorrupted,
@@ -12,9 +15,6 @@ from fdn.consensus.storage.errors import (
     StorageFailed,
     StorageForeign,
 )
-from fdn.consensus.storage.interface import Opened, Storage, Write
-from fdn.consensus.storage.memory import MemoryStorage
-from fdn.consensus.storage.sqlite import SqliteStorage
 
 __all__ = (
     "Copy",
@@ -31,3 +31,21 @@ __all__ = (
     "StorageForeign",
     "Write",
 )
+
+if TYPE_CHECKING:
+    from fdn.consensus.storage.copies import Copy, CopyStorage, Forget
+    from fdn.consensus.storage.interface import Opened, Storage, Write
+    from fdn.consensus.storage.memory import MemoryStorage
+    from fdn.consensus.storage.sqlite import SqliteStorage
+else:
+    _MODULES = {
+        **dict.fromkeys(("Copy", "CopyStorage", "Forget"), "copies"),
+        **dict.fromkeys(("Opened", "Storage", "Write"), "interface"),
+        "MemoryStorage": "memory",
+        "SqliteStorage": "sqlite",
+    }
+
+    def __getattr__(name):
+        if name not in _MODULES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)

@@ -1,39 +1,47 @@
-"""Versioned values in SQLite: what a node holds without a log, for registers and for data that converges."""
+"""Versioned values in SQLite: what a node holds without a log, for registers and for data that converges.
 
+The table `checks` holds a checksum for each value. Triggers remove a checksum whenever its value changes, so a version
+of fdn that knows only the table `copies` leaves no wrong checksum behind.
+"""
+
+import contextlib
 import sqlite3
+import zlib
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from fdn.consensus.storage.directory import make_private
+import msgspec
+
+from fdn.consensus.storage.database import open_database, transaction
 from fdn.consensus.storage.errors import StorageFailed
+from fdn.consensus.storage.mark import ProgressMark, Trust
 
 __all__ = ("Copy", "CopyStorage", "Forget")
 
-_PRAGMAS: Final = (
-    "PRAGMA locking_mode=EXCLUSIVE",  # no shared-memory file, and nobody reads beside us
-    "PRAGMA journal_mode=WAL",
-    "PRAGMA synchronous=FULL",
-)
+_KEYED: Final = "PRIMARY KEY (space, key)) WITHOUT ROWID"
+_UNCHECK: Final = "ON copies BEGIN DELETE FROM checks WHERE space = old.space AND key = old.key; END"
 _SCHEMA: Final = (
-    "CREATE TABLE IF NOT EXISTS copies (space TEXT, key BLOB, high INTEGER, low INTEGER, value BLOB, "
-    "PRIMARY KEY (space, key)) WITHOUT ROWID"
+    f"TABLE IF NOT EXISTS copies (space TEXT, key BLOB, high INTEGER, low INTEGER, value BLOB, {_KEYED}",
+    f"TABLE IF NOT EXISTS checks (space TEXT, key BLOB, crc INTEGER, {_KEYED}",
+    "TABLE IF NOT EXISTS facts (name TEXT PRIMARY KEY, value) WITHOUT ROWID",
+    f"TRIGGER IF NOT EXISTS changed AFTER UPDATE {_UNCHECK}",
+    f"TRIGGER IF NOT EXISTS removed AFTER DELETE {_UNCHECK}",
 )
 _PUT: Final = (
-    "INSERT INTO copies VALUES (?, ?, ?, ?, ?) ON CONFLICT DO UPDATE SET high = excluded.high, low = excluded.low, "
-    "value = excluded.value WHERE (excluded.high, excluded.low) >= (high, low)"
+    "INSERT INTO copies VALUES (?, ?, ?, ?, ?) ON CONFLICT (space, key) DO UPDATE SET high = excluded.high, "
+    "low = excluded.low, value = excluded.value WHERE (excluded.high, excluded.low) >= (high, low)"
 )
 _FORGET: Final = "DELETE FROM copies WHERE space = ? AND key = ? AND (high, low) <= (?, ?)"
+_encode = msgspec.msgpack.Encoder().encode
 
 
 class Copy(NamedTuple):
-    """Hold this, unless what is held is later.
+    """A value to store, unless the stored version is higher.
 
     Attributes:
-        space: Whose keys these are; each has its own.
-        key: See there.
-        version: Two numbers up to 2**63 - 1, compared as they stand.
-        value: See there.
+        space: The namespace of the key.
+        version: Two numbers up to 2**63 - 1, compared in this order.
     """
 
     space: str
@@ -43,7 +51,7 @@ class Copy(NamedTuple):
 
 
 class Forget(NamedTuple):
-    """Hold nothing of a key, unless something later came."""
+    """A key to remove, unless the stored version is higher."""
 
     space: str
     key: bytes
@@ -51,63 +59,107 @@ class Forget(NamedTuple):
 
 
 class CopyStorage:
-    """A file of versioned values. A `fdn.consensus.storage` of its own: one caller at a time, on a thread that may
-    wait.
+    """A file of versioned values, for one thread at a time.
 
-    Args:
-        path: The file; its directory is this node's alone.
+    Attributes:
+        trust: Whether `open` found that the file may lack writes. The owner's first write must store this fact.
+        damaged: The number of values that `open` removed because they failed their checksums.
     """
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._database: sqlite3.Connection | None = None
+        self._mark: ProgressMark | None = None
+        self._commits = 0
+        self.trust = Trust.CURRENT
+        self.damaged = 0
 
     def open(self) -> list[Copy]:
-        """Everything that is held.
+        """Return all intact values.
 
         Raises:
-            StorageFailed: It cannot be read.
+            StorageFailed: The file cannot be read.
         """
         try:
-            self._path.touch(0o600)  # SQLite gives its write-ahead log the same mode
-            make_private(self._path, Path(f"{self._path}-wal"))
-            # Used by one thread at a time, which need not be the one that opens it.
-            self._database = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False)
-            for pragma in _PRAGMAS:
-                self._database.execute(pragma)
-            self._database.execute(_SCHEMA)
-            found = self._database.execute("SELECT * FROM copies")
-            return [Copy(space, key, (high, low), value) for space, key, high, low, value in found]
-        except (OSError, sqlite3.Error) as error:
+            return self._open()
+        except (OSError, sqlite3.Error, ValueError, TypeError) as error:
             self.close()
             raise StorageFailed(f"{self._path} cannot be read: {error}; move it away to begin without it") from error
 
     def write(self, writes: Sequence[Copy | Forget]) -> None:
-        """Carry them out in order, all at once; they are on the disk when it returns.
+        """Apply all writes in order, with one sync. The first call also resets the stored `trust`.
 
         Raises:
-            StorageFailed: They may be there or not.
+            StorageFailed: The writes may be stored or not.
         """
-        assert self._database is not None
+        database, mark = self._database, self._mark
+        assert database is not None
+        assert mark is not None
         try:
-            self._database.execute("BEGIN IMMEDIATE")
-            for write in writes:
-                if isinstance(write, Copy):
-                    self._database.execute(_PUT, (write.space, write.key, *write.version, write.value))
-                else:
-                    self._database.execute(_FORGET, (write.space, write.key, *write.version))
-            self._database.execute("COMMIT")
-        except sqlite3.Error as error:
+            with transaction(database):
+                self._apply(database, writes)
+            mark.note((self._commits, 0))
+            if mark.trust:
+                mark.set_trust(Trust.CURRENT)
+        except (OSError, sqlite3.Error) as error:
             raise StorageFailed(f"writing to {self._path} failed: {error}") from error
 
     def keep_up(self) -> None:
-        """Nothing is left over from a write."""
+        """Sync the mark."""
+        if self._mark is not None:
+            with contextlib.suppress(OSError):  # the next write reports the disk
+                self._mark.sync()
 
     def tidy(self) -> None:
-        """SQLite does it by itself."""
+        """Do nothing: SQLite makes this file's checkpoints."""
 
     def close(self) -> None:
-        """Let go of it. Idempotent."""
-        if self._database is not None:
-            self._database.close()
-            self._database = None
+        """Close the files. Idempotent."""
+        self.keep_up()
+        for file in (self._database, self._mark):
+            if file is not None:
+                file.close()
+        self._database = self._mark = None
+
+    def _open(self) -> list[Copy]:
+        database = self._database = open_database(self._path)
+        mark = self._mark = ProgressMark(self._path)
+        for statement in _SCHEMA:
+            database.execute(f"CREATE {statement}")
+        self._commits = int(dict(database.execute("SELECT * FROM facts")).get("commits", 0))
+        self.trust = mark.check("", (self._commits, 0))
+        checks = {(space, key): crc for space, key, crc in database.execute("SELECT * FROM checks")}
+        intact, unchecked = [], []
+        for space, key, high, low, value in database.execute("SELECT * FROM copies"):
+            copy, crc = Copy(space, key, (high, low), value), checks.get((space, key))
+            if crc is None:
+                unchecked.append(copy)
+            elif crc == _crc(copy):
+                intact.append(copy)
+                del checks[space, key]
+        self.damaged = len(checks)
+        if self.damaged:  # a value without a checksum may then be a value with a damaged key
+            mark.set_trust(trust := Trust.ROLLED_BACK)
+            self.trust = trust
+            with transaction(database):
+                database.execute("DELETE FROM checks")
+                database.execute("DELETE FROM copies")
+                self._apply(database, intact)
+            return intact
+        if unchecked:
+            with transaction(database):
+                self._apply(database, unchecked)
+        return intact + unchecked
+
+    def _apply(self, database: sqlite3.Connection, writes: Sequence[Copy | Forget]) -> None:
+        for write in writes:
+            if isinstance(write, Forget):
+                database.execute(_FORGET, (write.space, write.key, *write.version))
+            elif database.execute(_PUT, (write.space, write.key, *write.version, write.value)).rowcount:
+                database.execute("REPLACE INTO checks VALUES (?, ?, ?)", (write.space, write.key, _crc(write)))
+        self._commits += 1
+        database.execute("REPLACE INTO facts VALUES ('commits', ?)", (self._commits,))
+
+
+def _crc(copy: tuple[Any, ...]) -> int:
+    return zlib.crc32(_encode(copy))

@@ -6,20 +6,9 @@ import os
 from pathlib import Path
 
 from fdn.consensus.storage.errors import DirectoryLocked, StorageFailed
+from fdn.consensus.storage.files import make_private, sync_folder
 
-__all__ = ("LockedDirectory", "make_private", "private_opener")
-
-
-def private_opener(path: str, flags: int) -> int:
-    """An `opener` for `open`: a new file is readable by this user alone."""
-    return os.open(path, flags, 0o600)
-
-
-def make_private(*paths: Path) -> None:
-    """Remove the permissions of the group and of others, where the file system and the owner allow it."""
-    for path in paths:
-        with contextlib.suppress(OSError):
-            path.chmod(path.stat().st_mode & 0o700)
+__all__ = ("LockedDirectory",)
 
 
 class LockedDirectory:
@@ -60,11 +49,7 @@ class LockedDirectory:
         Raises:
             OSError: They may not.
         """
-        descriptor = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+        sync_folder(self.path)
 
     def close(self) -> None:
         """Unlock. Idempotent."""

@@ -1,34 +1,45 @@
-"""The synced mark: how far the log had come, kept outside the database.
+"""Marks: how far a database had come, kept outside the database.
 
-When SQLite opens a database after a crash, it takes its write-ahead log up to the first frame that is not whole and
-silently drops the rest. That is right for a database, whose last transaction was never acknowledged. It is wrong when a
-disk has lost a frame in the middle: what followed *was* acknowledged. The mark, written and synced soon after a commit,
-says how much there must be. Two slots are written in turn, so that a torn write leaves the one before.
+After a crash, SQLite takes its write-ahead log up to the first frame that is not whole, and silently drops the rest.
+That is right for a last transaction that was never acknowledged. It is wrong when a disk has damaged an earlier frame.
+A mark is written after a commit, so a database that is behind its mark has gone back in time.
 """
 
+import enum
 import os
 from pathlib import Path
-from typing import Final
+from typing import Final, Generic, TypeVar
 
 import blake3
 import msgspec
 
 from fdn.consensus.identity import LogIndex, Term
 from fdn.consensus.storage.chain import START
+from fdn.consensus.storage.files import private_opener, sync
 
-__all__ = ("Mark", "MarkFile")
+__all__ = ("Mark", "MarkFile", "ProgressMark", "Trust")
 
 _SLOT_BYTES: Final = 512  # a disk writes a sector as a whole, or not
 _CHECK_BYTES: Final = 16
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class Mark(msgspec.Struct, frozen=True, array_like=True):
-    """Attributes:
-    sequence: Transactions that did more than to append to the log, since the directory was made.
-    term: The current one then.
-    last_index: Of the log then.
-    link: Of its last entry.
+class Trust(enum.IntEnum):
+    """Whether a store holds everything that it has acknowledged. A higher value means less trust."""
+
+    CURRENT = 0
+    COPIED = 1  # its files are copies, perhaps from an older backup
+    ROLLED_BACK = 2  # it has lost writes
+
+
+class Mark(msgspec.Struct, frozen=True, array_like=True, order=True):
+    """The mark of a Raft log.
+
+    Attributes:
+        sequence: The number of transactions that did more than append to the log.
+        term: The current term.
+        last_index: The index of the last entry.
+        link: The checksum of the last entry.
     """
 
     sequence: int = 0
@@ -37,61 +48,130 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
     link: bytes = START
 
 
-_decoder = msgspec.msgpack.Decoder(Mark)
+class _Progress(msgspec.Struct, frozen=True, array_like=True, order=True):
+    number: int = 0  # rises with each write of the mark
+    store: str = ""
+    progress: tuple[int, int] = (0, 0)
+    origin: int = 0  # the change time of the origin file, which no copy of that file keeps
+    trust: Trust = Trust.CURRENT
 
 
-class MarkFile:
-    """See the module.
+_M = TypeVar("_M", Mark, _Progress)
 
-    Raises:
-        OSError: The file cannot be opened.
-    """
 
-    def __init__(self, path: Path) -> None:
+class _Slots(Generic[_M]):
+    """A file of two slots that are written in turn, so that a torn write leaves the previous value."""
+
+    def __init__(self, path: Path, kind: type[_M]) -> None:
         self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self._kind: type[_M] = kind
         self._slot = 0  # to be written next
 
-    def read(self) -> Mark:
-        """The newest that is whole; the zero mark if none is."""
+    def read(self) -> _M:
+        """Return the newest whole value, or the zero value."""
         slots = os.pread(self._descriptor, 2 * _SLOT_BYTES, 0)
-        first, second = (_unpack(slot) or Mark() for slot in (slots[:_SLOT_BYTES], slots[_SLOT_BYTES:]))
-        self._slot = int(_age(first) > _age(second))
+        first, second = self._unpack(slots[:_SLOT_BYTES]), self._unpack(slots[_SLOT_BYTES:])
+        self._slot = int(first > second)
         return first if self._slot else second
 
-    def write(self, mark: Mark) -> None:
-        """Write and sync, in the place of the one before the last.
-
-        Raises:
-            OSError: It is not known what is there now.
-        """
-        packed = _encode(mark)
-        check = blake3.blake3(packed).digest(length=_CHECK_BYTES)
-        slot = (bytes((len(packed),)) + packed + check).ljust(_SLOT_BYTES, b"\0")
+    def put(self, value: _M) -> None:
+        """Replace the older value, without a sync."""
+        packed = _encode(value)
+        slot = (bytes((len(packed),)) + packed + _checksum(packed)).ljust(_SLOT_BYTES, b"\0")
         if os.pwrite(self._descriptor, slot, _SLOT_BYTES * self._slot) != _SLOT_BYTES:
             raise OSError("the mark was written in part only")
-        _sync_data(self._descriptor)
         self._slot = 1 - self._slot
 
+    def sync(self) -> None:
+        """Return when the values survive a power cut."""
+        sync(self._descriptor)
+
     def close(self) -> None:
+        """Close the file. Idempotent."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
 
+    def _unpack(self, slot: bytes) -> _M:
+        end = 1 + slot[0] if slot else 0
+        if end and _checksum(slot[1:end]) == slot[end : end + _CHECK_BYTES]:
+            try:
+                return msgspec.msgpack.decode(slot[1:end], type=self._kind)
+            except msgspec.MsgspecError:
+                pass
+        return self._kind()
 
-_sync_data = getattr(os, "fdatasync", os.fsync)  # macOS has no fdatasync
+
+class MarkFile(_Slots[Mark]):
+    """The mark file of a Raft log. Its methods raise `OSError` when the disk fails."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path, Mark)
+
+    def write(self, mark: Mark) -> None:
+        """Write and sync a mark."""
+        self.put(mark)
+        self.sync()
 
 
-def _age(mark: Mark) -> tuple[int, int]:
-    return mark.sequence, mark.last_index
+class ProgressMark:
+    """Notices that the database `NAME.SUFFIX` has gone back in time. Its methods raise `OSError` when the disk fails.
+
+    `NAME.mark` follows each commit without a sync, which costs microseconds and survives SIGKILL. `NAME.origin` is
+    empty and never changes, so another change time shows that the directory is a copy.
+
+    Attributes:
+        trust: The verdict of `check`, or the last value of `set_trust`.
+    """
+
+    def __init__(self, database: Path) -> None:
+        origin = database.with_suffix(".origin")
+        open(origin, "ab", opener=private_opener).close()
+        self._origin = origin.stat().st_ctime_ns
+        self._slots = _Slots(database.with_suffix(".mark"), _Progress)
+        self._last = self._slots.read()
+        self._is_synced = True
+        self.trust = Trust.CURRENT
+
+    def check(self, store: str, progress: tuple[int, int]) -> Trust:
+        """Compare an opened database with the mark. The verdict lasts through restarts, until `set_trust`.
+
+        Args:
+            store: The id of the database. A database with a new id has no past.
+            progress: A value that no commit lowers.
+        """
+        last = self._last
+        if last.number and last.store == store:
+            is_copy = last.origin != self._origin
+            self.trust = Trust.ROLLED_BACK if progress < last.progress else max(last.trust, Trust(is_copy))
+        self._last = _Progress(last.number, store, progress, self._origin)
+        self.set_trust(self.trust)
+        return self.trust
+
+    def note(self, progress: tuple[int, int]) -> None:
+        """Record the progress after a commit."""
+        last, self._is_synced = self._last, False
+        self._last = _Progress(last.number + 1, last.store, progress, last.origin, self.trust)
+        self._slots.put(self._last)
+
+    def set_trust(self, trust: Trust) -> None:
+        """Store a verdict in both slots, and sync."""
+        self.trust = trust
+        for _ in range(2):
+            self.note(self._last.progress)
+        self.sync()
+
+    def sync(self) -> None:
+        """Make the mark survive a power cut. Call this about once a second."""
+        if not self._is_synced:
+            self._slots.sync()
+            self._is_synced = True
+
+    def close(self) -> None:
+        """Close the file. Idempotent."""
+        self._slots.close()
 
 
-def _unpack(slot: bytes) -> Mark | None:
-    if not slot:
-        return None
-    packed, rest = slot[1 : 1 + slot[0]], slot[1 + slot[0] :]
-    if not packed or blake3.blake3(packed).digest(length=_CHECK_BYTES) != rest[:_CHECK_BYTES]:
-        return None
-    try:
-        return _decoder.decode(packed)
-    except msgspec.MsgspecError:
-        return None
+def _checksum(packed: bytes) -> bytes:
+    digest: bytes = blake3.blake3(packed).digest(length=_CHECK_BYTES)
+    return digest

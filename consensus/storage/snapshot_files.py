@@ -11,8 +11,9 @@ import blake3
 from fdn.consensus.identity import LogIndex, Term
 from fdn.consensus.raft.configuration import Configuration
 from fdn.consensus.raft.messages import Snapshot
-from fdn.consensus.storage.directory import LockedDirectory, private_opener
+from fdn.consensus.storage.directory import LockedDirectory
 from fdn.consensus.storage.errors import LogCorrupted
+from fdn.consensus.storage.files import private_opener, sync
 
 __all__ = ("SnapshotFiles",)
 
@@ -39,7 +40,7 @@ class SnapshotFiles:
                 hasher.update(piece)
                 size += len(piece)
             file.flush()
-            os.fsync(file.fileno())
+            sync(file.fileno())
         snapshot = Snapshot(index, term, configuration, size, hasher.digest())
         os.replace(self._path / _TAKEN, self._file(snapshot))
         self._directory.sync()
@@ -64,7 +65,7 @@ class SnapshotFiles:
         with open(received, "rb") as file:
             for _ in _checked(file.fileno(), snapshot, received):
                 pass
-            os.fsync(file.fileno())
+            sync(file.fileno())
         os.replace(received, self._file(snapshot))
         self._directory.sync()
 

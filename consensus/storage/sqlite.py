@@ -25,6 +25,7 @@ from fdn.consensus.raft.interface import Compact, Durable, Persist, Restore, Sto
 from fdn.consensus.raft.log import Log
 from fdn.consensus.raft.messages import Entry, EntryKind, Snapshot
 from fdn.consensus.storage.chain import START, link, seal
+from fdn.consensus.storage.database import is_damage, open_database
 from fdn.consensus.storage.directory import LockedDirectory
 from fdn.consensus.storage.errors import LogCorrupted, StorageError, StorageFailed, StorageForeign
 from fdn.consensus.storage.interface import Opened, Write
@@ -47,14 +48,7 @@ _NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 _NO_FLOOR: Final = (LogIndex(0), Term(0))
 
-_PRAGMAS: Final = (
-    f"PRAGMA page_size={_PAGE_BYTES}",
-    "PRAGMA locking_mode=EXCLUSIVE",  # no shared-memory file, and nobody reads beside us
-    "PRAGMA journal_mode=WAL",
-    "PRAGMA synchronous=FULL",
-    "PRAGMA wal_autocheckpoint=0",
-    f"PRAGMA journal_size_limit={_WAL_BYTES_KEPT}",
-)
+_PRAGMAS: Final = (f"page_size={_PAGE_BYTES}", "wal_autocheckpoint=0", f"journal_size_limit={_WAL_BYTES_KEPT}")
 _INSERT: Final = "INSERT INTO log VALUES (?, ?, ?, ?, ?)"
 _SCHEMA: Final = (
     "CREATE TABLE facts (one INTEGER PRIMARY KEY CHECK (one = 1), packed BLOB NOT NULL, checksum BLOB NOT NULL)",
@@ -111,9 +105,9 @@ class SqliteStorage:
         self._directory = LockedDirectory(self._path)
         try:
             return self._open(self._directory)
-        except (OSError, sqlite3.Error) as error:
+        except (OSError, sqlite3.Error, ValueError, TypeError) as error:
             self.close()
-            if isinstance(error, sqlite3.DatabaseError) and not isinstance(error, sqlite3.OperationalError):
+            if is_damage(error):
                 raise LogCorrupted(f"{self._path / _DATABASE} is not a valid database: {error}") from error
             raise StorageFailed(f"{self._path} cannot be opened: {error}") from error
         except StorageError:
@@ -288,15 +282,9 @@ class SqliteStorage:
         mark = self._mark.read()
         if is_new and mark.sequence:
             raise LogCorrupted(f"{self._path / _DATABASE} is missing, but existed before: {_where(mark)}")
-        if is_new:
-            (self._path / _DATABASE).touch(0o600)  # SQLite gives its write-ahead log the same mode
-        # Used by one thread at a time, which need not be the one that opens it.
-        database = sqlite3.connect(self._path / _DATABASE, isolation_level=None, check_same_thread=False)
-        self._database = database
-        for pragma in _PRAGMAS:
-            database.execute(pragma)
+        database = self._database = open_database(self._path / _DATABASE, *_PRAGMAS)
         row = None
-        if database.execute("SELECT count(*) FROM sqlite_schema WHERE name = 'facts'").fetchone()[0]:
+        if database.execute("SELECT count(*) FROM sqlite_master WHERE name = 'facts'").fetchone()[0]:
             row = database.execute("SELECT packed, checksum FROM facts").fetchone()
         if row is None:
             if mark.sequence:

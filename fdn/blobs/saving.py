@@ -16,6 +16,7 @@ from typing import BinaryIO, Final
 
 import blake3
 
+from fdn.consensus.storage.files import sync, sync_folder
 from fdn.errors import Conflict, Corrupt
 from fdn.messages.blob_outline import Buffer, Outline
 
@@ -92,14 +93,10 @@ class PartFile:
                 self._path.unlink()
                 self._file.close()
                 raise wrong_reference(self._outline.id, self._whole.digest())
-            os.fsync(self._file.fileno())
+            sync(self._file.fileno())
             self._path.replace(self._target)
             self._file.close()
-            folder = os.open(self._target.parent, os.O_RDONLY)
-            try:
-                os.fsync(folder)  # the name, too
-            finally:
-                os.close(folder)
+            sync_folder(self._target.parent)
 
     def close(self) -> None:
         """Leave what has come for another time. Idempotent."""

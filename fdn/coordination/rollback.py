@@ -18,10 +18,11 @@ import msgspec
 
 from fdn.consensus.identity import NodeId
 from fdn.consensus.raft.messages import NUMBER_MAX
+from fdn.consensus.storage.files import replace_file, verified, with_checksum
 from fdn.coordination.group import Group
 from fdn.coordination.lazy_consensus import LazyConsensus
 from fdn.errors import Error
-from fdn.runtime.identity import ACKNOWLEDGED_FILE, replace_file
+from fdn.runtime.identity import ACKNOWLEDGED_FILE
 from fdn.transports.offload import offload
 
 __all__ = ("ACKNOWLEDGED", "RollbackGuard")
@@ -104,7 +105,7 @@ class RollbackGuard:
         if self._file is None:
             return  # without a data directory, every start is a new member
         with contextlib.suppress(OSError, ValueError):  # the other holders know the same facts
-            self._saved = msgspec.json.decode(self._file.read_bytes(), type=_Saved)
+            self._saved = msgspec.json.decode(verified(self._file.read_bytes()), type=_Saved)
         self._starts = 0 if is_new else self._saved.starts
         self._group.electable = ()
         self._merge(self._saved.reached)
@@ -269,7 +270,7 @@ class RollbackGuard:
     async def _save(self) -> None:
         while self._file is not None and (saved := _Saved(self._starts, self._reached)) != self._saved:
             try:
-                await offload(replace_file, self._file, msgspec.json.encode(saved))
+                await offload(replace_file, self._file, with_checksum(msgspec.json.encode(saved)))
             except OSError as error:  # the next tick tries again
                 why = f"{self._file} cannot be written: {error.strerror}; check that data_dir exists and has room"
                 self._consensus.report("acknowledged", why)

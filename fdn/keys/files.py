@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from fdn.consensus.storage.files import sync
 from fdn.errors import ConfigError, Conflict, NotFound
 from fdn.keys.authorized import Authorized, AuthorizedKey
 from fdn.keys.rules import Rule, split_comment
@@ -250,7 +251,7 @@ def _write(path: Path, text: str, mode: int) -> None:
             os.fchmod(descriptor, mode)
             stream.write(text)
             stream.flush()
-            os.fsync(descriptor)
+            sync(descriptor)
         os.replace(fresh, path)
     except BaseException:
         fresh.unlink(missing_ok=True)

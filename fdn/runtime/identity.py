@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from fdn._dataclass import dataclass
+from fdn.consensus.storage.files import replace_file, verified, with_checksum
 from fdn.errors import ConfigError, Conflict
 
 __all__ = (
@@ -24,7 +25,6 @@ __all__ = (
     "NodeIdentity",
     "default_name",
     "establish",
-    "replace_file",
     "visit",
 )
 
@@ -91,7 +91,8 @@ class NodeIdentity:
         """
         if self.folder is not None:
             kept = ("node", "name", "generation", "cluster_id", "has_log", "aside", "endpoint")
-            replace_file(self.folder / _FILE, json.dumps({key: getattr(self, key) for key in kept}).encode())
+            content = json.dumps({key: getattr(self, key) for key in kept}).encode()
+            replace_file(self.folder / _FILE, with_checksum(content))
 
     def release(self) -> None:
         """Give the data directory free for another process. Idempotent."""
@@ -209,7 +210,7 @@ def _identity(directory: Path, kept: dict[str, Any], lock_fd: int) -> NodeIdenti
 
 def _read(file: Path) -> dict[str, Any] | None:
     try:
-        kept = json.loads(file.read_text())
+        kept = json.loads(verified(file.read_bytes()))
         if (
             not isinstance(kept["node"], str)
             or not isinstance(kept["name"], str)
@@ -224,23 +225,3 @@ def _read(file: Path) -> dict[str, Any] | None:
             hint="delete the directory to start as a new node; restore a backup only if no other voter is left",
         ) from error
     return dict(kept)
-
-
-def replace_file(file: Path, content: bytes) -> None:
-    """Write a file that only this user can read. A crash leaves the old content or the new one.
-
-    Raises:
-        OSError: The file cannot be written.
-    """
-    fresh = file.with_suffix(".new")
-    fresh.unlink(missing_ok=True)
-    with open(os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as stream:
-        stream.write(content)
-        stream.flush()
-        os.fsync(stream.fileno())
-    os.replace(fresh, file)
-    directory = os.open(file.parent, os.O_RDONLY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)

@@ -13,9 +13,9 @@ from typing import Any
 import msgspec
 
 from fdn.config_file import DEFAULT_FILES, Loaded
+from fdn.consensus.storage.files import replace_file, verified, with_checksum
 from fdn.errors import ConfigError, Error
 from fdn.runtime.fork import ForkGuard
-from fdn.runtime.identity import replace_file
 from fdn.services.config.api import LiveConfig
 from fdn.services.config.declaring import Config
 from fdn.services.config.layers import Layers, local_layers
@@ -90,7 +90,7 @@ class ConfigHolder:
         with self._writing:
             if (file := self._file) is not None and (data := self.tree.encode()) != self._written:
                 try:
-                    replace_file(file, data)
+                    replace_file(file, with_checksum(data))
                 except OSError as error:
                     _log.error("%s cannot be written: %s", file, error)
                     return f"cannot store the release: {error.strerror}"
@@ -118,7 +118,7 @@ class ConfigHolder:
 
 def _load(file: Path | None) -> SavedTree | None:
     try:
-        return None if file is None else msgspec.json.decode(file.read_bytes(), type=SavedTree)
+        return None if file is None else msgspec.json.decode(verified(file.read_bytes()), type=SavedTree)
     except FileNotFoundError:
         return None
     except (OSError, ValueError, RecursionError, msgspec.DecodeError) as error:

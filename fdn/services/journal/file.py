@@ -6,7 +6,7 @@ from pathlib import Path
 
 import msgspec
 
-from fdn.runtime.identity import replace_file
+from fdn.consensus.storage.files import replace_file
 from fdn.runtime.journal import Journal, JournalEntry
 
 __all__ = ("JournalFile",)

@@ -1,0 +1,72 @@
+"""The one way to open SQLite, and to tell a damaged file from a failing disk. Every statement works on SQLite 3.31."""
+
+import contextlib
+import sqlite3
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from fdn.consensus.storage.files import make_private, private_opener, sync
+
+__all__ = ("IN_MEMORY", "VERSION_MIN", "is_damage", "open_database", "transaction")
+
+VERSION_MIN: Final = (3, 31)
+IN_MEMORY: Final = Path(":memory:")
+_DURABLE: Final = (
+    "journal_mode=WAL",
+    "synchronous=FULL",
+    "fullfsync=ON",  # macOS
+    "checkpoint_fullfsync=ON",
+    "cell_size_check=ON",
+)
+_DAMAGE: Final = (sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CONSTRAINT)
+
+
+def open_database(path: Path, *pragmas: str) -> sqlite3.Connection:
+    """Open or create a private file whose commits survive a power cut. Any one thread at a time may use the result.
+
+    Args:
+        path: The file, or `IN_MEMORY`.
+        *pragmas: Further settings, such as `page_size=1024`.
+
+    Raises:
+        OSError: The file cannot be created.
+        sqlite3.Error: The file cannot be opened.
+    """
+    wal = Path(f"{path}-wal")
+    if path != IN_MEMORY:
+        with contextlib.suppress(FileExistsError):
+            open(path, "xb", opener=private_opener).close()  # SQLite gives its write-ahead log the same mode
+        make_private(path, wal)
+        # A killed process may have left commits that only the page cache holds. The owner will report them as synced.
+        with contextlib.suppress(FileNotFoundError), wal.open("rb") as file:
+            sync(file.fileno())
+    database = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
+    database.text_factory = bytes.decode  # damaged text raises ValueError
+    try:
+        for pragma in ("locking_mode=EXCLUSIVE", *pragmas, *_DURABLE):  # exclusive: no shared-memory file
+            database.execute(f"PRAGMA {pragma}")
+    except BaseException:
+        database.close()
+        raise
+    return database
+
+
+@contextlib.contextmanager
+def transaction(database: sqlite3.Connection) -> Iterator[None]:
+    """Commit the block's statements with one sync, or none of them."""
+    database.execute("BEGIN IMMEDIATE")
+    try:
+        yield
+        database.execute("COMMIT")
+    except BaseException:
+        database.rollback()
+        raise
+
+
+def is_damage(error: BaseException) -> bool:
+    """Return whether an error of reading or writing a database shows wrong content, and not a failing disk."""
+    if isinstance(error, sqlite3.Error):
+        code = getattr(error, "sqlite_errorcode", None)
+        return type(error) is sqlite3.DatabaseError if code is None else code & 0xFF in _DAMAGE
+    return isinstance(error, ValueError | TypeError | LookupError | AttributeError | OverflowError)
