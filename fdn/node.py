@@ -20,6 +20,7 @@ from fdn.assembly import TransportFactory
 from fdn.call_site import raise_site
 from fdn.context import scope_var
 from fdn.declarations import AppContents
+from fdn.durations import Duration, to_seconds
 from fdn.errors import ConfigError, Error, Overloaded
 from fdn.handlers.draining import DrainReport, DrainStage, Stage, drain
 from fdn.handlers.injection import given
@@ -34,6 +35,7 @@ from fdn.runtime.address_watch import AddressWatch
 from fdn.runtime.binding import advertised, bind_all
 from fdn.runtime.facts import DrainStageEnded
 from fdn.runtime.fork import detach_loop
+from fdn.runtime.hand_over import PendingMove, RetireReport
 from fdn.runtime.identity import establish
 from fdn.settings import Settings
 from fdn.tracing import carry_through_executors
@@ -217,6 +219,27 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         self._draining = True
         report = await drain(self._drain_stages(), self.settings.drain_timeout_s, self._loop, self._on_stage_ended)
         await self._courier.hand_over(stopping=self._stopping is not None)
+        return report
+
+    async def retire(
+        self, *, timeout: Duration | None = None, progress: Callable[[Sequence[PendingMove]], object] | None = None
+    ) -> RetireReport:
+        """Move this node's votes, copies and leaderships to other members, and drain.
+
+        Afterwards, stop the node and discard its `data_dir`. After an error or a cancellation, the node keeps serving
+        and takes copies again, unless it has drained already.
+
+        Args:
+            timeout: The longest wait. None waits as long as data moves.
+            progress: Called with the pending moves whenever they change.
+
+        Raises:
+            Conflict: A move has been impossible for 10 s, for example because no other member has a `data_dir`.
+            DeadlineExceeded: The timeout has passed.
+        """
+        self._check_running()
+        timeout_s = to_seconds("timeout", timeout)
+        report: RetireReport = await (await self._parts.load("retirement")).retire(timeout_s, progress)
         return report
 
     async def stop(self) -> None:

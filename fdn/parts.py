@@ -46,6 +46,9 @@ class PartOf(NamedTuple):
         audited: Requests that are written to the audit log also when they are allowed.
         follows_members: Whether the part starts as soon as a member gossips a record of it.
         rows: NAME, if the part stores keys under `fdn.NAME/`. A request that changes them needs `admin rows.NAME`.
+        stores: Patterns of the part's files in the data directory. Such a part implements `hand_over`,
+            `is_safe_to_stop` and `problems`.
+        history: Patterns of the part's files that describe only this node's past, and end with the node.
     """
 
     name: str
@@ -67,6 +70,8 @@ class PartOf(NamedTuple):
     audited: tuple[str, ...] = ()
     follows_members: bool = False
     rows: str = ""
+    stores: tuple[str, ...] = ()
+    history: tuple[str, ...] = ()
 
 
 def resolve(reference: str) -> Any:
@@ -92,6 +97,7 @@ PARTS: Final = [
         settings=("fdn.settings.journal:JournalSettings",),
         commands={"journal": ("fdn.cli.journal", "List what changed in the cluster, with cause and actor.")},
         requests={"fdn.journal.read": ADMIN},
+        history=("journal.*",),
         exports=("fdn.services.journal.merging",),
     ),
     PartOf(
@@ -118,6 +124,7 @@ PARTS: Final = [
             **_each("fdn.raft", "change digest peers snapshot status transfer", ADMIN),
         },
         protocols=("fdn.raft", "fdn.consensus", "fdn.detour", "fdn.acknowledged"),
+        stores=("consensus*",),
         exports=("fdn.coordination.paging", "fdn.coordination.kv", "fdn.coordination.singleton_timer"),
     ),
     PartOf(
@@ -129,8 +136,9 @@ PARTS: Final = [
         requests={
             **_each("fdn", "quorum.read eventual.read", Permission("read", "<object>")),
             **_each("fdn", "quorum.write eventual.change", Permission("write", "<object>")),
-            **_each("fdn", "quorum.load quorum.store eventual.root", ADMIN),
+            **_each("fdn", "quorum.load quorum.store eventual.root eventual.store", ADMIN),
         },
+        stores=("copies.*",),
         protocols=("fdn.eventual",),
         owns=("fdn.coordination.leaderless", "fdn.coordination.eventual", "fdn.coordination.quorum"),
     ),
@@ -159,6 +167,7 @@ PARTS: Final = [
         audited=("fdn.stream.update", "fdn.stream.purge", "fdn.stream.recover", "fdn.stream.delete"),
         record_bytes_max=32,
         rows="streams",
+        stores=("streams.*",),
     ),
     PartOf(
         "consumers",
@@ -202,6 +211,7 @@ PARTS: Final = [
         },
         record_bytes_max=28,
         rows="config",
+        stores=("config.*",),
         exports=("fdn.services.config.desired",),
         audited=tuple(_each("fdn.config", "reveal set rollback promote keep fix learn override drop", ADMIN)),
         follows_members=True,
@@ -222,6 +232,7 @@ PARTS: Final = [
         commands={"metrics": ("fdn.cli.metrics", "Query counters, gauges and histograms of the whole cluster.")},
         requests=_each("fdn.metrics", "query read", ADMIN),
         routes={"/metrics": "public"},
+        history=("metrics",),
         exports=("fdn.services.metrics.process",),
     ),
     PartOf(
@@ -278,6 +289,12 @@ PARTS: Final = [
         audited=("fdn.alerts.ack", "fdn.alerts.silence", "fdn.alerts.test"),
         record_bytes_max=5,
         rows="alerts",
+    ),
+    PartOf(
+        "retirement",
+        "fdn.services.retirement.part:RetirementPart",
+        commands={"retire": ("fdn.services.retirement.commands", "Move a node's votes and copies away, for good.")},
+        requests={"fdn.node.retire": ADMIN},
     ),
     PartOf(
         "http_dns",

@@ -77,6 +77,10 @@ class Copies:
         if register.stamp > held.get(key, NEVER).stamp:
             held[key] = register
 
+    def own(self) -> list[tuple[str, Register]]:
+        """Return this replica's registers."""
+        return [*self._own.items()]
+
     def owners(self) -> list[str]:
         """For whom something is kept."""
         return [*self._hints]

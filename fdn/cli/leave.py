@@ -12,7 +12,7 @@ from fdn.cli.connection import ask, connected, find_member, member_client, membe
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import note
-from fdn.errors import Conflict, DeadlineExceeded, Unreachable
+from fdn.errors import Conflict, DeadlineExceeded, Error, Unreachable
 
 if TYPE_CHECKING:
     from fdn.sync import Client
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 __all__ = ("command",)
 
 _INTERVAL_S: Final = 0.05
+_RISKS_S: Final = 1.0
 
 
 @examples("fdn leave n2", "fdn leave n2 --yes --timeout 30s")
@@ -45,6 +46,8 @@ def command(invocation: Invocation, /, yes: bool, dry_run: bool, node: str | Non
                 f"node {leaver['name']} is {leaver['status']} already", hint="`fdn members` lists the members"
             )
         result = {"node": leaver["node"], "name": leaver["name"], "status": leaver["status"]}
+        for risk in _risks(client, leaver) if sum(it["reachable"] for it in members) > 1 else ():
+            note(f"warning: {leaver['name']} takes {risk} with it; `fdn retire {leaver['name']}` prevents that")
         if dry_run:
             note(f"node {leaver['name']} would leave")
             invocation.emit(result)
@@ -55,6 +58,14 @@ def command(invocation: Invocation, /, yes: bool, dry_run: bool, node: str | Non
     if result["status"] != "left":
         note(f"node {leaver['name']} still drains")
     invocation.emit(result)
+
+
+def _risks(client: "Client", leaver: dict[str, Any]) -> list[str]:
+    """Return what the other members lose with the node. An old or blocked node does not tell."""
+    with contextlib.suppress(Error), member_client(client, leaver) as asked:
+        risks: list[str] = asked.call("fdn.node.retire", {"action": "risks"}, channel="coordination", timeout=_RISKS_S)
+        return risks
+    return []
 
 
 def _ask_to_leave(client: "Client", leaver: dict[str, Any]) -> None:

@@ -15,6 +15,7 @@ from fdn.coordination.group import Group
 from fdn.coordination.lazy_consensus import LazyConsensus
 from fdn.coordination.log_problems import STORAGE, problem_of
 from fdn.errors import Error
+from fdn.runtime.hand_over import is_retiring
 from fdn.runtime.view import Member, NodeState
 from fdn.settings import ConsensusSettings
 
@@ -66,7 +67,7 @@ class AutopilotDriver:
         status = self._group.status()
         known = candidates(self._consensus.members, self._consensus.foreign, status.configuration.members)
         for node, member in self._consensus.members.items():
-            if member.state is NodeState.DRAINING and node not in status.configuration.voters:
+            if (member.state is NodeState.DRAINING or is_retiring(member)) and node not in status.configuration.voters:
                 known.pop(NodeId(node), None)  # a stopping node must not gain a vote
         plan = self._autopilot.decide(status, known, self._loop.time())
         if plan is not None:
@@ -104,7 +105,8 @@ def candidates(
             continue
         if standing is None and node not in holders:  # what a dead member said of itself is forgotten
             continue
-        if standing is None or not (standing.aside or member.node in foreign):
+        is_handing_over = is_retiring(member) and node in holders  # it orders its own removal
+        if standing is None or is_handing_over or not (standing.aside or member.node in foreign):
             is_witness = standing is not None and standing.witness
             is_alive = member.status == "alive" and not problem_of(member, STORAGE)
             found[node] = Candidate(is_alive, member.tags.get("zone", ""), is_witness, is_volatile(standing))

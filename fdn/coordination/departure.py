@@ -61,8 +61,12 @@ async def give_up_vote(
     next_change: Callable[[], dict[str, str]],
     request: Callable[[dict[str, str]], Awaitable[object]],
     timeout_s: float,
-) -> None:
-    """Request changes from the leader until none is needed, or `timeout_s` has passed. Failures are logged."""
+) -> bool:
+    """Request changes from the leader until none is needed, or `timeout_s` has passed. Failures are logged.
+
+    Returns:
+        Whether the leader has removed this node.
+    """
     problem = f"no answer within {timeout_s:g} s"
     try:
         async with asyncio.timeout(timeout_s):
@@ -71,9 +75,9 @@ async def give_up_vote(
                     await request(change)
                     if change.get("remove") == me:
                         _log.info("consensus: this node has given up its vote")
-                        return
+                        return True
                 except NotFound:
-                    return  # an earlier attempt has removed this node
+                    return True  # an earlier attempt has removed this node
                 except (BadRequest, Denied):
                     raise
                 except Error as error:  # an election or another change is under way
@@ -81,3 +85,4 @@ async def give_up_vote(
                 await asyncio.sleep(_RETRY_S)
     except (TimeoutError, Error) as error:
         _log.warning("consensus: this node stops, and may still count as a voter: %s", str(error) or problem)
+    return False

@@ -38,6 +38,7 @@ class LazyConsensus:
         awake: This node's consensus member, once the part has started.
         founding: Decides whether this node founds the group.
         members: The cluster, by node id.
+        is_retiring: Whether this node hands its votes and copies over.
         foreign: Members that belong to a cluster with another id.
         restrict: Why a member may not do an act to something; None for who may do everything. Without it all may.
     """
@@ -54,6 +55,7 @@ class LazyConsensus:
         self.settings = settings
         self.identity = identity
         self.members: dict[str, Member] = {}
+        self.is_retiring = False
         self.foreign: set[str] = set()
         self.restrict: Callable[[str], Callable[[str, str], Error | None] | None] | None = None
         self.founding = Founding(
@@ -96,6 +98,11 @@ class LazyConsensus:
         self.identity.keep()
         self.stand(*self._stood)
 
+    def retire(self, is_retiring: bool) -> None:
+        """Tell the members that this node takes no votes and copies, or that it takes them again."""
+        self.is_retiring = is_retiring
+        self.stand(*self._stood)
+
     def keep(self, task: "asyncio.Task[None]") -> None:
         """Cancel this one in the end, if it still runs."""
         self._tasks.add(task)
@@ -131,11 +138,12 @@ class LazyConsensus:
                 voters=voters,
                 founds=self.founding.may_found,
                 expect=settings.expect,
-                aside=self.identity.aside,
+                aside=self.identity.aside or self.is_retiring,
                 storage="memory" if self.identity.folder is None else "disk",
                 witness=settings.consensus.witness,
                 copies=copies,
                 problems=dict(self._problems),
+                retiring=self.is_retiring,
             )
         )
 

@@ -6,6 +6,7 @@ leader's autopilot chooses the other holders. A member opens its log when the le
 
 import asyncio
 import contextlib
+import functools
 import logging
 import random
 import time
@@ -110,6 +111,7 @@ class ConsensusMember:
         self._autopilot: AutopilotDriver | None = None
         self._rollback: RollbackGuard | None = None
         self._loss = ""  # what the storage found missing when it opened the log
+        self._is_leaving = self._has_given_up_vote = False
         self._closed = False
         self.group: Group | None = None
         own = settings.consensus
@@ -149,10 +151,12 @@ class ConsensusMember:
 
     async def leave(self) -> None:
         """End the sessions, then give up vote and leadership, while the other members can still be reached."""
+        self._is_leaving = True
         await self.leases.close()
         await self.requester.close()
         timeout_s = self._settings.stop_timeout_s / 2
-        await give_up_vote(self._me, self._change_before_stop, lambda it: self.answer("fdn.raft.change", it), timeout_s)
+        change = functools.partial(self.answer, "fdn.raft.change")
+        self._has_given_up_vote = await give_up_vote(self._me, self._change_before_stop, change, timeout_s)
         group = self.group
         if (
             group is not None
@@ -162,8 +166,14 @@ class ConsensusMember:
             with contextlib.suppress(Error):  # they will find out
                 await group.transfer(None, _GOODBYE_S)
 
+    def voters_after_stop(self) -> Sequence[str]:
+        """Return the voters, or nothing if a graceful stop takes no vote away."""
+        if self._has_given_up_vote or (not self._is_leaving and self._change_before_stop()):
+            return ()
+        return self._known_voters() if self.leader() in ("", self._me) else self._voters
+
     def _change_before_stop(self) -> dict[str, str]:
-        if self.group is None:
+        if self.group is None or (self._consensus.is_retiring and self._me not in self._voters):
             return {}
         known = Configuration(tuple(map(NodeId, self._voters))) if self._is_witness() else self.group.configuration
         return change_before_stop(self._me, known, self._consensus.members)

@@ -1,13 +1,16 @@
 """Consensus as a part of a node: the key-value store, sessions, claims, and the Raft group under them."""
 
 import random
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from fdn.coordination.member import ConsensusMember
+from fdn.coordination.vote_hand_over import hand_over_vote, safety_of_stop
 from fdn.keys.sealed import check_transaction, mask_rows
 from fdn.parts import PartOf
+from fdn.runtime.hand_over import PendingMove, StopSafety
 from fdn.runtime.part import Part
 from fdn.runtime.view import View
 
@@ -28,6 +31,12 @@ class ConsensusPart(Part):
     async def start(self) -> None:
         await self._member.start()
         self.kernel.consensus.awake = self._member
+
+    async def hand_over(self) -> Sequence[PendingMove]:
+        return await hand_over_vote(self._member, self.kernel.consensus)
+
+    def is_safe_to_stop(self) -> StopSafety:
+        return safety_of_stop(self._member.me, self._member.voters_after_stop(), self.kernel.consensus.members)
 
     async def leave(self) -> None:
         await self._member.leave()

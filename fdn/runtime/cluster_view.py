@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 
-from fdn.runtime.view import EMPTY_VIEW, Member, NodeRecord, NodeState, View
+from fdn.runtime.view import EMPTY_VIEW, FIRST_VERSION, Member, NodeRecord, NodeState, View
 from fdn.topologies import swim
 from fdn.topologies.identity import NodeId
 from fdn.topologies.records import Record
@@ -73,6 +73,7 @@ def make_view(
             via=routes.get(node, ()),
             standing=said.standing,
             pid=said.pid,
+            version=said.version or ("" if kept is None else FIRST_VERSION),
         )
         before = former.members.get(node)
         members[node] = before if before is not None and before == member else member

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from fdn import __version__
 from fdn.runtime import facts
 from fdn.runtime.control_interface import DataPlaneSide
 from fdn.runtime.stall_watch import StallAction, StallWatch
@@ -95,7 +96,7 @@ class OwnRecord:
         """Say it all again."""
         state = NodeState.DRAINING if self._draining else self.watch.state
         lag_ms = int(self.watch.lag_s(self._loop.time()) * 1000) if state is not NodeState.SERVING else 0
-        record = NodeRecord(state, lag_ms, self._offers, self._standing, parts=self._parts, pid=os.getpid())
+        record = NodeRecord(state, lag_ms, self._offers, self._standing, self._parts, os.getpid(), __version__)
         if self._standing is not None and self._standing.problems:
             # Offers may fill the record: then the texts of problems give way, and last of all their kinds.
             for problems in (dict.fromkeys(self._standing.problems, "see its log"), {}):

@@ -1,9 +1,10 @@
 """The base class of a node's parts. `fdn.parts` declares them, and `fdn.runtime.part_host` runs them."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from fdn.errors import NotFound, Overloaded
+from fdn.runtime.hand_over import PendingMove, StopSafety
 
 if TYPE_CHECKING:
     import msgspec
@@ -40,6 +41,17 @@ class Part:
 
     async def drain(self) -> None:
         """Begin no new work, and return when the work under way has ended."""
+
+    async def hand_over(self) -> Sequence[PendingMove]:
+        """Move what the part stores to other members, and return the moves that have not ended.
+
+        A retiring node repeats the call until the result is empty, and once more after its drain.
+        """
+        return ()
+
+    def is_safe_to_stop(self) -> StopSafety:
+        """Return what the cluster loses if this node stops now and never returns."""
+        return StopSafety()
 
     async def leave(self) -> None:
         """Hand responsibilities over, with a timeout on each wait. The node has drained; its links are open."""

@@ -7,7 +7,7 @@ import asyncio
 import contextvars
 import functools
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
@@ -15,8 +15,9 @@ import msgspec
 from fdn.errors import Unreachable
 from fdn.parts import PartOf, resolve
 from fdn.runtime.control_requests import Answer
+from fdn.runtime.hand_over import PendingMove
 from fdn.runtime.part import Part
-from fdn.runtime.view import View
+from fdn.runtime.view import NodeState, View
 from fdn.topologies.errors import RemoteProtocolError
 from fdn.transports.offload import offload
 
@@ -132,11 +133,38 @@ class PartHost:
         """Return the number of jobs that a part's drain waits for."""
         return self._started[name].unfinished() if name in self._started else 0
 
+    async def hand_over(self, name: str) -> Sequence[PendingMove]:
+        """Let a part take the next step of a retirement, if it has started. Returns its pending moves."""
+        part = self._started.get(name)
+        return () if part is None else await self._run(part.declared.plane, part.hand_over())
+
+    async def risks_of_stop(self) -> list[str]:
+        """Return what the cluster loses if this node stops now and never returns."""
+        risks: list[str] = []
+
+        async def ask(part: Part) -> None:
+            risks.extend(part.is_safe_to_stop().risks)
+
+        for part in self._started.values():
+            if part.declared.stores:
+                await self._finish(part, ask(part))
+        return risks
+
     async def leave(self) -> None:
-        """Let each part hand its responsibilities over, the last in the list first."""
+        """Let each part hand its responsibilities over, the last in the list first. Warn of what stays behind."""
         for name in reversed(self.declared):
             if (part := self._started.get(name)) is not None:
                 await self._finish(part, part.leave())
+        if risks := await self.risks_of_stop():
+            name, others = self._kernel.identity.name, [it for it in self._kernel.view().members.values() if not it.me]
+            is_missed = any(it.status in ("alive", "suspect") and it.state is not NodeState.DRAINING for it in others)
+            _log.log(
+                logging.WARNING if is_missed else logging.INFO,
+                "node %s stops with %s; keep its data_dir and start it again, and use `fdn retire %s` to remove it",
+                name,
+                "; ".join(risks),
+                name,
+            )
 
     async def stats(self) -> dict[str, Any]:
         """Return the counters of the parts that have started, by name."""

@@ -6,10 +6,13 @@ The control plane makes them; the data plane, the user and the command line read
 import enum
 import types
 from collections.abc import Mapping
+from typing import Final
 
 import msgspec
 
-__all__ = ("EMPTY_VIEW", "Member", "NodeRecord", "NodeState", "Standing", "View")
+__all__ = ("EMPTY_VIEW", "FIRST_VERSION", "Member", "NodeRecord", "NodeState", "Standing", "View")
+
+FIRST_VERSION: Final = "0.1.0"  # its records name no version
 
 
 class NodeState(enum.StrEnum):
@@ -42,6 +45,7 @@ class Standing(msgspec.Struct, frozen=True, omit_defaults=True):
         aside: Whether the node is configured to hold no log.
         witness: Whether the node votes without storing data.
         copies: Whether the node follows commits to keep a local copy of the keys.
+        retiring: Whether the node hands its votes and copies over, or has done so.
         problems: Faults that need an operator's attention, by kind. Each text states the cause and the remedy.
     """
 
@@ -56,6 +60,7 @@ class Standing(msgspec.Struct, frozen=True, omit_defaults=True):
     witness: bool = False
     copies: bool = False
     problems: dict[str, str] = {}
+    retiring: bool = False
 
 
 class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -68,6 +73,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         standing: Its part in consensus; None from a version that knows none.
         parts: The bytes that its parts gossip, by part name.
         pid: Process id of the node on its host.
+        version: The version of fdn; empty for 0.1.0.
     """
 
     state: NodeState = NodeState.SERVING
@@ -76,6 +82,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     standing: Standing | None = None
     parts: dict[str, bytes] = {}
     pid: int | None = None
+    version: str = ""
 
 
 class Member(msgspec.Struct, frozen=True):
@@ -99,6 +106,7 @@ class Member(msgspec.Struct, frozen=True):
         via: The node ids of the relays on the route, in order; empty for a direct route.
         standing: The member's role in consensus; None while unknown.
         pid: Process id of the member on its host; None until its record has come, and for older versions.
+        version: The member's version of fdn; empty until its record has come.
     """
 
     node: str
@@ -117,8 +125,14 @@ class Member(msgspec.Struct, frozen=True):
     via: tuple[str, ...] = ()
     standing: Standing | None = None
     pid: int | None = None
+    version: str = ""
 
     _columns = ("name", "status", "state", "reachable", "rtt_us", "node_id", "reason")
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the member runs fdn 0.1.0."""
+        return self.version == FIRST_VERSION
 
     @property
     def node_id(self) -> str:

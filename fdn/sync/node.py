@@ -30,6 +30,7 @@ from fdn.messages.rerun_pauses import subscription_retries
 from fdn.node import NodeStats
 from fdn.registry.check import Looking
 from fdn.runtime.facts import Fact
+from fdn.runtime.hand_over import PendingMove, RetireReport
 from fdn.runtime.send_options import Key
 from fdn.runtime.view import Member
 from fdn.settings import Settings
@@ -135,6 +136,12 @@ class Node(BlockingAgreement):
     def drain(self) -> DrainReport:
         """Stop accepting work, and finish the running work. See `fdn.Node.drain`."""
         return self._do(self._node.drain)
+
+    def retire(
+        self, *, timeout: Duration | None = None, progress: Callable[[Sequence[PendingMove]], object] | None = None
+    ) -> RetireReport:
+        """Move this node's votes, copies and leaderships away. See `fdn.Node.retire`. `progress` must not block."""
+        return self._do(lambda: self._node.retire(timeout=timeout, progress=progress))
 
     def join(self, *seeds: str) -> None:
         """Join the cluster of `seeds`, which are base addresses."""

@@ -87,6 +87,7 @@ class EventualDriver:
         self._telling: list[VersionedEntry] = []
         self._ahead = 0  # changes from a time to come
         self._keeping: list[asyncio.Future[None]] = []
+        self._last_write: asyncio.Future[None] | None = None  # the disk writes in order
         self._forgetting = loop.call_later(_FORGET_EVERY_S, self._forget)
 
     def restore(self, copy: Copy) -> None:
@@ -116,6 +117,27 @@ class EventualDriver:
     def read(self, kind: CrdtKind, name: str, key: str | None = None) -> Any:
         """What this node knows of an object, or of one key or element of it."""
         return self._replica.read(kind, name, key)
+
+    def batches(self) -> Iterator[bytes]:
+        """Return every entry, as messages for `store` on another member."""
+        return _batches(self._replica.entries())
+
+    async def store(self, sender: str, body: bytes) -> None:
+        """Take a retiring member's entries, and return when they are on the disk.
+
+        Raises:
+            Overloaded: This replica has refused an entry.
+        """
+        refused = self._replica.stats().ignored + self._ahead
+        self.on_message(sender, bytearray(body))
+        if self._replica.stats().ignored + self._ahead > refused:
+            raise Overloaded("this replica has refused entries", hint="compare the `replicas` settings and the clocks")
+        if self._last_write is not None:
+            await asyncio.shield(self._last_write)
+
+    def is_empty(self) -> bool:
+        """Return whether this replica has no entries."""
+        return not self._replica.stats().entries
 
     def root(self) -> bytes:
         """Nodes with equal roots hold the same."""
@@ -162,7 +184,7 @@ class EventualDriver:
             case AntiEntropySend(peer, message):
                 self._control.send_core(peer, EVENTUAL, encode(message))
             case EntryChanged(entry, source):
-                keeping = self._keep(Copy(SPACE, entry.key, entry.version, entry.value))
+                keeping = self._last_write = self._keep(Copy(SPACE, entry.key, entry.version, entry.value))
                 if source == self._me:
                     self._tell(entry)
                     if keeping is not None:
@@ -178,17 +200,22 @@ class EventualDriver:
     def _tell_all(self) -> None:
         """What changed in one pass of the loop goes out together; what is much goes in several messages."""
         telling, self._telling = self._telling, []
-        batch, size = list[VersionedEntry](), 0
-        for entry in telling:
-            more = len(entry.key) + len(entry.value)
-            if batch and size + more > _TOLD_BYTES:
-                self._control.broadcast(EVENTUAL, encode(Entries(tuple(batch))))
-                batch, size = [], 0
-            batch.append(entry)
-            size += more
-        if batch:
-            self._control.broadcast(EVENTUAL, encode(Entries(tuple(batch))))
+        for body in _batches(telling):
+            self._control.broadcast(EVENTUAL, body)
 
     def _forget(self) -> None:
         self._forgetting = self._loop.call_later(_FORGET_EVERY_S, self._forget)
         self._driven.feed(ForgetRemoved(int((self._wall() - self._settings.removed_s) * 1000)))
+
+
+def _batches(entries: Iterable[VersionedEntry]) -> Iterator[bytes]:
+    batch, size = list[VersionedEntry](), 0
+    for entry in entries:
+        more = len(entry.key) + len(entry.value)
+        if batch and size + more > _TOLD_BYTES:
+            yield encode(Entries(tuple(batch)))
+            batch, size = [], 0
+        batch.append(entry)
+        size += more
+    if batch:
+        yield encode(Entries(tuple(batch)))

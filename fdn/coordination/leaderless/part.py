@@ -4,8 +4,9 @@ The first request, the first message of a member, or copies in the data director
 """
 
 import asyncio
+import functools
 import random
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -14,8 +15,9 @@ from fdn.consensus.storage import Copy, CopyStorage, Forget, StorageError
 from fdn.coordination.leaderless.eventual import SPACE, EventualDriver
 from fdn.coordination.leaderless.objects import CrdtKind, ObjectUpdate
 from fdn.coordination.leaderless.registers import RegisterNetwork, RegisterRequest, Registers
-from fdn.errors import ConfigError, Error, Unreachable
+from fdn.errors import ConfigError, Conflict, Error, Unreachable
 from fdn.parts import PartOf
+from fdn.runtime.hand_over import PendingMove, StopSafety, heirs, is_retiring, no_heir
 from fdn.runtime.identity import COPIES_FILE
 from fdn.runtime.part import Part
 from fdn.runtime.request_fields import TIMEOUT_S, bytes_of, read
@@ -28,6 +30,14 @@ if TYPE_CHECKING:
 __all__ = ("LeaderlessPart",)
 
 _LIVING: Final = ("alive", "suspect")
+_WHAT: Final = "the eventual data and quorum registers"
+_HEIRS_MAX: Final = 3
+_STORES_MAX: Final = 64  # registers on their way to an heir
+
+
+class _Bequest(msgspec.Struct, forbid_unknown_fields=True):
+    sender: str
+    entries: bytes = b""
 
 
 class _Look(msgspec.Struct, forbid_unknown_fields=True):
@@ -62,7 +72,9 @@ class LeaderlessPart(Part):
         self._thread: StorageThread[Copy | Forget, list[Copy]] | None = None
         self._keeping: set[asyncio.Future[None]] = set()
         self._failure: StorageError | None = None
-        cluster = RegisterNetwork(self._ask, lambda: [it.name for it in self._members.values() if it.status in _LIVING])
+        self._bequeathing: asyncio.Task[str] | None = None
+        self._obstacle = ""
+        cluster = RegisterNetwork(self._ask, self._staying)
         self.eventual = EventualDriver(control, settings, self._keep, loop, rng, wall)
         self.registers = Registers(cluster, settings, self._keep, loop, rng, wall)
 
@@ -84,8 +96,50 @@ class LeaderlessPart(Part):
         for copy in found:
             (self.eventual if copy.space == SPACE else self.registers).restore(copy)
 
+    async def hand_over(self) -> Sequence[PendingMove]:
+        if self._bequeathing is None:
+            if self.eventual.is_empty() and not self.registers.bequests(self._identity.name):
+                return ()
+            able = [it for it in heirs(self._members) if not it.is_outdated]
+            if not able:
+                outdated = ", ".join(it.name for it in heirs(self._members))
+                return [PendingMove(_WHAT, f"upgrade {outdated} first" if outdated else no_heir(self._members))]
+            fellows = self.registers.fellow_replicas()
+            able.sort(key=lambda it: it.name not in fellows)
+            self._bequeathing = asyncio.create_task(self._bequeath(able[:_HEIRS_MAX]))
+        if not self._bequeathing.done():
+            return [PendingMove(_WHAT, self._obstacle)]
+        self._obstacle, self._bequeathing = self._bequeathing.result(), None
+        return [PendingMove(_WHAT, self._obstacle)] if self._obstacle else ()
+
+    def is_safe_to_stop(self) -> StopSafety:
+        is_last = not self.eventual.is_empty() and not heirs(self._members)
+        return StopSafety(("the last lasting copy of the eventual data",) * is_last)
+
+    async def _bequeath(self, keepers: Sequence[Member]) -> str:
+        """Store everything on each of `keepers`. Returns the obstacle, or an empty string."""
+        for keeper in keepers:
+            ask = functools.partial(self._control.ask, keeper.node, timeout_s=TIMEOUT_S)
+            registers = self.registers.bequests(self._identity.name)
+            try:
+                for body in self.eventual.batches():
+                    await ask("fdn.eventual.store", {"sender": self._identity.node, "entries": body})
+                for start in range(0, len(registers), _STORES_MAX):
+                    await asyncio.gather(
+                        *(ask("fdn.quorum.store", it) for it in registers[start : start + _STORES_MAX])
+                    )
+                await ask("fdn.eventual.store", {"sender": self._identity.node})  # fails if the keeper retires too
+            except Error as error:
+                return f"{keeper.name}: {error}"
+        return ""
+
+    def _staying(self) -> list[str]:
+        return [it.name for it in self._members.values() if it.status in _LIVING and not is_retiring(it)]
+
     async def close(self) -> None:
         """Let go of everything. Idempotent."""
+        if self._bequeathing is not None and self._bequeathing.cancel():
+            await asyncio.wait([self._bequeathing])
         self.eventual.close()
         await self.registers.close()
         if self._thread is not None:
@@ -94,6 +148,9 @@ class LeaderlessPart(Part):
     def on_view(self, view: View) -> None:
         """The cluster looks like this now."""
         self._members = view.members
+        if self._bequeathing is not None and not self.kernel.consensus.is_retiring:
+            self._bequeathing.cancel()
+            self._bequeathing, self._obstacle = None, ""
         living = frozenset(it.node for it in view.members.values() if it.status in _LIVING and not it.me)
         self.eventual.on_members(living)
 
@@ -123,6 +180,11 @@ class LeaderlessPart(Part):
                 it = read(payload, _Wanted)
                 change = ObjectUpdate(it.kind, it.name, it.key, bytes_of(it.value), it.amount, it.gone)
                 return await self.eventual.change(change)
+            case "fdn.eventual.store":
+                bequest = read(payload, _Bequest)
+                if self.kernel.consensus.is_retiring:
+                    raise Conflict("this node retires too", hint="retire one node at a time")
+                return await self.eventual.store(bequest.sender, bequest.entries) if bequest.entries else None
             case "fdn.eventual.root":
                 return self.eventual.root()
         look = read(payload, _Look)

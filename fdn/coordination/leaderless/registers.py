@@ -65,7 +65,7 @@ class RegisterNetwork:
 
     Attributes:
         ask: Sends a system request to a member by name, this node too, and waits so many seconds for the answer.
-        living: The names of all who live, as far as this node knows.
+        living: The names of the living members that do not retire.
     """
 
     ask: Callable[[str, str, Any, float], Awaitable[Any]]
@@ -120,6 +120,19 @@ class Registers:
     def hint_count(self) -> int:
         """Copies that this node keeps for others."""
         return self._copies.hint_count
+
+    def bequests(self, me: str) -> list[dict[str, Any]]:
+        """Return a payload of `fdn.quorum.store` for each register here. This node's own become hints for its name."""
+        held = [(me, self._copies.own()), *((owner, [*self._copies.owed(owner)]) for owner in self._copies.owners())]
+        return [
+            {"key": key, "stamp": register.stamp, "value": register.value, "owner": owner}
+            for owner, registers in held
+            for key, register in registers
+        ]
+
+    def fellow_replicas(self) -> set[str]:
+        """Return the names of the replicas of all registers that were written here since the start."""
+        return set().union(*self._known.values())
 
     # -- as a replica
 

@@ -115,6 +115,10 @@ class Replica:
         parts = self._objects.get((kind, name), {})
         return shown(kind, parts if key is None else {key: parts.get(key, {})})
 
+    def entries(self) -> list[VersionedEntry]:
+        """Return every entry."""
+        return [*self._core.entries().values()]
+
     def root(self) -> bytes:
         """Replicas with equal roots hold the same."""
         return self._core.root()

@@ -5,7 +5,7 @@ import contextlib
 import contextvars
 import logging
 import random
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -14,6 +14,7 @@ from fdn.errors import BadRequest
 from fdn.keys.sealed import ROWS, masked
 from fdn.parts import PartOf
 from fdn.runtime.control_requests import asking
+from fdn.runtime.hand_over import PendingMove, StopSafety, heirs, no_heir
 from fdn.runtime.part import Part
 from fdn.runtime.pausing import pause
 from fdn.runtime.request_fields import TIMEOUT_MAX_S, read
@@ -37,6 +38,7 @@ _MEMBER: Final = "fdn.config.member"
 _COMPARED: Final = ("call.in", "call.out", "cast.in", "event.in")
 _GOSSIP_S: Final = 0.1  # every node's new record goes to every node, so it waits until the release has spread
 _RESTART_S: Final = 5.0
+_HEIRS_MAX: Final = 3
 _DEPLOYMENTS_MAX: Final = 32
 
 
@@ -72,6 +74,27 @@ class ConfigPart(Part):
         for loop in (replica.follow_store, replica.follow_members, replica.follow_clock, replica.keep_saved):
             self._spawn(self._forever(loop))
         self._spawn(self._forever(self._judge.run))
+
+    async def hand_over(self) -> Sequence[PendingMove]:
+        if not self._is_cut_off_state():
+            return ()
+        what, members = "the configuration's overrides and unreleased edits", self.kernel.consensus.members
+        if not (able := [it.name for it in heirs(members)[:_HEIRS_MAX]]):
+            return [PendingMove(what, no_heir(members))]
+        answers, missing = await self._replica.ask("sync", able)
+        if not all(answers.values()):  # a member without problems has stored the state
+            return ()
+        faults = {**missing, **{name: ", ".join(problems) for name, problems in answers.items()}}
+        return [PendingMove(what, "; ".join(f"{name}: {fault}" for name, fault in faults.items()))]
+
+    def is_safe_to_stop(self) -> StopSafety:
+        if self._is_cut_off_state() and not self._replica.is_shared():
+            return StopSafety(("the only copy of the configuration's overrides and unreleased edits",))
+        return StopSafety()
+
+    def _is_cut_off_state(self) -> bool:
+        """Return whether this node knows changes that consensus does not store."""
+        return bool(self._replica.state.overrides or self._replica.state.edits)
 
     async def leave(self) -> None:
         self._holder.tree.collect_reads()

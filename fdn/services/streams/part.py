@@ -7,7 +7,7 @@ import itertools
 import logging
 import secrets
 import zlib
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -19,12 +19,14 @@ from fdn.messages.payloads import decode
 from fdn.messages.reporting import FailureLog
 from fdn.parts import PARTS, PartOf
 from fdn.runtime.data_plane import Origin, Ticket
+from fdn.runtime.hand_over import PendingMove, StopSafety, is_retiring
 from fdn.runtime.part import Part
 from fdn.runtime.view import NodeState, View
 from fdn.services.streams.admin import StreamDeclarations, no_such_stream
 from fdn.services.streams.catalog import PREFIX, StreamCatalog
 from fdn.services.streams.catch_up import CatalogCatchUp
 from fdn.services.streams.disk import StreamDisk
+from fdn.services.streams.hand_over import pending_moves, safety_of_stop
 from fdn.services.streams.holder import CopyHolder
 from fdn.services.streams.led import LedStream
 from fdn.services.streams.messages import (
@@ -149,6 +151,12 @@ class StreamsPart(Part):
         self.announce_planned()
         self._gate.changed()
         self._spawn(self._run())
+
+    async def hand_over(self) -> Sequence[PendingMove]:
+        return await pending_moves(self)
+
+    def is_safe_to_stop(self) -> StopSafety:
+        return safety_of_stop(self)
 
     async def leave(self) -> None:
         if waiting := [future for outbox in self._outboxes.values() for future in outbox.waiting()]:
@@ -386,7 +394,8 @@ class StreamsPart(Part):
                 if node in view.members and self._is_trusted(node):
                     records[node] = msgspec.msgpack.decode(data, type=_StoreRecord)
         serving = {node for node in records if view.members[node].status == "alive"}
-        serving = {node for node in serving if view.members[node].state is NodeState.SERVING}
+        retiring = {node for node, member in view.members.items() if is_retiring(member)}
+        serving = {node for node in serving - retiring if view.members[node].state is NodeState.SERVING}
         others = {node: record for node, record in records.items() if node != self._node}
         self._catch_up.on_gossip(
             {node: record.serial for node, record in others.items()},
@@ -403,7 +412,10 @@ class StreamsPart(Part):
         stores = {f"{node}/{record.store}": record for node, record in records.items() if record.store}
         full = frozenset(copy for copy, record in stores.items() if record.is_full)
         fit = frozenset(copy for copy, record in stores.items() if record.stores and node_of(copy) in serving) - full
-        health = CopyHealth(frozenset(stores), fit, full, self._lost(fit))
+        lost = self._lost(fit)
+        left = {node for node, member in view.members.items() if member.status == "left"}
+        lost |= {copy for copy in self._unfit_since if node_of(copy) in left or node_of(copy) in retiring}
+        health = CopyHealth(frozenset(stores), fit, full, lost, frozenset(it for it in lost if node_of(it) in retiring))
         if health != self.health:
             self.health = health
             if self._holder is not None:

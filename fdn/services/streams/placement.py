@@ -8,7 +8,7 @@ import msgspec
 
 from fdn.services.streams.records import StreamRow
 
-__all__ = ("COPIES_DEFAULT", "CopyHealth", "is_majority", "ranked", "wanted_copies")
+__all__ = ("COPIES_DEFAULT", "CopyHealth", "is_majority", "ranked", "switched", "wanted_copies", "without_lost_half")
 
 COPIES_DEFAULT: Final = 3
 
@@ -20,13 +20,15 @@ class CopyHealth(msgspec.Struct, frozen=True):
         up: Copies on living members.
         fit: Copies that can take work: up, not suspected, not stalled, not draining and not full.
         full: Copies that are up, and whose disk is full or failing.
-        lost: Copies that have been unfit for `streaming.repair_after_s`.
+        lost: Copies that have been unfit for `streaming.repair_after_s`, or whose node has left or retires.
+        retiring: Copies on nodes that retire. They are unfit and lost.
     """
 
     up: frozenset[str] = frozenset()
     fit: frozenset[str] = frozenset()
     full: frozenset[str] = frozenset()
     lost: frozenset[str] = frozenset()
+    retiring: frozenset[str] = frozenset()
 
 
 def is_majority(some: Collection[str], copies: Collection[str]) -> bool:
@@ -40,7 +42,10 @@ def ranked(name: str, copies: Iterable[str]) -> list[str]:
 
 
 def wanted_copies(row: StreamRow, health: CopyHealth) -> tuple[str, ...]:
-    """Return the copies that a led stream should have. A lost copy stays until another node can replace it."""
+    """Return the copies that a led stream should have.
+
+    A lost copy stays until another node can replace it. A retiring copy stays only if no other copy is fit.
+    """
     count = row.policy.copies or COPIES_DEFAULT
     if len(row.copies) == count and health.lost.isdisjoint(row.copies):
         return row.copies
@@ -52,4 +57,25 @@ def wanted_copies(row: StreamRow, health: CopyHealth) -> tuple[str, ...]:
         *ranked(row.name, health.fit),
         *row.copies,
     )
-    return tuple(ranked(row.name, list(dict.fromkeys(preferred))[:count]))
+    wanted = [copy for copy in dict.fromkeys(preferred) if copy not in health.retiring][:count]
+    if not health.retiring.isdisjoint(row.copies) and not is_majority(health.fit, wanted):
+        wanted = [copy for copy in wanted if copy in health.fit]
+    return tuple(ranked(row.name, wanted)) or row.copies
+
+
+def switched(row: StreamRow) -> StreamRow:
+    """Return the row in which `moving_to` has replaced the copies. A leader that is not among them ends its epoch."""
+    if row.leader in row.moving_to:
+        return row.changed(copies=row.moving_to, moving_to=())
+    return row.changed(copies=row.moving_to, moving_to=(), epoch=row.epoch + 1, leader="", boot=0)
+
+
+def without_lost_half(row: StreamRow, me: str, health: CopyHealth) -> StreamRow | None:
+    """Return the row in which `me` goes on alone, if the other of two copies is gone.
+
+    Each committed batch is on both copies, so nothing is lost. A stream with an explicit `copies` waits instead.
+    """
+    gone = [copy for copy in row.copies if copy in health.lost and copy not in health.up]
+    if row.policy.copies or len(row.copies) != 2 or len(gone) != 1 or me not in health.fit.intersection(row.copies):
+        return None
+    return row.changed(copies=(me,), moving_to=(), epoch=row.epoch + 1, leader="", boot=0)

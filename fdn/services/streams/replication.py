@@ -10,7 +10,7 @@ import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.services.streams.messages import CopyMessage, Replicate, Replicated, SealedLog, SealLog
-from fdn.services.streams.placement import CopyHealth, is_majority, wanted_copies
+from fdn.services.streams.placement import CopyHealth, is_majority, switched, wanted_copies, without_lost_half
 from fdn.services.streams.records import EventBatch, LogBase, StreamRow
 
 __all__ = ("CopyHost", "LogWrite", "StreamCopy")
@@ -178,6 +178,9 @@ class StreamCopy:
     def tend(self, health: CopyHealth, now: float) -> bool:
         """Resend, seal and repair as needed. Returns False if nothing is to do until the next input."""
         self._health = health
+        if (alone := without_lost_half(self.row, self.me, health)) is not None:
+            self._host.propose(alone)
+            return True
         if not self.leads:
             return self._tend_leadership(now)
         is_busy = self._tend_copies(now)
@@ -370,7 +373,7 @@ class StreamCopy:
             if target != row.moving_to:
                 self._host.propose(row.changed(moving_to=target))
             elif self._may_switch():
-                self._host.propose(row.changed(copies=target, moving_to=()))
+                self._host.propose(switched(row))
         return True
 
     def _may_switch(self) -> bool:
