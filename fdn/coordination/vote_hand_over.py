@@ -87,4 +87,4 @@ def safety_of_stop(me: str, voters: Collection[str], members: Mapping[str, Membe
 
 
 def _is_up(member: Member | None) -> bool:
-    return member is not None and member.status in ("alive", "suspect") and not problem_of(member, STORAGE)
+    return member is not None and member.status == "alive" and not problem_of(member, STORAGE)

@@ -113,6 +113,7 @@ class RetirementPart(Part):
         kernel, name = self.kernel, self.kernel.identity.name
         began_at, self._seen = kernel.loop.time(), {}
         try:
+            await self.ask_all("fdn.node.ping", timeout_s=_BLOCKED_S)  # a member that has just died must not inherit
             await kernel.host.call(lambda: kernel.consensus.retire(True))
             self._note(f"{name} retires")
             await self._hand_over()

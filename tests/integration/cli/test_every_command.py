@@ -77,6 +77,7 @@ PLANS = {
     "discover": Plan(("127.0.0.1:7400",), talks=False, missing=("dns",)),
     "migrate libcluster": Plan(("TOPOLOGIES",), talks=False),
     "leave": Plan(("n2", "--dry-run"), missing=("nobody", "--yes")),
+    "retire": Plan(("n2", "--cancel"), missing=("nobody",)),
     "service ls": Plan(),
     "service ls --watch": Plan(interrupted=130),
     "service info": Plan(("math",), missing=("nobody",)),
