@@ -93,6 +93,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
         consumer_growth,
         cuts,
         durable,
+        founding,
         half_loss,
         large_cluster,
         large_snapshot,
@@ -112,6 +113,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
         "alerts": alerts.run,
         "consumers": consumer_growth.run,
         "cuts": cuts.run,
+        "founding": founding.run,
         "half": half_loss.run,
         "mesh": mesh.run,
         "metrics": merged_metrics.run,
@@ -164,7 +166,7 @@ VERBS: Final = {
     ),
     "sim": Verb("a scenario in virtual time with many seeds; a failure comes with its replay; --help", _RUN, sim),
     "soak": Verb(
-        "many real nodes; also alerts, cluster, consumers, cuts, half, mesh, metrics, "
+        "many real nodes; also alerts, cluster, consumers, cuts, founding, half, mesh, metrics, "
         "orders, power-cuts, propagation, snapshot, streams, topologies, "
         "traces, witness",
         _RUN,

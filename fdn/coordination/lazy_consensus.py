@@ -59,7 +59,12 @@ class LazyConsensus:
         self.foreign: set[str] = set()
         self.restrict: Callable[[str], Callable[[str, str], Error | None] | None] | None = None
         self.founding = Founding(
-            settings, identity, loop, lambda: self.stand(*self._stood), lambda text: self.report("two_groups", text)
+            settings,
+            identity,
+            loop,
+            lambda: self.stand(*self._stood),
+            lambda text: self.report("two_groups", text),
+            control.seeds,
         )
         self._loop = loop
         self._load = load
@@ -144,6 +149,7 @@ class LazyConsensus:
                 copies=copies,
                 problems=dict(self._problems),
                 retiring=self.is_retiring,
+                backs="" if self.identity.cluster_id else self.identity.backs,
             )
         )
 

@@ -1,6 +1,7 @@
 """Opens a member's log on its storage thread, and says what to do when that fails."""
 
 import asyncio
+import shutil
 from collections.abc import Callable
 
 from fdn.consensus.identity import LogIndex, NodeId, Term
@@ -22,7 +23,8 @@ async def open_log(
 
     Args:
         identity: Names the node and its data directory.
-        founding: The configuration of a new log; empty for a member that is added to a group.
+        founding: The configuration of a new log; empty for a member that is added to a group. It is dropped if
+            the node learns the id of another founder while the log opens.
         cluster_id: The id to record if the identity has none.
         on_failure: Called when a later write fails.
 
@@ -45,6 +47,14 @@ async def open_log(
         if opened.is_new and identity.has_log:
             raise LogCorrupted(f"the log in {folder}/{LOG_FOLDER} is gone, and with it how this node has voted")
         state = await _read_state(thread, opened.durable.snapshot)
+        if identity.cluster_id:
+            founding = Configuration()
+        if not identity.has_log and _is_unused(opened) and opened.durable.snapshot.configuration != founding:
+            # A founding was overtaken, or cut short by a crash. Its voters must not serve under another group's id.
+            await thread.close()
+            if folder is not None:
+                shutil.rmtree(folder / LOG_FOLDER)
+            return await open_log(identity, founding, cluster_id, on_failure)
         # Before the first vote: a node that loses its log must not return under the same id.
         identity.belong(identity.cluster_id or cluster_id, folder is not None)
     except BaseException as error:
@@ -59,6 +69,10 @@ async def open_log(
             )
         raise ConfigError(f"consensus cannot begin: {error}", hint=hint) from error
     return thread, opened, state
+
+
+def _is_unused(opened: Opened) -> bool:
+    return not (opened.durable.term or opened.durable.snapshot.index or opened.durable.entries)
 
 
 async def _read_state(thread: StorageThread[Write, Opened], snapshot: Snapshot) -> MachineState | None:

@@ -64,6 +64,7 @@ __all__ = ("ConsensusMember",)
 _log = logging.getLogger("fdn.coordination.seat")
 _LEASE_BEATS: Final = 2  # so that it holds until the next heartbeat is answered, however late that is
 _GOODBYE_S: Final = 0.5
+_FOUNDING_S: Final = 0.5
 _UNUSED: Final = "it has not begun: consensus starts at its first use, such as `fdn kv put KEY VALUE`"
 _VOLATILE: Final = "; if they have ended without a data_dir, stop all nodes and start them again"
 
@@ -106,6 +107,7 @@ class ConsensusMember:
         self._told_leader: NodeId | None = None
         self._pinned: frozenset[NodeId] = frozenset()
         self._opening: asyncio.Task[None] | None = None
+        self._founding_timer: asyncio.TimerHandle | None = None
         self._thread: StorageThread[Write, Opened] | None = None
         self._responder: Responder | None = None
         self._autopilot: AutopilotDriver | None = None
@@ -181,6 +183,8 @@ class ConsensusMember:
     async def close(self) -> None:
         """Let go of everything. Idempotent."""
         self._closed = True
+        if self._founding_timer is not None:
+            self._founding_timer.cancel()
         await self._copy.close()
         await self.requester.close()
         await self._probes.close()
@@ -378,18 +382,33 @@ class ConsensusMember:
         if self._opening is not None or self._identity.cluster_id or self._closed:
             return
         decision = self._consensus.founding.decide()
+        try:
+            self._consensus.founding.back(decision.backs)
+        except OSError as error:
+            self._consensus.report(STORAGE, storage_failed(error))
+            return
+        if self._settings.expect and self._founding_timer is None and not decision.voters:
+            self._founding_timer = self._loop.call_later(_FOUNDING_S, self._look_again)  # a seed's answer is no view
         if decision.voters:
             self._opening = self._loop.create_task(self._found(decision.voters))
             self._opening.add_done_callback(self._on_opened)
         elif decision.founder:
             self._control.send(decision.founder, PROTOCOL, encode(Questions(())))  # an empty batch asks it to found
 
+    def _look_again(self) -> None:
+        self._founding_timer = None
+        if self.group is None:
+            self._found_if_due()
+
     async def _found(self, members: Sequence[str]) -> None:
         self._is_announced = len(members) == 1
         await self._open(Configuration((self._me,)))
-        _log.info("consensus of cluster %s begins here", self._identity.cluster_id)
         group = self.group
-        if len(members) > 1 and group is not None:
+        if group is None or not group.configuration.voters:  # another node has founded while the log opened
+            self._is_announced = True
+            return
+        _log.info("consensus of cluster %s begins here", self._identity.cluster_id)
+        if len(members) > 1:
             voters = sorted(members)[: self._settings.consensus.voters_target]
             try:
                 await group.confirm(CHANGE_S)  # from then on it may be changed

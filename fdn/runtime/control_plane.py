@@ -127,6 +127,7 @@ class ControlPlane:
         self.routes = RouteDriver(self._claims, self._pump, self.send_core, self._on_route_changed)
         self._views = ViewPacer(self._pump, self._publish_view)
         self.join, self.found, self.wait_settled = self._joiner.join, self._joiner.found, self._joiner.wait_settled
+        self.seeds = self._joiner.seeds
         self.next_view = self._views.next_view
         self._view = EMPTY_VIEW
         self._malformed = self._unknown_kinds = 0

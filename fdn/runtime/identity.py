@@ -49,6 +49,7 @@ class NodeIdentity:
         aside: Whether it was told not to hold one.
         folder: The data directory, or None.
         endpoint: The coordination endpoint of the last start; empty if unknown.
+        backs: The candidacy that this node backs; see `fdn.coordination.founding.candidacy`.
     """
 
     node: str
@@ -60,6 +61,7 @@ class NodeIdentity:
     aside: bool = False
     folder: Path | None = None
     endpoint: str = ""
+    backs: str = ""
 
     @property
     def has_copies(self) -> bool:
@@ -76,6 +78,15 @@ class NodeIdentity:
             dataclasses.replace(self, cluster_id=cluster_id, has_log=has_log).keep()
             self.cluster_id, self.has_log = cluster_id, has_log
 
+    def back(self, candidacy: str) -> None:
+        """Store which candidacy this node backs, before any member hears of it.
+
+        Raises:
+            OSError: It cannot be stored.
+        """
+        dataclasses.replace(self, backs=candidacy).keep()
+        self.backs = candidacy
+
     def runs_at(self, endpoint: str) -> None:
         """Store where this node runs, so that a copy of its data directory can look for it there."""
         if endpoint != self.endpoint:
@@ -90,7 +101,7 @@ class NodeIdentity:
             OSError: It cannot be written.
         """
         if self.folder is not None:
-            kept = ("node", "name", "generation", "cluster_id", "has_log", "aside", "endpoint")
+            kept = ("node", "name", "generation", "cluster_id", "has_log", "aside", "endpoint", "backs")
             content = json.dumps({key: getattr(self, key) for key in kept}).encode()
             replace_file(self.folder / _FILE, with_checksum(content))
 
@@ -205,6 +216,7 @@ def _identity(directory: Path, kept: dict[str, Any], lock_fd: int) -> NodeIdenti
         aside=bool(kept.get("aside", False)),
         folder=directory,
         endpoint=str(kept.get("endpoint", "")),
+        backs=str(kept.get("backs", "")),
     )
 
 

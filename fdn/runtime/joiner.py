@@ -51,6 +51,15 @@ class Joiner:
         self._feed: Callable[[Any], None] = lambda message: None
         self._joinings: list[Joining] = []
         self._told: set[NodeId] = set()  # the living that have told us who is in the cluster
+        self._found: tuple[str, ...] | None = None if settings.discovery.looks else ()
+        self._answered: dict[str, str] = {}  # the node id behind each seed
+
+    def seeds(self) -> dict[str, str] | None:
+        """Return the node that answered last at each address of `join` and of discovery; None before the first look."""
+        if self._found is None:
+            return None
+        listed = (*map(coordination_endpoint, self._settings.join), *self._found)
+        return {endpoint: self._answered.get(endpoint, "") for endpoint in listed}
 
     def start(self, rng: random.Random) -> None:
         """Start the healer."""
@@ -88,7 +97,11 @@ class Joiner:
         known = {
             endpoint for claim in self._claims.values() if self._knows(claim) for endpoint in claim.endpoints.values()
         }
+        if found:
+            self._note_found(seeds)
         if known.intersection(seeds):
+            if self._settings.expect:  # a founder must learn which member answers at each address
+                self._feed(SeedsFound(seeds) if found else SeedsAdded(seeds))
             return
         joining = Joining(seeds, self._loop.create_future(), self._loop.time(), has_key=bool(self._settings.key_file))
         self._joinings.append(joining)
@@ -108,11 +121,19 @@ class Joiner:
 
         Each is dialled until a living member is known there.
         """
-        self._feed(SeedsFound(tuple(coordination_endpoint(seed) for seed in seeds)))
+        endpoints = tuple(coordination_endpoint(seed) for seed in seeds)
+        self._note_found(endpoints)
+        self._feed(SeedsFound(endpoints))
+
+    def _note_found(self, endpoints: tuple[str, ...]) -> None:
+        self._found = endpoints
+        self._answered = {endpoint: node for endpoint, node in (self.seeds() or {}).items() if node}
 
     def on_seed(self, endpoint: str, outcome: Identity | Refused | ConnectionEvent) -> None:
         if isinstance(outcome, Identity):
             self._feed(SeedAnswered(endpoint, NodeId(outcome.node)))
+            if self._settings.expect and endpoint in (self.seeds() or map(coordination_endpoint, self._settings.join)):
+                self._answered[endpoint] = outcome.node
         for joining in self._joinings:
             joining.heard(endpoint, outcome, self._node, self._loop.time())
             if isinstance(outcome, Identity) and self._knows(self._claims.get(NodeId(outcome.node))):

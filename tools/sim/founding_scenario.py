@@ -33,6 +33,8 @@ class _Deployment:
     durable: bool = False
     lists_all: bool = False  # `join` names every node, not only the first
     expects: bool = False
+    surplus: int = 0  # further nodes with the same settings
+    lists_surplus: bool = False
     first_joins: bool = True
     shows_joiners: bool = True  # False: only the wait protects, so the plan has no long freezes
     begins: bool = True
@@ -47,6 +49,8 @@ _DEPLOYMENTS: Final = (
     _Deployment("hosts without data_dir", begins=False),
     _Deployment("address list", durable=True, lists_all=True, begins=False),
     _Deployment("address list with expect", durable=True, lists_all=True, expects=True),
+    _Deployment("expect on more nodes than the list names", durable=True, lists_all=True, expects=True, surplus=4),
+    _Deployment("expect on more nodes", durable=True, lists_all=True, expects=True, surplus=4, lists_surplus=True),
 )
 
 
@@ -56,9 +60,11 @@ class _Run:
     def __init__(self, simulation: Simulation, count: int) -> None:
         self.simulation = simulation
         self.deployment = _deployment_of(simulation)
-        self.names = _names(count)
+        self.expect = count if self.deployment.expects else 0
+        self.names = _names(count + self.deployment.surplus)
         self.nodes: dict[str, _Node] = {}
         self.stored: dict[str, str] = {}
+        self.backed: dict[str, str] = {}
         self.foundings = 0
 
     def running(self) -> list["_Node"]:
@@ -66,7 +72,7 @@ class _Run:
 
     def seeds_of(self, name: str) -> Sequence[str]:
         if self.deployment.lists_all:
-            return self.names
+            return self.names if self.deployment.lists_surplus else self.names[: self.expect or None]
         return self.names[:1] if self.deployment.first_joins or name != self.names[0] else ()
 
     def settings_of(self, name: str) -> Settings:
@@ -74,7 +80,7 @@ class _Run:
             bind=self._address(name),
             join=tuple(map(self._address, self.seeds_of(name))),
             data_dir=name if self.deployment.durable else "",
-            expect=len(self.names) if self.deployment.expects else 0,
+            expect=self.expect,
             insecure=True,
         )
 
@@ -136,7 +142,12 @@ class _Node:
                 self._send(peer, "")
         shown = run.running() if run.deployment.one_host and run.deployment.shows_joiners else ()
         joiners = {node.id: pid for pid, node in enumerate(shown)}
-        if self._rule.decide(self.cluster_id, self._members(), joiners, process.now).voters:
+        seeds = {name: name if name in (self.id, *self._heard) else "" for name in run.seeds_of(process.name)}
+        decision = self._rule.decide(
+            self.cluster_id, self._members(), joiners, process.now, run.backed.get(self.id, ""), seeds
+        )
+        run.backed[self.id] = decision.backs
+        if decision.voters:
             run.foundings += 1
             self._belong(f"group {run.foundings} of {self.id}")
 
@@ -151,7 +162,8 @@ class _Node:
         self._run.check()
 
     def _record(self) -> Member:
-        standing = Standing(self.cluster_id, founds=not self._rule.obstacle, expect=self._settings.expect)
+        backs = self._run.backed.get(self.id, "")
+        standing = Standing(self.cluster_id, founds=not self._rule.obstacle, expect=self._settings.expect, backs=backs)
         return Member(self.id, self._process.name, "alive", (1, 0), {}, {}, reachable=True, standing=standing)
 
     def _members(self) -> dict[str, Member]:
@@ -171,8 +183,12 @@ def _names(count: int) -> list[str]:
 
 
 def _plan(simulation: Simulation, count: int) -> tuple[Fault, ...]:
-    rng, names, deployment = simulation.world.rng("faults"), _names(count), _deployment_of(simulation)
+    rng, deployment = simulation.world.rng("faults"), _deployment_of(simulation)
+    names = _names(count + deployment.surplus)
     faults: list[Fault] = []
+    if deployment.surplus:  # each side has enough nodes for `expect`
+        side = tuple(rng.sample(names, count))
+        faults.append(Cut(0.0, rng.uniform(1.0, _FAULT_MAX_S), side, tuple(it for it in names if it not in side)))
     for at_s in (0.0, *(rng.uniform(0.0, _FAULTS_S) for _ in range(4))):
         # Each restart, mostly of the first node, coincides with the silence of some or all other nodes.
         victim = rng.choice([names[0], rng.choice(names)])

@@ -4,15 +4,17 @@ A group is founded in one of three ways:
 
 - A node without `join` founds on the first use of consensus.
 - A seed founds on the first use, after a wait for survivors. A seed is a node whose `join` names only itself.
-- Nodes with `expect=N` found when N of them have met.
+- Nodes with `expect=N` choose one founder when N of them have met. See `candidacy`.
 
 Any other node may merely be cut off from an existing group, so it never founds. `python3 -m tools sim founding` tests
 this module under crashes, freezes and partitions.
 """
 
-from collections.abc import Collection, Mapping
+import types
+from collections.abc import Mapping
 
 from fdn._dataclass import dataclass
+from fdn.coordination.founding.candidacy import FoundingField
 from fdn.runtime.view import Member
 from fdn.settings import Settings
 
@@ -27,11 +29,13 @@ class FoundingDecision:
         reason: Why no group answers yet, for error messages.
         voters: Node ids of the first voters, if this node founds now.
         founder: Node id of another member that must be asked to found.
+        backs: The candidacy that this node backs from now on. The driver stores it before it founds.
     """
 
     reason: str
     voters: tuple[str, ...] = ()
     founder: str = ""
+    backs: str = ""
 
 
 def obstacle_to_founding(settings: Settings, joins_only_itself: bool) -> str:
@@ -80,7 +84,13 @@ class FoundingRule:
         }
 
     def decide(
-        self, cluster_id: str, members: Mapping[str, Member], joiners: Mapping[str, int], now: float
+        self,
+        cluster_id: str,
+        members: Mapping[str, Member],
+        joiners: Mapping[str, int],
+        now: float,
+        backs: str = "",
+        seeds: Mapping[str, str] | None = types.MappingProxyType({}),
     ) -> FoundingDecision:
         """Decide the next step while consensus is wanted and this node holds no log.
 
@@ -89,15 +99,17 @@ class FoundingRule:
             members: The current view, by node id.
             joiners: Process ids, by node id, of the nodes on this host whose `join` names this node's address.
             now: Monotonic seconds.
+            backs: The candidacy that this node has backed so far.
+            seeds: The node that answered at each address of `join` and of discovery; None before the first look.
         """
         if cluster_id:
             return FoundingDecision(
                 f"no member that holds the log of cluster {cluster_id} can be reached; start one, "
                 "or stop all nodes and start them with empty data directories"
             )
-        live = [it for it in members.values() if it.status in ("alive", "suspect")]
         if self._expect:
-            return self._decide_together(live)
+            return self._decide_together(members, backs, seeds, now)
+        live = [it for it in members.values() if it.status in ("alive", "suspect")]
         able = [it for it in live if it.standing is not None and it.standing.founds]
         if not able:
             return _not_begun(
@@ -121,14 +133,16 @@ class FoundingRule:
                 return _not_begun(f"the nodes with `expect` found it: {', '.join(sorted(expecting))}")
         return FoundingDecision("it has not begun: this node is opening its log", voters=(self._me,))
 
-    def _decide_together(self, live: Collection[Member]) -> FoundingDecision:
-        count = self._expect
-        met = [(it, it.standing.witness) for it in live if it.standing is not None and it.standing.expect == count]
-        with_data = tuple(sorted(it.node for it, is_witness in met if not is_witness))
-        names = ", ".join(sorted(it.name for it, _ in met))
-        is_due = len(met) >= count and with_data[:1] == (self._me,)
-        reason = f"it begins when {count} nodes with expect={count} have met: {names}"
-        return FoundingDecision(reason, voters=with_data if is_due else ())
+    def _decide_together(
+        self, members: Mapping[str, Member], backs: str, seeds: Mapping[str, str] | None, now: float
+    ) -> FoundingDecision:
+        if self._me not in members or (me := members[self._me]).standing is None:
+            return FoundingDecision("it has not begun: this node is starting", backs=backs)
+        field = FoundingField(me, members, seeds)
+        backs = field.backed(backs, f"{self._me}/{me.incarnation[0]}/{now:.6f}")
+        reason = field.lack(backs)
+        voters = () if reason else field.voters()
+        return FoundingDecision(reason or "it has not begun: this node is opening its log", voters, backs=backs)
 
 
 def _not_begun(why: str) -> FoundingDecision:

@@ -27,8 +27,9 @@ class Founding:
     """One node's part in founding. It belongs to the control plane's loop.
 
     Args:
-        on_changed: Called when `may_found` has changed.
+        on_changed: Called when `may_found` or the backed candidacy has changed.
         report: Takes the description of two groups that have met, and an empty text when that is over.
+        seeds: Returns the node that answered at each address of `join` and of discovery.
     """
 
     def __init__(
@@ -38,6 +39,7 @@ class Founding:
         loop: asyncio.AbstractEventLoop,
         on_changed: Callable[[], None],
         report: Callable[[str], None],
+        seeds: Callable[[], Mapping[str, str] | None] = dict,
     ) -> None:
         self._settings = settings
         self._identity = identity
@@ -45,6 +47,7 @@ class Founding:
         self._loop = loop
         self._on_changed = on_changed
         self._report = report
+        self._seeds = seeds
         self._endpoint = ""
         self._join = [coordination_endpoint(seed) for seed in settings.join]
         self._rule = FoundingRule(identity.node, settings, loop.time())
@@ -76,7 +79,17 @@ class Founding:
         cluster_id, members = self._identity.cluster_id, self._members
         is_due = self._endpoint and self.may_found and not cluster_id
         joiners = joiners_of(self._settings.cluster, self._endpoint, members) if is_due else {}
-        return self._rule.decide(cluster_id, members, joiners, self._loop.time())
+        return self._rule.decide(cluster_id, members, joiners, self._loop.time(), self._identity.backs, self._seeds())
+
+    def back(self, candidacy: str) -> None:
+        """Store and gossip which candidacy this node backs.
+
+        Raises:
+            OSError: The data directory cannot be written.
+        """
+        if candidacy != self._identity.backs:
+            self._identity.back(candidacy)
+            self._on_changed()
 
     def on_view(self, members: Mapping[str, Member]) -> None:
         """Take a new view, and forget the rivals that have joined this group."""

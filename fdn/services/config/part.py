@@ -88,7 +88,7 @@ class ConfigPart(Part):
         return [PendingMove(what, "; ".join(f"{name}: {fault}" for name, fault in faults.items()))]
 
     def is_safe_to_stop(self) -> StopSafety:
-        if self._is_cut_off_state() and not self._replica.is_shared():
+        if self._is_cut_off_state() and not heirs(self.kernel.consensus.members):
             return StopSafety(("the only copy of the configuration's overrides and unreleased edits",))
         return StopSafety()
 

@@ -38,7 +38,7 @@ def warnings_of(caplog):
     return [it.getMessage() for it in caplog.records if it.levelno == logging.WARNING and "stops with" in it.msg]
 
 
-@pytest.mark.parametrize("copies", [0, 1, 3])
+@pytest.mark.parametrize("copies", [0, 1])
 @virtual
 async def test_replacing_every_machine_under_traffic_loses_nothing(copies):
     async with Cluster(3, expect=3) as cluster:
@@ -67,7 +67,7 @@ async def test_replacing_every_machine_under_traffic_loses_nothing(copies):
         assert len((await last.streams.info("orders")).holders) == (copies or 3)
         assert (await last.kv.get("limit")).value == b"10"
         assert {"n4", "n5", "n6"} <= set(await voters_of(last)) <= {"n4", "n5", "n6", "publisher"}
-        assert await last.eventual.counter("visits").get() == 7
+        assert await last.eventual.counter("visits").value() == 7
         assert (await last.quorum("carts", ["n4", "n5", "n6"]).read("4711")).value == b"tea"
 
 

@@ -1,0 +1,109 @@
+"""How nodes with `expect=N` choose one founder, however many they are and whatever each of them sees. Pure.
+
+The node with the lowest id stands as a candidate. Every other node backs one candidacy at a time, on disk and in its
+record, until the candidate withdraws. A candidate founds when its backers, itself included, are
+
+- at least N nodes, and a majority of the nodes with `expect=N` that it knows, and
+- a majority of the addresses in `join` and from discovery. Half of them suffices with the lowest address.
+
+Nodes that share their settings share the addresses, so any two such majorities have a backer in common.
+"""
+
+from collections.abc import Collection, Mapping
+from typing import Final
+
+from fdn.runtime.view import Member
+from fdn.transports.channel import Channel
+
+__all__ = ("FoundingField",)
+
+_LIVING: Final = ("alive", "suspect")
+
+
+class FoundingField:
+    """The nodes with `expect=N`, as one of them sees them now.
+
+    Args:
+        me: This node.
+        members: The current view, by node id.
+        seeds: The node that answered at each address of `join` and of discovery; None before the first look.
+    """
+
+    def __init__(self, me: Member, members: Mapping[str, Member], seeds: Mapping[str, str] | None) -> None:
+        assert me.standing is not None
+        self._me = me
+        self._count = me.standing.expect
+        self._members = members
+        self._living = {node: it for node, it in members.items() if it.status in _LIVING}
+        told = {node: it.standing for node, it in self._living.items() if it.standing is not None}
+        self._met = {node: standing for node, standing in told.items() if standing.expect == self._count}
+        self._untold = [it.name for node, it in self._living.items() if node not in told]
+        self._has_looked = seeds is not None
+        listeners = {it.endpoints.get(Channel.COORDINATION.value): node for node, it in self._living.items()}
+        self._seeds = {address: listeners.get(address, node) for address, node in (seeds or {}).items()}
+
+    def voters(self) -> tuple[str, ...]:
+        """Return the first voters, the rightful candidate first."""
+        return tuple(sorted(node for node, standing in self._met.items() if not standing.witness))
+
+    def backed(self, backs: str, new: str) -> str:
+        """Return the candidacy that this node backs next. `new` names a candidacy of its own that it has never used."""
+        candidate = _candidate_of(backs)
+        if candidate not in ("", self._me.node) and not self._has_ended(backs):
+            return backs
+        if self.voters()[:1] == (self._me.node,) and not self._shortfall(self._met):
+            return backs if candidate == self._me.node else new
+        standing = (it.backs for node, it in self._met.items() if _candidate_of(it.backs) == node != self._me.node)
+        return min(standing, default="")
+
+    def lack(self, backs: str) -> str:
+        """Return why this node does not found now; empty if it does."""
+        candidate = _candidate_of(backs)
+        if candidate not in ("", self._me.node, *self._living):
+            name = candidate.rpartition("-")[0] or candidate
+            return f"it may have begun on {name}, which cannot be reached; start {name}, or empty every data_dir"
+        if shortfall := self._shortfall(self._met):
+            return shortfall
+        # The first version backs nobody, and leaves the founding to the lowest id.
+        backers = {node for node, it in self._met.items() if it.backs == backs or self._living[node].is_outdated}
+        if candidate != self._me.node or self._shortfall(backers | {candidate}):
+            return f"it begins when {self._names(self._met)} have chosen their founder"
+        return ""
+
+    def _shortfall(self, nodes: Collection[str]) -> str:
+        """Return why `nodes` are too few to found; empty if they suffice."""
+        if len(nodes) < self._count or 2 * len(nodes) <= len(self._met):
+            return f"it begins when {self._count} nodes with expect={self._count} have met: {self._names(nodes)}"
+        if self._untold:
+            return f"it begins when the records of {', '.join(sorted(self._untold))} have arrived"
+        if not self._has_looked:
+            return "it begins when discovery has answered"
+        seeds = self._seeds
+        absent = sorted(it for it, node in seeds.items() if node not in nodes and not self._abstains(node))
+        if absent and (2 * len(absent) > len(seeds) or (2 * len(absent) == len(seeds) and absent[0] == min(seeds))):
+            return (
+                f"it begins when most of the {len(seeds)} addresses from `join` and discovery have answered; "
+                f"start the nodes at {', '.join(absent[:8])}, or remove those addresses"
+            )
+        return ""
+
+    def _abstains(self, node: str) -> bool:
+        """Return whether a seed can back no rival, because it has another `expect` or has left."""
+        member = self._members.get(node)
+        return member is not None and node not in self._met and member.status != "dead"
+
+    def _has_ended(self, candidacy: str) -> bool:
+        """Return whether a candidate has surely given up. A silent candidate may have founded."""
+        member = self._members.get(_candidate_of(candidacy))
+        if member is not None and member.status in _LIVING:
+            return member.standing is not None and member.standing.backs != candidacy
+        name = _candidate_of(candidacy).rpartition("-")[0]
+        is_replaced = any(it.name == name for it in self._living.values())  # it has restarted without its data
+        return is_replaced or (member is not None and member.status == "left")
+
+    def _names(self, nodes: Collection[str]) -> str:
+        return ", ".join(sorted(self._living[node].name for node in nodes))
+
+
+def _candidate_of(candidacy: str) -> str:
+    return candidacy.partition("/")[0]

@@ -1,0 +1,94 @@
+"""`soak founding`: 3 to 7 processes that share their settings start at one moment, again and again.
+
+Each start must end in one consensus group: one founder, one cluster id, and a write that every node reads.
+"""
+
+import argparse
+import contextlib
+import json
+import random
+import socket
+import statistics
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from fdn.errors import Error
+from fdn.testing import NodeProcess, ProcessCluster
+from fdn.testing.node_process import LaunchPlan
+
+__all__ = ("run", "start_together")
+
+_PORTS: Final = range(27400, 27800, 4)  # below the ports that Linux gives to outgoing connections
+_FOUNDED: Final = "begins here"
+_WAIT_S: Final = 90.0
+
+
+def run(arguments: Sequence[str]) -> int:
+    """Start the clusters one after another. Returns 1 unless each start gave exactly one group."""
+    parser = argparse.ArgumentParser(prog="python3 -m tools soak founding", description=__doc__)
+    parser.add_argument("--starts", type=int, default=10, metavar="N", help="clusters to start (10)")
+    parser.add_argument("--seed", type=int, default=0, help="chooses `expect`, `join` and the order of the nodes (0)")
+    parser.add_argument("--json", action="store_true", help="for programs")
+    options = parser.parse_args(arguments)
+    rng, rows = random.Random(options.seed), []
+    for number in range(options.starts):
+        count = 3 + number % 5
+        rows.append(start_together(count, rng.choice([3, 3, 3, 2, 1]), rng.choice([1, 3, 3, count]), rng))
+        print(f"start {number + 1} of {options.starts}: {rows[-1]}", file=sys.stderr, flush=True)
+    result = {
+        "starts": len(rows),
+        "two_groups": sum(max(row["founders"], row["cluster_ids"]) > 1 for row in rows),
+        "no_group": sum(bool(row["error"]) for row in rows),
+        "first_write_s": {
+            "p50": statistics.median(it["seconds"] for it in rows),
+            "max": max(it["seconds"] for it in rows),
+        },
+    }
+    print(json.dumps(result | {"rows": rows}, indent=2) if options.json else result)
+    return 1 if result["two_groups"] or result["no_group"] else 0
+
+
+def start_together(count: int, expect: int, listed: int, rng: random.Random) -> dict[str, Any]:
+    """Start `count` nodes with one `expect`, and a `join` that lists `listed` of them. Returns what they founded."""
+    row: dict[str, Any] = {"nodes": count, "expect": expect, "listed": listed, "error": ""}
+    addresses = [f"tcp://127.0.0.1:{port}" for port, _ in zip(_free_ports(), range(count), strict=False)]
+    join = rng.sample(addresses, listed)
+    with ProcessCluster() as cluster, contextlib.ExitStack() as stack:
+        settings = Path(cluster.folder, "shared.toml")
+        settings.write_text(f"expect = {expect}\njoin_timeout_s = {_WAIT_S}\n", encoding="utf-8")
+        nodes = []
+        for number, address in enumerate(addresses, 1):
+            plan = LaunchPlan(
+                cluster.folder, cluster.environment, "test", address, arguments=("--config", str(settings))
+            )
+            nodes.append(NodeProcess(f"n{number}", plan, lambda _: join))
+        began_at, ids = time.monotonic(), set()
+        for node in rng.sample(nodes, count):
+            node.launch(join)
+            stack.callback(node.close)
+        try:
+            for node in nodes:
+                node.wait_ready()
+            with nodes[0].client(_WAIT_S) as client:
+                client.kv.put("founded", "yes", timeout=_WAIT_S)
+            row["seconds"] = round(time.monotonic() - began_at, 1)
+            for node in nodes:
+                with node.client(_WAIT_S) as client:
+                    if client.kv.get("founded", timeout=_WAIT_S) is None:
+                        row["error"] = f"{node.name} does not read the write"
+                    ids.add(client.call("fdn.raft.status", {}, channel="coordination")["cluster_id"])
+        except (Error, AssertionError) as error:
+            row |= {"error": str(error)[-500:], "seconds": _WAIT_S}
+        return row | {"founders": sum(_FOUNDED in node.log for node in nodes), "cluster_ids": len(ids - {""})}
+
+
+def _free_ports() -> Iterator[int]:
+    """Yield base ports whose four channels are free."""
+    for base in _PORTS:
+        with contextlib.suppress(OSError):
+            for port in range(base, base + 4):
+                socket.create_server(("127.0.0.1", port)).close()
+            yield base
