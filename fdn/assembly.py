@@ -482,6 +482,7 @@ class Assembly:
                 audit=None if self._access is None else self._access.audit,
                 loop_lag=self._loop_lag,
                 load=parts.load,
+                started=parts.get,
                 problems=parts.problems,
                 allows=None if self._access is None else self._access.permissions.allows,
                 control=self._control,

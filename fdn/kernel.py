@@ -44,6 +44,7 @@ class Kernel(msgspec.Struct, frozen=True, kw_only=True):
     audit: Callable[..., None] | None  # `AuditLog.write`; None for a node without keys
     loop_lag: HistogramMetric  # of the user's loop
     load: Callable[[str], Awaitable[Any]]  # returns another part by name, started
+    started: Callable[[str], Any]  # returns another part by name if it has started, or None
     problems: Callable[[str], Awaitable[list[Any]]]  # returns each `Problem` that the parts of one plane report
     allows: Callable[[str, str, str], bool] | None  # whether a peer may do an act to a subject; None without keys
 

@@ -322,6 +322,10 @@ class Events:
         handled = (each.cancel() for each in subscriptions if isinstance(each, HandledSubscription))
         await asyncio.gather(*self._tasks, *handled, return_exceptions=True)
 
+    def subscriptions(self) -> list[Subscription[Any]]:
+        """Return this node's open subscriptions."""
+        return list(self._here)
+
     def stats(self) -> EventsStats:
         dropped, failed, expired = self._here.counts()
         publisher = self.publisher

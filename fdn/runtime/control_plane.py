@@ -33,6 +33,7 @@ from fdn.runtime.own_record import OwnRecord
 from fdn.runtime.pump import CorePump, Driven
 from fdn.runtime.route_driver import RELAY, RELAY_FEATURE, RouteDriver
 from fdn.runtime.sessions import Session
+from fdn.runtime.stall_watch import Stall
 from fdn.runtime.view import EMPTY_VIEW, NodeRecord, Standing, View
 from fdn.runtime.view_pacer import ViewPacer
 from fdn.settings import Settings
@@ -191,6 +192,11 @@ class ControlPlane:
     def is_well(self) -> bool:
         """Whether the user's loop turns, or has not stood for long."""
         return self._own.is_well
+
+    @property
+    def stalls(self) -> list[Stall]:
+        """The latest blocks of the user's loop, oldest first."""
+        return list(self._own.watch.stalls)
 
     def send_clients_away(self) -> None:
         """Tell clients that this node will stop; each goes elsewhere once it has its answers. Spec: section 5."""

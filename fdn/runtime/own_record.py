@@ -121,6 +121,7 @@ class OwnRecord:
             return
         now = self._loop.time()
         lag, where = self.watch.lag_s(now), self._data_side.where()
+        self.watch.note_stall(where, now)
         _log.warning(
             "the event loop has been blocked for %.1f s: %s",
             lag,

@@ -4,12 +4,24 @@ A node whose user loop is wedged must not look healthy: the lag is gossiped, and
 reachable. Pure: the driver sends the beats and tells of the answers.
 """
 
+import collections
 import enum
+from typing import Final, NamedTuple
 
 from fdn.runtime.view import NodeState
 from fdn.topologies.swim import Tick
 
-__all__ = ("StallAction", "StallWatch")
+__all__ = ("Stall", "StallAction", "StallWatch")
+
+_STALLS_MAX: Final = 200
+
+
+class Stall(NamedTuple):
+    """One block of the user's loop: its start, its length, and the blocking code."""
+
+    at: float
+    lag_s: float
+    where: str
 
 
 class StallAction(enum.Enum):
@@ -26,6 +38,9 @@ class StallWatch:
         interval_s: Seconds between beats.
         warn_s: Lag from which the node is `STALLED`.
         max_s: Lag from which it is `WEDGED`.
+
+    Attributes:
+        stalls: The latest blocks, oldest first.
     """
 
     def __init__(self, interval_s: float, warn_s: float, max_s: float) -> None:
@@ -37,6 +52,7 @@ class StallWatch:
         self.state = NodeState.SERVING
         self.last_lag_s = 0.0
         self.worst_lag_s = 0.0
+        self.stalls: collections.deque[Stall] = collections.deque(maxlen=_STALLS_MAX)
 
     def handle(self, input: Tick, now: float) -> list[StallAction]:
         """Look at the time."""
@@ -55,6 +71,8 @@ class StallWatch:
             return False
         self.last_lag_s = now - self._asked_at
         self.worst_lag_s = max(self.worst_lag_s, self.last_lag_s)
+        if self.stalls and self.stalls[-1].at == self._asked_at:
+            self.stalls[-1] = self.stalls[-1]._replace(lag_s=self.last_lag_s)
         self._asked_at = None
         self._next_at = now + self._interval_s
         return self._become(NodeState.SERVING)
@@ -66,6 +84,11 @@ class StallWatch:
             return False
         self.worst_lag_s = max(self.worst_lag_s, lag)
         return self._become(NodeState.WEDGED if lag >= self._max_s else NodeState.STALLED)
+
+    def note_stall(self, where: str, now: float) -> None:
+        """Record the block under way, once."""
+        if self._asked_at is not None and not (self.stalls and self.stalls[-1].at == self._asked_at):
+            self.stalls.append(Stall(self._asked_at, self.lag_s(now), where))
 
     def lag_s(self, now: float) -> float:
         """Seconds that the beat under way has waited; 0.0 if none is."""

@@ -24,6 +24,7 @@ PROCESS_METRICS: Final = {
     "fdn_disk_free_bytes": "Free space on the file system of data_dir.",
     "fdn_disk_size_bytes": "Size of the file system of data_dir.",
     "fdn_container_memory_bytes": "Memory charged to the control group, page cache included.",
+    "fdn_container_memory_working_bytes": "Memory of the limited control group, without the page cache.",
     "fdn_container_memory_limit_bytes": "Lowest memory limit of the control group and its parents.",
     "fdn_container_cpu_limit_cores": "Lowest processor quota of the control group and its parents.",
     "fdn_container_pids_limit": "Lowest limit on processes and threads of the control group and its parents.",
@@ -94,21 +95,25 @@ def container_values(root: Path) -> dict[str, float]:
         controllers, _, path = line.partition(":")[2].partition(":")
         if not {"", "cpu", "memory", "pids"} & set(controllers.split(",")):
             continue
-        own = Path(path.lstrip("/"))
+        own, mount = Path(path.lstrip("/")), f"{root}/sys/fs/cgroup/{controllers}"
+        if not os.path.isdir(mount):  # the line `cpuacct,cpu` belongs to the folder `cpu,cpuacct`
+            mount = f"{root}/sys/fs/cgroup/{','.join(sorted(controllers.split(',')))}"
         for group in (own, *own.parents):
             with contextlib.suppress(ValueError, IndexError, ZeroDivisionError):
-                for name, value in _group_values(f"{root}/sys/fs/cgroup/{controllers}/{group}"):
+                for name, value in _group_values(f"{mount}/{group}"):
                     if "limit" not in name:
                         values.setdefault(name, value)
                     elif 0 < value < values.get(name, _UNLIMITED):
                         values[name] = value
+                        if "memory" in name:  # all processes below that group share its limit
+                            values.update(_working_memory(f"{mount}/{group}"))
     return values
 
 
 def _group_values(folder: str) -> Iterator[tuple[str, float]]:
     for name, files in (
         ("container_memory_bytes", ("memory.current", "memory.usage_in_bytes")),
-        ("container_memory_limit_bytes", ("memory.max", "memory.limit_in_bytes")),
+        ("container_memory_limit_bytes", ("memory.max", "memory.high", "memory.limit_in_bytes")),
         ("container_pids_limit", ("pids.max",)),
     ):
         yield from ((name, int(word)) for file in files for word in _words(f"{folder}/{file}") if word != "max")
@@ -119,6 +124,16 @@ def _group_values(folder: str) -> Iterator[tuple[str, float]]:
     for key, per_second in (("throttled_usec", 1e6), ("throttled_time", 1e9)):
         if key in stat:
             yield "container_cpu_throttled_seconds_total", _number_after(key, stat) / per_second
+
+
+def _working_memory(folder: str) -> Iterator[tuple[str, float]]:
+    charged = _words(f"{folder}/memory.current") or _words(f"{folder}/memory.usage_in_bytes")
+    stat = _words(f"{folder}/memory.stat")
+    prefix = "total_" if "total_inactive_file" in stat else ""  # version 1 counts the subgroups only under this prefix
+    if charged and f"{prefix}inactive_file" in stat:
+        lists = (f"{prefix}{name}_file" for name in ("inactive", "active"))
+        cache = sum(_number_after(key, stat) for key in lists if key in stat)
+        yield "container_memory_working_bytes", max(0, int(charged[0]) - cache)
 
 
 def _number_after(key: str, words: list[str]) -> int:
