@@ -64,6 +64,7 @@ if TYPE_CHECKING:
     from fdn.messages.blob import Blob
     from fdn.messages.interceptors import Incoming, Interceptor, Outgoing
     from fdn.messages.observers import Observer
+    from fdn.messages.published import Published
     from fdn.messages.spans import keep_trace
     from fdn.metrics.api import Metrics
     from fdn.node import Node
@@ -159,6 +160,7 @@ __all__ = (
     "PatternWatch",
     "Policy",
     "Property",
+    "Published",
     "Put",
     "Queue",
     "QuorumRegisters",
@@ -226,6 +228,7 @@ _HOMES: Final = {
     "EventualSet": "fdn.coordination.eventual",
     "Fact": "fdn.runtime.facts",
     "Gap": "fdn.events.queue",
+    "Published": "fdn.messages.published",
     "Gate": "fdn.coordination.latch",
     "Get": "fdn.consensus.machine.commands",
     "Health": "fdn.registry.instance",

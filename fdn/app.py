@@ -18,6 +18,7 @@ from fdn.messages.subjects import valid_pattern, valid_queue
 from fdn.registry.check import Looking, checks_of
 from fdn.registry.description import Description
 from fdn.runtime.schedule import Interval, Schedule
+from fdn.settings.streams import checked_stream
 
 if TYPE_CHECKING:
     from fdn.node import Node
@@ -46,6 +47,7 @@ class App(AppContents):
         name: The app's name.
         services: The declared services.
         subscriptions: The declared subscriptions.
+        streams: The declared durable streams, by name.
         timers: The declared timers.
         lifespans: The declared lifespans.
         interceptors: The app's interceptors.
@@ -145,6 +147,38 @@ class App(AppContents):
             return handler
 
         return declare
+
+    def stream(
+        self,
+        name: str,
+        subjects: str | Sequence[str],
+        *,
+        copies: int | None = None,
+        keep: Duration | None = None,
+        events_max: int | None = None,
+        bytes_max: int | str | None = None,
+        dedup_window: Duration | None = None,
+    ) -> None:
+        """Declare a durable stream. `fdn.StreamSettings` describes the options.
+
+        A node with this app creates or updates the stream when it starts. It stores each event of these subjects, or
+        raises an error. `[streams.NAME]` in the node's settings overrides this declaration.
+
+        Raises:
+            ConfigError: A value is invalid, or the app declares the stream twice.
+        """
+        options = {
+            "copies": copies,
+            "keep": keep,
+            "events_max": events_max,
+            "bytes_max": bytes_max,
+            "dedup_window": dedup_window,
+        }
+        stream = checked_stream(
+            name, {"subjects": subjects} | {key: it for key, it in options.items() if it is not None}
+        )
+        if self.streams.setdefault(name, stream) != stream:
+            raise ConfigError(f"the app {self.name!r} declares the stream {name} twice", hint="keep one declaration")
 
     def every(
         self,

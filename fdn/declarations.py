@@ -1,18 +1,22 @@
 """The contents of an app, as data. A node reads them; `fdn.app` adds the decorators and `run`."""
 
+import dataclasses
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
 from fdn._dataclass import dataclass
+from fdn.errors import ConfigError
 from fdn.events.handlers import OrderedBy
 from fdn.messages.interceptors import Interceptor
 from fdn.messages.observers import Observer
 from fdn.registry.check import Check
 from fdn.registry.description import Description
 from fdn.runtime.schedule import Schedule
+from fdn.settings import Settings
+from fdn.settings.streams import StreamSettings
 
-__all__ = ("AppContents", "Declared", "DeclaredSubscription", "DeclaredTimer")
+__all__ = ("AppContents", "Declared", "DeclaredSubscription", "DeclaredTimer", "with_streams")
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +71,7 @@ class AppContents:
         self.name = name
         self.services: list[Declared] = []
         self.subscriptions: list[DeclaredSubscription] = []
+        self.streams: dict[str, StreamSettings] = {}
         self.timers: list[DeclaredTimer] = []
         self.lifespans: list[Callable[[Any], AbstractAsyncContextManager[Any]]] = []
         self.interceptors = list(interceptors)
@@ -75,3 +80,20 @@ class AppContents:
     def __repr__(self) -> str:
         services, patterns = [each.name for each in self.services], [each.pattern for each in self.subscriptions]
         return f"<App {self.name!r} services={services} subscriptions={patterns} timers={len(self.timers)}>"
+
+
+def with_streams(settings: Settings, apps: Sequence[AppContents]) -> Settings:
+    """Return `settings` with the streams that `apps` declare. A stream in `settings` overrides its namesake.
+
+    Raises:
+        ConfigError: Two apps declare one stream differently.
+    """
+    streams: dict[str, StreamSettings] = {}
+    for app in apps:
+        for name, stream in app.streams.items():
+            if streams.setdefault(name, stream) != stream and name not in settings.streams:
+                raise ConfigError(
+                    f"two apps declare the stream {name} differently: {streams[name]} and {stream}",
+                    hint="declare the stream in one app, or with equal arguments",
+                )
+    return dataclasses.replace(settings, streams={**streams, **settings.streams}) if streams else settings

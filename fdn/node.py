@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING, Any
 from fdn.assembly import TransportFactory
 from fdn.call_site import raise_site
 from fdn.context import scope_var
-from fdn.declarations import AppContents
+from fdn.coordination.founding.joiners import joiners_of, shows_joiners
+from fdn.declarations import AppContents, with_streams
 from fdn.durations import Duration, to_seconds
 from fdn.errors import ConfigError, Error, Overloaded
 from fdn.handlers.draining import DrainReport, DrainStage, Stage, drain
@@ -111,7 +112,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             if not isinstance(app, AppContents):
                 raise ConfigError(f"Node({app!r}): expected apps, then settings", hint="a name is given as name=...")
         super().__init__(
-            _override(settings or Settings(), overrides),
+            with_streams(_override(settings or Settings(), overrides), apps),
             (*interceptors, *(one for app in apps for one in app.interceptors)),
             observer=combined((*observers, *(one for app in apps for one in app.observers))),
             inline=control == "inline",
@@ -371,7 +372,15 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         if self.settings.joins:
             await self._host.run(self._control.wait_settled(_SETTLE_S))
         self._on_view(await self._host.call(self._control.view))
-        self._events.gate.joined(self._view, was_member=bool(kept.cluster_id))
+        self._events.gate.joined(self._view, was_member=bool(kept.cluster_id), is_dialled=self._may_be_dialled())
+
+    def _may_be_dialled(self) -> bool:
+        """Return whether this node is alone, while members of an earlier cluster may be dialling its address."""
+        if len(self._view.members) > 1:
+            return False
+        if shows_joiners(self.endpoint):
+            return bool(joiners_of(self.settings.cluster, self.endpoint, [self.id]).keys() - {self.id})
+        return self.settings.joins
 
     async def _begin_work(self) -> None:
         """Enter the lifespans, as a member that can call others; offer what the apps serve only then.
@@ -384,6 +393,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
                 await self._lifespans.enter()
             if self._serves_late:
                 await self._add_declared()
+            if consumers := self._parts.get("consumers"):
+                await consumers.check_declared()
             await self._own_services.start(_SETTLE_S)
             self._announcer.is_offering = True
             if self._apps:

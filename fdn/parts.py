@@ -182,12 +182,12 @@ PARTS: Final = [
         },
         requests={
             **_each("fdn.stream", "find read join pull settle", Permission("subscribe", "{pattern}")),
-            **_each("fdn.stream", "groups group.delete dead.ls dead.show dead.retry dead.drop", ADMIN),
+            **_each("fdn.stream", "groups group.update group.delete dead.ls dead.show dead.retry dead.drop", ADMIN),
         },
         page="fdn.services.streams.page",
         readings="fdn.services.streams.readings:consumer_readings",
         owns=("fdn.services.streams",),
-        audited=("fdn.stream.group.delete", "fdn.stream.dead.retry", "fdn.stream.dead.drop"),
+        audited=("fdn.stream.group.update", "fdn.stream.group.delete", "fdn.stream.dead.retry", "fdn.stream.dead.drop"),
         drains_before="calls",
     ),
     PartOf(

@@ -37,6 +37,7 @@ __all__ = ("command",)
     help="Return once the node has accepted responsibility for delivering each event.",
 )
 @click.option("--id", "event_id", help="A durable stream stores events with one id once within its window.")
+@click.option("--durable", is_flag=True, help="Fail unless a durable stream stores the event.")
 @click.pass_obj
 def command(
     invocation: Invocation,
@@ -52,6 +53,7 @@ def command(
     key: str | None,
     priority: int,
     event_id: str | None,
+    durable: bool,
 ) -> None:
     """Publish events.
 
@@ -66,11 +68,12 @@ def command(
     if items is not None and event_id is not None:
         raise click.UsageError("--id names one event: leave it out with --items")
     payload = read_payload(body, fields, as_bytes)
-    named: dict[str, Any] = {} if event_id is None else {"id": event_id}
-    published = 0
+    options: dict[str, Any] = {"headers": headers, "key": key, "priority": priority, "delivery": delivery}
+    published = duplicates = 0
     with connected(invocation) as client:
         for each in [payload] * count if items is None else items_of(items):
-            client.publish(subject, each, headers=headers, key=key, priority=priority, delivery=delivery, **named)
+            receipt = client.publish(subject, each, id=event_id, durable=durable, **options)
             published += 1
+            duplicates += receipt is not None and bool(receipt.duplicate)
         client.flush()
-    invocation.emit({"subject": subject, "published": published})
+    invocation.emit({"subject": subject, "published": published} | ({"duplicates": duplicates} if event_id else {}))

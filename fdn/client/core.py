@@ -424,7 +424,7 @@ class Core(Owner):
             case Kind.CALL | Kind.CAST if channel == "data":
                 self._on_call(received, now)
             case Kind.ACK if channel == "events" and received.id in self._calls:
-                self._calls.pop(received.id).finish(None)
+                self._calls.pop(received.id).finish(received.body)
             case Kind.CREDIT if received.to == _TO_CALLEE and received.id in self._calls:
                 self._calls[received.id].on_request_credit(received.body)
             case Kind.CREDIT if received.to == _TO_CALLER and received.id in self._jobs:
@@ -441,6 +441,7 @@ class Core(Owner):
                     self._rest(now)
             case Kind.CORE if received.to == "fdn.streams":
                 self.stream_changes += 1
+                self.connection.links["events"].has_streams = True
             case Kind.UNDECODABLE:
                 self._on_undecodable(channel, received, now)
 
@@ -457,7 +458,7 @@ class Core(Owner):
             failed = received._replace(kind=Kind.END if is_request else Kind.ERROR, body=to_wire(error))
             self.on_envelope(channel, failed, now)
         else:
-            self._warn_once(f"dropped a message for {received.to!r}: {error.message}")
+            self.warn_once(f"dropped a message for {received.to!r}: {error.message}")
             if kind == Kind.EVENT and received.id in self._inboxes:
                 self._inboxes[received.id].skip(received.meta.get(Meta.MISSED))
             elif kind == Kind.CAST and received.to in self._services:
@@ -473,7 +474,8 @@ class Core(Owner):
         """Log a warning."""
         self._effects.append(LogNotice(text, True))
 
-    def _warn_once(self, text: str) -> None:
+    def warn_once(self, text: str) -> None:
+        """Log a warning, unless it was logged before."""
         if text not in self._warnings and len(self._warnings) < _WARNINGS_MAX:
             self._warnings.add(text)
             self.warn(text)
@@ -482,7 +484,7 @@ class Core(Owner):
 
     def _on_answer(self, channel: str, received: ReceivedEnvelope) -> None:
         if received.kind == Kind.ERROR and isinstance(error := from_wire(received.body), Denied):
-            self._warn_once(f"denied by the node: {error.message}")
+            self.warn_once(f"denied by the node: {error.message}")
         pending = self._calls.get(received.id)
         if pending is not None and pending.channel == channel:
             cancels = pending.on_answer(received)

@@ -27,6 +27,7 @@ from fdn.errors import (
     may_have_run,
     retry_needs_s,
 )
+from fdn.messages.published import Published
 from fdn.messages.subjects import Patterns, valid_event_id, valid_pattern, valid_queue, valid_subject
 
 __all__ = ("END", "FOREVER", "Steps", "Verbs", "node_timeout_s", "resolved")
@@ -41,6 +42,7 @@ _PING: Final = "fdn.node.ping"
 _RETRY_PAUSE_S: Final = 0.02  # before the second further try, as in `fdn.Retry`; the first goes out at once
 _RETRY_PAUSE_S_MAX: Final = 1.0
 _DELIVERIES: Final = ("at_most_once", "at_least_once", "effectively_once")
+_DETAILED: Final = {"detailed": True}
 _NODE_SHARE: Final = 0.9  # of a timeout, so that the node's error arrives before the client gives up
 _NODE_TIMEOUT_S_MAX: Final = 3600.0  # older nodes refuse more
 _SEQUENCE_MASK: Final = 2**63 - 1
@@ -64,6 +66,7 @@ class Verbs:
         self._chance = chance
         self._connection = core.connection
         self._stored: Patterns[bool] = Patterns()  # the subjects of durable streams
+        self._stored_patterns: set[str] = set()
         self._stored_as_of = 0  # a value of `core.stream_changes`
 
     def connect(self) -> Steps[None]:
@@ -215,7 +218,10 @@ class Verbs:
         valid_subject(subject)
         body, headers = encode(payload), headers_of(headers)
         yield from self._linked("events", self._deadline_at(None))
-        if not self.core.stream_changes or not (yield from self._store(subject, body, headers, wishes, None, False)):
+        if (
+            not self.core.stream_changes
+            or (yield from self._store(subject, body, headers, wishes, None, False)) is None
+        ):
             self.core.publish(subject, body, headers, wishes)
 
     def publish_surely(
@@ -224,25 +230,29 @@ class Verbs:
         payload: Any,
         headers: Mapping[str, str] | None,
         wishes: Mapping[int, Any] | None,
-        delivery: str,
+        delivery: str | None,
         id: str | None = None,
-    ) -> Steps[None]:
-        """Send an event, to one node after the other, until one has taken it over."""
+        durable: bool = False,
+    ) -> Steps[Published | None]:
+        """Send an event to one node after the other, until one has taken it. `id` and `durable` give a receipt."""
         valid_subject(subject)
+        delivery = _DELIVERIES[0] if delivery is None else delivery
+        id = valid_event_id(id) if id is not None else "" if durable else None
         if delivery not in _DELIVERIES:
             raise BadRequest(f"delivery={delivery!r}", hint=f"expected {', '.join(_DELIVERIES)}")
         if delivery == _DELIVERIES[0] and id is None:
             yield from self.publish(subject, payload, headers, wishes)
-            return
+            return None
         body, headers = encode(payload), headers_of(headers)
         if delivery == _DELIVERIES[2]:  # the same at every node
             sequence = self.core.new_number() & _SEQUENCE_MASK or 1
             wishes = {**(wishes or {}), Meta.ORIGIN: self.core.node, Meta.SEQUENCE: sequence}
-        id = None if id is None else valid_event_id(id)
         deadline_at = self._deadline_at(None)
         yield from self._linked("events", deadline_at)
-        if not (yield from self._store(subject, body, headers, wishes, id, delivery != _DELIVERIES[0])):
+        published = yield from self._store(subject, body, headers, wishes, id, delivery != _DELIVERIES[0])
+        if published is None:
             yield from self._hand_over(subject, body, headers, wishes, True, deadline_at)
+        return None if id is None else published
 
     def _store(
         self,
@@ -252,40 +262,67 @@ class Verbs:
         wishes: Mapping[int, Any] | None,
         id: str | None,
         redelivers: bool,
-    ) -> Steps[bool]:
-        """Publish an event of a durable stream, and wait until it is stored. Returns False for other subjects."""
-        if self._stored_as_of != self.core.stream_changes or (id and not self._stored.matching(subject)):
-            yield from self._learn_streams()
-        if not self._stored.matching(subject):
-            if id:
-                raise NotFound(f"no stream stores {subject!r}, and id= needs one", hint="run `fdn stream create`")
-            return False
+    ) -> Steps[Published | None]:
+        """Publish an event of a durable stream, and wait until it is stored. Returns None for other subjects.
+
+        An `id` other than None demands a stream; it may be empty.
+        """
+        is_known = bool(self._stored.matching(subject))
+        # The client may have moved to a node that knows no stream, or may not have heard of a new stream.
+        is_in_doubt = not self._connection.links["events"].has_streams if is_known else id is not None
+        if is_in_doubt or self._stored_as_of != self.core.stream_changes:
+            refusal = yield from self._learn_streams()
+            is_known = bool(self._stored.matching(subject))
+            if refusal is not None and (id is not None or is_known):
+                self._stored_as_of = -1
+                raise refusal
+        if not is_known:
+            if id is None:
+                return None
+            demand = "id=" if id else "durable=True"
+            raise NotFound(f"no stream stores {subject!r}, and {demand} needs one", hint="run `fdn stream create`")
         # Every event gets an id, because it may have to go to a second node.
         wishes = {**(wishes or {}), Meta.DEDUP_ID: id or f"{self.core.node}/{self.core.new_number():x}"}
         try:
-            yield from self._hand_over(subject, body, headers, wishes, redelivers, self._deadline_at(None))
-        except NotFound:  # the stream has just been deleted
-            if id:
+            receipt = yield from self._hand_over(subject, body, headers, wishes, redelivers, self._deadline_at(None))
+        except NotFound:
+            yield from self._learn_streams()
+            if id is not None or self._stored.matching(subject):
                 raise
-            return False
-        return True
+            return None  # the stream has just been deleted
+        receivers, duplicate = receipt or (0, None)
+        return Published(receivers, duplicate if id else False)
 
-    def _learn_streams(self) -> Steps[None]:
-        changes, deadline_at, patterns = self.core.stream_changes, self._deadline_at(None), None
-        while patterns is None:
+    def _learn_streams(self) -> Steps[Error | None]:
+        """Ask for the subjects of the streams. Returns the reason if the node cannot know them.
+
+        The client forgets a subject only on the word of a node that knows the cluster's streams.
+        """
+        changes, deadline_at, answer = self.core.stream_changes, self._deadline_at(None), None
+        while answer is None:
             try:
-                patterns = yield from self.call(
-                    "fdn.stream.subjects", None, timeout=None, headers=None, retry=None, channel="coordination"
+                answer = yield from self.call(
+                    "fdn.stream.subjects", _DETAILED, timeout=None, headers=None, retry=None, channel="coordination"
                 )
-            except NotFound:  # a node from before durable streams
-                patterns = []
+            except NotFound:
+                self._stored_as_of = changes
+                too_old = f"{self._connection.endpoint} is too old to store events in streams"
+                return NotFound(too_old, hint="upgrade that node, or connect to an upgraded node")
             except Unreachable:
                 if not self.core.reconnects or self._clock() + _RETRY_PAUSE_S >= deadline_at:
                     raise
                 yield from self.sleep(_RETRY_PAUSE_S)
+        if isinstance(answer, list):  # from a node of 2b81f31b
+            answer = {"subjects": answer, "complete": bool(answer) or self._connection.links["events"].has_streams}
+        self._stored_patterns = {*answer["subjects"], *(() if answer["complete"] else self._stored_patterns)}
         self._stored, self._stored_as_of = Patterns(), changes
-        for pattern in patterns:
+        for pattern in self._stored_patterns:
             self._stored.add(pattern, True)
+        if not answer.get("cut_off"):
+            return None
+        cut_off = f"{self._connection.endpoint} has not met its cluster, so it cannot know which subjects are stored"
+        self.core.warn_once(cut_off)
+        return Unreachable(cut_off, hint="nothing was published; start the nodes that store the streams")
 
     def _hand_over(
         self,
@@ -295,7 +332,7 @@ class Verbs:
         wishes: Mapping[int, Any] | None,
         redelivers: bool,
         deadline_at: float,
-    ) -> Steps[None]:
+    ) -> Steps[Any]:
         sent = False
         while True:
             pending = Pending(subject, "events", self.core.new_number(), deadline_at)
@@ -305,8 +342,7 @@ class Verbs:
                     self.core.publish_surely(pending, body, headers, wishes, redelivers)
                     if not redelivers and pending.outgoing is not None:  # the node's error names the cause
                         pending.outgoing.deadline_at = self._clock() + node_timeout_s(deadline_at - self._clock())
-                    yield from self.answer(pending)
-                return
+                    return (yield from self.answer(pending))
             except Error as error:
                 if sent:
                     may_have_run(error)

@@ -24,6 +24,7 @@ from fdn.events.service import Events
 from fdn.events.subscriptions import Subscription, meta_to_forward
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
+from fdn.messages.published import Published
 from fdn.messages.reporting import FailureLog
 from fdn.messages.subjects import valid_event_id
 from fdn.runtime.data_plane import Origin, Ticket
@@ -129,7 +130,7 @@ class EventGateway:
     async def _begin_storing(self, session: Session, envelope: Envelope, ticket: Ticket) -> bool:
         """Publish a stream's event in a task, so that many share one sync. Returns False for an ordinary event."""
         await self._events.gate.settled()
-        if not self._events.publisher.route(envelope.to).is_stored and _id_of(envelope) is None:
+        if not self._events.gate.stores(envelope.to) and _id_of(envelope) is None:
             return False
         ticket.held += 1
         self._storing += 1
@@ -146,9 +147,9 @@ class EventGateway:
             if envelope.id and envelope.meta is not None and MetaKey.DELIVERY in envelope.meta:
                 await self._publish_surely(session, envelope, envelope.meta, options)
                 return
-            await self._publish_with(envelope.to, envelope.body, options)
+            result = await self._publish_with(envelope.to, envelope.body, options)
             if envelope.id:
-                session.answer(Envelope(Kind.ACK, "", envelope.id))
+                session.answer(_acknowledgement(envelope.id, result))
         except Error as error:
             self._refuse(session, envelope, error)
         finally:
@@ -173,11 +174,11 @@ class EventGateway:
             identity = None  # a client's word for another's counts for nothing
         asked = Promise(key=options.key or "", priority=options.priority, id=options.id)
         try:
-            await self._publish_kept(envelope.to, envelope.body, asked, identity)
+            result = await self._publish_kept(envelope.to, envelope.body, asked, identity)
         except Error as error:
             self._fail(session, envelope.id, error)
         else:
-            session.answer(Envelope(Kind.ACK, "", envelope.id))
+            session.answer(_acknowledgement(envelope.id, result))
 
     # -- what it wants
 
@@ -327,6 +328,11 @@ class EventGateway:
 
     def _fail(self, session: Session, number: int, error: Error) -> None:
         session.answer(Envelope(Kind.ERROR, "", number, 0, None, encode(to_wire(error, node=self._node))))
+
+
+def _acknowledgement(number: int, result: int) -> Envelope:
+    body = encode((int(result), result.duplicate)) if isinstance(result, Published) else None
+    return Envelope(Kind.ACK, "", number, 0, None, body)
 
 
 def _id_of(envelope: Envelope) -> str | None:

@@ -18,6 +18,7 @@ from fdn.events.trees import EventTrees
 from fdn.handlers.workers import loop_pass
 from fdn.messages.meters import Recorder
 from fdn.messages.payloads import arrive, encode
+from fdn.messages.published import Published
 from fdn.messages.receipt import Receipt
 from fdn.messages.settled import Settled, settled
 from fdn.messages.subjects import valid_subject
@@ -159,18 +160,21 @@ class Publisher:
         body = encode(payload)
         if body is not None and len(body) > self._body_bytes_max:
             raise self._too_large(subject, len(body))
-        if route.is_stored or (options is not None and options.id):
-            asked = options or NO_OPTIONS
-            if not await self._gate.store(subject, body, asked.key, asked.id):
-                return 0
+        asked = options or NO_OPTIONS
+        if route.is_stored or asked.id is not None:
+            is_new = await self._gate.store(subject, body, asked.key, asked.id)
+            if is_new is False:
+                return Published(0, duplicate=True)
             route = self.route(subject)
-            self._turn_at += 1  # the loop has had its turn
+            self._turn_at += bool(is_new)  # the loop has had its turn
         scope = get_scope()
         meta = None if scope is None else inherited_meta(scope)
         deadline_at = 0.0 if scope is None else scope.deadline_at
         self.published += 1
         event = Envelope(_EVENT, subject, 0, 0, meta if options is None else options.add_to(meta), body)
         sent = await self._send_to_all(route, event, deadline_at, options)
+        if asked.id is not None:
+            return Published(sent)
         return sent if self.published < self._turn_at else await self._after_a_turn(sent)
 
     def route(self, subject: str) -> SubjectRoute:

@@ -120,7 +120,7 @@ class Events:
         self._here = LocalSubscriptions()
         self._trees = EventTrees(node, generation, plane, settings.events, loop, self._on_spread)
         self._wanted = Interests(node, self.interests)
-        self.gate = StreamGate(loop, settings.calls.timeout_s)
+        self.gate = StreamGate(loop, settings)
         self.gate.on_change.append(self._wanted.forget_routes)
         self._wanted.is_stored = self.gate.captures
         self.publisher = Publisher(

@@ -1,18 +1,23 @@
 """The kernel's share of durable streams: decides whether a published event must be stored first.
 
 The publisher asks only for subjects without a cached route, so ordinary events cost nothing. While the node may have
-missed a stream, every subject is captured and waits.
+missed a stream, every subject is captured and waits. A lone node keeps its events until it meets its cluster.
 """
 
 import asyncio
+import contextlib
+import logging
 from collections.abc import Awaitable, Callable, Collection
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from fdn.context import get_scope
-from fdn.errors import DeadlineExceeded, NotFound, Unreachable
+from fdn.errors import DeadlineExceeded, Error, NotFound, Unreachable
+from fdn.events.unplaced_events import UnplacedEvents
+from fdn.messages.subjects import Patterns
 from fdn.runtime.greeting import Greeter
 from fdn.runtime.plane_thread import PlaneHost
 from fdn.runtime.view import View
+from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind
 
 if TYPE_CHECKING:
@@ -20,8 +25,10 @@ if TYPE_CHECKING:
 
 __all__ = ("PART", "EventSink", "StreamGate")
 
+_log = logging.getLogger(__name__)
 PART: Final = "streaming"
 _ALONE_S: Final = 5.0  # for which a restarted member waits for its former cluster
+_HOLD_SHARE: Final = 0.8  # of `calls.timeout_s`, so that waiting for a redial fails no event
 _STRAGGLERS_S: Final = 0.1  # for which further records are awaited, if the first ones show no streams
 
 
@@ -49,9 +56,18 @@ class StreamGate:
         is_active: Whether any subject may be captured.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, timeout_s: float) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, settings: Settings) -> None:
         self._loop = loop
-        self._timeout_s = timeout_s
+        self._settings = settings
+        self._timeout_s = settings.calls.timeout_s
+        self._declared: Patterns[str] = Patterns()
+        for name, declared in settings.streams.items():
+            for pattern in declared.subjects:
+                self._declared.add(pattern, name)
+        self._unplaced: UnplacedEvents | None = None  # from the start until the node knows its cluster's streams
+        self._has_met = True
+        self._members_min = 1  # of a whole cluster, as far as the settings tell
+        self._redialled_at = 0.0  # the time by which every running member has dialled this node again
         self.sink: EventSink | None = None
         self.on_change: list[Callable[[], None]] = []
         self.is_active = False
@@ -72,16 +88,23 @@ class StreamGate:
 
         self._load = lambda: host.post(load, PART)
         self.on_change.append(tell_clients)
-        control.requests.answers["fdn.stream.subjects"] = lambda _: asyncio.wrap_future(
-            asyncio.run_coroutine_threadsafe(self.subjects(), self._loop)
+        control.requests.answers["fdn.stream.subjects"] = lambda payload: asyncio.wrap_future(
+            asyncio.run_coroutine_threadsafe(self._answer(payload), self._loop)
         )
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether the node expects other members, and has met none that could know the cluster's streams."""
+        return not self._has_met and self._members_min > 1
 
     def hold(self) -> None:
         """Hold all events until `joined`."""
         self._is_joining = self._lacks_records = True
         self.changed()
 
-    def joined(self, view: View, was_member: bool = False, known: Collection[str] = ()) -> None:
+    def joined(
+        self, view: View, was_member: bool = False, known: Collection[str] = (), is_dialled: bool = False
+    ) -> None:
         """Hold all events until the members' records show whether the cluster has streams.
 
         Args:
@@ -89,14 +112,23 @@ class StreamGate:
             was_member: Whether the node belonged to a cluster with consensus before this start. Such a node also waits
                 for that cluster, but only if it uses streams.
             known: The ids of the living members before this join. Their records say nothing about the joined cluster.
+            is_dialled: Whether members of an earlier cluster may be dialling this address. The node waits for them.
         """
+        settings, redial_s = self._settings, 2 * self._settings.links.redial_max_s
         if self._stragglers is not None:
             self._stragglers.cancel()
         self._stragglers, self._known = None, () if self._lacks_records else known
         if was_member and self.sink is not None and self.sink.subjects():
             self._alone = self._loop.call_later(_ALONE_S, self._stay_alone)
+        elif is_dialled and not was_member:
+            self._alone = self._loop.call_later(min(redial_s, _HOLD_SHARE * self._timeout_s), self._stay_alone)
+        if not known and (was_member or is_dialled or settings.joins or not settings.bind_address.base.is_loopback):
+            self._unplaced, self._has_met = UnplacedEvents(self._loop, settings.events.unplaced_bytes_max), False
+            self._members_min = max(len(settings.join), settings.expect, 1 + (was_member or settings.discovery.looks))
+            self._redialled_at = self._loop.time() + redial_s * is_dialled
         self._is_joining, self._lacks_records = False, True
         self.on_view(view)
+        self.changed()
 
     def on_view(self, view: View) -> None:
         """Load the streams part as soon as any member gossips it."""
@@ -118,28 +150,40 @@ class StreamGate:
                     self._alone = None
                 else:
                     self._lacks_records = True
-        if self._is_unsure != self._doubts():
+        if not self._has_met and self._shows_cluster(view):
+            self._has_met = True
+            self.changed()
+        elif self._is_unsure != self._doubts():
             self.changed()
 
     def changed(self) -> None:
         """Note that the sink's subjects or `is_behind` have changed."""
         self._is_unsure = self._doubts()
+        if self._unplaced is not None and self._has_met and not self._is_unsure:
+            unplaced, self._unplaced = self._unplaced, None
+            unplaced.place(self._store_late)  # before the held events, which are newer
         self._changed.set()
         self._changed.clear()
-        self.is_active = self._is_unsure or self.sink is not None
+        self.is_active = self._is_unsure or self.sink is not None or self._unplaced is not None
         for callback in self.on_change:
             callback()
 
     def close(self) -> None:
         """Fail the events that are held."""
         self._is_closed = True
+        if self._unplaced is not None and self._members_min > 1:
+            self._unplaced.abandon()
         for timer in filter(None, (self._alone, self._stragglers)):
             timer.cancel()
         self._changed.set()
 
     def captures(self, subject: str) -> bool:
         """Return whether events of `subject` must pass `store`."""
-        return self._is_unsure or (self.sink is not None and bool(self.sink.stream_of(subject)))
+        return self._is_unsure or self.stores(subject) or (self._unplaced is not None and not self._unplaced.is_full)
+
+    def stores(self, subject: str) -> bool:
+        """Return whether an event of `subject` is stored or refused, because a known or declared stream has it."""
+        return self.sink is not None and bool(self.sink.stream_of(subject) or self._declared.matching(subject))
 
     async def settled(self) -> None:
         """Wait until this node knows every stream that a member knows.
@@ -163,26 +207,79 @@ class StreamGate:
                 hint="nothing was published; `fdn members` shows which members this node reaches",
             ) from None
 
-    async def subjects(self) -> list[str]:
-        """Return the patterns of all streams, for a client."""
-        await self.settled()
-        return [] if self.sink is None else self.sink.subjects()
+    async def redialled(self) -> None:
+        """Wait while the node is alone, and members of an earlier cluster may still dial it, and for their records."""
+        if self._alone is not None:
+            with contextlib.suppress(Error):
+                await self.settled()
 
-    async def store(self, subject: str, body: Any, key: str | bytes | None, id: str) -> bool:
-        """Store an event if a stream has its subject. Returns False for a duplicate, which subscribers must not get.
+    async def subjects(self) -> list[str]:
+        """Return the patterns of all known and declared streams, for a client."""
+        await self.settled()
+        declared = (pattern for stream in self._settings.streams.values() for pattern in stream.subjects)
+        return [] if self.sink is None else list(dict.fromkeys((*self.sink.subjects(), *declared)))
+
+    async def store(self, subject: str, body: Any, key: str | bytes | None, id: str | None) -> bool | None:
+        """Store an event if a stream has its subject. An `id` other than None demands a stream; it may be empty.
+
+        Returns:
+            Whether the event is new, or None without a stream. Subscribers must not get a duplicate.
 
         Raises:
-            NotFound: The event has an id, and no stream has its subject.
+            NotFound: No stream has the subject, although `id` or a declaration demands one.
+            Unreachable: `id` demands a stream, and the node is cut off.
         """
         if self._is_unsure:
             await self.settled()
         if self.sink is not None and (stream := self.sink.stream_of(subject)):
-            return await self.sink.store(stream, subject, body, key, id)
-        if id:
-            raise NotFound(
-                f"no stream stores {subject!r}, and id= needs one", hint="create it with `fdn stream create`"
+            return await self.sink.store(stream, subject, body, key, id or "")
+        if id is not None or self._declared.matching(subject):
+            raise self._no_stream(subject, "id=" if id else "durable=True")
+        if (unplaced := self._unplaced) is not None and not unplaced.is_full:
+            if not unplaced and self.is_cut_off:
+                _log.warning(
+                    "this node publishes before it has met its cluster; if a stream stores %r, it gets the events "
+                    "only if this node runs until then",
+                    subject,
+                )
+            unplaced.add(subject, body, key)
+            if unplaced.is_full:
+                self.changed()
+        return None
+
+    async def _answer(self, payload: Any) -> Any:
+        """Answer `fdn.stream.subjects`. Only a node that has seen streams can prove that a stream was deleted."""
+        subjects = await self.subjects()
+        if not isinstance(payload, dict) or not payload.get("detailed"):
+            return subjects
+        return {"subjects": subjects, "complete": self._has_met and self._has_streams, "cut_off": self.is_cut_off}
+
+    def _no_stream(self, subject: str, demand: str) -> Error:
+        for name in self._declared.matching(subject):
+            return NotFound(
+                f"this node declares the stream {name} for {subject!r}, but the stream was removed or changed",
+                hint="nothing was published; create the stream again, or restart the node, which creates it",
             )
-        return True
+        if self.is_cut_off:
+            return Unreachable(
+                f"this node has not met its cluster, so it cannot know whether a stream stores {subject!r}",
+                hint="nothing was published; start the nodes that store the streams",
+            )
+        return NotFound(
+            f"no stream stores {subject!r}, and {demand} needs one", hint="create it with `fdn stream create`"
+        )
+
+    def _store_late(self, subject: str, body: Any, key: str | bytes | None) -> Awaitable[bool] | None:
+        if self.sink is None or not (stream := self.sink.stream_of(subject)):
+            return None
+        return self.sink.store(stream, subject, body, key, "")
+
+    def _shows_cluster(self, view: View) -> bool:
+        """Return whether the members would know the cluster's streams: a log holder is there, or no node is missing."""
+        living = [(it.me, it.standing) for it in view.members.values() if it.status == "alive" and it.standing]
+        if any(it.role == "leader" if is_me else it.cluster_id for is_me, it in living):
+            return True
+        return len(living) >= max(2, self._members_min) and self._loop.time() >= self._redialled_at
 
     def _stay_alone(self) -> None:
         self._alone, self._lacks_records = None, False

@@ -49,7 +49,7 @@ class SendOptions:
     """
 
     __slots__ = ("clusters", "key", "latest", "match", "priority", "refuse", "reply_ms")
-    id = ""  # see `with_id`
+    id: str | None = None  # see `with_id`
 
     def __init__(
         self,
@@ -82,7 +82,7 @@ class SendOptions:
         self.reply_ms = reply_ms
 
     def with_id(self, id: str) -> "SendOptions":
-        """Return these options with the id by which a durable stream deduplicates the event."""
+        """Return these options for an event that a stream must store. The stream deduplicates by a non-empty `id`."""
         options = _OptionsWithId(self.key, self.priority, self.latest, self.refuse, "", self.clusters)
         options.id = id
         return options

@@ -187,6 +187,9 @@ class EventSettings:
     # Default number of payload bytes that one subscription queues.
     queue_bytes_max: int = within(16 * _MIB, 1 * _KIB, 4 * _GIB)
 
+    # Size of the events that a node keeps until it has met its cluster, in case a durable stream stores them.
+    unplaced_bytes_max: int = within(8 * _MIB, 0, 4 * _GIB)
+
     # Subscriptions of this node, those of its clients included. All their patterns travel in one record to every
     # member: prefer few wide ones.
     subscriptions_max: int = within(1024, 1, 100_000)

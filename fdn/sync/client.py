@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
     from fdn.calls.retry import Retry
     from fdn.client.claims import ClaimSteps
+    from fdn.messages.published import Published
     from fdn.services.streams.consumers.event import DurableEvent
     from fdn.services.streams.consumers.moments import Moment
     from fdn.sync.claims import ClientClaim
@@ -270,7 +271,8 @@ class Client(AgreeingDriver["ClientClaim"]):
         priority: int = 0,
         delivery: str | None = None,
         id: str | None = None,
-    ) -> None:
+        durable: bool = False,
+    ) -> "Published | None":
         """Publish an event to all subscribers of `subject`, in order. The default delivery is at most once.
 
         With `delivery="at_least_once"` or `"effectively_once"`, the call waits until a node has accepted the event.
@@ -278,19 +280,20 @@ class Client(AgreeingDriver["ClientClaim"]):
         next node. `effectively_once` removes the duplicate. See docs/explanation/delivery.md.
 
         If a durable stream has the subject, the call waits until a majority of its copies has the event on disk.
-        `id` stores the event once within the stream's `dedup_window`, and raises `NotFound` without a stream.
+        `id` stores the event once within the stream's `dedup_window`. `id` and `durable=True` demand a stream, and
+        the call then returns an `fdn.Published`, whose `duplicate` says whether the stream has dropped the event.
 
         Raises:
             BadRequest: An argument is invalid, or the payload cannot be encoded.
             DeadlineExceeded: No node accepted the event in time.
+            NotFound: No stream stores the subject, although the call demands one or the client has known one.
             Overloaded: With `delivery`, the node's resend buffer is full.
         """
         wishes = meta_of(key, priority)
-        if delivery is not None or id is not None:
-            delivery = "at_most_once" if delivery is None else delivery
-            self._do(self._verbs.publish_surely(subject, payload, headers, wishes, delivery, id))
-            return
+        if delivery is not None or id is not None or durable:
+            return self._do(self._verbs.publish_surely(subject, payload, headers, wishes, delivery, id, durable))
         self._do(self._verbs.publish(subject, payload, headers, wishes))
+        return None
 
     def flush(self, timeout: Duration | None = None) -> None:
         """Wait until the node has received every event that this client has published.

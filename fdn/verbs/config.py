@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import logging
 import os
 import sys
 from collections.abc import Callable
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 
 __all__ = ("ConfigVerbs", "SectionHandles", "reads_config")
 
+_log = logging.getLogger(__name__)
 _C = TypeVar("_C", bound="Config")
 
 
@@ -66,6 +68,7 @@ class ConfigVerbs(AgreementVerbs):
         handle = self._config_holder().declare(section, self._ask_leaderless)
         if self._is_joined:
             self._tell_config("refresh")
+            self._warn_of_defaults()
         return handle
 
     def _open_config(self) -> None:
@@ -93,9 +96,17 @@ class ConfigVerbs(AgreementVerbs):
 
     async def _join_config(self) -> None:
         """Get the current release before lifespans and handlers run."""
+        if "fdn.services.config.declaring" in sys.modules and not (self._holders and self._holders[0].tree.release):
+            await self._events.gate.redialled()
         self._is_joined = True
         if self._holders or any("config" in parts for parts in self._view.parts.values()):
             await self._host.run((await self._parts.load("config")).catch_up())
+        if self._holders:
+            self._warn_of_defaults()
+
+    def _warn_of_defaults(self) -> None:
+        if self._events.gate.is_cut_off and not self._config_holder().tree.release:
+            _log.warning("this node runs the defaults of its configuration, because it has not met its cluster")
 
     def _compare_version(self, service: str, version: str) -> None:
         """Watch a new service beside its instances of other versions."""

@@ -15,6 +15,7 @@ from fdn.events.subscriptions import Event, Subscription
 from fdn.messages.interceptors import Outgoing, compose_send
 from fdn.messages.observers import observed, observed_eagerly
 from fdn.messages.payloads import PLAIN, decoder_for
+from fdn.messages.published import Published
 from fdn.messages.subjects import valid_event_id
 from fdn.runtime.send_options import NO_OPTIONS, Key, SendOptions
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
@@ -53,7 +54,31 @@ class EventVerbs(Assembly):
         latest: str | None = None,
         when_full: WhenFull | None = None,
         headers: Mapping[str, str] | None = None,
+        id: str,
+        durable: bool = False,
+    ) -> Awaitable[Published]: ...
+
+    @overload
+    def publish(
+        self, subject: str, payload: Any = None, *, durable: Literal[True], **options: Any
+    ) -> Awaitable[Published]: ...
+
+    @overload
+    def publish(
+        self,
+        subject: str,
+        payload: Any = None,
+        *,
+        delivery: DeliveryClass | None = None,
+        causal: str | None = None,
+        confirm: bool = False,
+        key: Key | None = None,
+        priority: int | None = None,
+        latest: str | None = None,
+        when_full: WhenFull | None = None,
+        headers: Mapping[str, str] | None = None,
         id: str | None = None,
+        durable: bool = False,
     ) -> Awaitable[int]: ...
 
     def publish(self, subject: str, payload: Any = None, **options: Any) -> Awaitable[int]:
@@ -85,18 +110,21 @@ class EventVerbs(Assembly):
                 buffer, and None uses `delivery.when_full`.
             headers: Baggage for the handler and for every message that the handler sends.
             id: Stores the event once within the stream's `dedup_window`. The subject must belong to a durable stream.
+            durable: Raise an error unless a stream stores the event.
 
         Returns:
             The number of receiving nodes, including this node; 0 without subscribers. With `delivery`, members of
-            consumer groups count too.
+            consumer groups count too. With `id` or `durable`, the number is an `fdn.Published`, whose `duplicate` says
+            whether the stream has dropped the event.
 
         Raises:
             BadRequest: An argument is invalid, or the payload cannot be encoded.
             DeadlineExceeded: Back-pressure, confirmation or storing outlasted the deadline.
-            NotFound: The call has an `id`, and no stream stores the subject.
+            NotFound: No stream stores the subject, although `id`, `durable` or a declaration demands one.
             Overloaded: A queue is full, and `when_full` is `refuse`. The other receivers have the event, except with
                 `delivery`. Also raised when the stream's disks are full.
             Unreachable: With `confirm`, receivers were lost before they accepted the event. The error names them.
+                With `id` or `durable`, the node has not met its cluster.
         """
         if get_ident() != self._thread:
             raise self._misuse_error()
@@ -116,6 +144,8 @@ class EventVerbs(Assembly):
 
     async def _administer_streams(self, request: str, payload: dict[str, Any]) -> Any:
         self._check_running()
+        if request.startswith("fdn.stream.group."):
+            return await self._stream_access().ask(request, payload, self.settings.calls.timeout_s)
         return await (await self._parts.load("streaming")).administer(request, payload)
 
     async def flush(self, timeout: Duration | None = None) -> int:
@@ -360,16 +390,18 @@ class EventVerbs(Assembly):
         latest: str | None = None,
         when_full: WhenFull | None = None,
         id: str | None = None,
+        durable: bool = False,
     ) -> Awaitable[int]:
+        id = valid_event_id(id) if id is not None else "" if durable else None
         if delivery is not None or causal is not None or confirm:
             options = send_options(key, priority, latest, when_full, self.settings.delivery.when_full)
-            asked = promise(delivery, causal, confirm, options if id is None else options.with_id(valid_event_id(id)))
+            asked = promise(delivery, causal, confirm, options if id is None else options.with_id(id))
             if asked is not None:
                 return self._publish_surely(subject, payload, asked)
         if key is None and priority is None and latest is None and when_full is None and id is None:
             return self._publish(subject, payload)
         options = send_options(key, priority, latest, when_full, "wait")
-        return self._publish_with(subject, payload, options if id is None else options.with_id(valid_event_id(id)))
+        return self._publish_with(subject, payload, options if id is None else options.with_id(id))
 
     async def _publish_surely(self, subject: str, payload: Any, asked: Promise) -> int:
         self._check_running()

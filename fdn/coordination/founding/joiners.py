@@ -18,7 +18,7 @@ from typing import Final
 
 from fdn.transports.endpoint import Endpoint
 
-__all__ = ("joiners_of", "mark_joiner")
+__all__ = ("joiners_of", "mark_joiner", "shows_joiners")
 
 _MARKS_MAX: Final = 8  # descriptors per node; the seed of a cluster comes first in `join`
 _ID_CHARACTERS: Final = 16  # the random end of a node id: a whole id may not fit into a socket name
@@ -48,6 +48,11 @@ def joiners_of(cluster: str, address: str, known: Iterable[str]) -> dict[str, in
         return {}
     ids = {node[-_ID_CHARACTERS:]: node for node in known}
     return {ids.get(end, end): int(pid) for pid, end in re.findall(rf" @{prefix}/(\d+)/(\S+)", table)}
+
+
+def shows_joiners(address: str) -> bool:
+    """Return whether `joiners_of` finds every process that can join `address`."""
+    return bool(_prefix("", address))
 
 
 def _prefix(cluster: str, address: str) -> str:

@@ -25,7 +25,7 @@ class Promise(msgspec.Struct, frozen=True):  # made for each message: a frozen d
         confirm: Whoever sends it waits until every receiver has it.
         refuse: A full buffer is an error, and nothing to wait for.
         priority: As in `SendOptions`.
-        id: The id by which a durable stream deduplicates the event; empty for none.
+        id: The id by which a durable stream deduplicates the event. An empty id only demands a stream.
     """
 
     identified: bool = False
@@ -34,7 +34,7 @@ class Promise(msgspec.Struct, frozen=True):  # made for each message: a frozen d
     confirm: bool = False
     refuse: bool = False
     priority: int = 0
-    id: str = ""
+    id: str | None = None
 
 
 def promise(delivery: str | None, causal: str | None, confirm: bool, options: SendOptions) -> Promise | None:

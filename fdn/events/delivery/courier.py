@@ -45,6 +45,7 @@ from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.workers import loop_pass
 from fdn.messages.directory import Directory
 from fdn.messages.payloads import encode
+from fdn.messages.published import Published
 from fdn.runtime.data_links import DataLinks
 from fdn.runtime.data_plane import Origin, Ticket
 from fdn.runtime.facts import Fact
@@ -177,10 +178,11 @@ class Courier:
             Unreachable: With `confirm`: some are gone, and have not acknowledged it. Or this node has stopped while it
                 waited for room.
         """
-        if self._events.publisher.route(subject).is_stored or asked.id:  # an invalid subject raises before any wait
+        is_new = None
+        if self._events.publisher.route(subject).is_stored or asked.id is not None:  # an invalid subject raises first
             is_new = await self._events.gate.store(subject, payload := encode(payload), asked.key or None, asked.id)
-            if not is_new and asked.identified:  # otherwise the first attempt may have ended before its delivery
-                return 0
+            if is_new is False and asked.identified:  # otherwise the first attempt may have ended before its delivery
+                return Published(0, duplicate=True)
         message, ends_at = await self._message(Kind.EVENT, subject, payload, asked, identity)
         copies: list[tuple[Way, str]] = []
         route = self._events.publisher.route(subject)  # after the waiting: those that are known now
@@ -212,7 +214,7 @@ class Courier:
         if asked.confirm:
             for each in (message, *filter(None, passed_on)):
                 await self._confirmed(each, ends_at)
-        return members
+        return members if asked.id is None else Published(members, duplicate=not is_new)
 
     async def cast(self, target: str, payload: Any, asked: Promise) -> None:
         """Take over a cast for one of the nodes that offer `target`; see `fdn.Node.cast`.

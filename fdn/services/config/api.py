@@ -18,6 +18,7 @@ from fdn.services.config.schema import ConfigSchema, plain
 __all__ = ("ClusterConfig", "ConfigRelease", "LiveConfig")
 
 _log = logging.getLogger(__name__)
+_log = logging.getLogger(__name__)
 _C = TypeVar("_C", bound=Config)
 _Ask: TypeAlias = Callable[[str, dict[str, Any], float | None], Awaitable[Any]]
 
@@ -65,7 +66,10 @@ class ClusterConfig(Generic[_C]):
 
     async def get(self) -> _C:
         """Return a snapshot of the values that a node runs. A client gets the secrets masked."""
-        snapshot: _C = self._schema.build(_values(await self._request("get", path=self._schema.name)))
+        answer = await self._request("get", path=self._schema.name)
+        if answer.get("cut_off"):
+            _log.warning("section %s has its defaults, because the node has not met its cluster", self._schema.name)
+        snapshot: _C = self._schema.build(_values(answer))
         return snapshot
 
     async def watch(self) -> AsyncIterator[_C]:
@@ -73,7 +77,7 @@ class ClusterConfig(Generic[_C]):
         answer, last = await self._request("get", path=self._schema.name), None
         while True:
             seen = [(row["value"], row["secret"] and row["at"]) for row in answer["values"]]  # all masks are equal
-            if seen != last:
+            if seen != last and not (last and answer.get("cut_off")):  # such a node knows only the defaults
                 last = seen
                 yield self._schema.build(_values(answer))
             answer = await self._poll("fdn.config.get", {"path": self._schema.name, "after": answer["token"]}, None)

@@ -135,6 +135,8 @@ class ConfigPart(Part):
             raise BadRequest("a value is nested too deeply") from None
         if verb in self._writes:
             result = self._reports.guarded_row(result)
+        if verb == "get" and not result["release"] and self.kernel.events.gate.is_cut_off:
+            result["cut_off"] = True
         return result if verb == "reveal" else masked(msgspec.to_builtins(result))
 
     # -- called by the node

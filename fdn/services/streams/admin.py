@@ -139,7 +139,12 @@ class StreamDeclarations:
             await catalog.declare(name, decide)
 
     async def _purge(self, name: str) -> None:
-        uid, last = self._catalog.row(name).uid, (await self._part.ask(name, "info", None))["last"]
+        uid = self._catalog.row(name).uid
+        try:
+            last = await self._part.ask(name, "purge", None)
+        except NotFound:
+            last = (await self._part.ask(name, "info", None))["last"]
+            _log.warning("the leader of stream %s is too old to purge the events' ids", name, extra={"stream": name})
         async with self._turn:
             await self._catalog.declare(
                 name, lambda row: row.changed(purged=last) if row.uid == uid and row.purged < last else row

@@ -101,8 +101,28 @@ class StreamAdmin:
         """
         return await self._declare("update", {"name": name, **settings})
 
+    async def update_group(
+        self, stream: str, group: str, *, pattern: str | None = None, ordered_by: str | None = None
+    ) -> None:
+        """Change the pattern or the order of a durable group, which goes on from its position.
+
+        Consumers with the former pattern stop. Unfinished events outside the new pattern leave the group.
+
+        Args:
+            stream: The stream's name.
+            group: The group's `durable` name.
+            pattern: The new subject or pattern. None keeps the pattern.
+            ordered_by: The name of a payload field, or `""` for the order by `key=`. None keeps the order.
+
+        Raises:
+            NotFound: There is no such stream or group.
+            BadRequest: No subject of the stream matches `pattern`.
+        """
+        change = {"stream": stream, "group": group, "pattern": pattern, "ordered_by": ordered_by}
+        await self._ask("fdn.stream.group.update", change)
+
     async def purge(self, name: str) -> StreamInfo:
-        """Remove all events of a stream. Its settings, sequence numbers, positions and dead letters stay.
+        """Remove all events of a stream, with their ids and retries. Settings, positions and dead letters stay.
 
         Raises:
             NotFound: There is no such stream.

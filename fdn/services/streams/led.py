@@ -182,6 +182,12 @@ class LedStream:
                 sequencer.forgotten,
             )
 
+    async def forget_ids(self) -> int:
+        """Begin a purge: forget the events' ids, and return the sequence number up to which the events must go."""
+        last = self._sequencer.forget_ids()
+        await self.write({})
+        return last
+
     def refuse(self, reason: str) -> None:
         """Refuse new events because of full disks. An empty reason admits them again."""
         self._refusal = reason

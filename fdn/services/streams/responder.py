@@ -10,6 +10,7 @@ import msgspec
 
 from fdn.errors import BadRequest, Error, NotLeader, Overloaded, to_wire
 from fdn.messages.subjects import valid_pattern
+from fdn.services.streams.catalog import PREFIX
 from fdn.services.streams.led import LedStream
 from fdn.services.streams.messages import LeaderAnswer, LeaderRequest, ReadRange, Submission
 from fdn.transports.wire.envelope import NIL
@@ -27,7 +28,7 @@ class LeaderResponder:
 
     Args:
         object_to: Returns why a member may not do an act to a subject. None in a cluster without keys.
-        answer_other: Answers the requests other than `submit` and `read`.
+        answer_other: Answers the requests other than `submit`, `purge` and `read`.
     """
 
     def __init__(
@@ -74,6 +75,9 @@ class LeaderResponder:
             task.add_done_callback(functools.partial(_on_answered, led, cancel, done))
 
     async def _answer(self, led: LedStream, sender: str, request: LeaderRequest) -> msgspec.Raw:
+        if request.request == "purge":
+            self._check(sender, "write", PREFIX + request.stream)
+            return msgspec.Raw(_encode(await led.forget_ids()))
         if request.request != "read":
             return msgspec.Raw(_encode(await self._answer_other(led, sender, request.request, request.body)))
         it = _decode_range(request.body)

@@ -96,6 +96,13 @@ class Sequencer:
             self.write({self._publishers.popitem(last=False)[0]: None})
         return duplicates
 
+    def forget_ids(self) -> int:
+        """Empty the deduplication window. Returns the sequence number of the last event that it covered."""
+        self.write(dict.fromkeys(self._id_keys))
+        self._id_keys.clear()
+        self._ids, self._new_ids = set(), []
+        return self.tip.last + sum(len(each) for _, each in self._events)
+
     def write(self, changes: Mapping[str, bytes | None]) -> None:
         """Put changes of the state into the next batch."""
         apply_changes(self.state, changes)

@@ -58,7 +58,7 @@ def event_record(event: Any) -> dict[str, Any]:
 @examples("fdn stream consumer ls", "fdn stream consumer rm orders billing")
 @click.group("consumer")
 def consumer() -> None:
-    """List and remove durable consumer groups."""
+    """List, change and remove durable consumer groups."""
 
 
 @examples("fdn stream consumer ls", "fdn stream consumer ls orders billing -o wide")
@@ -77,6 +77,33 @@ def list_groups(invocation: Invocation, /, words: tuple[str, ...]) -> None:
         invocation.emit(_groups(client, _split(words)), *GROUP_COLUMNS)
 
 
+@examples(
+    "fdn stream consumer update orders billing --pattern 'orders.*.paid'",
+    "fdn stream consumer update orders billing --ordered-by customer",
+)
+@consumer.command("update")
+@output_options
+@target_options
+@click.argument("stream")
+@click.argument("group", default="")
+@click.option("--pattern", "--filter", help="The subject or pattern that the group reads.")
+@click.option("--ordered-by", metavar="FIELD", help="The payload field that orders the events; '' for none.")
+@click.pass_obj
+def update_group(
+    invocation: Invocation, /, stream: str, group: str, pattern: str | None, ordered_by: str | None
+) -> None:
+    """Change a group's pattern or order. The group goes on from its position.
+
+    Consumers with the former pattern stop. Unfinished events outside the new pattern leave the group.
+    """
+    stream, group = _stream_and_group(stream, group)
+    if pattern is None and ordered_by is None:
+        raise click.UsageError("pass --pattern or --ordered-by")
+    with connected(invocation) as client:
+        row = ask_stream(client, "group.update", stream=stream, group=group, pattern=pattern, ordered_by=ordered_by)
+    invocation.emit([row], *GROUP_COLUMNS)
+
+
 @examples("fdn stream consumer rm orders billing", "fdn stream consumer rm orders billing --yes")
 @consumer.command("rm")
 @output_options
@@ -87,10 +114,7 @@ def list_groups(invocation: Invocation, /, words: tuple[str, ...]) -> None:
 @click.pass_obj
 def remove_group(invocation: Invocation, /, stream: str, group: str, yes: bool) -> None:
     """Remove a group's position and dead letters. Its subscriptions stop."""
-    if not group:
-        stream, _, group = stream.partition("/")
-    if not group:
-        raise click.UsageError("name a stream and a group, as in orders/billing")
+    stream, group = _stream_and_group(stream, group)
     with connected(invocation) as client:
         confirm(f"Remove group {group} of stream {stream}, with its position and dead letters?", yes)
         ask_stream(client, "group.delete", stream=stream, group=group)
@@ -166,6 +190,14 @@ def _add_resolution(verb: str, done: str, line: str) -> None:
 
 _add_resolution("retry", "retried", "Deliver dead letters to their group again, with fresh retries.")
 _add_resolution("drop", "dropped", "Remove dead letters. Their events stay in the stream.")
+
+
+def _stream_and_group(stream: str, group: str) -> tuple[str, str]:
+    if not group:
+        stream, _, group = stream.partition("/")
+    if not group:
+        raise click.UsageError("name a stream and a group, as in orders/billing")
+    return stream, group
 
 
 def _split(words: Sequence[str]) -> list[str]:

@@ -17,9 +17,11 @@ from fdn.services.streams.consumers.messages import POLL_S, StreamAccess, is_pas
 from fdn.services.streams.consumers.options import DurableOptions
 from fdn.services.streams.records import StoredEvent
 
-__all__ = ("EventRun", "GroupFeed")
+__all__ = ("UNBEGUN_S", "EventRun", "GroupFeed")
 
 _log = logging.getLogger("fdn.services.consumers.feed")
+UNBEGUN_S: Final = 1.0  # for which a consumer keeps events that it has not begun
+_TRANSIT_S: Final = 0.5  # the age above which an answer is confirmed before its events begin
 _RETRY_PAUSE_S: Final = 0.5
 _PATIENCE_S_MAX: Final = 45.0
 _TRACEBACK_CHARACTERS_MAX: Final = 6000
@@ -32,6 +34,7 @@ class EventRun(NamedTuple):
     feed: "GroupFeed"
     pull: int
     events: list[tuple[StoredEvent, int]]  # the next event last
+    stale_at: float  # the loop time from which the events may belong to another consumer, and must not begin
 
 
 class GroupFeed:
@@ -89,7 +92,7 @@ class GroupFeed:
             pass
 
     async def _pull_forever(self) -> None:
-        beat_s, number = 0.0, 1
+        beat_s, number, transit_s = 0.0, 1, _TRANSIT_S
         while True:
             if not self._wanted():
                 with contextlib.suppress(TimeoutError):  # a pull for no events is the heartbeat
@@ -98,16 +101,21 @@ class GroupFeed:
                             self.room.clear()
                             await self.room.wait()
             pull = {"number": number, "count": self._wanted(), "holding": list(self._holding)}
+            asked_at = loop_time()
             try:
                 answer = await self._ask("fdn.stream.pull", pull, POLL_S)
             except Error as error:
                 await self._outlast(error)
                 continue  # with the same number, which finds the events of a late answer
             beat_s = answer["beat_s"]
+            age_s = loop_time() - asked_at - answer.get("waited_s", min(POLL_S, 2 * beat_s))
+            is_old, transit_s = age_s > transit_s, max(_TRANSIT_S, 2 * age_s)  # a slow leader must not starve the group
             if events := unpack_events(answer["events"]):
+                if is_old:  # the group may have passed the events on; the same number finds those that it has not
+                    continue
                 self._holding[number], take = len(events), iter(events).__next__
                 runs = ([(take(), attempt) for attempt in run][::-1] for run in answer["runs"])
-                self._on_runs([EventRun(self, number, run) for run in runs])
+                self._on_runs([EventRun(self, number, run, loop_time() + min(UNBEGUN_S, 2 * beat_s)) for run in runs])
             number += 1
 
     async def _report_forever(self) -> None:

@@ -7,7 +7,7 @@ one key form a chain. A consumer gets the front of a chain as one run, and the c
 import bisect
 import heapq
 import math
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final
 
 import msgspec
@@ -121,6 +121,14 @@ class DurableGroup:
             self._hold(event, event.holder)
         elif chain[0] is event:
             self._offer(event.chain)
+
+    def rekey(self, keys: Mapping[int, bytes]) -> None:
+        """Give events other keys, by sequence number. Holders keep their events."""
+        events = list(self.unacked.values())
+        self.size, self._chains, self._out, self._held, self._ready, self._paused = 0, {}, {}, {}, [], []
+        for event in events:
+            event.key = keys.get(event.sequence, event.key)
+            self.admit(event)
 
     def take(self, consumer: str, pull: int, count: int, bytes_max: int, now: float) -> list[list[UnackedEvent]]:
         """Give a consumer up to `count` events as runs, the oldest first. A suspect of crashes goes alone."""

@@ -51,6 +51,7 @@ class GroupHost:
 
     def __init__(self, name: str, group: DurableGroup, led: "LedStream", store: GroupStore, kernel: "Kernel") -> None:
         self.name, self.group, self.position = name, group, group.position
+        self.former_pattern = ""  # its consumers may still report their last events
         self._led, self._store, self._kernel, self._loop = led, store, kernel, kernel.loop
         self._settings: ConsumerSettings = kernel.settings.section("consumers")
         self._beat_s = self._settings.timeout_s / _BEATS
@@ -58,6 +59,7 @@ class GroupHost:
         self._consumers = {each.holder: _Consumer() for each in group.unacked.values() if each.holder}
         self._waiting: dict[str, tuple[PullEvents, asyncio.Future[_Runs]]] = {}  # the longest wait first
         self._saved_cursor = self.position.cursor
+        self._oldest = 0  # no unacknowledged event of the log has a lower sequence number
         self._warned_at: dict[str, float] = {}
         self._lacks_room = self._is_closed = False
         self._beat: asyncio.TimerHandle | None = None
@@ -86,8 +88,14 @@ class GroupHost:
 
     # -- consumers
 
+    @property
+    def has_consumers(self) -> bool:
+        """Whether a consumer has pulled within `consumers.timeout_s`, and has not left."""
+        return bool(self._consumers)
+
     async def pull(self, pull: PullEvents) -> dict[str, Any]:
         """Wait for events, and answer with them and with the attempt numbers of each run."""
+        began = self._loop.time()
         if pull.consumer not in self._consumers and len(self._consumers) >= self._settings.group_consumers_max:
             raise Overloaded(f"group {self.name} has {len(self._consumers)} consumers (consumers.group_consumers_max)")
         consumer = self._consumers.setdefault(pull.consumer, _Consumer())
@@ -103,6 +111,7 @@ class GroupHost:
                     self.wake()
             if pull.count and not runs:
                 runs = await self._wait(pull)
+        waited_s = self._loop.time() - began
         if runs:
             await self._load([event for run in runs for event in run])
             suspect = self.group.holding(pull.consumer, runs[0][0].sequence, pull.number)
@@ -115,6 +124,7 @@ class GroupHost:
             "events": msgspec.msgpack.encode([self._events[event.sequence] for run in runs for event in run]),
             "runs": [[event.attempts for event in run] for run in runs if run],
             "beat_s": self._beat_s,
+            "waited_s": waited_s,
         }
 
     async def settle(self, report: SettleEvents) -> None:
@@ -130,7 +140,7 @@ class GroupHost:
                 continue
             elif kind == "unbegun":
                 group.give_back(event)
-            elif kind == "interrupted":
+            elif kind == "interrupted" or (sequence <= self._led.copy.row.purged and not event.is_revived):
                 group.release(event)
             elif event.failures < report.retries:
                 pause_s = min(report.backoff_s * 2 ** min(event.failures, 64), self._settings.backoff_max_s)
@@ -167,6 +177,25 @@ class GroupHost:
 
     # -- operators
 
+    async def redefine(self, pattern: str, ordered_by: str) -> None:
+        """Change the pattern and the order, from the group's position on. Waiting events outside the pattern go."""
+        group, position = self.group, self.position
+        while unread := [event for event in group.unacked.values() if event.sequence not in self._events]:
+            await self._load(unread)
+        if pattern != position.pattern:
+            self.former_pattern = position.pattern
+            for consumer in list(self._waiting):
+                self._answer(consumer, [])
+            for event in list(group.unacked.values()):
+                if not overlap(pattern, self._events[event.sequence].subject):
+                    event.is_revived = False  # its dead letter stays
+                    self._remove(event)
+        position.pattern, position.ordered_by = pattern, ordered_by
+        group.rekey({sequence: order_key(self._events[sequence], ordered_by) for sequence in group.unacked})
+        await self.save()
+        text = f"group {self.name} of stream {self._led.name} reads {pattern} with ordered_by={ordered_by or None}"
+        self._kernel.journal.write("stream", self._led.name, text)
+
     def dead_sequences(self) -> list[int]:
         """Return the sequence numbers of the dead letters."""
         return [each for each in self._store.dead_sequences(self.name) if each not in self.group.unacked]
@@ -176,7 +205,8 @@ class GroupHost:
         for sequence in sequences:
             if retry:
                 letter = self._store.letter(self.name, sequence)
-                self.group.admit(UnackedEvent(sequence, letter.key, letter.size, True, letter.attempts))
+                key = letter.key if letter.event is None else order_key(letter.event, self.position.ordered_by)
+                self.group.admit(UnackedEvent(sequence, key, letter.size, True, letter.attempts))
             else:
                 self._store.drop_letter(self.name, sequence)
         self._lacks_room = False
@@ -184,6 +214,7 @@ class GroupHost:
 
     def describe(self) -> dict[str, Any]:
         """Return the group's row of `fdn.stream.groups`."""
+        self._drop_removed()
         position, unacked = self.position, self.group.unacked
         skipped = max(0, self._led.first - 1 - position.cursor)
         lag = len(unacked) + self._led.last - position.cursor - skipped
@@ -234,6 +265,7 @@ class GroupHost:
     async def _serve(self) -> None:
         group, bytes_max = self.group, min(_PULL_BYTES_MAX, answer_bytes_max(self._kernel))
         while pull := next((it for it, _ in self._waiting.values() if not group.is_isolated(it.consumer)), None):
+            self._drop_removed()
             backlog = len(group.unacked) + self._led.last - self.position.cursor
             count = min(pull.count, backlog // len(self._waiting) + 1)  # waiting consumers share a burst
             count = min(count, bytes_max // _EVENT_BYTES)
@@ -289,6 +321,18 @@ class GroupHost:
                     raise Unreachable(f"the leader of stream {self._led.name} waits for its disk", hint="try again")
                 self._remove(event)
                 self._count_expired(1)
+
+    def _drop_removed(self) -> None:
+        """Forget the waiting events that a purge or retention has removed. A running event still orders its key."""
+        if (first := self._led.first) > self._oldest:
+            logged = [event for event in self.group.unacked.values() if not event.is_revived]
+            if removed := [event for event in logged if event.sequence < first and not event.holder]:
+                for event in removed:
+                    self._remove(event)
+                self._count_expired(len(removed))
+                self._save_soon()
+            kept = (event.sequence for event in logged if event.sequence in self.group.unacked)
+            self._oldest = min(kept, default=self.position.cursor + 1)
 
     def _keep(self, event: StoredEvent) -> None:
         self._events[event.sequence] = msgspec.structs.replace(event, body=event.body.copy())  # not its whole batch

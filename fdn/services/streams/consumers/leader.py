@@ -11,8 +11,17 @@ from fdn.runtime.request_fields import read
 from fdn.services.streams.consumers.event import mentions
 from fdn.services.streams.consumers.group import DurableGroup, GroupPosition
 from fdn.services.streams.consumers.host import GroupHost, answer_bytes_max
-from fdn.services.streams.consumers.messages import POLL_S, GroupQuery, JoinGroup, PullEvents, ReadEvents, SettleEvents
+from fdn.services.streams.consumers.messages import (
+    POLL_S,
+    GroupQuery,
+    JoinGroup,
+    PullEvents,
+    ReadEvents,
+    SettleEvents,
+    UpdateGroup,
+)
 from fdn.services.streams.consumers.store import GroupStore
+from fdn.services.streams.records import overlap
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
@@ -50,6 +59,8 @@ class LedGroups:
             case "settle":
                 report = read(payload, SettleEvents)
                 return await self._joined(report).settle(report)
+            case "group.update":
+                return await self._update(read(payload, UpdateGroup))
         query = read(payload, GroupQuery)
         hosts = [self._host(name) for name in ([query.group] if query.group else sorted(self.hosts))]
         if verb == "groups":
@@ -72,9 +83,31 @@ class LedGroups:
 
     def _joined(self, request: PullEvents | SettleEvents) -> GroupHost:
         host = self.hosts.get(request.group)  # the caller's permission covers the request's pattern
-        if host is None or (host.position.id, host.position.pattern) != (request.id, request.pattern):
+        if host is None or host.position.id != request.id:
             raise NotFound(f"group {request.group[:200]} of stream {self._led.name} was removed")
+        is_last_report = isinstance(request, SettleEvents) and request.pattern == host.former_pattern
+        if host.position.pattern != request.pattern and not is_last_report:
+            conflict = self._conflict(host, request.pattern[:300], host.position.ordered_by)
+            raise NotFound(conflict.message, hint=conflict.hint, changed=True)
         return host
+
+    def _conflict(self, host: GroupHost, pattern: str, ordered_by: str) -> Conflict:
+        position, stream = host.position, self._led.name
+        update = f"fdn stream consumer update {stream} {host.name} --pattern '{pattern}' --ordered-by '{ordered_by}'"
+        return Conflict(
+            f"durable group {host.name} of stream {stream} reads {position.pattern!r} with "
+            f"ordered_by={position.ordered_by or None!r}, not {pattern!r} with {ordered_by or None!r}",
+            hint=f"choose another name, or keep the group's position and change it with `{update}`",
+        )
+
+    async def _update(self, update: UpdateGroup) -> dict[str, Any]:
+        host = self._host(update.group)
+        pattern = host.position.pattern if update.pattern is None else valid_pattern(update.pattern)
+        if not any(overlap(pattern, each) for each in self._led.copy.row.policy.subjects):
+            hint = f"the stream stores {', '.join(self._led.copy.row.policy.subjects)}"
+            raise BadRequest(f"no subject of stream {self._led.name} matches {pattern!r}", hint=hint)
+        await host.redefine(pattern, host.position.ordered_by if update.ordered_by is None else update.ordered_by)
+        return host.describe()
 
     async def _read(self, query: ReadEvents) -> dict[str, Any]:
         pattern, words = valid_pattern(query.pattern), set(query.about)
@@ -101,15 +134,17 @@ class LedGroups:
                 valid_pattern(join.pattern), join.ordered_by, self._kernel.rng.getrandbits(52), cursor
             )
             self.hosts[name] = GroupHost(name, DurableGroup(position, (), 0.0), led, self._store, self._kernel)
-        position = self.hosts[name].position
-        if (position.pattern, position.ordered_by) != (join.pattern, join.ordered_by):
-            raise Conflict(
-                f"durable group {name} of stream {led.name} reads {position.pattern!r} with "
-                f"ordered_by={position.ordered_by or None!r}, not {join.pattern!r} with {join.ordered_by or None!r}",
-                hint=f"choose another name, or remove the group with `fdn stream consumer rm {led.name} {name}`",
-            )
-        await self.hosts[name].save()
-        return position.id
+        host = self.hosts[name]
+        if (host.position.pattern, host.position.ordered_by) != (join.pattern, join.ordered_by):
+            if (
+                not join.adapt
+                or host.has_consumers
+                or not _includes(valid_pattern(join.pattern), host.position.pattern)
+            ):
+                raise self._conflict(host, join.pattern, join.ordered_by)
+            await host.redefine(join.pattern, join.ordered_by)
+        await host.save()
+        return host.position.id
 
     async def _answer_dead(self, verb: str, query: GroupQuery, hosts: list[GroupHost]) -> Any:
         def selected(host: GroupHost) -> list[int]:
@@ -137,3 +172,14 @@ class LedGroups:
             name: getattr(letter, name) for name in ("sequence", "subject", "at", "attempts", "consumer", "error")
         }
         return {"id": f"{stream}/{group}/{sequence}", "stream": stream, "group": group, **fields}
+
+
+def _includes(pattern: str, other: str) -> bool:
+    """Return whether `pattern` matches every subject that `other` matches."""
+    tokens, others = pattern.split("."), other.split(".")
+    for wide, narrow in zip(tokens, others, strict=False):
+        if wide == ">":
+            return True
+        if narrow == ">" or wide not in ("*", narrow):
+            return False
+    return len(tokens) == len(others)

@@ -20,6 +20,7 @@ __all__ = (
     "ReadEvents",
     "SettleEvents",
     "StreamAccess",
+    "UpdateGroup",
     "is_passing",
 )
 
@@ -56,13 +57,26 @@ class ReadEvents(msgspec.Struct):
 
 
 class JoinGroup(msgspec.Struct):
-    """`fdn.stream.join`: create a group unless it exists. With a `since` of None, it starts at the stream's end."""
+    """`fdn.stream.join`: create a group unless it exists. With a `since` of None, it starts at the stream's end.
+
+    With `adapt`, a group without consumers takes the order, and a pattern that includes its own.
+    """
 
     stream: str
     pattern: str
     group: str
     ordered_by: _Name = ""
     since: _Seconds | None = 0.0
+    adapt: bool = False
+
+
+class UpdateGroup(msgspec.Struct):
+    """`fdn.stream.group.update`: change a group, which keeps its position. None leaves a field as it is."""
+
+    stream: str
+    group: str
+    pattern: str | None = None
+    ordered_by: _Name | None = None
 
 
 class _OfConsumer(msgspec.Struct):

@@ -1,15 +1,18 @@
 """Durable subscriptions and replay as a part: the node's own consumers, and the groups of the streams that it leads."""
 
 import asyncio
-from collections.abc import Callable
+import contextlib
+import itertools
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from fdn._dataclass import dataclass
-from fdn.errors import BadRequest, NotFound, NotLeader
+from fdn.errors import BadRequest, ConfigError, DeadlineExceeded, NotFound, NotLeader
 from fdn.keys.acts import acts_of
 from fdn.messages.subjects import valid_pattern
+from fdn.problems import Problem
 from fdn.runtime.part import Part
 from fdn.services.streams.consumers.handling import event_handler, payload_handler
 from fdn.services.streams.consumers.leader import LedGroups
@@ -44,11 +47,32 @@ class ConsumersPart(Part):
         self._led: dict[LedStream, LedGroups] = {}
         self._subscriptions: dict[DurableSubscription[Any], None] = {}
         self._unstarted: list[DurableSubscription[Any]] = []
+        self._failed: dict[str, DurableSubscription[Any]] = {}  # by group
         self._stopped = 0
 
     def declare(self, pattern: str, handler: Callable[..., Any], **options: Any) -> None:
         """Add an app's subscription. It starts when the node is ready, and waits for its stream."""
-        self._unstarted.append(self._add(pattern, handler, **options))
+        self._unstarted.append(self._add(pattern, handler, is_declared=True, **options))
+
+    async def check_declared(self) -> None:
+        """Refuse apps whose subscriptions can never run together, as far as the streams are known.
+
+        Raises:
+            ConfigError: Two subscriptions share a durable name and a stream, and differ in pattern or order.
+        """
+        declared = dict.fromkeys((it.durable, it.pattern, it._options.ordered_by) for it in self._unstarted)
+        for (group, pattern, order), (other_group, other, other_order) in itertools.combinations(declared, 2):
+            if group != other_group:
+                continue
+            streams = await self.kernel.load("streaming")
+            with contextlib.suppress(DeadlineExceeded):
+                await streams.settled()
+            for stream in set(streams.overlapping(pattern)).intersection(streams.overlapping(other)):
+                raise ConfigError(
+                    f"two subscriptions have durable={group!r} in stream {stream}: {pattern!r} with "
+                    f"ordered_by={order or None!r}, and {other!r} with ordered_by={other_order or None!r}",
+                    hint="a durable name has one pattern and one order; give each subscription its own name",
+                )
 
     async def subscribe(
         self, pattern: str, handler: Callable[..., Any] | None, timeout: float | None, **options: Any
@@ -56,6 +80,8 @@ class ConsumersPart(Part):
         """Add a subscription, and return when its group is stored."""
         subscription = self._add(pattern, handler, **options)
         await subscription._open(timeout)
+        if (failed := self._failed.get(subscription.durable)) is not None and not failed._is_declared:
+            del self._failed[subscription.durable]
         return subscription
 
     def on_ready(self) -> None:
@@ -84,6 +110,11 @@ class ConsumersPart(Part):
     def stats(self) -> ConsumerStats:
         rows = tuple(host.describe() for groups in self._led.values() for host in groups.hosts.values())
         return ConsumerStats(len(self._subscriptions), self._stopped, rows)
+
+    def problems(self) -> Iterable[Problem]:
+        failed = (each for each in self._failed.values() if each._is_declared or not each._is_noticed)
+        found = (_problem_of(each, self.kernel.identity.name) for each in (*failed, *self._subscriptions))
+        return list(filter(None, found))
 
     async def answer(self, name: str, payload: Any) -> Any:
         work = self._ask(name, payload, 2 * POLL_S)
@@ -128,7 +159,14 @@ class ConsumersPart(Part):
                     raise denied
 
     def _add(
-        self, pattern: str, handler: Any, *, payload: Any = None, takes_event: bool = False, **options: Any
+        self,
+        pattern: str,
+        handler: Any,
+        *,
+        payload: Any = None,
+        takes_event: bool = False,
+        is_declared: bool = False,
+        **options: Any,
     ) -> DurableSubscription[Any]:
         kernel, checked = self.kernel, durable_options(pattern, handler, **options)
         kernel.events.check_room(pattern, len(self._subscriptions))
@@ -138,7 +176,7 @@ class ConsumersPart(Part):
             )
         consumer = f"{kernel.identity.node}/{kernel.identity.generation}/{kernel.rng.getrandbits(40):x}"
         subscription = DurableSubscription[Any](
-            self.access, checked, consumer, handler, payload, self._on_closed, self._subscriptions
+            self.access, checked, consumer, handler, payload, self._on_closed, self._subscriptions, is_declared
         )
         self._subscriptions[subscription] = None
         return subscription
@@ -147,5 +185,34 @@ class ConsumersPart(Part):
         del self._subscriptions[subscription]
         if subscription.error is not None:
             self._stopped += 1
+            self._failed = {group: it for group, it in self._failed.items() if it._is_declared or not it._is_noticed}
+            self._failed[subscription.durable] = subscription
             text = f"durable subscription {subscription.durable} to {subscription.pattern} has stopped"
             self.kernel.journal.write("stream", subscription.durable, text, cause=subscription.problem, level="error")
+
+
+def _problem_of(subscription: DurableSubscription[Any], node: str) -> Problem | None:
+    """Describe a subscription that handles no events, unless an outage of its stream is the cause."""
+    error, is_declared = subscription.error or subscription._refusal, subscription._is_declared
+    what = f"The durable subscription {subscription.durable} to {subscription.pattern} on {node}"
+    facts: dict[str, Any] = {"subject": f"{subscription.durable}@{node}", "node": node, "reason": str(error or "")}
+    if error is None:
+        if is_declared and not subscription._has_tried and not subscription.closed:
+            sentence = f"{what} is joining its group"
+            return Problem(kind="subscription_starting", level="notice", sentence=sentence, unready=True, **facts)
+        return None
+    if subscription.error is None and isinstance(error, NotFound) and not subscription._has_joined:
+        sentence = f"{what} waits for a stream"
+        return Problem(kind="subscription_waiting", sentence=sentence, look="fdn stream ls", hold_s=60, **facts)
+    state = (
+        "has stopped" if subscription.error else "has lost its stream" if isinstance(error, NotFound) else "is refused"
+    )
+    return Problem(
+        kind="subscription_stopped",
+        level="critical",
+        sentence=f"{what} {state}",
+        look="fdn stream consumer ls",
+        hold_s=10,
+        unready=is_declared,
+        **facts,
+    )

@@ -8,6 +8,7 @@ import asyncio
 import collections
 import contextlib
 import contextvars
+import itertools
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sized
 from typing import Any, Final, Generic, Self, TypeVar
@@ -19,7 +20,7 @@ from fdn.exits import ends_task
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.reporting import FailureLog
 from fdn.services.streams.consumers.event import DurableEvent, opened
-from fdn.services.streams.consumers.feed import EventRun, GroupFeed
+from fdn.services.streams.consumers.feed import UNBEGUN_S, EventRun, GroupFeed
 from fdn.services.streams.consumers.messages import POLL_S, PULL_EVENTS_MAX, StreamAccess, is_passing
 from fdn.services.streams.consumers.moments import resolve_moment
 from fdn.services.streams.consumers.options import DurableOptions
@@ -36,9 +37,9 @@ _PREFETCH_S: Final = 0.25
 _PREFETCH_STEP: Final = 8  # growth with each finished event
 _NODE_PREFETCH_MAX: Final = 32_768
 _DECAY: Final = 0.9  # of the mean handler time
-_UNBEGUN_S: Final = 1.0
 _TURN_S: Final = 0.005  # of handlers that never wait, before the loop gets its turn
 _LEAVE_S: Final = 3.0
+_REJOIN_S: Final = 0.5  # between the attempts of a subscription that has no stream, or is refused
 _handling: contextvars.ContextVar[object] = contextvars.ContextVar("fdn_durable", default=None)
 
 
@@ -46,7 +47,8 @@ class DurableSubscription(Generic[T]):
     """The result of `subscribe(..., durable=NAME)`. Closing it keeps the group and its position.
 
     Without a handler, iterate over it. An event is acknowledged when its task requests the next event, or calls
-    `mark_handled`. An exception that leaves `async with` or ends the task fails the event.
+    `mark_handled`, or leaves `async with` without an exception. An exception that leaves `async with` or ends the task
+    fails the event.
 
     Attributes:
         pattern: The subject or pattern.
@@ -65,6 +67,7 @@ class DurableSubscription(Generic[T]):
         payload: Any,
         on_closed: Callable[[Any], object],
         siblings: Sized = (),
+        is_declared: bool = False,
     ) -> None:
         self.pattern, self.durable = options.pattern, options.group
         self.handled = self.failed = 0
@@ -79,6 +82,13 @@ class DurableSubscription(Generic[T]):
         self._failures = FailureLog(self._loop, f"%d event(s) failed in group {self.durable}, the last of %s: %s")
         self._since: float | None = None
         self._problem = ""
+        self._is_declared = is_declared  # by an app, so no caller could handle a refusal
+        self._refusal: Error | None = None  # why the last attempt to join has failed, unless that was an outage
+        self._has_tried = self._has_joined = False
+        self._is_noticed = False  # the program has closed the subscription, or has seen its error
+        self._watchers = 0  # tasks in `wait_closed`
+        self._joins = itertools.count()
+        self._rejoin = asyncio.Event()
         self._feeds: dict[str, GroupFeed] = {}
         self._runs: collections.deque[EventRun] = collections.deque()
         self._unbegun = self._running = 0
@@ -100,6 +110,8 @@ class DurableSubscription(Generic[T]):
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if isinstance(error, Exception):
             self.mark_failed(error)
+        elif error is None:
+            self.mark_handled()
         await self.close()
 
     def __aiter__(self) -> Self:
@@ -109,6 +121,7 @@ class DurableSubscription(Generic[T]):
         if self._handler is not None:
             raise TypeError(f"the events of {self.pattern!r} go to its handler; subscribe without one to iterate")
         self.mark_handled()
+        self._fail_without_stream()
         while begun := await self._begin():
             try:
                 event = opened(begun[0].feed.stream, begun[1], self._decoder, begun[2])
@@ -119,6 +132,7 @@ class DurableSubscription(Generic[T]):
                 if reader is not None:
                     reader.add_done_callback(self._on_reader_done)
                 return event
+        self._is_noticed = True
         raise self.error or StopAsyncIteration
 
     @property
@@ -144,7 +158,7 @@ class DurableSubscription(Generic[T]):
         return None
 
     def mark_handled(self) -> None:
-        """Acknowledge this task's last event without requesting the next one, for example before `break`."""
+        """Acknowledge this task's last event without requesting the next one."""
         self._end_reading(None)
 
     def mark_failed(self, error: BaseException) -> None:
@@ -155,6 +169,7 @@ class DurableSubscription(Generic[T]):
 
     async def close(self) -> None:
         """Let running handlers finish, and give all other events back to the group. Repeated calls are harmless."""
+        self._is_noticed = True
         self._stop()
         if _handling.get() is not self:  # a handler cannot wait for its own end
             await self._ended.wait()
@@ -173,7 +188,13 @@ class DurableSubscription(Generic[T]):
         Raises:
             Error: The subscription has stopped by itself, because its group or stream is gone, or access is denied.
         """
-        await self._ended.wait()
+        self._fail_without_stream()
+        self._watchers += 1
+        try:
+            await self._ended.wait()
+        finally:
+            self._watchers -= 1
+        self._is_noticed = True
         if self.error is not None:
             raise self.error
 
@@ -208,14 +229,23 @@ class DurableSubscription(Generic[T]):
     def _spawn(self, work: Coroutine[Any, Any, None], tasks: "set[asyncio.Task[None]]") -> None:
         def on_done(task: "asyncio.Task[None]") -> None:
             tasks.discard(task)
-            if not task.cancelled() and isinstance(error := task.exception(), Exception) and not self.closed:
-                self.error = error
-                _log.error("durable subscription %s to %s has stopped: %s", self.durable, self.pattern, error)
-                self._stop()
+            if not task.cancelled() and isinstance(error := task.exception(), Exception):
+                self._fail(error)
 
         task = self._loop.create_task(work, name=f"fdn-durable-{self.durable}", context=self._context.copy())
         tasks.add(task)
         task.add_done_callback(on_done)
+
+    def _fail(self, error: Exception) -> None:
+        if not self.closed:
+            self.error = error
+            _log.error("durable subscription %s to %s has stopped: %s", self.durable, self.pattern, error)
+            self._stop()
+
+    def _fail_without_stream(self) -> None:
+        """Tell a waiting task that the last stream is gone. Without such a task, the subscription waits for it."""
+        if self._refusal is not None and not self._feeds:
+            self._fail(self._refusal)
 
     def _stop(self) -> None:
         if self._closing is None:
@@ -249,35 +279,87 @@ class DurableSubscription(Generic[T]):
             if stream not in self._feeds:
                 identity = {"stream": stream, "pattern": self.pattern, "group": self.durable}
                 join = {**identity, "ordered_by": options.ordered_by, "since": None if from_end else self._since}
+                uid = await self._uid_of(stream, access)
                 identity |= {
-                    "id": await access.ask("fdn.stream.join", join, access.timeout_s),
-                    "consumer": self._consumer,
+                    "id": await access.ask("fdn.stream.join", join | {"adapt": self._is_declared}, access.timeout_s),
+                    "consumer": f"{self._consumer}-{next(self._joins)}",  # each feed numbers its pulls from 1
                 }
                 self._feeds[stream] = GroupFeed(self._access, options, identity, self._wanted, self._on_runs)
-                self._spawn(self._read(self._feeds[stream]), self._tasks)
+                self._spawn(self._read(self._feeds[stream], uid), self._tasks)
+                self._has_joined = True
+
+    async def _uid_of(self, stream: str, access: StreamAccess) -> str:
+        """Return what tells a stream from a later stream with its name."""
+        beyond_the_end = {"stream": stream, "pattern": self.pattern, "start": 2**62}
+        return str((await access.ask("fdn.stream.read", beyond_the_end, access.timeout_s))["uid"])
 
     async def _join_forever(self) -> None:
-        """Wait for the first stream, and notice the streams that are created later."""
+        """Wait for the first stream, and notice the streams that are created later, or created again."""
         while True:
-            await asyncio.sleep(2 * POLL_S if self._feeds else 0.5 * bool(self._problem))
+            if self._feeds or self._problem:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(_REJOIN_S if self._problem else 2 * POLL_S):
+                        await self._rejoin.wait()
+            self._rejoin.clear()
             try:
                 await self._join(self._access)
-                self._problem = ""
             except Error as error:
-                if not is_passing(error) and not isinstance(error, NotFound):
-                    raise
-                if not self._problem:
-                    _log.warning("durable subscription %s waits: %s", self.durable, error)
-                self._problem = str(error)
+                self._on_unjoined(error)
+            else:
+                if self._refusal is not None:
+                    _log.info("durable subscription %s to %s runs", self.durable, self.pattern)
+                self._problem, self._refusal = "", None
+            self._has_tried = True
 
-    async def _read(self, feed: GroupFeed) -> None:
+    def _on_unjoined(self, error: Error) -> None:
+        is_refused = not is_passing(error) and not isinstance(error, NotFound)
+        if is_refused and not self._is_declared:
+            raise error
+        if not self._problem or (is_refused and str(error) != str(self._refusal)):
+            level = logging.ERROR if is_refused or (self._has_joined and not self._feeds) else logging.WARNING
+            _log.log(level, "durable subscription %s waits: %s", self.durable, error)
+        self._problem = str(error)
+        if not is_passing(error):
+            self._refusal = error
+            if self._watchers or (self._handler is None and self._idle):
+                self._fail_without_stream()
+
+    async def _read(self, feed: GroupFeed, uid: str) -> None:
+        """Run a feed. A removed group ends the subscription, since a new group would repeat all stored events."""
         try:
             await feed.run()
-        except NotFound as error:
-            if len(self._feeds) == 1 or feed.stream in await find_streams(self._access, self.pattern):
+        except Error as error:
+            if isinstance(error, NotFound) and not error.facts.get("changed"):
+                if await self._exists(feed.stream, uid):
+                    raise
+            elif not self._is_declared:
                 raise
-            _log.warning("durable subscription %s goes on with its other streams: %s", self.durable, error)
+            elif isinstance(error, NotFound):
+                await self._finish(feed)
+            _log.warning("durable subscription %s has lost stream %s: %s", self.durable, feed.stream, error)
+            self._give_back([run for run in self._runs if run.feed is feed])
             del self._feeds[feed.stream]
+            self._rejoin.set()
+
+    async def _finish(self, feed: GroupFeed) -> None:
+        """Let the running handlers of a changed group finish, for a short while, and leave the group."""
+        self._give_back([run for run in self._runs if run.feed is feed])
+        with contextlib.suppress(TimeoutError, Error):
+            async with asyncio.timeout(_LEAVE_S):
+                while self._running:  # noqa: ASYNC110  # rare, and an event would cost every handler run
+                    await asyncio.sleep(_TURN_S)
+                await feed.leave()
+
+    async def _exists(self, stream: str, uid: str) -> bool:
+        while True:
+            try:
+                return await self._uid_of(stream, self._access) == uid
+            except NotFound:
+                return False
+            except Error as error:
+                if not is_passing(error):
+                    raise
+            await asyncio.sleep(_REJOIN_S)
 
     # -- events
 
@@ -291,7 +373,7 @@ class DurableSubscription(Generic[T]):
         self._unbegun += sum(len(run.events) for run in runs)
         self._runs += runs
         self._wake(len(runs))
-        self._loop.call_later(0 if self.closed else _UNBEGUN_S, self._on_stale, runs)
+        self._loop.call_later(0 if self.closed else UNBEGUN_S, self._on_stale, runs)
 
     def _on_stale(self, runs: list[EventRun]) -> None:
         if any(run.events for run in runs):
@@ -321,7 +403,9 @@ class DurableSubscription(Generic[T]):
             for feed in self._feeds.values():
                 feed.room.set()
             while self._runs:
-                if (run := self._runs.popleft()).events:
+                if (run := self._runs.popleft()).stale_at < self._loop.time():  # a thaw may overtake the timer
+                    self._on_stale([run])
+                elif run.events:
                     self._unbegun, self._running = self._unbegun - 1, self._running + 1
                     return run, *run.events.pop(), self._loop.time()
             waiter = self._loop.create_future()
@@ -386,7 +470,7 @@ class DurableSubscription(Generic[T]):
             except BaseException as error:
                 if ends_task(error):
                     self._end(begun, "interrupted")
-                    self._loop.call_later(_UNBEGUN_S, self._add_worker)  # the handler may have cancelled its own task
+                    self._loop.call_later(UNBEGUN_S, self._add_worker)  # the handler may have cancelled its own task
                     raise
                 self._end(begun, "failed", error)
             else:

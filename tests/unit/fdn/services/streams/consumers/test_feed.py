@@ -51,5 +51,5 @@ async def test_a_consumer_makes_progress_with_a_leader_slower_than_its_first_tim
         subscription = await cluster[0].subscribe("orders.>", collect(seen), durable="billing")
         await cluster.advance(11)
         assert subscription.problem == "overloaded"
-        await cluster.advance(12)
+        await cluster.advance(24)  # one slow answer, and its confirmation
         assert (seen, subscription.problem) == ([1], "")

@@ -12,9 +12,10 @@ async def test_since_places_only_a_new_group_and_a_name_has_one_pattern():
         await cluster.advance(3)
         await node.publish("orders.new", 2)
         for name, since, first in [("a", None, 1), ("a", "now", 1), ("b", "2s", 2), ("c", "now", None)]:
-            async with await node.subscribe("orders.>", durable=name, since=since) as events:
-                assert getattr(await events.next(0.3), "payload", None) == first
-        with pytest.raises(fdn.Conflict, match="consumer rm orders a"):
+            events = await node.subscribe("orders.>", durable=name, since=since)
+            assert getattr(await events.next(0.3), "payload", None) == first
+            await events.close()
+        with pytest.raises(fdn.Conflict, match="consumer update orders a"):
             await node.subscribe("orders.new", durable="a")
         with pytest.raises(fdn.NotFound, match="no stream stores"):
             await node.subscribe("users.>", durable="a")

@@ -33,11 +33,14 @@ async def test_an_iterator_acknowledges_fails_or_returns_each_event():
     async with ordering(events=[1, "misfit", 3, 4]) as cluster:
         async with await cluster[0].subscribe("orders.>", payload=int, durable="billing", retries=0) as events:
             assert [(await asyncio.wait_for(anext(events), 1)).payload for _ in range(2)] == [1, 3]
+        events = await cluster[0].subscribe("orders.>", durable="billing")
+        assert (await anext(events)).payload == 4
+        await events.close()
         events = await cluster[0].subscribe("orders.>", durable="billing", retries=0)
-        with pytest.raises(ValueError, match="no card for 3"):
+        with pytest.raises(ValueError, match="no card for 4"):
             async with events:
                 refuse((await anext(events)).payload)
-        assert await group(cluster[0], "handled", "dead", "lag") == [1, 2, 1]
+        assert await group(cluster[0], "handled", "dead", "lag") == [2, 2, 0]
 
 
 @virtual

@@ -1,0 +1,27 @@
+"""The result of `publish` with `id=` or `durable=True`."""
+
+from typing import Self
+
+__all__ = ("Published",)
+
+
+class Published(int):
+    """The receipt for an event that a stream has stored. As a number, it counts the nodes that received the event.
+
+    Attributes:
+        duplicate: Whether the stream already had an event with this `id`, and so dropped this event. None if the
+            client's node is too old to tell.
+    """
+
+    duplicate: bool | None
+
+    def __new__(cls, receivers: int = 0, duplicate: bool | None = False) -> Self:
+        published = super().__new__(cls, receivers)
+        published.duplicate = duplicate
+        return published
+
+    def __repr__(self) -> str:
+        return f"Published(receivers={int(self)}, duplicate={self.duplicate})"
+
+    def __str__(self) -> str:
+        return str(int(self))

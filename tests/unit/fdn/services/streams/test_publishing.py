@@ -1,0 +1,188 @@
+"""`publish` never stores nothing in silence."""
+
+import asyncio
+
+import pytest
+
+import fdn
+from fdn.testing import Cluster, virtual
+
+BOTH = ["memory://web", "memory://store"]
+
+
+async def stored(node):
+    return [event.payload async for event in node.replay("orders.>")]
+
+
+async def web_and_store(cluster, join):
+    """Start a node without a data directory, and a node that stores `orders`."""
+    await cluster.start("web", join=join, data_dir="", expect=0)
+    store = await cluster.start("store", join=join, expect=1)
+    await store.streams.create("orders", ["orders.>"], copies=1)
+    return store
+
+
+@virtual
+async def test_a_restarted_seed_waits_for_the_members_that_dial_it():
+    async with Cluster() as cluster:
+        store = await web_and_store(cluster, BOTH[:1])
+        await cluster["web"].stop()
+        await cluster.advance(20)
+        web = await cluster.start("web")
+        await web.publish("orders.new", 1)
+        await web.stop()
+        assert await stored(store) == [1]
+
+
+@virtual
+async def test_a_node_that_starts_while_its_cluster_is_down_stores_late_or_raises(caplog):
+    async with Cluster() as cluster:
+        await web_and_store(cluster, BOTH)
+        client = cluster.client("store", "web")
+        await client.publish("orders.new", 0)
+        await cluster["store"].stop()
+        await cluster["web"].stop()
+        web, seen = await cluster.start("web"), []
+        await web.subscribe("orders.>", lambda payload: seen.append(payload))
+        await web.publish("orders.new", 1)
+        await web.publish("orders.new", b"2" * 2**20, delivery="at_least_once")
+        assert "publishes before it has met its cluster" in caplog.text
+        with pytest.raises(fdn.Unreachable, match="has not met its cluster"):
+            await web.publish("orders.new", 3, durable=True)
+        for options in ({}, {"delivery": "at_least_once"}, {"delivery": "effectively_once"}):
+            with pytest.raises(fdn.Unreachable, match="has not met its cluster"):
+                await client.publish("orders.new", 4, **options)
+        store = await cluster.start("store")
+        await cluster.advance(10)
+        await client.publish("orders.new", 5)
+        assert await stored(store) == [0, *seen] == [0, 1, b"2" * 2**20, 5]
+
+
+@virtual
+async def test_a_client_forgets_a_stream_only_on_proof_of_its_removal():
+    async with Cluster(1) as cluster:
+        client = cluster.client()
+        for removal in ("delete", "lose"):
+            await cluster[0].streams.create("orders", ["orders.>"])
+            await cluster.advance(1)
+            await client.publish("orders.new", 1)
+            if removal == "delete":
+                await cluster[0].streams.delete("orders")
+                await client.publish("orders.new", 2)
+        await cluster[0].stop()
+        await cluster.start(0, data_dir="")
+        with pytest.raises(fdn.NotFound, match="no stream stores"):
+            await client.publish("orders.new", 3)
+
+
+@pytest.mark.parametrize("is_client", [False, True])
+@virtual
+async def test_a_declared_stream_that_was_removed_refuses_its_events(is_client):
+    app = fdn.App()
+    app.stream("orders", ["orders.>"], keep="1h")
+    async with Cluster(1, app=app) as cluster:
+        node = cluster[0]
+        publisher = cluster.client() if is_client else node
+        await publisher.publish("orders.new", 1)
+        assert (await node.streams.info("orders")).keep == 3600
+        await node.streams.delete("orders")
+        with pytest.raises(fdn.NotFound, match="declares the stream orders"):
+            await publisher.publish("orders.new", 2)
+        await node.streams.create("orders", ["orders.>"])
+        await publisher.publish("orders.new", 3)
+        assert await stored(node) == [3]
+
+
+def test_settings_override_an_apps_stream_and_two_apps_must_agree():
+    one, other = fdn.App(), fdn.App()
+    one.stream("orders", "orders.>")
+    other.stream("orders", "orders.>", copies=1)
+    with pytest.raises(fdn.ConfigError, match="two apps declare the stream orders"):
+        fdn.Node(one, other)
+    chosen = {"orders": fdn.StreamSettings(subjects=("orders.>",), copies=3)}
+    assert fdn.Node(one, other, streams=chosen).settings.streams == chosen
+
+
+@pytest.mark.parametrize("delivery", [None, "at_least_once", "effectively_once"])
+@pytest.mark.parametrize("is_client", [False, True])
+@virtual
+async def test_a_publisher_demands_storage_and_learns_of_duplicates(is_client, delivery):
+    async with Cluster(1) as cluster:
+        publish = (cluster.client() if is_client else cluster[0]).publish
+        with pytest.raises(fdn.NotFound, match="durable=True needs one"):
+            await publish("orders.new", 0, durable=True, delivery=delivery)
+        await cluster[0].streams.create("orders", ["orders.>"])
+        options = ({"durable": True}, {"durable": True}, {"id": "a"}, {"id": "a"})
+        receipts = [await publish("orders.new", n, delivery=delivery, **it) for n, it in enumerate(options)]
+        assert [receipt.duplicate for receipt in receipts] == [False, False, False, True]
+        assert await stored(cluster[0]) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("removal", ["purge", "keep"])
+@virtual
+async def test_removed_events_do_not_wait_for_a_retry_and_a_purge_frees_their_ids(removal):
+    async with Cluster(3) as cluster:
+        node, runs = cluster[0], []
+        await node.streams.create("orders", ["orders.>"], keep="5s" if removal == "keep" else 0)
+
+        async def handle(price: str) -> None:
+            runs.append(price)
+            assert price != "wrong"
+
+        await node.subscribe("orders.>", handle, durable="shop", backoff=60)
+        await node.publish("orders.new", "wrong", id="a", key="k")
+        await cluster.advance(20)
+        if removal == "purge":
+            await node.streams.purge("orders")
+        await node.publish("orders.new", "right", id="a" if removal == "purge" else "b", key="k")
+        await cluster.advance(1)
+        assert runs == ["wrong", "right"]
+        await cluster.advance(120)
+        assert runs == ["wrong", "right"]
+
+
+@virtual
+async def test_a_consumer_begins_no_event_from_an_answer_that_has_aged():
+    async with Cluster(1) as cluster:
+        node, seen, thawed = cluster[0], [], asyncio.Event()
+        await node.streams.create("orders", ["orders.>"])
+        client = cluster.client()
+        call = client.call
+
+        async def frozen_call(request, *arguments, **options):
+            answer = await call(request, *arguments, **options)
+            if request == "fdn.stream.pull" and answer["runs"]:
+                await thawed.wait()
+            return answer
+
+        client.call = frozen_call
+        await client.subscribe("orders.>", lambda event: seen.append(("thawed", event.payload)), durable="shop")
+        await cluster.advance(1)
+        await node.publish("orders.new", 1)
+        await node.subscribe("orders.>", lambda payload: seen.append(("other", payload)), durable="shop")
+        await cluster.advance(30)
+        thawed.set()
+        await cluster.advance(5)
+        assert seen == [("other", 1)]
+
+
+class Shop(fdn.Config):
+    payments: bool = True
+
+
+@virtual
+async def test_a_restarted_node_waits_for_the_release_or_says_that_it_runs_defaults(caplog):
+    async with Cluster() as cluster:
+        store = await web_and_store(cluster, BOTH)
+        await store.config(Shop).set(payments=False)
+        await store.stop()
+        await cluster["web"].stop()
+        web = await cluster.start("web")
+        assert web.config(Shop).now.payments
+        assert "runs the defaults of its configuration" in caplog.text
+        await cluster.start("store")
+        await cluster.advance(10)
+        await web.stop()
+        await cluster.advance(20)
+        web = await cluster.start("web", join=BOTH[:1])
+        assert not web.config(Shop).now.payments
