@@ -12,7 +12,7 @@ from typing import Any
 from fdn.coordination.lazy_consensus import LazyConsensus
 from fdn.errors import ConfigError, Denied
 from fdn.handlers.guard import AccessGuard
-from fdn.keys.acts import AUDITED, READS, REVEALING, acts_of
+from fdn.keys.acts import acts_of, is_audited, permission_of
 from fdn.keys.audit import AuditLog
 from fdn.keys.keyring import Keyring, KeyWatch
 from fdn.keys.permissions import Permissions
@@ -152,15 +152,16 @@ class Access:
         denied = self.permissions.objection_to(session.peer, request, payload)
         if changes and denied is None:
             self.audit("authorised set changed", session.peer, request, always=True)
-        is_audited = request in AUDITED or (request in REVEALING and not self.keyring.may_change(session.key))
-        if is_audited and denied is None:
+        # Members exchange secrets all the time, so these requests are audited only when a client sends them.
+        reveals = permission_of(request).subject.startswith("secrets.") and not self.keyring.may_change(session.key)
+        if denied is None and (reveals or is_audited(request)):
             acts = ", ".join(" ".join(act) for act in acts_of(request, payload))
             self.audit("request allowed", session.peer, f"{request}: {acts}", always=True)
         return denied
 
     def _object_to_answer(self, session: Session, request: str, payload: Any) -> Denied | None:
         """What has changed since it was asked: a watch waits for long. What was done is told in any case."""
-        if request not in READS:
+        if permission_of(request).act != "read":
             return None
         if why := self.keyring.objection(session.key, session.peer, session.hello.role):
             return Denied(why)

@@ -504,6 +504,7 @@ class Assembly:
         )
         self._events.gate.attach(self._control, self._host, self._data_greeter, parts.begin_loading)
         self._control.requests.answers |= self._consensus.answers() | parts.answers()
+        self._control.requests.find_answer = parts.find_answer
         self._closers += [*parts.closers(), lambda: self._host.call(self._consensus.close)]
 
     def _start_control(self, identity: Identity, offers: bytes) -> None:

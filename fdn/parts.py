@@ -3,11 +3,15 @@
 `docs/explanation/parts.md` describes how to add a part. This module is not public API.
 """
 
+import functools
 import importlib
-from collections.abc import Callable, Mapping
-from typing import Any, Final, Literal, NamedTuple
+from collections.abc import Callable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
-__all__ = ("ADMIN", "FREE", "PARTS", "PartOf", "Permission", "resolve")
+if TYPE_CHECKING:
+    from fdn.port import Request
+
+__all__ = ("ADMIN", "FREE", "PARTS", "PartOf", "Permission", "Requests", "resolve", "typed_request")
 
 
 class Permission(NamedTuple):
@@ -23,6 +27,29 @@ class Permission(NamedTuple):
     subject: str = ""
 
 
+class Requests(Mapping[str, Permission]):
+    """The subclasses of `fdn.port.Request` in a module's `__all__`. The first request with `prefix` imports them."""
+
+    def __init__(self, prefix: str, module: str) -> None:
+        self.prefix, self.module = prefix, module
+
+    @functools.cached_property
+    def kinds(self) -> "dict[str, type[Request[Any]]]":
+        """The classes by request name."""
+        module = importlib.import_module(self.module)
+        offered = (getattr(module, name) for name in module.__all__)
+        return {kind.NAME: kind for kind in offered if hasattr(kind, "PERMISSION")}
+
+    def __getitem__(self, name: str) -> Permission:
+        return self.kinds[name].PERMISSION
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.kinds)
+
+    def __len__(self) -> int:
+        return len(self.kinds)
+
+
 class PartOf(NamedTuple):
     """The declaration of one part.
 
@@ -36,14 +63,16 @@ class PartOf(NamedTuple):
         validate: A `module:function` that `fdn config validate` calls with `Settings`, if the section `name` is set.
         page: The module with the dashboard's `FEEDS` and `ACTIONS`. The browser's modules lie in `static/` beside it.
         readings: A `module:function` that turns the part's `stats()` into metric readings.
-        requests: System requests, each with its permission.
+        requests: The part's `Requests`, or the names of untyped requests, each with its permission.
+        handle: Members of all nodes and clients, each a `module:name` that takes an `fdn.port.Port` first. A class
+            becomes an attribute, and a function becomes a method.
         routes: HTTP paths, each with its role. A path that ends with `/` is a prefix.
         protocols: Names of the part's messages between control planes.
         record_bytes_max: Bytes reserved for the part in the node's gossiped record.
         drains_before: The kernel's drain stage that waits for this part. Empty means that the part does not drain.
         owns: Packages and modules of the part. Empty means the package of `module`.
         exports: Modules of the part that other parts may import.
-        audited: Requests that are written to the audit log also when they are allowed.
+        audited: Untyped requests that are written to the audit log also when they are allowed.
         follows_members: Whether the part starts as soon as a member gossips a record of it.
         rows: NAME, if the part stores keys under `fdn.NAME/`. A request that changes them needs `admin rows.NAME`.
         stores: Patterns of the part's files in the data directory. Such a part implements `hand_over`,
@@ -61,6 +90,7 @@ class PartOf(NamedTuple):
     page: str = ""
     readings: str = ""
     requests: Mapping[str, Permission] = {}
+    handle: Mapping[str, str] = {}
     routes: Mapping[str, Literal["public", "reader", "operator"]] = {}
     protocols: tuple[str, ...] = ()
     record_bytes_max: int = 0
@@ -78,6 +108,15 @@ def resolve(reference: str) -> Any:
     """Import the object that a `module:name` reference in the list names."""
     module, _, name = reference.partition(":")
     return getattr(importlib.import_module(module), name)
+
+
+def typed_request(name: str) -> "tuple[PartOf, type[Request[Any]]] | None":
+    """Return the part and the class of a typed request, or None."""
+    for part in PARTS:
+        requests = part.requests
+        if isinstance(requests, Requests) and name.startswith(requests.prefix) and name in requests.kinds:
+            return part, requests.kinds[name]
+    return None
 
 
 def _each(prefix: str, names: str, permission: Permission) -> dict[str, Permission]:

@@ -9,26 +9,36 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from fdn.keys.rules import beginning
-from fdn.parts import ADMIN, PARTS
+from fdn.parts import ADMIN, PARTS, Permission, Requests, typed_request
 
-__all__ = ("AUDITED", "FREE", "READS", "REVEALING", "SESSIONS", "acts_of", "owners_of")
+__all__ = ("FREE", "acts_of", "is_audited", "owners_of", "permission_of")
 
 # The kernel's requests that every key may send. They name the members, and change nothing.
 FREE: Final = frozenset({"fdn.node.ping", "fdn.node.info", "fdn.node.members", "fdn.node.knows", "fdn.stream.subjects"})
-_DECLARED: Final = {request: permission for part in PARTS for request, permission in part.requests.items()}
-AUDITED: Final = frozenset(request for part in PARTS for request in part.audited)
-READS: Final = frozenset(request for request, permission in _DECLARED.items() if permission.act == "read")
-# Members exchange secrets all the time, so these requests are audited when a client sends them.
-REVEALING: Final = frozenset(request for request, needs in _DECLARED.items() if needs.subject.startswith("secrets."))
-SESSIONS: Final = frozenset(request for request, permission in _DECLARED.items() if permission.subject == "<session>")
+_UNTYPED: Final = {
+    request: (permission, request in part.audited)
+    for part in PARTS
+    if not isinstance(part.requests, Requests)
+    for request, permission in part.requests.items()
+}
 _ROWS: Final = {f"fdn.{part.rows}/": part.rows for part in PARTS if part.rows}
 _OF_ONE_KIND: Final = {"fdn.line.push": "queue", "fdn.line.resize": "semaphore"}  # whatever kind they name
 
 
+def permission_of(request: str) -> Permission:
+    """Return the rule that a request needs. A request that no part declares needs `admin`."""
+    return _declared(request)[0]
+
+
+def is_audited(request: str) -> bool:
+    """Return whether a request enters the audit log also when it is allowed."""
+    return _declared(request)[1]
+
+
 def acts_of(request: str, payload: Any) -> Iterator[tuple[str, str]]:
-    """Yield each act that a request needs, with its subject. A request that no part declares needs `admin`."""
-    act, subject = _DECLARED.get(request, ADMIN)
-    if not act or request in FREE:
+    """Yield each act that a request needs, with its subject."""
+    act, subject = permission_of(request)
+    if not act:
         return
     fields = payload if isinstance(payload, Mapping) else {}
     match subject:
@@ -51,6 +61,14 @@ def acts_of(request: str, payload: Any) -> Iterator[tuple[str, str]]:
 def owners_of(key: str, prefix: bool = False) -> list[str]:
     """Return the `rows` name of each part whose keys include this key, or a key with this prefix."""
     return [name for start, name in _ROWS.items() if key.startswith(start) or (prefix and start.startswith(key))]
+
+
+def _declared(request: str) -> tuple[Permission, bool]:
+    if request in FREE:
+        return Permission(""), False
+    if request not in _UNTYPED and (found := typed_request(request)):
+        return found[1].PERMISSION, found[1].IS_AUDITED
+    return _UNTYPED.get(request, (ADMIN, False))
 
 
 def _filled(template: str, fields: Mapping[Any, Any]) -> str:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from fdn.errors import Denied
-from fdn.keys.acts import SESSIONS, acts_of
+from fdn.keys.acts import acts_of, permission_of
 from fdn.keys.keyring import Keyring, name_of
 from fdn.keys.repetitions import Repetitions
 from fdn.keys.rules import DEFAULTS
@@ -67,7 +67,8 @@ class Permissions:
 
     def objection_to(self, peer: str, request: str, payload: Any) -> Denied | None:
         """The same of a system request."""
-        if request in SESSIONS and self._keyring.authorized.may_some(name_of(peer), ("hold", "write")):
+        is_session = permission_of(request).subject == "<session>"
+        if is_session and self._keyring.authorized.may_some(name_of(peer), ("hold", "write")):
             return None
         for act, what in acts_of(request, payload):
             if denied := self.objection(peer, act, what):

@@ -1,7 +1,7 @@
 """The base class of a node's parts. `fdn.parts` declares them, and `fdn.runtime.part_host` runs them."""
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from fdn.errors import NotFound, Overloaded
 from fdn.runtime.hand_over import PendingMove, StopSafety
@@ -11,11 +11,14 @@ if TYPE_CHECKING:
 
     from fdn.kernel import Kernel
     from fdn.parts import PartOf
+    from fdn.port import Request
     from fdn.problems import Problem
     from fdn.runtime.ask_all import ClusterAnswers
     from fdn.runtime.view import View
 
 __all__ = ("Part",)
+
+_A = TypeVar("_A")
 
 
 class Part:
@@ -59,6 +62,15 @@ class Part:
     async def close(self) -> None:
         """Release all resources. The host also calls this after a `start` that failed."""
 
+    async def respond(self, request: "Request[_A]", timeout_s: float | None) -> _A:
+        """Answer a typed request with the method that `@answers` marks. The permission has been checked.
+
+        `timeout_s` is the time that the node's own handle waits, and None for another requester.
+        """
+        from fdn.runtime.responding import dispatch
+
+        return await dispatch(request, self)
+
     def stats(self) -> Any:
         """Return the part's counters as a frozen dataclass, or None."""
 
@@ -69,7 +81,7 @@ class Part:
     # -- called on the control plane's loop, so also while user code blocks the user's loop
 
     async def answer(self, name: str, payload: Any) -> Any:
-        """Answer one of the declared system requests. The caller's permission has been checked."""
+        """Answer one of the declared untyped requests. The caller's permission has been checked."""
         raise NotFound(f"part {self.declared.name} does not implement the request {name}")
 
     def on_message(self, sender: str, protocol: str, body: "msgspec.Raw | bytearray") -> None:
@@ -98,7 +110,7 @@ class Part:
         return await AskAll(kernel.control, kernel.host, kernel.settings.calls, request, payload, **options).run()
 
     def signed(self, claimed: str, *, is_forwarded: bool = False) -> str:
-        """In `answer`, put the name of the requester's key before the name that the requester claims.
+        """While answering, put the name of the requester's key before the name that the requester claims.
 
         The claim stays as it is without a key, and in a request that a member has signed and forwarded.
         """

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 
 from fdn.errors import Unreachable
-from fdn.parts import PartOf, resolve
+from fdn.parts import PartOf, Requests, resolve, typed_request
 from fdn.runtime.control_requests import Answer
 from fdn.runtime.hand_over import PendingMove
 from fdn.runtime.part import Part
@@ -23,6 +23,7 @@ from fdn.transports.offload import offload
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
+    from fdn.port import Request
     from fdn.problems import Problem
 
 __all__ = ("PartHost",)
@@ -58,12 +59,20 @@ class PartHost:
         self._kernel = kernel
 
     def answers(self) -> dict[str, Answer]:
-        """Return a handler for each declared system request."""
+        """Return a handler for each untyped request."""
         return {
             request: functools.partial(self._answer, name, request)
             for name, each in self.declared.items()
+            if not isinstance(each.requests, Requests)
             for request in each.requests
         }
+
+    def find_answer(self, request: str) -> Answer | None:
+        """Return the handler of a typed request."""
+        if (found := typed_request(request)) is None:
+            return None
+        part, kind = found
+        return lambda payload: self._read_and_respond(part.name, kind, payload)
 
     def closers(self) -> list[Callable[[], Awaitable[object]]]:
         """Return one closer for each part, so that a part which hangs does not keep the others open."""
@@ -89,6 +98,11 @@ class PartHost:
         declared = self.declared[name]
         is_here = declared.plane == "data" and asyncio.get_running_loop() is self._kernel.loop
         return await self._run("control", self._load(name, resolve(declared.module) if is_here else None))
+
+    async def respond(self, name: str, request: "Request[_T]", timeout_s: float | None = None) -> _T:
+        """Let a part answer a typed request, on the loop of its plane."""
+        part: Part = self._started.get(name) or await self.load(name)
+        return await self._run(part.declared.plane, part.respond(request, timeout_s))
 
     async def problems(self, plane: str) -> "list[Problem]":
         """Return the problems of the started parts of one plane. The call waits for that plane's loop."""
@@ -229,6 +243,9 @@ class PartHost:
     async def _answer(self, name: str, request: str, payload: Any) -> Any:
         part = self._started.get(name) or await self.load(name)
         return await part.answer(request, payload)
+
+    async def _read_and_respond(self, name: str, kind: "type[Request[_T]]", payload: Any) -> _T:
+        return await self.respond(name, kind.from_payload(payload))
 
     async def _load(self, name: str, kind: type[Part] | None) -> Part:
         if name not in self._closed:

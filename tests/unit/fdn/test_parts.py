@@ -6,7 +6,7 @@ import pytest
 
 import fdn
 from fdn.keys.rules import ACTS
-from fdn.parts import PARTS, PartOf, resolve
+from fdn.parts import PARTS, PartOf, Requests, resolve
 from fdn.runtime.part import Part
 from fdn.settings import value_of
 from tests.integration.parts.notes import NotesSettings
@@ -17,7 +17,7 @@ from tools.part_imports import owner_of
 def test_a_part_implements_exactly_what_it_declares(part):
     kind = resolve(part.module)
     hooks = {
-        "answer": part.requests,
+        "answer": not isinstance(part.requests, Requests) and part.requests,
         "answer_http": part.routes,
         "on_message": part.protocols,
         "drain": part.drains_before,

@@ -2,7 +2,7 @@ from typing import Any
 
 import pytest
 
-from fdn.keys.acts import _DECLARED, acts_of
+from fdn.keys.acts import _UNTYPED, acts_of
 from fdn.parts import Permission
 
 
@@ -64,7 +64,7 @@ def test_a_payload_that_is_none_harms_nobody(payload: Any):
     ],
 )
 def test_a_declared_subject_takes_fields_of_the_payload(payload, subject, monkeypatch):
-    monkeypatch.setitem(_DECLARED, "fdn.notes.get", Permission("read", "notes/{book}/{page}"))
+    monkeypatch.setitem(_UNTYPED, "fdn.notes.get", (Permission("read", "notes/{book}/{page}"), False))
     assert list(acts_of("fdn.notes.get", payload)) == [("read", subject)]
 
 

@@ -1,0 +1,52 @@
+"""Connects typed requests to the methods that answer them."""
+
+import functools
+import inspect
+from collections.abc import Awaitable, Callable
+from typing import Any, Protocol, TypeVar
+
+from fdn.errors import NotFound
+from fdn.port import Request
+
+__all__ = ("answered_by", "answers", "dispatch")
+
+_A = TypeVar("_A")
+_Self = TypeVar("_Self")
+_Asked = TypeVar("_Asked")
+
+
+class _Marker(Protocol[_A]):
+    def __call__(
+        self, method: Callable[[_Self, _Asked], Awaitable[_A]], /
+    ) -> Callable[[_Self, _Asked], Awaitable[_A]]: ...
+
+
+def answers(*kinds: type[Request[_A]]) -> _Marker[_A]:
+    """Mark an `async def` method as the answer to requests. A type checker compares its result with their answer."""
+
+    def mark(method: Any) -> Any:
+        method.answered_requests = kinds
+        return method
+
+    return mark
+
+
+async def dispatch(request: Request[_A], *responders: object) -> _A:
+    """Answer a request with the marked method of the first responder that has one.
+
+    Raises:
+        NotFound: No responder answers the request.
+    """
+    for responder in responders:
+        kind: type = type(responder)
+        if name := answered_by(kind).get(type(request)):
+            answer: _A = await getattr(responder, name)(request)
+            return answer
+    raise NotFound(f"this node does not answer {request.NAME} here")
+
+
+@functools.cache
+def answered_by(responder: type) -> dict[type, str]:
+    """Return the name of the marked method for each class of request."""
+    methods = inspect.getmembers(responder, inspect.isfunction)
+    return {kind: name for name, method in methods for kind in getattr(method, "answered_requests", ())}

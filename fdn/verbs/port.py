@@ -1,0 +1,54 @@
+"""The port of a node's handles: requests go to the node's own parts."""
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Final
+
+from fdn.errors import DeadlineExceeded
+from fdn.parts import typed_request
+from fdn.port import Port, plain
+
+if TYPE_CHECKING:
+    from fdn.assembly import Assembly
+
+__all__ = ("NodePort",)
+
+_GRACE_S: Final = 1.0  # a part's own error names the cause, so it gets time to arrive
+
+
+class NodePort(Port):
+    """Belongs to the node's loop. A request and its answer are checked as if they had crossed the network."""
+
+    def __init__(self, node: "Assembly") -> None:
+        super().__init__()
+        self._node = node
+
+    async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
+        self._node._check_running()
+        limit = asyncio.timeout(None if timeout_s is None else timeout_s + _GRACE_S)
+        try:
+            async with limit:
+                return await self._answer(name, payload, self.node_timeout_s(timeout_s))
+        except TimeoutError:
+            if limit.expired():
+                raise DeadlineExceeded(f"{name} got no answer within {timeout_s:g} s", hint="allow more time") from None
+            raise
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    def wall(self) -> float:
+        return self._node._wall()
+
+    @property
+    def timeout_s(self) -> float:
+        return self._node.settings.calls.timeout_s
+
+    async def _answer(self, name: str, payload: Any, timeout_s: float) -> Any:
+        node = self._node
+        if (found := typed_request(name)) is None:
+            return await node._host.run(node._control.requests.answer_here(name, payload))
+        part, kind = found
+        is_checked = not kind.TRUSTS_OWN_NODE
+        if is_checked and node._access and (denied := node._access.permissions.objection_to(node.id, name, payload)):
+            raise denied
+        return plain(await node._parts.respond(part.name, kind.from_payload(payload), timeout_s))
