@@ -74,6 +74,7 @@ if TYPE_CHECKING:
     from fdn.registry.system.topology import Topology
     from fdn.runtime.ask_all import ClusterAnswers, MissingAnswer
     from fdn.runtime.facts import Fact
+    from fdn.runtime.hand_over import PendingMove, RetireReport
     from fdn.runtime.view import Member
     from fdn.services.config.api import ClusterConfig, ConfigRelease, LiveConfig
     from fdn.services.config.declaring import Config, Secret, in_share, option
@@ -158,6 +159,7 @@ __all__ = (
     "Pattern",
     "PatternMatch",
     "PatternWatch",
+    "PendingMove",
     "Policy",
     "Property",
     "Published",
@@ -167,6 +169,7 @@ __all__ = (
     "QuorumRow",
     "Registry",
     "RemoteError",
+    "RetireReport",
     "Retry",
     "RwLock",
     "Secret",
@@ -195,7 +198,7 @@ __all__ = (
 )
 
 # Read by the build too (setup.cfg), so it stays a plain string.
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 _HOMES: Final = {
     "Add": "fdn.consensus.machine.commands",
@@ -227,6 +230,8 @@ _HOMES: Final = {
     "EventualMap": "fdn.coordination.eventual",
     "EventualSet": "fdn.coordination.eventual",
     "Fact": "fdn.runtime.facts",
+    "PendingMove": "fdn.runtime.hand_over",
+    "RetireReport": "fdn.runtime.hand_over",
     "Gap": "fdn.events.queue",
     "Published": "fdn.messages.published",
     "Gate": "fdn.coordination.latch",

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from fdn.cli.options import Invocation, default_target
+from fdn.cli.versions import warn_of_old_members
 from fdn.errors import ConfigError, DeadlineExceeded, Denied, Error, NotFound, Unreachable, VersionMismatch
 
 if TYPE_CHECKING:
@@ -53,6 +54,7 @@ def connected(invocation: Invocation, *, reconnect: bool = False) -> Iterator["C
             continue
         client.timeout = invocation.timeout_s
         with client:
+            warn_of_old_members(client)
             yield client
         return
     raise _none_answers(targets, failures)

@@ -11,6 +11,7 @@ from fdn.cli.output import Column
 from fdn.cli.security_checks import examine_security
 from fdn.cli.service_checks import examine_services
 from fdn.cli.source_checks import examine_sources
+from fdn.cli.upgrade import examine_versions
 
 __all__ = ("command",)
 
@@ -33,6 +34,7 @@ def command(invocation: Invocation) -> int:
         *examine_sources(invocation),
         *examine_security(invocation),
         *examine_members(invocation),
+        *examine_versions(invocation),
         *examine_services(invocation),
     ]
     invocation.emit(checks, Column("verdict"), Column("name", "CHECK"), Column("detail", "FOUND"))

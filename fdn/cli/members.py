@@ -11,7 +11,8 @@ from fdn.cli.examples import examples
 from fdn.cli.guesses import advice_for
 from fdn.cli.member_checks import problems_of
 from fdn.cli.options import Invocation, output_options, target_options
-from fdn.cli.output import Column, note
+from fdn.cli.output import Column, Output, note
+from fdn.cli.versions import versioned_members
 from fdn.cli.watching import watch_option, watch_rows
 from fdn.errors import NotFound
 
@@ -27,6 +28,7 @@ _COLUMNS: Final = (
     Column("incarnation", show=lambda pair: ".".join(map(str, pair))),
     Column("endpoints", "ENDPOINT", show=lambda endpoints: endpoints.get("coordination", "-")),
     Column("reason", show=lambda reason: reason or "-"),
+    Column("version", wide=True, show=lambda version: version or "-"),
     Column("pid", wide=True),
     Column("node", "NODE ID", wide=True),
     Column("lag_ms", "LAG", wide=True, show=lambda ms: f"{ms} ms"),
@@ -57,7 +59,7 @@ def command(invocation: Invocation, /, status: str | None, show_all: bool, watch
 
     def fetch(client: Any) -> Sequence[dict[str, Any]]:
         nonlocal hidden
-        chosen = rows = members_of(client)
+        chosen = rows = versioned_members(client) if invocation.output is not Output.TABLE else members_of(client)
         if name is not None and (name not in ("ls", "list") or any(row["name"] == name for row in rows)):
             try:
                 chosen = [find_member(rows, name)]
@@ -71,6 +73,7 @@ def command(invocation: Invocation, /, status: str | None, show_all: bool, watch
             row
             | {"reason": "; ".join(problems_of(row)) or row["reason"]}
             | ({"state": None, "pid": None} if row["status"] in _SHOWN_FOR_S and not invocation.is_json else {})
+            | ({"state": "retiring"} if _is_retiring(row) and not invocation.is_json else {})
             for row in chosen
             if status in (None, row["status"])
         ]
@@ -90,3 +93,7 @@ def command(invocation: Invocation, /, status: str | None, show_all: bool, watch
     invocation.emit(rows, *_COLUMNS)
     if hidden:
         note(f"note: {hidden} long-gone member(s) hidden; --all shows them")
+
+
+def _is_retiring(row: dict[str, Any]) -> bool:
+    return row["status"] == "alive" and bool((row.get("standing") or {}).get("retiring"))

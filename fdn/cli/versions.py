@@ -1,22 +1,92 @@
-"""Tells which members run an older fdn, for the commands that those members would not obey."""
+"""Tells which members run an older fdn: for tables, for `fdn doctor`, and for commands that those members ignore."""
 
+import contextlib
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any, Final
 
+import click
+
+from fdn.cli.output import note
+from fdn.errors import Error
+from fdn.runtime.upgrade import rank
 from fdn.runtime.view import FIRST_VERSION
 
-__all__ = ("outdated_names", "version_of")
+if TYPE_CHECKING:
+    from fdn.sync import Client
+
+__all__ = ("confirmed_version", "names_by_version", "versioned_members", "warn_of_old_members", "warned_of")
+
+_LIVING: Final = ("alive", "suspect")
+_ASKED_MAX: Final = 16  # members that are dialled when the answering node lists no versions
+_WARNED: Final = "fdn.old_members"
+# What a member of 30fc6cd does in place of obeying, by command.
+_IGNORED_BY_30FC6CD: Final = {
+    "stream": "acknowledges published events and stores none",
+    "config": "applies no live configuration, and shows its stored secrets to every reader of `fdn kv`",
+    "alerts": "reports no symptoms to the alerts",
+}
+# What a member of any 0.1.0 does in place of obeying, by command.
+_IGNORED_BY_0_1: Final = {
+    "stream purge": "keeps the purged events' ids and retries while it leads the stream",
+    "retire": "takes no eventual data over, and does not move the streams that it leads",
+}
 
 
-def version_of(member: Mapping[str, Any]) -> str:
-    """Return the version in one row of `fdn.node.members`; empty if it is unknown.
+def versioned_members(client: "Client") -> list[dict[str, Any]]:
+    """Return the rows of `fdn.node.members`, each with a `version` that is empty if it is unknown."""
+    from fdn.cli.connection import member_client, members_of
 
-    A node of the first version lists no versions, so its rows only tell its own.
-    """
-    version: str = member.get("version", FIRST_VERSION if member["me"] else "")
-    return version
+    rows = members_of(client)
+    if "version" in rows[0]:
+        return rows
+    versions: dict[str, dict[str, Any]] = {}  # the answering node is too old to list them
+    for row in [it for it in rows if it["status"] == "alive"][:_ASKED_MAX]:
+        with contextlib.suppress(Error), member_client(client, row) as own:
+            theirs = members_of(own)
+            if "version" in theirs[0]:
+                versions = {it["node"]: {key: it[key] for key in ("version", "pid", "standing")} for it in theirs}
+                break
+            versions[row["node"]] = {"version": FIRST_VERSION}
+    return [it | versions.get(it["node"], {"version": ""}) for it in rows]
 
 
-def outdated_names(members: Iterable[Mapping[str, Any]]) -> list[str]:
-    """Return the names of the living members that run the first version."""
-    return [it["name"] for it in members if it["status"] in ("alive", "suspect") and version_of(it) == FIRST_VERSION]
+def names_by_version(members: Iterable[Mapping[str, Any]]) -> dict[str, list[str]]:
+    """Return the names of the living members for each known version."""
+    found: dict[str, list[str]] = {}
+    for member in members:
+        if member["status"] in _LIVING and member["version"]:
+            found.setdefault(member["version"], []).append(member["name"])
+    return dict(sorted(found.items()))
+
+
+def confirmed_version(members: Iterable[Mapping[str, Any]]) -> str:
+    """Return the version that must be able to read the cluster's stores."""
+    living = [it for it in members if it["status"] in _LIVING]
+    stated = max((str((it.get("standing") or {}).get("confirmed", "")) for it in living), key=rank, default="")
+    return stated or min((it["version"] for it in living if it["version"]), key=rank, default="")
+
+
+def warn_of_old_members(client: "Client") -> None:
+    """Name the members that will not obey the running command, once."""
+    context = click.get_current_context(silent=True)
+    words, parent = list[str](), context
+    while parent is not None and parent.parent is not None:
+        words, parent = [parent.command.name or "", *words], parent.parent
+    first, both = "".join(words[:1]), " ".join(words[:2])
+    ignored = _IGNORED_BY_0_1.get(both) or _IGNORED_BY_0_1.get(first)
+    if context is None or _WARNED in context.meta or not (ignored or first in _IGNORED_BY_30FC6CD):
+        return
+    context.meta[_WARNED] = []
+    with contextlib.suppress(Error):  # the command itself reports a node that does not answer
+        for it in versioned_members(client):
+            is_30fc6cd = it.get("pid") is None  # only that release gossips no process id
+            consequence = (is_30fc6cd and _IGNORED_BY_30FC6CD.get(first)) or ignored
+            if consequence and it["status"] in _LIVING and it["version"] == FIRST_VERSION:
+                context.meta[_WARNED].append(it["name"])
+                note(f"warning: {it['name']} runs an older fdn {FIRST_VERSION}, which {consequence}; upgrade it")
+
+
+def warned_of() -> list[str]:
+    """Return the names that `warn_of_old_members` has printed during the running command."""
+    names: list[str] = click.get_current_context().meta.get(_WARNED, [])
+    return names

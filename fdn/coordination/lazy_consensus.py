@@ -4,17 +4,20 @@ The rest is the part `fdn.coordination.part`, which a node imports only when it 
 """
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from fdn import __version__
 from fdn.coordination.founding.service import Founding
-from fdn.errors import Error
+from fdn.errors import Conflict, Error
 from fdn.runtime.control_plane import ControlPlane
 from fdn.runtime.control_requests import Answer
 from fdn.runtime.identity import NodeIdentity
+from fdn.runtime.upgrade import adopted, obstacle_to_confirming
 from fdn.runtime.view import Member, Standing, View
 from fdn.settings import Settings
 
@@ -95,13 +98,32 @@ class LazyConsensus:
 
     def answers(self) -> dict[str, Answer]:
         """Return the system requests that do not load the part."""
-        return {"fdn.raft.aside": self._step_aside}
+        return {"fdn.raft.aside": self._step_aside, "fdn.upgrade.confirm": self._confirm_upgrade}
 
     def _step_aside(self, aside: Any) -> None:
         """Hold the log again, or not any more, whatever the autopilot would like."""
         self.identity.aside = bool(aside)
         self.identity.keep()
         self.stand(*self._stood)
+
+    def _confirm_upgrade(self, payload: Any) -> str:
+        force = isinstance(payload, dict) and payload.get("force") is True
+        if not self.identity.is_confirmed and (obstacle := obstacle_to_confirming(self.members.values(), force=force)):
+            raise Conflict(
+                f"the upgrade cannot be confirmed: {obstacle}",
+                hint="start and upgrade every member; pass --force if a dead member will not return",
+            )
+        self.confirm(__version__)
+        if not self.identity.is_confirmed:
+            raise Error("the confirmation cannot be stored", hint="free or repair the disk of this node")
+        return __version__
+
+    def confirm(self, version: str) -> None:
+        """Store and gossip the oldest version that must be able to read the stores."""
+        if version != self.identity.confirmed:
+            with contextlib.suppress(OSError):  # the former formats stay in use, and the next view tries again
+                self.identity.confirm(version)
+                self.stand(*self._stood)
 
     def retire(self, is_retiring: bool) -> None:
         """Tell the members that this node takes no votes and copies, or that it takes them again."""
@@ -149,6 +171,7 @@ class LazyConsensus:
                 copies=copies,
                 problems=dict(self._problems),
                 retiring=self.is_retiring,
+                confirmed=self.identity.confirmed,
                 backs="" if self.identity.cluster_id else self.identity.backs,
             )
         )
@@ -170,6 +193,16 @@ class LazyConsensus:
             said = "" if member.standing is None else member.standing.cluster_id
             if said and said != self.identity.cluster_id and member.status in ("alive", "suspect"):
                 self._on_cluster_id(member, said)
+        if not self.identity.is_confirmed:
+            self.confirm(adopted(self.identity.confirmed, filter(self._may_confirm, view.members.values())))
+
+    def _may_confirm(self, member: Member) -> bool:
+        if member.standing is None or member.node in self.foreign or member.status not in ("alive", "suspect"):
+            return False
+        if not member.standing.confirmed:
+            return member.is_outdated
+        object_to = self.restrict(member.node) if self.restrict else None
+        return object_to is None or object_to("admin", "upgrade.confirm") is None
 
     def decide(self, key: str, value: str, timeout_s: float, done: Callable[[int, str], None]) -> None:
         """Have a majority agree on a value; see `fdn.runtime.control_interface.Decider`."""

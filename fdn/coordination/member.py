@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn import __version__
 from fdn.consensus.identity import NodeId
 from fdn.consensus.machine import TxnResult
 from fdn.consensus.raft import Changed, Configuration, RaftRole, RaftSettings
@@ -407,6 +408,7 @@ class ConsensusMember:
         if group is None or not group.configuration.voters:  # another node has founded while the log opened
             self._is_announced = True
             return
+        self._consensus.confirm(self._identity.confirmed or __version__)  # a new cluster has no former version
         _log.info("consensus of cluster %s begins here", self._identity.cluster_id)
         if len(members) > 1:
             voters = sorted(members)[: self._settings.consensus.voters_target]

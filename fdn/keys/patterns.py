@@ -14,6 +14,7 @@ _KERNEL_REQUESTS: Final = {
     "node": "channels checks deregister hold join leave loop register resume rtt services stacks stats ways why work",
     "raft": "aside",
     "topology": "history plan set show",
+    "upgrade": "confirm",
 }
 
 

@@ -14,9 +14,11 @@ import socket
 from pathlib import Path
 from typing import Any
 
+from fdn import __version__
 from fdn._dataclass import dataclass
 from fdn.consensus.storage.files import replace_file, verified, with_checksum
 from fdn.errors import ConfigError, Conflict
+from fdn.runtime.view import FIRST_VERSION
 
 __all__ = (
     "ACKNOWLEDGED_FILE",
@@ -49,6 +51,7 @@ class NodeIdentity:
         aside: Whether it was told not to hold one.
         folder: The data directory, or None.
         endpoint: The coordination endpoint of the last start; empty if unknown.
+        confirmed: The oldest version of fdn that must be able to read the stores; empty while that is unknown.
         backs: The candidacy that this node backs; see `fdn.coordination.founding.candidacy`.
     """
 
@@ -62,6 +65,12 @@ class NodeIdentity:
     folder: Path | None = None
     endpoint: str = ""
     backs: str = ""
+    confirmed: str = ""
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether this node may write formats that an older version cannot read. It never becomes false again."""
+        return self.confirmed == __version__
 
     @property
     def has_copies(self) -> bool:
@@ -87,6 +96,15 @@ class NodeIdentity:
         dataclasses.replace(self, backs=candidacy).keep()
         self.backs = candidacy
 
+    def confirm(self, version: str) -> None:
+        """Store the oldest version that must be able to read the stores.
+
+        Raises:
+            OSError: It cannot be stored.
+        """
+        dataclasses.replace(self, confirmed=version).keep()
+        self.confirmed = version
+
     def runs_at(self, endpoint: str) -> None:
         """Store where this node runs, so that a copy of its data directory can look for it there."""
         if endpoint != self.endpoint:
@@ -101,7 +119,7 @@ class NodeIdentity:
             OSError: It cannot be written.
         """
         if self.folder is not None:
-            kept = ("node", "name", "generation", "cluster_id", "has_log", "aside", "endpoint", "backs")
+            kept = ("node", "name", "generation", "cluster_id", "has_log", "aside", "endpoint", "backs", "confirmed")
             content = json.dumps({key: getattr(self, key) for key in kept}).encode()
             replace_file(self.folder / _FILE, with_checksum(content))
 
@@ -217,6 +235,7 @@ def _identity(directory: Path, kept: dict[str, Any], lock_fd: int) -> NodeIdenti
         folder=directory,
         endpoint=str(kept.get("endpoint", "")),
         backs=str(kept.get("backs", "")),
+        confirmed=str(kept.get("confirmed", FIRST_VERSION if kept["generation"] else "")),
     )
 
 

@@ -12,7 +12,7 @@ import msgspec
 
 __all__ = ("EMPTY_VIEW", "FIRST_VERSION", "Member", "NodeRecord", "NodeState", "Standing", "View")
 
-FIRST_VERSION: Final = "0.1"  # its records name no version
+FIRST_VERSION: Final = "0.1.0"  # its records name no version
 
 
 class NodeState(enum.StrEnum):
@@ -45,6 +45,7 @@ class Standing(msgspec.Struct, frozen=True, omit_defaults=True):
         aside: Whether the node is configured to hold no log.
         witness: Whether the node votes without storing data.
         copies: Whether the node follows commits to keep a local copy of the keys.
+        confirmed: The oldest version that must be able to read the node's stores; empty while unknown.
         backs: The candidacy that the node backs, while nodes with `expect` choose their founder.
         retiring: Whether the node hands its votes and copies over, or has done so.
         problems: Faults that need an operator's attention, by kind. Each text states the cause and the remedy.
@@ -63,6 +64,7 @@ class Standing(msgspec.Struct, frozen=True, omit_defaults=True):
     problems: dict[str, str] = {}
     retiring: bool = False
     backs: str = ""
+    confirmed: str = ""
 
 
 class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -11,11 +11,11 @@ from click.core import ParameterSource
 
 from fdn.cli.completing import complete_members
 from fdn.cli.confirmation import confirm
-from fdn.cli.connection import ask, connected, find_member, member_client, members_of
+from fdn.cli.connection import ask, connected, find_member, member_client
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import note
-from fdn.cli.versions import version_of
+from fdn.cli.versions import versioned_members
 from fdn.errors import Conflict, DeadlineExceeded, Error, Unreachable, VersionMismatch, from_wire
 from fdn.runtime.view import FIRST_VERSION
 
@@ -38,15 +38,16 @@ _SHOWN_MAX: Final = 3  # pending moves in one line of progress
 @click.argument("node", shell_complete=complete_members)
 @click.pass_obj
 def command(invocation: Invocation, /, yes: bool, cancel: bool, node: str) -> None:
-    """Move NODE's votes, copies and leaderships to other members, and drain it.
+    """Move a node's votes and copies away, for good.
 
+    NODE hands its votes, copies and leaderships to other members, and drains. It keeps running until you stop it.
     The command returns when NODE can be stopped and its disk discarded. It waits as long as data moves, unless you
     pass --timeout. Ctrl-C, the timeout, and a move that stays impossible for 10 s call the retirement off.
     """
     has_timeout = click.get_current_context().get_parameter_source("timeout") is not ParameterSource.DEFAULT
     limit_s = invocation.timeout_s if has_timeout or invocation.timeout_s != Invocation().timeout_s else math.inf
     with connected(invocation) as client:
-        member = find_member(members_of(client), node)
+        member = find_member(versioned_members(client), node)
         _check(member)
         name, began_at = member["name"], time.monotonic()
         if cancel:
@@ -67,7 +68,7 @@ def _check(member: dict[str, Any]) -> None:
             f"node {member['name']} is not running: its status is {member['status']}",
             hint="start it and retire it; if it is gone for good, `fdn doctor` shows what the cluster still misses",
         )
-    if version_of(member) == FIRST_VERSION:
+    if member["version"] == FIRST_VERSION:
         raise VersionMismatch(
             f"node {member['name']} runs fdn {FIRST_VERSION}, which cannot retire", hint="upgrade the node first"
         )

@@ -78,6 +78,8 @@ PLANS = {
     "migrate libcluster": Plan(("TOPOLOGIES",), talks=False),
     "leave": Plan(("n2", "--dry-run"), missing=("nobody", "--yes")),
     "retire": Plan(("n2", "--cancel"), missing=("nobody",)),
+    "upgrade status": Plan(),
+    "upgrade confirm": Plan(("--yes",)),
     "service ls": Plan(),
     "service ls --watch": Plan(interrupted=130),
     "service info": Plan(("math",), missing=("nobody",)),
