@@ -4,7 +4,7 @@ Each class is a plain tuple, list or dict in every other respect. A row's class 
 """
 
 from collections.abc import Sequence
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 __all__ = ("AttributeDict", "TableList", "TableTuple")
 
@@ -18,11 +18,13 @@ class AttributeDict(dict[str, Any]):
 
     __slots__ = ()
 
-    def __getattr__(self, name: str) -> Any:
-        try:
-            return self[name]
-        except KeyError:
-            raise AttributeError(f"no field is named {name!r}; the fields are {', '.join(self)}") from None
+    if not TYPE_CHECKING:  # a subclass annotates its fields, and a type checker finds a misspelt one
+
+        def __getattr__(self, name):
+            try:
+                return self[name]
+            except KeyError:
+                raise AttributeError(f"no field is named {name!r}; the fields are {', '.join(self)}") from None
 
 
 class _Table:

@@ -11,9 +11,10 @@ import click
 from fdn.cli.arguments import value_bytes
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, output_options, target_options
+from fdn.cli.options import Invocation, duration, output_options, target_options
 from fdn.cli.output import Column, Output, Printer, note, printable
 from fdn.coordination.paging import Pager, is_oversized
+from fdn.coordination.rows import ttl_seconds
 from fdn.errors import BadRequest, Conflict, Error, NotFound, Unreachable
 
 __all__ = ("command",)
@@ -40,7 +41,9 @@ def _revision(text: str) -> int:
         raise ValueError(f"{text!r}: expected a revision such as 4711; the store keeps no times") from None
 
 
-@examples("fdn kv put color red", "fdn kv get color", "fdn kv ls", "fdn kv watch --json")
+@examples(
+    "fdn kv put color red", "fdn kv put banner sale --ttl 2h", "fdn kv get color", "fdn kv ls", "fdn kv watch --json"
+)
 @click.group("kv")
 def command() -> None:
     """Read and write the cluster's key-value store."""
@@ -72,24 +75,33 @@ def get(invocation: Invocation, /, key: str, consistency: str, raw: bool) -> Non
         click.echo(value, nl=not (raw or is_binary or value.endswith(b"\n")))
 
 
-@examples("fdn kv put color red", "fdn kv put color blue --revision 17", "fdn kv put config - < config.toml")
+@examples(
+    "fdn kv put color red",
+    "fdn kv put banner sale --ttl 2h",
+    "fdn kv put color blue --revision 17",
+    "fdn kv put config - < config.toml",
+)
 @command.command("put")
 @output_options
 @target_options
 @click.option(
     "--revision", type=int, help="Write only if KEY last changed at this revision; 0 requires that KEY does not exist."
 )
+@click.option(
+    "--ttl", type=duration, metavar="DURATION", help="Delete KEY after this time, unless it is written again."
+)
 @click.argument("key")
 @click.argument("value")
 @click.pass_obj
-def put(invocation: Invocation, /, key: str, value: str, revision: int | None) -> None:
+def put(invocation: Invocation, /, key: str, value: str, revision: int | None, ttl: float | None) -> None:
     """Set KEY to VALUE; - reads it from standard input.
 
     Write -- before a KEY or VALUE that looks like an option. Pass zero bytes through standard input.
     """
     content = value_bytes(value)
     when = [] if revision is None else [{"key": key, "modified": revision}]
-    done = _txn(invocation, {"when": when, "then": [{"op": "put", "key": key, "value": content}]})
+    expiry = {} if (ttl_s := ttl_seconds(ttl)) is None else {"ttl_s": ttl_s}
+    done = _txn(invocation, {"when": when, "then": [{"op": "put", "key": key, "value": content}], **expiry})
     if not done["succeeded"]:
         raise Conflict(
             f'"{key}" was changed since revision {revision}', hint=f"read it: fdn kv get {key} --json", key=key
@@ -137,8 +149,7 @@ def ls(invocation: Invocation, /, prefix: str, consistency: str) -> None:
             except Error as error:
                 pager.on_error(error)
             else:
-                rows += page
-                pager.on_page(len(page), page[-1]["key"] if page else "")
+                rows += pager.on_rows(page, prefix)
     invocation.emit([_shown(row) for row in rows], *_ROWS)
 
 

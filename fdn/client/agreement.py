@@ -65,7 +65,7 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         """The cluster's key-value store: `client.kv.put("color", "red")`."""
         from fdn.client.kv import ClientKv
 
-        return ClientKv(self._do, self._verbs, self._clock, self._in_our_way)
+        return ClientKv(self._do, self._verbs, self._clock, self._in_our_way, self._BLOCKS)
 
     def lock(
         self,

@@ -4,25 +4,69 @@ What changes it carries a number within a session of the client's own, so that i
 carried out once.
 """
 
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from typing import Any, Final
+import builtins
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from fdn.client.verbs import Steps, Verbs, node_timeout_s, resolved
 from fdn.coordination.paging import Pager, is_oversized
+from fdn.coordination.rows import Storable, cas_condition, condition_maps, guard_of, operation_maps, ttl_seconds
 from fdn.coordination.session import SessionRequests
 from fdn.durations import Duration, to_seconds
-from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error
+from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, VersionMismatch
+from fdn.handle import Handle
+from fdn.raw_values import valid_text
 from fdn.tables import AttributeDict, TableList
 
-__all__ = ("ClientKv",)
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
 
+    from fdn.consensus.machine import Add, Compare, Delete, Get, Put
+    from fdn.coordination.kv import Consistency, Guarding
+    from fdn.coordination.updates import Updates
+
+__all__ = ("ClientChange", "ClientKv", "ClientRow", "ClientTxnResult")
+
+T = TypeVar("T")
 _SESSION_TTL_S: Final = 600.0  # it is not renewed: an idle client begins another one
 _TRIES: Final = 16  # through other nodes, within the timeout
 _WAIT_S: Final = 5.0  # of one request of a watch
 _AGAIN_S: Final = 0.2  # before a failed request of a watch is repeated
 
 
-class ClientKv:
+class ClientRow(AttributeDict):
+    """A row as a client receives it: a dict with the fields of `fdn.KeyValue`, which are also attributes."""
+
+    __slots__ = ()
+    key: str
+    value: bytes
+    created: int
+    modified: int
+    version: int
+    session: int
+
+
+class ClientChange(AttributeDict):
+    """A change as a client receives it: a dict with the fields of `fdn.KeyChange`, which are also attributes."""
+
+    __slots__ = ()
+    revision: int
+    key: str
+    now: ClientRow | None
+    before: ClientRow | None
+
+
+class ClientTxnResult(AttributeDict):
+    """A client's result of a transaction: a dict with the fields of `fdn.TxnResult`, which are also attributes."""
+
+    __slots__ = ()
+    succeeded: bool
+    rows: list[list[ClientRow]]
+    count: int
+    revision: int
+
+
+class ClientKv(Handle):
     """The key-value store of a client: `client.kv`. Await each method on `fdn.Client`; `fdn.sync.Client` blocks.
 
     Rows, changes and transaction results are dicts that also allow attribute access: `row.value` is `row["value"]`.
@@ -35,8 +79,11 @@ class ClientKv:
         verbs: Verbs,
         clock: Callable[[], float],
         adapt: Callable[[Any], Any] = lambda awaited: awaited,
+        blocks: bool = False,
     ) -> None:
-        self._do = do
+        self._do: Callable[[Steps[Any]], Coroutine[Any, Any, Any]] = do  # a blocking client returns the result
+        self._blocks = blocks
+        self._updates: Updates | None = None
         self._verbs = verbs
         self._clock = clock
         self._adapt = adapt  # makes a coroutine or an async iterator block
@@ -46,20 +93,69 @@ class ClientKv:
     def __repr__(self) -> str:
         return f"<key-value store timeout={self._verbs.timeout_s:g}s>"
 
+    @overload
     def get(
         self,
         key: str,
         *,
-        consistency: str = "linearizable",
+        returns: None = None,
+        consistency: "Consistency" = ...,
+        max_age: Duration | None = ...,
+        timeout: Duration | None = ...,
+    ) -> Coroutine[Any, Any, ClientRow | None]: ...
+
+    @overload
+    def get(
+        self,
+        key: str,
+        *,
+        returns: "TypeForm[T]",
+        consistency: "Consistency" = ...,
+        max_age: Duration | None = ...,
+        timeout: Duration | None = ...,
+    ) -> Coroutine[Any, Any, T | None]: ...
+
+    def get(
+        self,
+        key: str,
+        *,
+        returns: Any = None,
+        consistency: "Consistency" = "linearizable",
         max_age: Duration | None = None,
         timeout: Duration | None = None,
     ) -> Any:
         """Return the row of `key`, or None. See `fdn.Kv.get`."""
-        return self._do(self._get(key, _freshness(consistency, max_age), timeout))
+        return self._do(self._get(key, returns, _freshness(consistency, max_age), timeout))
 
-    def age(self, *, timeout: Duration | None = None) -> Any:
+    def age(self, *, timeout: Duration | None = None) -> Coroutine[Any, Any, float]:
         """Return the maximum staleness of `local` reads at the connected node, in seconds; infinity if unknown."""
         return self._do(self._age(timeout))
+
+    @overload
+    def list(
+        self,
+        prefix: str = ...,
+        *,
+        start: str = ...,
+        limit: int = ...,
+        returns: None = None,
+        consistency: "Consistency" = ...,
+        max_age: Duration | None = ...,
+        timeout: Duration | None = ...,
+    ) -> Coroutine[Any, Any, builtins.list[ClientRow]]: ...
+
+    @overload
+    def list(
+        self,
+        prefix: str = ...,
+        *,
+        start: str = ...,
+        limit: int = ...,
+        returns: "TypeForm[T]",
+        consistency: "Consistency" = ...,
+        max_age: Duration | None = ...,
+        timeout: Duration | None = ...,
+    ) -> Coroutine[Any, Any, dict[str, T]]: ...
 
     def list(
         self,
@@ -67,62 +163,130 @@ class ClientKv:
         *,
         start: str = "",
         limit: int = 0,
-        consistency: str = "linearizable",
+        returns: Any = None,
+        consistency: "Consistency" = "linearizable",
         max_age: Duration | None = None,
         timeout: Duration | None = None,
     ) -> Any:
         """Return a list of the rows whose keys begin with `prefix`. See `fdn.Kv.list`."""
-        return self._do(self._list(prefix, Pager(start, limit), _freshness(consistency, max_age), timeout))
+        return self._do(self._list(prefix, Pager(start, limit), returns, _freshness(consistency, max_age), timeout))
 
-    def put(self, key: str, value: bytes | str, *, guard: Any = None, timeout: Duration | None = None) -> Any:
+    def put(
+        self,
+        key: str,
+        value: Storable,
+        *,
+        ttl: Duration | None = None,
+        guard: "Guarding | None" = None,
+        timeout: Duration | None = None,
+    ) -> Coroutine[Any, Any, int]:
         """Set `key`, and return the revision of the change. See `fdn.Kv.put`."""
-        return self._do(self._change({"op": "put", "key": key, "value": value}, guard, timeout))
+        return self._do(self._change({"op": "put", "key": key, "value": value}, ttl, guard, timeout))
 
-    def delete(self, key: str, *, prefix: bool = False, guard: Any = None, timeout: Duration | None = None) -> Any:
+    @overload
+    def update(
+        self,
+        key: str,
+        kind: "TypeForm[T]",
+        function: Callable[[T | None], T | Awaitable[T]],
+        *,
+        default: None = None,
+        ttl: Duration | None = None,
+        guard: "Guarding | None" = None,
+        timeout: Duration | None = None,
+    ) -> Coroutine[Any, Any, T]: ...
+
+    @overload
+    def update(
+        self,
+        key: str,
+        kind: "TypeForm[T]",
+        function: Callable[[T], T | Awaitable[T]],
+        *,
+        default: T,
+        ttl: Duration | None = None,
+        guard: "Guarding | None" = None,
+        timeout: Duration | None = None,
+    ) -> Coroutine[Any, Any, T]: ...
+
+    def update(
+        self,
+        key: str,
+        kind: Any,
+        function: Callable[[Any], Any],
+        *,
+        default: Any = None,
+        ttl: Duration | None = None,
+        guard: "Guarding | None" = None,
+        timeout: Duration | None = None,
+    ) -> Any:
+        """Replace the value of `key` atomically with `function(value)`, and return it. See `fdn.Kv.update`."""
+        if self._updates is None:
+            from fdn.coordination.updates import Updates
+
+            self._updates = Updates(self._clock, self._blocks)
+        updating = self._updates.run(
+            key,
+            kind,
+            function,
+            default,
+            self._verbs.timeout_s if timeout is None else to_seconds("timeout", timeout),
+            lambda left_s: resolved(self.get(key, timeout=left_s)),
+            lambda data, at: resolved(self.cas(key, data, revision=at, ttl=ttl, guard=guard, timeout=timeout)),
+        )
+        return self._adapt(updating)
+
+    def delete(
+        self, key: str, *, prefix: bool = False, guard: "Guarding | None" = None, timeout: Duration | None = None
+    ) -> Coroutine[Any, Any, int]:
         """Delete `key`, or with `prefix` all keys that begin with it. Return the revision of the change.
 
         `node.kv.delete` returns the number of deleted keys instead. On both, `txn(then=[fdn.Delete(key)])` returns
         `count` and `revision`.
         """
-        return self._do(self._change({"op": "delete", "key": key, "prefix": prefix}, guard, timeout))
+        return self._do(self._change({"op": "delete", "key": key, "prefix": prefix}, None, guard, timeout))
 
     def cas(
         self,
         key: str,
-        value: bytes | str,
+        value: Storable,
         *,
+        ttl: Duration | None = None,
         revision: int | None = None,
-        expected: bytes | str | None = None,
-        guard: Any = None,
+        expected: Storable | None = None,
+        guard: "Guarding | None" = None,
         timeout: Duration | None = None,
-    ) -> Any:
+    ) -> Coroutine[Any, Any, int]:
         """Compare and set `key`. Return the new revision, or raise `Conflict`. See `fdn.Kv.cas`."""
-        return self._do(self._cas(key, value, revision, expected, guard, timeout))
+        return self._do(self._cas(key, value, revision, expected, ttl, guard, timeout))
 
     def txn(
         self,
-        when: Iterable[Any] = (),
-        then: Iterable[Any] = (),
-        otherwise: Iterable[Any] = (),
+        when: Iterable["Compare | Mapping[str, Any]"] = (),
+        then: Iterable["Put | Delete | Get | Add | Mapping[str, Any]"] = (),
+        otherwise: Iterable["Put | Delete | Get | Add | Mapping[str, Any]"] = (),
         *,
-        guard: Any = None,
+        ttl: Duration | None = None,
+        guard: "Guarding | None" = None,
         timeout: Duration | None = None,
-    ) -> Any:
+    ) -> Coroutine[Any, Any, ClientTxnResult]:
         """Run a transaction. Its result has `succeeded`, `rows`, `count` and `revision`. See `fdn.Kv.txn`."""
-        return self._do(
-            self._txn([*map(_as_map, when)], [*map(_as_map, then)], [*map(_as_map, otherwise)], guard, timeout)
-        )
+        return self._do(self._txn(when, then, otherwise, ttl, guard, timeout))
 
-    def watch(self, key: str = "", *, prefix: bool = True, since: int = 0) -> Any:
+    def watch(self, key: str = "", *, prefix: bool = True, since: int = 0) -> AsyncGenerator[ClientChange, None]:
         """Iterate over the changes of a key or prefix. The watch survives reconnects. See `fdn.Kv.watch`."""
-        return self._adapt(self._watch(key, prefix, since))
+        changes: AsyncGenerator[ClientChange, None] = self._adapt(self._watch(key, prefix, since))
+        return changes
 
-    def wait(self, key: str, wanted: Callable[[Any], bool], *, timeout: Duration | None = None) -> Any:
+    def wait(
+        self, key: str, wanted: Callable[[ClientRow | None], bool], *, timeout: Duration | None = None
+    ) -> Coroutine[Any, Any, ClientRow | None]:
         """Return the row of `key` as soon as `wanted(row)` is true. See `fdn.Kv.wait`."""
         limit = self._verbs.timeout_s if timeout is None else to_seconds("timeout", timeout)
-        return self._adapt(self._wait(key, wanted, limit))
+        waiting: Coroutine[Any, Any, ClientRow | None] = self._adapt(self._wait(key, wanted, limit))
+        return waiting
 
-    async def _watch(self, key: str, prefix: bool, since: int) -> AsyncIterator[AttributeDict]:
+    async def _watch(self, key: str, prefix: bool, since: int) -> AsyncGenerator[ClientChange, None]:
         if not since:  # a request that is repeated after a reconnect must start at the same revision
             first = {"key": key, "prefix": prefix, "limit": 1}
             since = (await resolved(self._do(self._ask("fdn.kv.get", first, None))))["revision"] + 1
@@ -133,7 +297,7 @@ class ClientKv:
 
                 raise compacted(since, found["compacted"])
             for change in found["changes"]:
-                yield AttributeDict(change, now=_row(change["now"]), before=_row(change["before"]))
+                yield ClientChange(change, now=_row(change["now"]), before=_row(change["before"]))
             since = found["next"]
             await resolved(self._do(self._verbs.pause_watch(0)))
 
@@ -166,12 +330,19 @@ class ClientKv:
         answer = yield from self._ask("fdn.kv.get", {"consistency": "local"}, timeout)
         return float("inf" if answer["age_s"] is None else answer["age_s"])
 
-    def _get(self, key: str, freshness: dict[str, Any], timeout: Duration | None) -> Steps[Any]:
+    def _get(self, key: str, returns: Any, freshness: dict[str, Any], timeout: Duration | None) -> Steps[Any]:
+        decode = _decoder(returns)
         rows = yield from self._read({"key": key, **freshness}, timeout)
-        return rows[0] if rows else None
+        if not rows:
+            return None
+        return rows[0] if decode is None else decode(key, rows[0].value)
 
-    def _list(self, prefix: str, pager: Pager, freshness: dict[str, Any], timeout: Duration | None) -> Steps[Any]:
-        rows: TableList[AttributeDict] = TableList()
+    def _list(
+        self, prefix: str, pager: Pager, returns: Any, freshness: dict[str, Any], timeout: Duration | None
+    ) -> Steps[Any]:
+        decode = _decoder(returns)
+        valid_text("the prefix", prefix)
+        rows: TableList[ClientRow] = TableList()
         while pager.size:
             wanted = {"key": prefix, "prefix": True, "start": pager.start, "limit": pager.size, **freshness}
             try:
@@ -179,17 +350,18 @@ class ClientKv:
             except Error as error:
                 pager.on_error(error)
             else:
-                rows += page
-                pager.on_page(len(page), page[-1]["key"] if page else "")
-        return rows
+                rows += pager.on_rows(page, prefix)
+        return rows if decode is None else {row.key: decode(row.key, row.value) for row in rows}
 
     def _read(self, wanted: dict[str, Any], timeout: Duration | None) -> Steps[Any]:
         answer = yield from self._ask("fdn.kv.get", wanted, timeout)
-        return [*map(AttributeDict, answer["rows"])]
+        return [*map(ClientRow, answer["rows"])]
 
-    def _change(self, operation: dict[str, Any], guard: Any, timeout: Duration | None) -> Steps[Any]:
+    def _change(
+        self, operation: dict[str, Any], ttl: Duration | None, guard: Any, timeout: Duration | None
+    ) -> Steps[Any]:
         try:
-            done = yield from self._txn([], [operation], [], guard, timeout)
+            done = yield from self._txn([], [operation], [], ttl, guard, timeout)
         except BadRequest as error:
             if not is_oversized(error) or "revision" not in error.facts:
                 raise
@@ -199,30 +371,34 @@ class ClientKv:
     def _cas(
         self,
         key: str,
-        value: bytes | str,
+        value: Storable,
         revision: int | None,
-        expected: bytes | str | None,
+        expected: Storable | None,
+        ttl: Duration | None,
         guard: Any,
         timeout: Duration | None,
     ) -> Steps[Any]:
-        if (revision is None) == (expected is None):
-            raise BadRequest(f"cas({key!r}) needs either revision= or expected=")
-        if revision is not None and revision < 0:
-            raise BadRequest(
-                f"revision={revision}", hint="expected a row's revision, or 0 for a key that does not exist"
-            )
-        when, put = {"key": key, "modified": revision, "value": expected}, {"op": "put", "key": key, "value": value}
-        done = yield from self._txn([when], [put], [{"op": "get", "key": key}], guard, timeout)
+        when, put = cas_condition(key, revision, expected), {"op": "put", "key": key, "value": value}
+        done = yield from self._txn([when], [put], [{"op": "get", "key": key}], ttl, guard, timeout)
         if not done["succeeded"]:
             row = next(iter(done["rows"][0]), None)
             why = "has another value" if revision is None else f"was not changed last at revision {revision}"
             raise Conflict(f"{key!r} {why}", hint="read the key again", row=row)
         return done["revision"]
 
-    def _txn(self, when: Any, then: Any, otherwise: Any, guard: Any, timeout: Duration | None) -> Steps[Any]:
-        wanted = {"when": when, "then": then, "otherwise": otherwise}
+    def _txn(
+        self, when: Any, then: Any, otherwise: Any, ttl: Duration | None, guard: Any, timeout: Duration | None
+    ) -> Steps[Any]:
+        wanted: dict[str, Any] = {
+            "when": condition_maps(when),
+            "then": operation_maps(then),
+            "otherwise": operation_maps(otherwise),
+        }
+        if (ttl_s := ttl_seconds(ttl)) is not None:
+            wanted["ttl_s"] = ttl_s
         if guard is not None:
-            wanted["guards"] = [{"kind": str(guard.guard.kind), "name": guard.guard.name, "token": guard.guard.token}]
+            fence = guard_of(guard)
+            wanted["guards"] = [{"kind": str(fence.kind), "name": fence.name, "token": fence.token}]
         if self._session is None or self._session.full or self._clock() > self._ends_at:
             ends_at = self._clock() + _SESSION_TTL_S / 2
             number = yield from self._ask("fdn.session.open", {"owner": "client", "ttl_s": _SESSION_TTL_S}, timeout)
@@ -232,15 +408,20 @@ class ClientKv:
         numbered = {"session": session.handle, "sequence": sequence, "acknowledged": session.acknowledged}
         try:
             done = yield from self._ask("fdn.kv.txn", wanted | numbered, timeout)
-            return AttributeDict(done, rows=[[*map(AttributeDict, rows)] for rows in done["rows"]])
+            return ClientTxnResult(done, rows=[[*map(ClientRow, rows)] for rows in done["rows"]])
         except Conflict as conflict:
             if conflict.facts.get("maybe_carried_out") and self._session is session:
                 self._session = None  # the cluster does not know it any more
+            raise
+        except BadRequest as refusal:
+            if ttl_s is not None and "`ttl_s`" in refusal.message:  # version 0.1.0 names the field that it lacks
+                raise VersionMismatch("the connected node is too old for ttl=", hint="upgrade that node") from refusal
             raise
         finally:
             session.end(sequence)
 
     def _ask(self, request: str, payload: dict[str, Any], timeout: Duration | None, retry: int = _TRIES) -> Steps[Any]:
+        valid_text("the key", payload.get("key", ""))
         payload["timeout_s"] = node_timeout_s(
             self._verbs.timeout_s if timeout is None else to_seconds("timeout", timeout)
         )
@@ -255,18 +436,13 @@ def _freshness(consistency: str, max_age: Duration | None) -> dict[str, Any]:
     return {"consistency": consistency, "max_age_s": to_seconds("max_age", max_age) or 0.0}
 
 
-def _row(row: Mapping[str, Any] | None) -> AttributeDict | None:
-    return None if row is None else AttributeDict(row)
+def _row(row: Mapping[str, Any] | None) -> ClientRow | None:
+    return None if row is None else ClientRow(row)
 
 
-def _as_map(part: Any) -> Any:
-    """Convert `fdn.Compare`, `fdn.Put` and the like. Defaults are left out, because older nodes lack some fields."""
-    if not hasattr(part, "__struct_fields__"):
-        return part
-    if hasattr(part, "operator"):
-        name, operator = part.property.name.lower(), part.operator.name.lower()
-        condition = {"key": part.key, name: part.value if name == "value" else part.number}
-        return condition if operator == "equal" else condition | {"operator": operator}
-    fields = {name: getattr(part, name) for name in part.__struct_fields__}
-    given = {name: value for name, value in fields.items() if value or name not in ("start", "limit")}
-    return {"op": type(part).__name__.lower(), **given}
+def _decoder(returns: Any) -> Callable[[str, bytes], Any] | None:
+    if returns is None:
+        return None
+    from fdn.messages.row_codec import row_decoder  # a script with plain values does not load msgspec
+
+    return row_decoder(returns)

@@ -290,7 +290,7 @@ class Wires:
         if endpoint.startswith("memory://"):
             from fdn.client.memory import MemoryWire
 
-            wire = cast("_Wire", MemoryWire(endpoint, self._keys and self._keys.public, self._blocks))
+            wire = cast("_Wire", MemoryWire(endpoint, self._keys.public if self._keys else None, self._blocks))
         else:
             wire = _Wire(self._context, channel, endpoint, self._keys)
             if self._keys is not None:

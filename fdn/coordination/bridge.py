@@ -7,7 +7,7 @@ import functools
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from fdn.consensus.machine import Operation
+from fdn.consensus.machine import Operation, Txn
 from fdn.coordination.messages import Answer, QuestionKind
 from fdn.errors import Error
 from fdn.runtime.plane_thread import PlaneHost
@@ -67,6 +67,11 @@ class Bridge:
         """See `LeaseKeeper.take`."""
         member = await self._host.run(self._consensus.member())
         return await self._host.run(member.leases.take(ttl_s, delay_s, timeout_s))
+
+    async def expiring(self, txn: Txn, ttl_s: float) -> Txn:
+        """See `ConsensusMember.expiring`."""
+        member = await self._host.run(self._consensus.member())
+        return await self._host.call(lambda: member.expiring(txn, ttl_s))
 
     async def why_late(self, maybe: bool = True) -> Error:
         """The error for an unanswered request; `maybe` says that it may yet be carried out."""

@@ -27,6 +27,7 @@ from fdn.handle import Handle
 if TYPE_CHECKING:
     from fdn.coordination.bridge import Bridge
     from fdn.coordination.lease_keeper import HeldLease
+from fdn.raw_values import bytes_of
 
 __all__ = ("ClaimService", "Hold", "MemberClaimService", "lost")
 
@@ -145,7 +146,7 @@ class Hold(Handle):
         Raises:
             Conflict: The hold is lost.
         """
-        said = value.encode() if isinstance(value, str) else value
+        said = bytes_of(value)
         if await self._claim_service.do(Tell(self._kind, self.name, self._claim, said)) is None:
             self._set_over()
             raise lost(self._kind, self.name)

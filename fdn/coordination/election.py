@@ -10,6 +10,7 @@ from fdn.coordination.claimable import Claimable
 from fdn.coordination.claims import ClaimService
 from fdn.coordination.messages import LineShown
 from fdn.durations import Duration
+from fdn.raw_values import bytes_of
 
 __all__ = ("Election", "Leader")
 
@@ -58,7 +59,7 @@ class Election(Claimable):
         ttl: Duration | None = None,
         timeout: Duration | None = None,
     ) -> None:
-        said = value.encode() if isinstance(value, str) else value
+        said = bytes_of(value)
         wait = DEADLINE_S_MAX if timeout is None else timeout
         super().__init__(claim_service, Enter(ClaimKind.ELECTION, name, value=said), ttl=ttl, timeout=wait)
 

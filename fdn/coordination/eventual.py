@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from fdn.handle import Handle
+from fdn.raw_values import bytes_of, valid_text
 
 __all__ = ("Eventual", "EventualCounter", "EventualMap", "EventualSet")
 
@@ -90,15 +91,15 @@ class EventualSet(_Object):
         Raises:
             Overloaded: The CRDT store is full.
         """
-        await self._change(key=element)
+        await self._change(key=valid_text("the element", element))
 
     async def discard(self, element: str) -> None:
         """Remove `element`, if present. Adds that this node has not yet received survive."""
-        await self._change(key=element, gone=True)
+        await self._change(key=valid_text("the element", element), gone=True)
 
     async def has(self, element: str) -> bool:
         """Return whether the local replica contains `element`."""
-        return bool(await self._read(key=element))
+        return bool(await self._read(key=valid_text("the element", element)))
 
     async def elements(self) -> set[str]:
         """All elements that this node knows."""
@@ -118,15 +119,15 @@ class EventualMap(_Object):
         Raises:
             Overloaded: The CRDT store is full, or the value is too large.
         """
-        await self._change(key=key, value=value)
+        await self._change(key=valid_text("the key", key), value=bytes_of(value))
 
     async def delete(self, key: str) -> None:
         """Remove a key. Idempotent."""
-        await self._change(key=key, gone=True)
+        await self._change(key=valid_text("the key", key), gone=True)
 
     async def get(self, key: str) -> bytes | None:
         """A key's value as this node knows it, or None."""
-        found: dict[str, bytes] = await self._read(key=key)
+        found: dict[str, bytes] = await self._read(key=valid_text("the key", key))
         return found.get(key)
 
     async def items(self) -> dict[str, bytes]:

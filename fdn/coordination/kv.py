@@ -6,13 +6,13 @@ it and the one that changed it last.
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-from typing import Any, Final, Literal, Protocol
+import functools
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeVar, overload
 
 import msgspec
 
 from fdn.consensus.machine import (
-    ABSENT,
     Add,
     Compare,
     Delete,
@@ -20,24 +20,31 @@ from fdn.consensus.machine import (
     Guard,
     KeyChange,
     KeyValue,
-    Operator,
-    Property,
     Put,
     Txn,
     TxnResult,
 )
 from fdn.coordination.bridge import Bridge
-from fdn.coordination.kv_requests import condition_of, operation_of
+from fdn.coordination.expiry import without_expiry
+from fdn.coordination.kv_requests import transaction_of
 from fdn.coordination.messages import Changes, QuestionKind, WatchFor
 from fdn.coordination.paging import Pager, is_oversized
+from fdn.coordination.rows import Storable, cas_condition, guard_of, is_shown, stored, ttl_seconds
 from fdn.coordination.time_limit import before_deadline
+from fdn.coordination.updates import Updates
 from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, NoQuorum
 from fdn.handle import Handle
+from fdn.messages.row_codec import row_decoder
+from fdn.raw_values import valid_text
 from fdn.tables import TableTuple
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
 
 __all__ = ("Compacted", "Consistency", "Guarding", "Kv", "compacted")
 
+T = TypeVar("T")
 Consistency = Literal["linearizable", "lease", "local"]
 _READS: Final = {"linearizable": QuestionKind.READ, "lease": QuestionKind.LEASE_READ, "local": QuestionKind.LOCAL_READ}
 _WAIT_S: Final = 10.0  # of one question of a watch
@@ -62,8 +69,8 @@ class Guarding(Protocol):
 class Kv(Handle):
     """The cluster's key-value store: `node.kv`. Use it on the node's event loop.
 
-    An acknowledged write survives the loss of any minority of voters. Keys are strings, and values are bytes. Every
-    change has a revision, which increases across all keys.
+    An acknowledged write survives the loss of any minority of voters. Keys are strings, and values are bytes or typed
+    values. Every change has a revision, which increases across all keys.
 
     Methods raise `NoQuorum` without a reachable majority, and `DeadlineExceeded` after `timeout`. After a failed write,
     `facts["maybe_carried_out"]` tells whether the write may still take effect.
@@ -77,25 +84,52 @@ class Kv(Handle):
     def __repr__(self) -> str:
         return f"<key-value store timeout={self._timeout_s:g}s>"
 
+    @overload
     async def get(
         self,
         key: str,
         *,
+        returns: None = None,
+        consistency: Consistency = ...,
+        max_age: Duration | None = ...,
+        timeout: Duration | None = ...,
+    ) -> KeyValue | None: ...
+
+    @overload
+    async def get(
+        self,
+        key: str,
+        *,
+        returns: "TypeForm[T]",
+        consistency: Consistency = ...,
+        max_age: Duration | None = ...,
+        timeout: Duration | None = ...,
+    ) -> T | None: ...
+
+    async def get(
+        self,
+        key: str,
+        *,
+        returns: Any = None,
         consistency: Consistency = "linearizable",
         max_age: Duration | None = None,
         timeout: Duration | None = None,
-    ) -> KeyValue | None:
+    ) -> Any:
         """Return the row of `key`, or None.
 
         Args:
             key: The key, up to 1 KiB.
+            returns: The type of the value. The result is then the decoded value instead of the row.
             consistency: `linearizable` sees every acknowledged write. `lease` saves a round trip, and assumes bounded
                 clock drift. `local` reads this node's copy, which may be stale.
             max_age: The maximum staleness of a `local` read.
             timeout: The time limit. None uses `calls.timeout_s`.
         """
-        rows = await self._read(Get(key), consistency, max_age, timeout)
-        return rows[0] if rows else None
+        decode = None if returns is None else row_decoder(returns)
+        rows = await self._read(Get(valid_text("the key", key)), consistency, max_age, timeout)
+        if not rows:
+            return None
+        return rows[0] if decode is None else decode(key, rows[0].value)
 
     async def age(self, *, timeout: Duration | None = None) -> float:
         """Return the maximum staleness of `local` reads on this node, in seconds; infinity if unknown."""
@@ -103,16 +137,43 @@ class Kv(Handle):
         answer = await self._bridge.ask(QuestionKind.LOCAL_READ, _encode(Get("")), self._timeout(timeout))
         return answer.age_s
 
+    @overload
+    async def list(
+        self,
+        prefix: str = ...,
+        *,
+        start: str = ...,
+        limit: int = ...,
+        returns: None = None,
+        consistency: Consistency = ...,
+        max_age: Duration | None = ...,
+        timeout: Duration | None = ...,
+    ) -> tuple[KeyValue, ...]: ...
+
+    @overload
+    async def list(
+        self,
+        prefix: str = ...,
+        *,
+        start: str = ...,
+        limit: int = ...,
+        returns: "TypeForm[T]",
+        consistency: Consistency = ...,
+        max_age: Duration | None = ...,
+        timeout: Duration | None = ...,
+    ) -> dict[str, T]: ...
+
     async def list(
         self,
         prefix: str = "",
         *,
         start: str = "",
         limit: int = 0,
+        returns: Any = None,
         consistency: Consistency = "linearizable",
         max_age: Duration | None = None,
         timeout: Duration | None = None,
-    ) -> tuple[KeyValue, ...]:
+    ) -> Any:
         """Return the rows whose keys begin with `prefix`, in code point order.
 
         The store is read in pages of up to 1000 rows. Each page is consistent; writes may happen between pages.
@@ -121,11 +182,14 @@ class Kv(Handle):
             prefix: The key prefix. An empty prefix selects all keys.
             start: The first key. To continue a listing, pass its last key plus a NUL character.
             limit: The maximum number of rows; 0 means no limit.
+            returns: The type of the values. The result is then a dict of the decoded values by key.
             consistency: `linearizable` sees every acknowledged write. `lease` saves a round trip, and assumes bounded
                 clock drift. `local` reads this node's copy, which may be stale.
             max_age: The maximum staleness of a `local` read.
             timeout: The time limit for each page.
         """
+        decode = None if returns is None else row_decoder(returns)
+        valid_text("the prefix", prefix)
         pager = Pager(start, limit)
         rows: list[KeyValue] = []
         while pager.size:
@@ -134,15 +198,15 @@ class Kv(Handle):
             except Error as error:
                 pager.on_error(error)
             else:
-                rows += page
-                pager.on_page(len(page), page[-1].key if page else "")
-        return TableTuple(rows)
+                rows += pager.on_rows(page, prefix)
+        return TableTuple(rows) if decode is None else {row.key: decode(row.key, row.value) for row in rows}
 
     async def put(
         self,
         key: str,
-        value: bytes | str,
+        value: Storable,
         *,
+        ttl: Duration | None = None,
         ephemeral: bool = False,
         guard: "Guarding | None" = None,
         timeout: Duration | None = None,
@@ -151,17 +215,90 @@ class Kv(Handle):
 
         Args:
             key: The key, up to 1 KiB.
-            value: The value, up to 1 MiB. A string is stored as UTF-8.
+            value: The value, up to 1 MiB: bytes, a string, or a dataclass, Struct or pydantic model, stored as JSON.
+            ttl: Delete the key after this duration, unless it is written again. None makes the key permanent.
             ephemeral: Delete the key when this node stops, or is silent for `consensus.session_ttl_s`.
             guard: A held lock or other hold, for fencing. The store refuses the write if the hold has ended by then.
             timeout: The time limit. None uses `calls.timeout_s`.
 
         Raises:
             Conflict: `guard` was lost.
-            BadRequest: The key or value is too large.
+            BadRequest: The key or value has a wrong type, or is too large.
+            VersionMismatch: All voters are too old for `ttl`.
         """
-        result = await self._do(Txn(then=(Put(key, _bytes(value), ephemeral),), guards=_guards(guard)), timeout)
-        return result.revision
+        put = Put(valid_text("the key", key), stored(value), bool(ephemeral))
+        return (await self._do(Txn(then=(put,), guards=_guards(guard)), timeout, ttl)).revision
+
+    @overload
+    async def update(
+        self,
+        key: str,
+        kind: "TypeForm[T]",
+        function: Callable[[T | None], T | Awaitable[T]],
+        *,
+        default: None = None,
+        ttl: Duration | None = None,
+        guard: "Guarding | None" = None,
+        timeout: Duration | None = None,
+    ) -> T: ...
+
+    @overload
+    async def update(
+        self,
+        key: str,
+        kind: "TypeForm[T]",
+        function: Callable[[T], T | Awaitable[T]],
+        *,
+        default: T,
+        ttl: Duration | None = None,
+        guard: "Guarding | None" = None,
+        timeout: Duration | None = None,
+    ) -> T: ...
+
+    async def update(
+        self,
+        key: str,
+        kind: Any,
+        function: Callable[[Any], Any],
+        *,
+        default: Any = None,
+        ttl: Duration | None = None,
+        guard: "Guarding | None" = None,
+        timeout: Duration | None = None,
+    ) -> Any:
+        """Replace the value of `key` atomically with `function(value)`, and return the new value.
+
+        ```python
+        await node.kv.update("visits", int, lambda count: count + 1, default=0)
+        ```
+
+        If another writer changes the key meanwhile, `function` runs again with the newer value. It should therefore be
+        quick and free of side effects. An exception from `function` reaches the caller, and nothing is written.
+
+        Args:
+            key: The key, up to 1 KiB.
+            kind: The type of the value, such as `int`, `list[str]`, a dataclass, a Struct or a pydantic model.
+            function: Returns the new value. It may change its argument, which is a fresh copy.
+            default: The argument of `function` for a missing key.
+            ttl: Delete the key after this duration, unless it is written again. None makes the key permanent.
+            guard: A held lock or other hold, for fencing. The store refuses the write if the hold has ended by then.
+            timeout: No attempt begins after this time. None uses `calls.timeout_s`.
+
+        Raises:
+            BadRequest: The stored value or the result of `function` does not fit `kind`.
+            Conflict: `guard` was lost.
+            DeadlineExceeded: Other writers kept winning. `facts["maybe_carried_out"]` is then false.
+        """
+        self._check()
+        return await self._updates.run(
+            key,
+            kind,
+            function,
+            default,
+            self._timeout(timeout),
+            lambda left_s: self.get(key, timeout=left_s),
+            lambda data, revision: self.cas(key, data, revision=revision, ttl=ttl, guard=guard, timeout=timeout),
+        )
 
     async def delete(
         self, key: str, *, prefix: bool = False, guard: "Guarding | None" = None, timeout: Duration | None = None
@@ -175,7 +312,7 @@ class Kv(Handle):
             Conflict: `guard` was lost.
         """
         try:
-            result = await self._do(Txn(then=(Delete(key, prefix),), guards=_guards(guard)), timeout)
+            result = await self._do(transaction_of((), [Delete(key, prefix)], (), _guards(guard)), timeout)
         except BadRequest as error:
             if is_oversized(error) and isinstance(count := error.facts.get("count"), int):
                 return count
@@ -185,10 +322,11 @@ class Kv(Handle):
     async def cas(
         self,
         key: str,
-        value: bytes | str,
+        value: Storable,
         *,
+        ttl: Duration | None = None,
         revision: int | None = None,
-        expected: bytes | str | None = None,
+        expected: Storable | None = None,
         guard: "Guarding | None" = None,
         timeout: Duration | None = None,
     ) -> int:
@@ -196,7 +334,8 @@ class Kv(Handle):
 
         Args:
             key: The key, up to 1 KiB.
-            value: The value, up to 1 MiB. A string is stored as UTF-8.
+            value: The value, up to 1 MiB: bytes, a string, or a dataclass, Struct or pydantic model, stored as JSON.
+            ttl: Delete the key after this duration, unless it is written again. None makes the key permanent.
             revision: The row's expected `modified` revision. Pass 0 to require a missing key.
             expected: The expected value, instead of `revision`.
             guard: A held lock or other hold, for fencing. The store refuses the write if the hold has ended by then.
@@ -207,13 +346,8 @@ class Kv(Handle):
                 current row or None.
             BadRequest: The call has both or neither of `revision` and `expected`.
         """
-        if (revision is None) == (expected is None):
-            raise BadRequest(f"cas({key!r}) needs either revision= or expected=")
-        if expected is not None:
-            when = Compare(key, Property.VALUE, Operator.EQUAL, value=_bytes(expected))
-        else:
-            when = Compare(key, Property.MODIFIED, Operator.EQUAL, revision or ABSENT)
-        result = await self._do(Txn((when,), (Put(key, _bytes(value)),), (Get(key),), _guards(guard)), timeout)
+        when, put = cas_condition(key, revision, expected), Put(key, stored(value))
+        result = await self._do(transaction_of([when], [put], [Get(key)], _guards(guard)), timeout, ttl)
         if not result.succeeded:
             found = result.rows[0][0] if result.rows[0] else None
             now = "it does not exist" if found is None else f"it was changed at revision {found.modified}"
@@ -226,6 +360,7 @@ class Kv(Handle):
         then: Sequence[Put | Delete | Get | Add | Mapping[str, Any]] = (),
         otherwise: Sequence[Put | Delete | Get | Add | Mapping[str, Any]] = (),
         *,
+        ttl: Duration | None = None,
         guard: "Guarding | None" = None,
         timeout: Duration | None = None,
     ) -> TxnResult:
@@ -235,15 +370,15 @@ class Kv(Handle):
             when: `fdn.Compare` conditions.
             then: The operations to run in order if all conditions hold: `fdn.Put`, `fdn.Delete`, `fdn.Get`, `fdn.Add`.
             otherwise: The operations to run if a condition fails.
+            ttl: The lifetime of the keys that `fdn.Put` and `fdn.Add` write. None makes them permanent.
             guard: A held lock or other hold, for fencing. The store refuses the write if the hold has ended by then.
             timeout: The time limit. None uses `calls.timeout_s`.
 
         Raises:
             Conflict: `guard` was lost.
-            BadRequest: The key or value is too large.
+            BadRequest: A key or value has a wrong type, or is too large.
         """
-        branches = tuple(map(operation_of, then)), tuple(map(operation_of, otherwise))
-        return await self._do(Txn(tuple(map(condition_of, when)), *branches, _guards(guard)), timeout)
+        return await self._do(transaction_of(when, then, otherwise, _guards(guard)), timeout, ttl)
 
     async def watch(self, key: str = "", *, prefix: bool = True, since: int = 0) -> AsyncGenerator[KeyChange, None]:
         """Iterate over the changes of a key or prefix.
@@ -259,6 +394,7 @@ class Kv(Handle):
         Raises:
             Compacted: The store has discarded the changes at `since`.
         """
+        valid_text("the key", key)
         while True:
             self._check()
             body = _encode(WatchFor(key, prefix, since, _WAIT_S))
@@ -274,7 +410,8 @@ class Kv(Handle):
             if changes.compacted:
                 raise compacted(since, changes.compacted)
             for change in changes.changes:
-                yield change
+                if is_shown(change.key, key):
+                    yield change
             since = changes.next
 
     async def wait(
@@ -286,6 +423,7 @@ class Kv(Handle):
             DeadlineExceeded: The condition did not hold within `timeout`.
         """
         self._check()
+        valid_text("the key", key)
         limit, answer = self._timeout(timeout), None
         try:
             async with asyncio.timeout(limit):
@@ -323,8 +461,14 @@ class Kv(Handle):
         assert isinstance(answer.result, TxnResult)
         return answer.result.rows[0]
 
-    async def _do(self, operation: Txn, timeout: Duration | None) -> TxnResult:
+    @functools.cached_property
+    def _updates(self) -> Updates:
+        return Updates(asyncio.get_running_loop().time)
+
+    async def _do(self, operation: Txn, timeout: Duration | None, ttl: Duration | None = None) -> TxnResult:
         self._check()
+        if ttl is not None and (ttl_s := ttl_seconds(ttl)) is not None:
+            return without_expiry(operation, await self._do(await self._bridge.expiring(operation, ttl_s), timeout))
         answer = await self._bridge.do(operation, self._timeout(timeout))
         return answer.txn_result()
 
@@ -342,8 +486,4 @@ def compacted(since: int, oldest: int) -> Compacted:
 
 
 def _guards(guard: Guarding | None) -> tuple[Guard, ...]:
-    return () if guard is None else (guard.guard,)
-
-
-def _bytes(value: bytes | str) -> bytes:
-    return value.encode() if isinstance(value, str) else bytes(value)
+    return () if guard is None else (guard_of(guard),)

@@ -5,7 +5,7 @@ session, and numbers its transactions: then it may ask again through any other n
 """
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
@@ -29,13 +29,15 @@ from fdn.consensus.machine import (
     Txn,
     encode_command,
 )
+from fdn.coordination.expiry import without_expiry
 from fdn.coordination.messages import Answer, Changes, QuestionKind, WatchFor
 from fdn.coordination.requester import Requester, error_of, new_handle, settle
+from fdn.coordination.rows import condition_maps, is_shown, operation_maps
 from fdn.errors import BadRequest, Overloaded
 from fdn.runtime.control_requests import asking
 from fdn.runtime.request_fields import TIMEOUT_MAX_S, TIMEOUT_S, bounded, bytes_of, read
 
-__all__ = ("TIMEOUT_S", "KvRequests", "Seconds", "bounded", "bytes_of", "condition_of", "operation_of", "read")
+__all__ = ("TIMEOUT_S", "KvRequests", "Seconds", "bounded", "bytes_of", "read", "transaction_of")
 
 _READS: Final = {"linearizable": QuestionKind.READ, "lease": QuestionKind.LEASE_READ, "local": QuestionKind.LOCAL_READ}
 _encode = msgspec.msgpack.Encoder().encode
@@ -94,6 +96,7 @@ class _Txn(_Asked):
     session: int = 0  # of the client's own; 0: the answering node's
     sequence: int = 0
     acknowledged: int = 0
+    ttl_s: Annotated[float, msgspec.Meta(gt=0, le=1e10)] | None = None  # of the keys that it writes
 
 
 class _Watch(_Asked):
@@ -121,9 +124,17 @@ class KvRequests:
 
     Args:
         sessions_max: That clients may have opened here; one of them half as many.
+        expiring: Returns a transaction whose keys expire after the given seconds.
     """
 
-    def __init__(self, requester: Requester, loop: asyncio.AbstractEventLoop, sessions_max: int) -> None:
+    def __init__(
+        self,
+        requester: Requester,
+        loop: asyncio.AbstractEventLoop,
+        sessions_max: int,
+        expiring: Callable[[Txn, float], Txn],
+    ) -> None:
+        self._expiring = expiring
         self._requester = requester
         self._loop = loop
         self._sessions_max = sessions_max
@@ -156,12 +167,13 @@ class KvRequests:
         return {"rows": _rows(result.rows[0]), "count": result.totals[0], "revision": result.revision, "age_s": age_s}
 
     async def _txn(self, wanted: _Txn) -> dict[str, Any]:
-        operation = Txn(
+        asked = Txn(
             tuple(map(_condition, wanted.when)),
             tuple(map(_operation, wanted.then)),
             tuple(map(_operation, wanted.otherwise)),
             tuple(Guard(guard.kind, guard.name, guard.token) for guard in wanted.guards),
         )
+        operation = asked if wanted.ttl_s is None else self._expiring(asked, wanted.ttl_s)
         if wanted.session:
             command = Do(wanted.session, wanted.sequence, wanted.acknowledged, operation)
             answer = await self._ask(QuestionKind.COMMAND, encode_command(command), wanted.timeout_s)
@@ -172,7 +184,7 @@ class KvRequests:
         result = answer.result
         if isinstance(result, Failure):
             raise error_of(result)
-        result = answer.txn_result()
+        result = without_expiry(asked, answer.txn_result())
         return {
             "succeeded": result.succeeded,
             "rows": list(map(_rows, result.rows)),
@@ -185,7 +197,8 @@ class KvRequests:
         answer = await self._ask(QuestionKind.WATCH, _encode(question), wanted.timeout_s)
         changes = answer.result
         assert isinstance(changes, Changes)
-        return {"changes": list(map(_change, changes.changes)), "next": changes.next, "compacted": changes.compacted}
+        shown = [_change(each) for each in changes.changes if is_shown(each.key, wanted.key)]
+        return {"changes": shown, "next": changes.next, "compacted": changes.compacted}
 
     async def _session(self, name: str, wanted: _Session) -> Any:
         if name == "fdn.session.open":
@@ -234,17 +247,16 @@ class KvRequests:
         return await answered
 
 
-def condition_of(given: Compare | Mapping[str, Any]) -> Compare:
-    """Accept a transaction's condition as an object or as a map."""
-    return _condition(read(dict(given), _Condition)) if isinstance(given, Mapping) else given
-
-
-def operation_of(given: Put | Delete | Get | Add | Mapping[str, Any]) -> Put | Delete | Get | Add:
-    """Accept a transaction's operation as an object or as a map. Text values become UTF-8."""
-    if isinstance(given, Put):
-        value: object = given.value
-        return Put(given.key, bytes_of(value), given.ephemeral) if isinstance(value, str) else given
-    return _operation(read(dict(given), _Operation)) if isinstance(given, Mapping) else given
+def transaction_of(
+    when: Iterable[Any], then: Iterable[Any], otherwise: Iterable[Any], guards: tuple[Guard, ...]
+) -> Txn:
+    """Check a transaction as a client's is checked. Its conditions and operations are objects or maps."""
+    return Txn(
+        tuple(_condition(read(each, _Condition)) for each in condition_maps(when)),
+        tuple(_operation(read(each, _Operation)) for each in operation_maps(then)),
+        tuple(_operation(read(each, _Operation)) for each in operation_maps(otherwise)),
+        guards,
+    )
 
 
 def _condition(said: _Condition) -> Compare:

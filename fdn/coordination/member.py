@@ -17,7 +17,7 @@ import msgspec
 
 from fdn import __version__
 from fdn.consensus.identity import NodeId
-from fdn.consensus.machine import TxnResult
+from fdn.consensus.machine import Txn, TxnResult
 from fdn.consensus.raft import Changed, Configuration, RaftRole, RaftSettings
 from fdn.consensus.storage import Opened, StorageError, Write
 from fdn.coordination.autopilot_driver import CHANGE_S, AutopilotDriver
@@ -25,6 +25,7 @@ from fdn.coordination.claim_requests import ClaimRequests
 from fdn.coordination.copying import NewsTeller
 from fdn.coordination.departure import change_before_stop, give_up_vote
 from fdn.coordination.detours import DETOUR, Detours
+from fdn.coordination.expiry import Sweeper, with_expiry
 from fdn.coordination.founding.rivals import new_cluster_id
 from fdn.coordination.group import Group
 from fdn.coordination.keys_copy import KeysCopy
@@ -51,7 +52,7 @@ from fdn.coordination.responder import Responder
 from fdn.coordination.rollback import ACKNOWLEDGED, RollbackGuard
 from fdn.coordination.splitting import send_fitting
 from fdn.coordination.voter_probes import VoterProbes
-from fdn.errors import BadRequest, Error, NotLeader, to_wire
+from fdn.errors import BadRequest, Error, NotLeader, VersionMismatch, to_wire
 from fdn.keys.rules import beginning
 from fdn.messages.reporting import FailureLog
 from fdn.runtime.facts import LeaderChanged
@@ -76,6 +77,7 @@ class ConsensusMember:
     Args:
         consensus: Knows the members, the settings and the data directory.
         boottime: See `Group`.
+        wall: Seconds since 1970.
 
     Attributes:
         requester: For what this node itself asks.
@@ -89,6 +91,7 @@ class ConsensusMember:
         loop: asyncio.AbstractEventLoop,
         rng: random.Random,
         boottime: Callable[[], float],
+        wall: Callable[[], float] = time.time,
     ) -> None:
         self._consensus = consensus
         self._control = consensus.control
@@ -98,6 +101,8 @@ class ConsensusMember:
         self._unreadable = FailureLog(loop, "%d message(s) are not valid consensus messages, the last from %s: %s")
         self._rng = rng
         self._boottime = boottime
+        self._wall = wall
+        self._sweeper: Sweeper | None = None
         self._me = NodeId(consensus.identity.node)
         self._leader = ""  # as others say
         self._term = 0
@@ -137,7 +142,7 @@ class ConsensusMember:
         self._copiers: tuple[str, ...] = ()  # who wants to hear what is committed
         self._teller: NewsTeller | None = None
         self.leases = LeaseKeeper(consensus.identity.name, self.requester, loop, boottime, self._control.is_well)
-        self._kv_requests = KvRequests(self.requester, loop, own.client_sessions_max)
+        self._kv_requests = KvRequests(self.requester, loop, own.client_sessions_max, self.expiring)
         self._line_requests = ClaimRequests(self.requester, loop)
         self._raft_requests = RaftRequests(self, loop)
 
@@ -186,6 +191,8 @@ class ConsensusMember:
         self._closed = True
         if self._founding_timer is not None:
             self._founding_timer.cancel()
+        if self._sweeper is not None:
+            self._sweeper.close()
         await self._copy.close()
         await self.requester.close()
         await self._probes.close()
@@ -218,6 +225,18 @@ class ConsensusMember:
             return await self._raft_requests.answer(name, payload)
         requests = self._line_requests if name.startswith("fdn.line.") else self._kv_requests
         return await requests.answer(name, payload)
+
+    def expiring(self, txn: Txn, ttl_s: float) -> Txn:
+        """Return `txn` with an expiry for each key that it writes.
+
+        Raises:
+            VersionMismatch: No voter would delete the keys.
+        """
+        voters = [it for node in self._known_voters() if (it := self._consensus.members.get(node)) is not None]
+        if voters and not self._holds_data() and all(voter.is_outdated for voter in voters):
+            names = ", ".join(voter.name for voter in voters)
+            raise VersionMismatch(f"the voters {names} are too old for ttl=", hint="upgrade one of them")
+        return with_expiry(txn, ttl_s, self._wall())
 
     async def ask_member(self, node: str, request: str, payload: Any, timeout_s: float) -> Any:
         """Pass a system request on to the leader, or to the relay that reaches it. Raises what the leader does."""
@@ -464,6 +483,7 @@ class ConsensusMember:
             self._consensus, group, self._loop, self._detours.send, self._is_witness, self._stand_soon
         )
         self._rollback.start(is_new=opened.is_new)
+        self._sweeper = Sweeper(group, self.requester, self._loop, self._wall, lambda: group.known_leader == self._me)
         group.start(state)
         self._stand()
 
@@ -474,6 +494,8 @@ class ConsensusMember:
     def _on_applied(self) -> None:
         if self._responder is not None:
             self._responder.on_applied()
+        if self._sweeper is not None:
+            self._sweeper.on_applied()
         if self._teller is not None and self.group is not None:
             self._teller.on_applied(bool(self._copiers) and self.group.known_leader == self._me)
 

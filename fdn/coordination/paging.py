@@ -1,8 +1,11 @@
 """Paging through a key range, for members, clients and commands alike."""
 
-from typing import Final
+from collections.abc import Sequence
+from typing import Any, Final
 
+from fdn.coordination.rows import is_shown
 from fdn.errors import BadRequest, Error
+from fdn.raw_values import valid_text
 
 __all__ = ("Pager", "is_oversized")
 
@@ -25,7 +28,7 @@ class Pager:
         if type(limit) is not int or limit < 0:
             raise BadRequest(f"limit={limit!r}", hint="expected a number of rows, or 0 for all")
         self._left = limit or 2**63
-        self.start = start
+        self.start = valid_text("start", start)
         self.size = min(self._left, _ROWS_MAX)
 
     def on_page(self, rows: int, last_key: str) -> None:
@@ -33,6 +36,13 @@ class Pager:
         self._left -= rows
         self.start = f"{last_key}\0"
         self.size = 0 if rows < self.size else min(self._left, self.size + self.size // 4 + 1, _ROWS_MAX)
+
+    def on_rows(self, page: Sequence[Any], prefix: str) -> list[Any]:
+        """Advance past a page of a listing of `prefix`, and return the rows that the listing shows."""
+        shown = [row for row in page if is_shown(row["key"], prefix)]
+        self._left += len(page) - len(shown)
+        self.on_page(len(page), page[-1]["key"] if page else "")
+        return shown
 
     def on_error(self, error: Error) -> None:
         """Shrink the page if it was too large, and else raise `error`."""

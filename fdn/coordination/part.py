@@ -26,7 +26,7 @@ class ConsensusPart(Part):
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
         rng = random.Random(kernel.rng.getrandbits(64))
-        self._member = ConsensusMember(kernel.consensus, kernel.host.loop, rng, kernel.boottime)
+        self._member = ConsensusMember(kernel.consensus, kernel.host.loop, rng, kernel.boottime, kernel.wall)
 
     async def start(self) -> None:
         await self._member.start()

@@ -9,6 +9,7 @@ from fdn.consensus.claims import Enter, Leave, Push, Resize, Tell
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.machine import Add, Delete, Do, Get, Operation, Put, Txn, decode_command
 from fdn.coordination.messages import LineFor, Question, QuestionKind, WatchFor
+from fdn.coordination.rows import EXPIRIES
 from fdn.errors import Error
 from fdn.keys.rules import beginning
 
@@ -62,7 +63,7 @@ def _of_operation(operation: Operation) -> Iterator[tuple[str, str]]:
                     case Get() | Delete():
                         yield "read" if isinstance(each, Get) else "write", _keys(each.key, each.prefix)
                     case Put() | Add():
-                        yield "write", each.key
+                        yield "write", each.key.removeprefix(EXPIRIES)  # an expiry belongs to its key
             for guard in operation.guards:
                 yield "hold", f"{guard.kind.value}/{guard.name}"
         case Push():

@@ -11,6 +11,7 @@ from fdn.coordination.failed_items import TRIES, describe_set_aside, failed_queu
 from fdn.coordination.lease import LeaseState
 from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, Denied, Error, NoQuorum
+from fdn.raw_values import bytes_of
 
 __all__ = ("Queue",)
 
@@ -50,9 +51,7 @@ class Queue(Claimable):
         Raises:
             BadRequest: The item is too large, or the queue is full.
         """
-        if not isinstance(value, bytes | str):
-            raise BadRequest(f"an item of type {type(value).__name__}", hint="expected bytes, or a string")
-        said = value.encode() if isinstance(value, str) else value
+        said = bytes_of(value)
         number: int = await self._claim_service.do(Push(self._wanted.name, said), to_seconds("timeout", timeout))
         return number
 

@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 
 from fdn.durations import Duration, to_seconds
 from fdn.handle import Handle
+from fdn.raw_values import bytes_of, valid_text
 
 __all__ = ("QuorumRegisters", "QuorumRow")
 
@@ -72,7 +73,9 @@ class QuorumRegisters(Handle):
             Conflict: Another user has given these registers different replicas.
             BadRequest: The quorum sizes are impossible.
         """
-        found = await self._ask("fdn.quorum.read", self._fields | {"key": key}, to_seconds("timeout", timeout))
+        found = await self._ask(
+            "fdn.quorum.read", self._fields | {"key": valid_text("the key", key)}, to_seconds("timeout", timeout)
+        )
         if found["value"] is None:
             return None
         said = {replica: (stamp[0], stamp[1]) for replica, stamp in found["said"].items()}
@@ -87,10 +90,16 @@ class QuorumRegisters(Handle):
             BadRequest: The quorum sizes are impossible, or the value is too large.
         """
         high, low = await self._ask(
-            "fdn.quorum.write", self._fields | {"key": key, "value": value}, to_seconds("timeout", timeout)
+            "fdn.quorum.write",
+            self._fields | {"key": valid_text("the key", key), "value": bytes_of(value)},
+            to_seconds("timeout", timeout),
         )
         return high, low
 
     async def delete(self, key: str, *, timeout: Duration | None = None) -> None:
         """Delete a register. The replicas keep a small tombstone. Raises the errors of `write`."""
-        await self._ask("fdn.quorum.write", self._fields | {"key": key, "value": None}, to_seconds("timeout", timeout))
+        await self._ask(
+            "fdn.quorum.write",
+            self._fields | {"key": valid_text("the key", key), "value": None},
+            to_seconds("timeout", timeout),
+        )

@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable
 
 from fdn.coordination.kv import Kv
 from fdn.coordination.lock import Lock
+from fdn.raw_values import bytes_of
 
 __all__ = ("once",)
 
@@ -30,7 +31,7 @@ async def once(kv: Kv, lock: Lock, name: str, work: Callable[[], Awaitable[bytes
         async with await lock.acquire() as held:
             row = await kv.get(key)
             if row is None:
-                result = await work()
+                result = bytes_of(await work(), "return bytes or a string from the work")
                 await kv.put(key, result, guard=held)
-                return result.encode() if isinstance(result, str) else result
+                return result
     return row.value

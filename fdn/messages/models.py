@@ -48,7 +48,7 @@ def decodable(kind: Any) -> Any:
     try:
         msgspec.inspect.type_info(kind)
     except TypeError:
-        stand_in = _AcceptsAll("model", (_StandIn,), {"original": kind})
+        stand_in: Any = _AcceptsAll("model", (_StandIn,), {"original": kind})
         _adapter(stand_in)  # raises if pydantic cannot decode it either
         return stand_in
     return kind
@@ -56,7 +56,7 @@ def decodable(kind: Any) -> Any:
 
 def dump_model(model: Any, *, for_json: bool = False) -> Any:
     """Return the fields of a model as values that msgspec encodes. Secrets are revealed, or the receiver gets stars."""
-    fields = _revealed(model.model_dump(by_alias=_reads_own_aliases(type(model)), round_trip=True))
+    fields = _revealed(model.model_dump(by_alias=_reads_own_aliases(model.__class__), round_trip=True))
     if not for_json:
         return fields
     return sys.modules["pydantic_core"].to_jsonable_python(
@@ -92,7 +92,7 @@ def load_model(kind: Any, value: Any) -> Any:
 
 
 @functools.lru_cache(maxsize=1024)
-def _adapter(kind: type) -> Any:
+def _adapter(kind: Any) -> Any:
     pydantic = sys.modules["pydantic"]
     try:
         validate = pydantic.TypeAdapter(kind.original if issubclass(kind, _StandIn) else kind).validate_python

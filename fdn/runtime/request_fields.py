@@ -6,6 +6,7 @@ import msgspec
 
 from fdn.durations import NO_LIMIT_S
 from fdn.errors import BadRequest
+from fdn.raw_values import bytes_of
 
 __all__ = ("TIMEOUT_MAX_S", "TIMEOUT_S", "bounded", "bytes_of", "read")
 
@@ -35,16 +36,3 @@ def bounded(timeout_s: float) -> float:
     if not 0 < timeout_s <= NO_LIMIT_S:
         raise BadRequest(f"timeout_s={timeout_s}", hint=f"expected a number of seconds above 0, at most {NO_LIMIT_S}")
     return min(timeout_s, TIMEOUT_MAX_S)
-
-
-def bytes_of(value: Any) -> bytes:
-    """Return a value as bytes. A client may send a string.
-
-    Raises:
-        BadRequest: The value is neither bytes nor a string.
-    """
-    if isinstance(value, str):
-        return value.encode()
-    if isinstance(value, bytes):
-        return value
-    raise BadRequest(f"a value of type {type(value).__name__}", hint="expected bytes, or a string")

@@ -1,0 +1,82 @@
+"""Typed values of the key-value store. They are JSON, except that `bytes` and `str` are stored as they are."""
+
+import functools
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgspec
+
+from fdn.arrays import plain_scalar
+from fdn.errors import BadRequest
+from fdn.messages.decodability import HINT, undecodable_class
+from fdn.messages.models import decodable, dump_model, is_model, load_model
+from fdn.raw_values import bytes_of
+
+__all__ = ("encode_row", "row_decoder")
+
+_MISFITS: Final = (TypeError, ValueError, OverflowError, RecursionError)
+
+
+def encode_row(value: Any, kind: Any) -> bytes:
+    """Return the bytes of a value. They are decoded once as `kind`, so that no writer stores what no reader accepts.
+
+    Raises:
+        BadRequest: The value cannot be stored as `kind`.
+    """
+    decode = _decoder(kind)
+    try:
+        data = bytes_of(value) if kind in (bytes, str) else _encode(value)
+        decode(data)
+    except _MISFITS as error:
+        raise BadRequest(
+            f"a {type(value).__name__} cannot be stored as {_name(kind)}: {error}",
+            hint="store a value that fits the annotations; JSON holds no NaN and no infinity",
+        ) from error
+    return data
+
+
+def row_decoder(kind: Any) -> Callable[[str, bytes], Any]:
+    """Return the function that decodes a key's value as `kind`. Both raise `BadRequest`."""
+    decode = _decoder(kind)
+
+    def decode_row(key: str, data: bytes) -> Any:
+        try:
+            return decode(data)
+        except _MISFITS as error:
+            raise BadRequest(
+                f"the value of {key!r} is not a {_name(kind)}: {error}",
+                hint="read it without a type, or give new fields a default",
+            ) from error
+
+    return decode_row
+
+
+def _decoder(kind: Any) -> Callable[[bytes], Any]:
+    try:
+        return _cached_decoder(kind)
+    except TypeError as error:
+        raise BadRequest(f"a row cannot have the type {kind!r:.80}: {error}", hint=HINT) from error
+
+
+@functools.lru_cache(maxsize=1024)
+def _cached_decoder(kind: Any) -> Callable[[bytes], Any]:
+    if kind in (bytes, str):
+        return bytes if kind is bytes else bytes.decode
+    if (foreign := undecodable_class(kind)) is not None:
+        raise TypeError(f"fdn cannot decode {foreign!r}")
+    return msgspec.json.Decoder(decodable(kind), dec_hook=load_model).decode
+
+
+def _to_encodable(value: Any) -> Any:
+    if is_model(type(value)):
+        return dump_model(value, for_json=True)
+    if (scalar := plain_scalar(value)) is None:
+        raise TypeError(f"JSON cannot hold a {type(value).__name__}")
+    return scalar
+
+
+def _name(kind: Any) -> str:
+    return kind.__name__ if isinstance(kind, type) else repr(kind)
+
+
+_encode: Final = msgspec.json.Encoder(enc_hook=_to_encodable).encode

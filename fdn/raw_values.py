@@ -1,0 +1,36 @@
+"""The checks of stored names and values, which nodes and clients apply alike."""
+
+from typing import Any
+
+from fdn.errors import BadRequest
+
+__all__ = ("bytes_of", "valid_text")
+
+
+def valid_text(what: str, text: object) -> str:
+    """Return `text`, or raise `BadRequest` unless it is a string that UTF-8 can hold."""
+    if not isinstance(text, str):
+        raise BadRequest(f"{what} {text!r:.80} is of type {type(text).__name__}", hint="expected a string")
+    if not text.isascii():
+        bytes_of(text)
+    return text
+
+
+def bytes_of(value: Any, hint: str = "expected bytes, or a string") -> bytes:
+    """Return text as UTF-8, and a buffer as bytes.
+
+    Raises:
+        BadRequest: The value has another type.
+    """
+    if type(value) is bytes:
+        return value
+    try:
+        if isinstance(value, str):
+            return value.encode()
+        if hasattr(value, "__bytes__") or memoryview(value).ndim:  # a number of numpy is a buffer without dimensions
+            return bytes(value)
+    except UnicodeEncodeError as error:
+        raise BadRequest(f"{value!r:.80} cannot be encoded", hint="use UTF-8 text, or pass bytes") from error
+    except (TypeError, ValueError):
+        pass  # it is no buffer
+    raise BadRequest(f"a value of type {type(value).__name__}", hint=hint)
