@@ -152,6 +152,8 @@ def history(invocation: Invocation, /, match: str, since: str | None, limit: int
     with connected(invocation) as client:
         oldest = wall_time(client, "--since", since) or 0.0
     events = _ask(invocation, "history", match=unquote(match), since=oldest, limit=limit)["history"]
+    if len(events) == limit:
+        note(f"note: the last {limit} entries are shown; --limit shows more")
     for event in () if invocation.is_json else events:
         notes = event["comment"], "perhaps twice" * event["perhaps_twice"], "delivery pending" * event["due"]
         event |= {"alert": event["alert"]["id"], "text": "; ".join(filter(None, (event["alert"]["text"], *notes)))}

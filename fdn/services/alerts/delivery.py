@@ -1,15 +1,17 @@
 """Sends the due notifications of the ledger to the log and the other outputs, and records which output has each."""
 
 import asyncio
+import collections
 import functools
 import logging
+import math
 from collections.abc import Awaitable, Callable
 from typing import Final
 
 from msgspec.structs import replace
 
 from fdn.services.alerts.ledger import AlertEvent
-from fdn.services.alerts.outputs import RESEND_S, AlertOutputs, message_of, trial_event
+from fdn.services.alerts.outputs import RESEND_S, AlertOutputs, OutputBusy, message_of, trial_event
 from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.store import LedgerStore
 from fdn.transports.offload import OnDemandExecutor
@@ -18,6 +20,8 @@ __all__ = ("AlertDelivery",)
 
 _log = logging.getLogger("fdn.alerts")
 _THREADS: Final = OnDemandExecutor("alert-output", 16, daemon=True)
+_PAUSE_MIN_S: Final = 0.1
+_FAILURES_MAX: Final = 3  # in a row, after which an output rests until the next evaluation
 
 
 class AlertDelivery:
@@ -33,6 +37,8 @@ class AlertDelivery:
         self._wall = wall
         self._outputs = AlertOutputs(settings if settings.may_notify else AlertSettings(), cluster, wall)
         self._resend_at: dict[str, float] = {}
+        self._paused_until: dict[str, float] = {}  # by output, in loop time
+        self._failures: dict[str, collections.Counter[str]] = {}  # by output and alert id
         self.errors = dict.fromkeys(("log", *self._outputs.senders), "")
 
     async def deliver(self, run: str, save: Callable[[], Awaitable[object]]) -> None:
@@ -51,6 +57,11 @@ class AlertDelivery:
             _log.error("the notification of %s was %s within alerts.retry_s", event.alert.id, comment)
             history[event.id] = replace(event, due=False, comment=comment)
 
+    def resume_s(self, wait_s: float) -> float:
+        """Shorten the wait for the next round, if an output's pause ends earlier."""
+        now = asyncio.get_running_loop().time()
+        return min([wait_s, *(until - now for until in self._paused_until.values() if until > now)])
+
     async def test(self) -> dict[str, str | None]:
         """Send a test notification. The command is left out and reported as None: no request starts a process."""
         event, senders = trial_event(self._wall()), self._outputs.senders
@@ -61,21 +72,33 @@ class AlertDelivery:
         return {name: None if name == "command" else error for name, error in self.errors.items()}
 
     async def _serve(self, name: str, due: list[AlertEvent], save: Callable[[], Awaitable[object]]) -> None:
-        now, failed = asyncio.get_running_loop().time, set()
-        ends_at = now() + self._settings.output_timeout_s
-        for event in due:
-            if name in event.told or event.alert.id in failed or now() >= ends_at:
+        now, failed, in_a_row = asyncio.get_running_loop().time, set[str](), 0
+        ends_at, due = now() + self._settings.output_timeout_s, [each for each in due if name not in each.told]
+        earlier = self._failures.get(name, collections.Counter())
+        failures = self._failures[name] = collections.Counter({it.alert.id: earlier[it.alert.id] for it in due})
+        due.sort(key=lambda it: failures[it.alert.id])  # a message that the receiver refuses must not hold up the rest
+        while due and in_a_row < _FAILURES_MAX and max(now(), self._paused_until.get(name, 0.0)) < ends_at:
+            if (pause_s := self._paused_until.get(name, 0.0) - now()) > 0:
+                await asyncio.sleep(pause_s)
+                self._paused_until[name] = min(now(), self._paused_until[name])
+            group = _first_of_each(due, self._outputs.group_max.get(name, 1))
+            error = await self._try(name, functools.partial(self._outputs.senders[name], *group))
+            if isinstance(error, OutputBusy):
                 continue
-            error = await self._try(name, functools.partial(self._outputs.senders[name], event))
             if error is None:
-                self._mark(event, name)
+                due, in_a_row = [each for each in due if each not in group], 0
+                for event in group:
+                    self._mark(event, name)
                 if not await save():
                     return
                 continue
-            failed.add(event.alert.id)
-            history = self._store.ledger.history
-            if isinstance(error, TimeoutError | ConnectionResetError) and event.id in history:  # it may have arrived
-                history[event.id] = replace(history[event.id], perhaps_twice=True)
+            history, in_a_row = self._store.ledger.history, in_a_row + 1
+            for event in group:
+                failed.add(event.alert.id)
+                failures[event.alert.id] += 1
+                if isinstance(error, TimeoutError | ConnectionResetError) and event.id in history:
+                    history[event.id] = replace(history[event.id], perhaps_twice=True)  # it may have arrived
+            due = [each for each in due if each.alert.id not in failed]
         if name in self._outputs.alertmanagers and not failed and now() >= self._resend_at.get(name, 0.0):
             alerts = self._store.ledger.listed()
             told = [(it, [below.text for below in alerts if below.under == it.id]) for it in alerts if it.told_at]
@@ -83,11 +106,19 @@ class AlertDelivery:
                 self._resend_at[name] = now() + RESEND_S
 
     async def _try(self, name: str, send: Callable[[], None]) -> OSError | None:
+        now = asyncio.get_running_loop().time
+        if (pause_s := self._paused_until.get(name, 0.0) - now()) > 0:
+            return OutputBusy(self.errors[name], pause_s)
         try:
             async with asyncio.timeout(self._settings.output_timeout_s + 1):
                 await asyncio.get_running_loop().run_in_executor(_THREADS, send)
         except OSError as error:
-            if (text := str(error) or "timed out") != self.errors[name]:
+            is_known = False
+            if isinstance(error, OutputBusy):
+                is_known = now() - self._paused_until.get(name, -math.inf) < RESEND_S  # the same rate limit
+                pause_s = max(error.pause_s, _PAUSE_MIN_S) if error.pause_s else self._settings.interval_s
+                self._paused_until[name] = now() + min(pause_s, self._settings.retry_s)
+            if (text := str(error) or "timed out") != self.errors[name] and not is_known:
                 _log.error("the alert output %s failed: %s", name, text, extra={"output": name})
             self.errors[name] = text
             return error
@@ -99,6 +130,14 @@ class AlertDelivery:
         if event.id in history:
             told = tuple(dict.fromkeys((*history[event.id].told, name)))
             history[event.id] = replace(history[event.id], told=told, due=not self.errors.keys() <= set(told))
+
+
+def _first_of_each(due: list[AlertEvent], count_max: int) -> list[AlertEvent]:
+    """Return the oldest notification of each of the first alerts."""
+    first: dict[str, AlertEvent] = {}
+    for event in due:
+        first.setdefault(event.alert.id, event)
+    return list(first.values())[:count_max]
 
 
 def _write_log(event: AlertEvent) -> None:

@@ -4,29 +4,45 @@ Only the local settings name a command or a URL. A notification reaches the comm
 """
 
 import base64
+import collections
 import contextlib
 import datetime
 import functools
+import hashlib
+import html
 import os
 import re
 import shlex
 import signal
 import subprocess
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 from urllib.parse import SplitResult, quote, unquote, urlsplit
 
 import msgspec
 
 from fdn.errors import ConfigError
+from fdn.runtime.redaction import redacted, redacted_tree
 from fdn.services.alerts.ledger import Alert, AlertEvent, finding
 from fdn.services.alerts.settings import AlertSettings
 
-__all__ = ("RESEND_S", "AlertOutputs", "message_of", "trial_event")
+__all__ = ("RESEND_S", "AlertOutputs", "OutputBusy", "message_of", "trial_event")
 
 RESEND_S: Final = 60.0  # Alertmanager expects each firing alert again and again
 _VALID_S: Final = 5 * RESEND_S
 _ALERTS_PATH: Final = "/api/v2/alerts"
+_CHATS: Final = ("hooks.slack.com", "hooks.slack-gov.com", "discord.com", "discordapp.com")
+_GROUP_MAX: Final = 50  # notifications in one message
+_LISTED_MAX: Final = 15  # lines of a group's text, which a chat shows whole
+_REASON_BYTES_MAX: Final = 200
+
+
+class OutputBusy(OSError):
+    """The receiver asks for a pause of `pause_s` seconds."""
+
+    def __init__(self, message: str, pause_s: float) -> None:
+        super().__init__(message)
+        self.pause_s = pause_s
 
 
 def message_of(event: AlertEvent) -> str:
@@ -52,7 +68,8 @@ class AlertOutputs:
     """The configured outputs.
 
     Attributes:
-        senders: By name. A sender raises `OSError`, whose message holds no secret of the URL.
+        senders: By name. A sender takes notifications, and raises `OSError`, whose message holds no secret of the URL.
+        group_max: The number of notifications that each sender takes at once.
         alertmanagers: The URL of each Alertmanager, by the name of its sender.
 
     Raises:
@@ -63,7 +80,8 @@ class AlertOutputs:
         self._cluster = cluster
         self._wall = wall
         self._timeout_s = settings.output_timeout_s
-        self.senders: dict[str, Callable[[AlertEvent], None]] = {}
+        self.senders: dict[str, Callable[..., None]] = {}
+        self.group_max: dict[str, int] = {}
         self.alertmanagers: dict[str, SplitResult] = {}
         if settings.command:
             try:
@@ -73,11 +91,14 @@ class AlertOutputs:
                     f"alerts.command: {error}", hint="quote as in a shell", key="alerts.command"
                 ) from None
         if settings.webhook:
-            self.senders["webhook"] = functools.partial(self._to_webhook, _url("webhook", settings.webhook))
+            url = _url("webhook", settings.webhook)
+            self.senders["webhook"] = functools.partial(self._to_webhook, url)
+            if settings.webhook_group == "always" or (settings.webhook_group == "auto" and url.hostname in _CHATS):
+                self.group_max["webhook"] = _GROUP_MAX
         for number, text in enumerate(re.findall(r"[^,\s]+", settings.alertmanager), 1):
             name, url = f"alertmanager{number if number > 1 else ''}", _url("alertmanager", text)
             self.alertmanagers[name] = url._replace(path=url.path.rstrip("/").removesuffix(_ALERTS_PATH) + _ALERTS_PATH)
-            self.senders[name] = functools.partial(self._to_alertmanager, name)
+            self.senders[name], self.group_max[name] = functools.partial(self._to_alertmanager, name), _GROUP_MAX
 
     def post_alerts(self, name: str, alerts: Iterable[tuple[Alert, Iterable[str]]]) -> None:
         """Send alerts, each with the lines of its dependants, to one Alertmanager."""
@@ -89,17 +110,24 @@ class AlertOutputs:
             ends_at = now if alert.state in ("resolved", "closed") else now + _VALID_S
             times = {"startsAt": _moment(min(alert.since, now)), "endsAt": _moment(ends_at)}
             body.append({"labels": labels, "annotations": notes, **times})
-        self._post(self.alertmanagers[name], body, {})
+        self._post(self.alertmanagers[name], redacted_tree(body), {})
 
-    def _to_alertmanager(self, name: str, event: AlertEvent) -> None:
-        self.post_alerts(name, [(event.alert, event.dependants)])
+    def _to_alertmanager(self, name: str, *events: AlertEvent) -> None:
+        self.post_alerts(name, [(event.alert, event.dependants) for event in events])
 
-    def _to_webhook(self, url: SplitResult, event: AlertEvent) -> None:
-        self._post(url, self._document(event), {"Idempotency-Key": quote(event.id)})
+    def _to_webhook(self, url: SplitResult, *events: AlertEvent) -> None:
+        documents = [self._document(event) for event in events]
+        body = documents[0] | {"text": _for_chat(redacted(_text_of(events))), "mrkdwn": False, "unfurl_links": False}
+        if "webhook" in self.group_max:
+            body["notifications"] = documents
+        ids = " ".join(event.id for event in events)
+        key = quote(ids) if len(events) == 1 else hashlib.sha256(ids.encode()).hexdigest()[:32]
+        self._post(url, body, {"Idempotency-Key": key})
 
     def _document(self, event: AlertEvent) -> dict[str, Any]:
-        fields = {key: getattr(event, key) for key in ("id", "event", "at", "perhaps_twice", "alert", "dependants")}
-        return {"text": message_of(event), "cluster": self._cluster, **fields}
+        fields = {key: getattr(event, key) for key in ("event", "at", "perhaps_twice", "alert", "dependants")}
+        document = {"text": message_of(event), "cluster": self._cluster, **msgspec.to_builtins(fields)}
+        return {"id": event.id, **redacted_tree(document)}
 
     def _post(self, url: SplitResult, body: object, headers: dict[str, str]) -> None:
         import http.client  # here, because it imports the email package
@@ -114,11 +142,15 @@ class AlertOutputs:
             with contextlib.closing(kind(url.netloc.rpartition("@")[2], timeout=self._timeout_s)) as connection:
                 connection.request("POST", target, msgspec.json.encode(body), headers)
                 with connection.getresponse() as response:
-                    status = response.status
+                    status, pause = response.status, response.getheader("Retry-After", "")
+                    reason = _reason_of(response, url) if status >= 400 else ""
         except (http.client.HTTPException, UnicodeError) as error:
             raise ConnectionResetError(f"{url.hostname} gave no HTTP answer: {type(error).__name__}") from None
+        message = f"{url.hostname} answered with status {status}: {reason}".removesuffix(": ")
+        if status == 429 or (status >= 400 and pause):
+            raise OutputBusy(message, _pause_s(pause, self._wall()))
         if not 200 <= status < 300:
-            raise OSError(f"{url.hostname} answered with status {status}")
+            raise OSError(message)
 
     def _run(self, words: list[str], event: AlertEvent) -> None:
         words = [os.path.expanduser(word) for word in words]
@@ -130,6 +162,46 @@ class AlertOutputs:
                 raise TimeoutError(f"the command was killed after {self._timeout_s:g} s") from None
         if child.returncode:
             raise OSError(f"the command exited with status {child.returncode}")
+
+
+def _text_of(events: Sequence[AlertEvent]) -> str:
+    if len(events) == 1:
+        return message_of(events[0])
+    counts = collections.Counter(event.event for event in events)
+    lines = [", ".join(f"{count} {event.upper()}" for event, count in counts.items())]
+    ordered = sorted(events, key=lambda it: (it.event != "firing", it.alert.severity != "critical"))
+    lines += (message_of(event).partition("\n")[0] for event in ordered[:_LISTED_MAX])
+    if rest := ordered[_LISTED_MAX:]:
+        lines.append(f"and {len(rest)} more: {', '.join(event.alert.id for event in rest)}")
+    return "\n".join([*lines, "look: fdn alerts ls"])
+
+
+def _for_chat(text: str) -> str:
+    """Escape what Slack reads as a link or a mention. A zero-width space disarms the mentions of other chats."""
+    return re.sub(r"(?<![\w*])@(?=\w)", "@\u200b", html.escape(text, quote=False))
+
+
+def _reason_of(response: Any, url: SplitResult) -> str:
+    """Return the start of a refusal's body as one line, without the parts of the URL that may be secret."""
+    with contextlib.suppress(Exception):  # the status is enough
+        text: str = response.read(2 * _REASON_BYTES_MAX).decode(errors="replace")
+        for secret in re.findall(r"[\w%~.-]{6,}", f"{url.password or ''} {url.path} {url.query}"):
+            text = text.replace(secret, "...")
+        line = " ".join("".join(it if it.isprintable() else " " for it in text).split())
+        return redacted(line)[:_REASON_BYTES_MAX]
+    return ""
+
+
+def _pause_s(header: str, now: float) -> float:
+    """Read `Retry-After`, which holds seconds or a date. Return 0 if it holds neither."""
+    from email.utils import parsedate_to_datetime
+
+    if re.fullmatch(r"\s*[0-9]{1,12}(\.[0-9]+)?\s*", header):
+        return float(header)
+    with contextlib.suppress(ValueError, OverflowError):
+        date = parsedate_to_datetime(header)
+        return max(0.0, date.replace(tzinfo=date.tzinfo or datetime.UTC).timestamp() - now)
+    return 0.0
 
 
 def _url(key: str, text: str) -> SplitResult:

@@ -1,6 +1,7 @@
 """Alert rules over metrics, such as `p99(fdn_message_duration_seconds) > 250ms for 5m by service`."""
 
 import collections
+import math
 import shlex
 from collections.abc import Callable, Iterable
 from typing import Final, TypeVar
@@ -11,20 +12,24 @@ from fdn.errors import ConfigError
 from fdn.events.patterns.files import NamedSentence, named_sentence, read_sentences
 from fdn.events.patterns.pattern import Pattern
 from fdn.events.patterns.sentences import AmbiguousSentence, SentenceReader
-from fdn.metrics.distribution import Distribution
 from fdn.metrics.query import MetricSeries, MetricsQuery
+from fdn.metrics.readings import Labels
 from fdn.services.alerts.ledger import AlertFinding, finding
 from fdn.services.alerts.settings import BUILTIN, AlertSettings
+from fdn.services.alerts.terms import FUNCTIONS, read_term
+from fdn.units import format_duration
 
 __all__ = ("MetricRule", "load_rules")
 
 _T = TypeVar("_T")
-_QUANTILES: Final = {"p50": 0.5, "p90": 0.9, "p95": 0.95, "p99": 0.99, "p999": 0.999}
-_FUNCTIONS: Final = ("rate", "increase", "min", "max", "mean", *_QUANTILES)
 _WINDOW_S: Final = 60.0
+_SLOPE_WINDOW_S: Final = 300.0
+_STEP_S: Final = 10.0  # of the history
+_PER_S: Final = {"second": 1, "minute": 60, "hour": 3600, "day": 86400}
+_ZERO_WHEN_ABSENT: Final = ("fdn_queue_", "fdn_lock_")  # the leader reports them while the queue or lock is in use
 _HINT: Final = (
-    'write "METRIC > 100 for 5m" or "FUNCTION(METRIC) > 100 for 5m", then any of "over 1m", "where LABEL = VALUE" and '
-    f'"by LABEL"; the functions are {", ".join(_FUNCTIONS)}'
+    'write "METRIC > 100", "FUNCTION(METRIC) > 100", "rate(A) / rate(B) > 5%" or "absent(METRIC)", then any of '
+    f'"for 5m", "over 1m", "where LABEL = VALUE" and "by LABEL"; the functions are {", ".join(FUNCTIONS)}'
 )
 
 
@@ -41,15 +46,22 @@ class MetricRule:
     def __init__(self, entry: NamedSentence) -> None:
         self.entry = entry
         reader = SentenceReader(entry.when, _HINT)
-        self._function = reader.take(rf"(?:{'|'.join(_FUNCTIONS)})\s*\(").lower().rstrip("( \t")
-        metric = reader.take(r"[a-z_:][\w:]*") or reader.fail("the name of a metric")
-        if self._function and not reader.take(r"\)"):
-            reader.fail(")")
-        self._test = reader.test(f"{self._function}({metric})" if self._function else metric, is_number=True)
-        if not isinstance(self._test.value, int | float):
-            reader.fail(f"a number, not {self._test.written},")
-        self._hold_s, self._by = 0.0, tuple[str, ...]()
-        window_s, where = None if self._function in ("", "min", "max") else _WINDOW_S, {}
+        self._terms = terms = [read_term(reader)]
+        if reader.take("/"):
+            terms.append(read_term(reader))
+        functions = {term.function for term in terms}
+        self._test, self._per = None, ""
+        if "absent" not in functions:
+            self._test = reader.test(" / ".join(map(str, terms)), is_number=True)
+            if not isinstance(self._test.value, int | float):
+                reader.fail(f"a number, not {self._test.written},")
+            if len(terms) == 1 and "slope" in functions and reader.word("per"):
+                self._per = reader.word("|".join(_PER_S)) or reader.fail(f"one of {', '.join(_PER_S)}")
+        elif len(terms) > 1:
+            reader.fail("no ratio with absent")
+        self._hold_s, self._by, where = 0.0, tuple[str, ...](), {}
+        window_s = None if functions <= {"", "min", "max", "absent"} else _WINDOW_S
+        window_s = _SLOPE_WINDOW_S if "slope" in functions else window_s
         clauses, start = dict[str, tuple[int, int]](), reader.position
         while keyword := reader.word("for|over|where|by"):
             if keyword in clauses and keyword != "where":
@@ -65,62 +77,94 @@ class MetricRule:
                     where[test.field] = test.written if test.sign[0] == "=" else reader.fail(f"=, not {test.sign},")
             clauses[keyword], start = (start, reader.position), reader.position
         reader.end()
-        self.query = MetricsQuery([metric], where, [*(self._by or ["*"]), "node"], window_s)
+        step_s = _STEP_S * math.ceil((window_s or 0) / 60 / _STEP_S) if "slope" in functions else None
+        if step_s and (window_s or 0) < 3 * _STEP_S:
+            reader.fail(f"a window of at least {3 * _STEP_S:g}s for slope")
+        names = list(dict.fromkeys(term.metric for term in terms))
+        by = [*(self._by or ["*"]), "node", *(label for term in terms for label in term.labels)]
+        self.query = MetricsQuery(names, where, by, window_s, step_s=step_s)
+        self._is_led = all(name.startswith(_ZERO_WHEN_ABSENT) for name in names)
 
     @property
     def counts(self) -> bool:
-        """Whether the rule reads what happened in a window, so that a series which is absent means zero."""
-        return self.query.last_s is not None
+        """Whether a series that is absent means zero, as for the rules that count what happened in a window."""
+        return self._is_led or (len(self._terms) == 1 and self._terms[0].function not in ("", "min", "max", "slope"))
 
     def unknown_labels(self, series: list[MetricSeries]) -> list[str]:
         """Return the labels after `by` that none of the series has. `cluster` merges all series on purpose."""
         return [it for it in self._by if it != "cluster" and series and not any(it in each.labels for each in series)]
 
     def judge(self, series: Iterable[MetricSeries]) -> tuple[list[AlertFinding], set[str]]:
-        """Return the findings, and the ids of all alerts whose series exist.
+        """Return the findings, and the ids of all alerts with evidence. The ids are empty only if no series matches.
 
         Raises:
             ConfigError: The function does not fit the kind of the metric.
         """
+        found, seen = [], set[str]()
+        for labels, members in self._groups(list(series)).items():
+            holds, stated = self._verdict(members)
+            one = self._finding(dict(labels), stated, members)
+            seen.add("" if holds is None else one.alert.id)
+            if holds:
+                found.append(one)
+        return found, seen | ({""} if self._is_led else set())
+
+    def _groups(self, series: list[MetricSeries]) -> dict[Labels, list[MetricSeries]]:
+        """Group by the labels of `by`. Without `by`, a ratio groups by the unselected labels that both sides have."""
+        series = [each for each in series if any(term.selects(each) for term in self._terms)]
+        if self._test is None and not (series and self._by):
+            return {(): series}
+        dropped = {"node"} if self._is_led else set()
+        if len(self._terms) > 1:
+            sides = [{label for each in series if term.selects(each) for label in each.labels} for term in self._terms]
+            dropped |= {label for term in self._terms for label in term.labels}
+            dropped |= sides[0] ^ sides[1] if all(sides) else set()
         groups = collections.defaultdict(list)
         for each in series:
-            groups[tuple(sorted(it for it in each.labels.items() if not self._by or it[0] in self._by))].append(each)
-        entry, found, seen = self.entry, [], set()
-        for labels, members in groups.items():
-            value, subject = self._value(members), ",".join(map("=".join, labels))
-            stated = f"{self._test.field} is {value or 0:.6g}"
-            filters = (f"--where={name}={it}" for name, it in (self.query.where | dict(labels)).items())
-            one = finding(
-                entry.name,
-                subject,
-                f"{entry.text or stated} ({subject or 'cluster'})",
-                f"{stated}; the rule is {entry.when}",
-                entry.look or shlex.join(["fdn", "metrics", "query", *self.query.names, *filters]),
-                severity=entry.severity,
-                node=dict(labels).get("node", ""),
-                service=dict(labels).get("service", ""),
-                sources={each.labels.get("node", "") for each in members},
-                hold_s=self._hold_s,
-            )
-            seen.add(one.alert.id)
-            if value is not None and self._test.passes(value):
-                found.append(one)
-        return found, seen
+            kept = (it for it in each.labels.items() if (it[0] in self._by if self._by else it[0] not in dropped))
+            groups[tuple(sorted(kept))].append(each)
+        return groups
 
-    def _value(self, series: list[MetricSeries]) -> float | None:
-        function, kind = self._function, series[0].kind
-        if (not function and kind != "histogram") or (function == "increase" and kind != "gauge"):
-            return sum(each.value for each in series)
-        if function == "rate" and kind != "gauge":
-            return sum(each.rate or 0.0 for each in series)
-        if function in ("min", "max") and kind == "gauge":
-            return min(it.min or 0 for it in series) if function == "min" else max(it.max or 0 for it in series)
-        if function in ("mean", *_QUANTILES) and kind == "histogram":
-            merged = Distribution()
-            for each in series:
-                merged.merge(each.distribution or Distribution())
-            return merged.mean if function == "mean" else merged.quantile(_QUANTILES[function])
-        raise ConfigError(f"{self._test.field} does not fit a {kind}; choose another function")
+    def _verdict(self, series: list[MetricSeries]) -> tuple[bool | None, str]:
+        """Return whether the condition holds, or None without evidence, and a sentence with the value."""
+        window_s = self.query.last_s or 0.0
+        if self._test is None:
+            present = (
+                not math.isnan(it.value) if it.kind == "gauge" or not window_s else it.value > 0 for it in series
+            )
+            period = f" in the last {format_duration(window_s)}" if window_s else ""
+            return not any(present), f"{self._terms[0]._replace(function='')} has no value{period}"
+        sides = [[each for each in series if term.selects(each)] for term in self._terms]
+        value, *divisor = (
+            term.value(side, window_s) if side else 0.0 if term.function in ("rate", "increase") else math.nan
+            for term, side in zip(self._terms, sides, strict=True)
+        )
+        if divisor:
+            value = value / divisor[0] if value is not None and divisor[0] else math.nan
+        if value is None:
+            return False, ""
+        value *= _PER_S.get(self._per, 1)
+        per = f" per {self._per or 'second'}" if not divisor and self._terms[0].function == "slope" else ""
+        stated = f"{self._test.field} is {value:.6g}{per}"
+        if not math.isnan(value) and self._test.passes(value):
+            return True, stated
+        return None if any(map(math.isnan, (value, *(each.value for each in series)))) else False, stated
+
+    def _finding(self, labels: dict[str, str], stated: str, series: list[MetricSeries]) -> AlertFinding:
+        entry, subject = self.entry, ",".join(map("=".join, labels.items()))
+        filters = (f"--where={name}={it}" for name, it in (self.query.where | labels).items())
+        return finding(
+            entry.name,
+            subject,
+            f"{entry.text or stated} ({subject or 'cluster'})",
+            f"{stated}; the rule is {entry.when}",
+            entry.look or shlex.join(["fdn", "metrics", "query", *self.query.names, *filters]),
+            severity=entry.severity,
+            node=labels.get("node", ""),
+            service=labels.get("service", ""),
+            sources=() if self._is_led or self._test is None else {each.labels.get("node", "") for each in series},
+            hold_s=self._hold_s,
+        )
 
 
 def load_rules(

@@ -23,6 +23,9 @@ class AlertSettings:
     # URL that receives each notification as a JSON POST.
     webhook: str = ""
 
+    # Whether the webhook gets what fires together as one message. "auto" means yes for the hosts of Slack and Discord.
+    webhook_group: str = one_of("auto", "always", "never")
+
     # Base URL of a Prometheus Alertmanager. Separate the URLs of a highly available group with commas.
     alertmanager: str = ""
 

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from fdn.errors import ConfigError
+from fdn.services.alerts import outputs
 from fdn.services.alerts.outputs import AlertOutputs, trial_event
 from fdn.services.alerts.settings import AlertSettings
 from tools.alerts import receiving
@@ -36,6 +37,20 @@ def test_a_webhook_logs_in_and_its_errors_hold_no_secret():
             send(webhook=f"{hook.url}/secret")
     [(path, headers, body)] = hook.requests
     assert (path, headers["Authorization"], headers["Idempotency-Key"]) == ("/secret?x=1", "Basic YTpi", body["id"])
+
+
+def test_a_webhook_gets_users_text_as_text_and_no_credential():
+    text = "<!channel> @everyone <http://a|b> & password=hunter2"
+    with receiving() as hook:
+        send(replace(EVENT, alert=replace(EVENT.alert, text=text)), webhook=hook.url)
+    [(_, _, body)] = hook.requests
+    assert "&lt;!channel&gt; @\u200beveryone &lt;http://a|b&gt; &amp; password=[redacted]" in body["text"]
+    assert (body["alert"]["text"], body["mrkdwn"]) == (text.replace("hunter2", "[redacted]"), False)
+
+
+@pytest.mark.parametrize(("header", "seconds"), [("7", 7), ("Thu, 01 Jan 1970 00:03:00 GMT", 60), ("soon", 0), ("", 0)])
+def test_retry_after_holds_seconds_or_a_date(header, seconds):
+    assert outputs._pause_s(header, 120) == seconds
 
 
 def test_a_command_gets_text_as_data(tmp_path):

@@ -1,3 +1,5 @@
+import math
+
 import pytest
 
 from fdn.errors import ConfigError
@@ -5,6 +7,8 @@ from fdn.metrics.distribution import Distribution
 from fdn.metrics.query import MetricSeries
 from fdn.services.alerts.rules import load_rules
 from fdn.services.alerts.settings import AlertSettings
+from fdn.testing import virtual
+from tests.unit.fdn.services.alerts.watching import states, watched
 
 
 def judge(text, kind):
@@ -40,3 +44,46 @@ def test_rule(text, kind, found):
 def test_a_bad_rule_is_refused(text):
     with pytest.raises(ConfigError):
         judge(text, "gauge")
+
+
+@pytest.mark.parametrize("text", ["absent(m) > 1", "absent(m) / m", "slope(m) > 1 over 5s", "m{q} > 1", "m / > 1"])
+def test_a_bad_ratio_slope_or_absence_is_refused(text):
+    with pytest.raises(ConfigError):
+        load_rules(AlertSettings(rules=(f"r: {text}",)))
+
+
+@virtual
+async def test_rules_express_a_ratio_a_slope_and_an_absence():
+    rules = [
+        "share: rate(orders{state=failed}) / rate(orders) > 20% over 20s",
+        "growth: slope(heap) > 100 per minute over 1m",
+        "no_sensor: absent(sensor)",
+        "no_orders: absent(orders) over 20s",
+        "worst: max(ratio) > 0.5 by cluster",
+        "held: fdn_lock_held_seconds > 30s",
+    ]
+    async with watched(1, rules=rules, builtin=[], interval_s=5) as (cluster, _):
+        metrics = cluster[0].metrics
+        orders, heap, ratio = (
+            metrics.counter("orders", labels=["state"]),
+            metrics.gauge("heap"),
+            metrics.gauge("ratio", labels=["shop"]),
+        )
+
+        async def run(placed, failed, growth):
+            for _ in range(16):
+                orders.labels("placed").inc(placed)
+                orders.labels("failed").inc(failed)
+                heap.inc(5 * growth)
+                await cluster.advance(5)
+            return await states(cluster[0])
+
+        assert await run(9, 1, 1) == {"no_sensor": "firing"}
+        metrics.gauge("sensor").set(0)
+        ratio.labels("a").set(math.nan)
+        ratio.labels("b").set(0.9)
+        async with cluster[0].lock("report"):
+            firing = ["share:node=n1", "growth:node=n1", "worst", "held:kind=lock,lock=report"]
+            assert await run(7, 3, 2) == dict.fromkeys(firing, "firing")
+        ratio.labels("b").set(math.nan)
+        assert await run(0, 0, 0) == {"share:node=n1": "unknown", "worst": "unknown", "no_orders": "firing"}
