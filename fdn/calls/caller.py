@@ -306,6 +306,7 @@ class Caller(PendingCalls):
                         attempt.end()
                 if meters is not None:
                     meters[target].failed(started, scope, node, failure, call_id)
+                    meters[target].retries += 1
                     started, call_id = self._now(), 0
                 if observer is not None:  # each try is observed on its own
                     end(observer, token, node, failure)

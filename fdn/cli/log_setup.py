@@ -11,6 +11,7 @@ from typing import Any, Final, TextIO
 
 from fdn.cli.output import printable
 from fdn.log_limit import ROOMS, LogLimit
+from fdn.runtime.redaction import redacted
 from fdn.settings import LogSettings
 
 __all__ = ("configure",)
@@ -51,12 +52,16 @@ class _LineFormatter(logging.Formatter):
         self._is_colored = is_colored
 
     def format(self, record: logging.LogRecord) -> str:
-        fields = {"event": record.getMessage(), "level": record.levelname.lower(), "logger": record.name}
-        fields |= {key: value for key, value in vars(record).items() if key not in _RECORD_ATTRIBUTES}
+        fields = {"event": redacted(record.getMessage()), "level": record.levelname.lower(), "logger": record.name}
+        fields |= {
+            key: redacted(value) if isinstance(value, str) else value
+            for key, value in vars(record).items()
+            if key not in _RECORD_ATTRIBUTES
+        }
         fields["timestamp"] = f"{datetime.datetime.fromtimestamp(record.created, datetime.UTC):%Y-%m-%dT%H:%M:%S.%fZ}"
         if record.stack_info:
             fields["stack_info"] = record.stack_info
-        exception = self.formatException(record.exc_info) if record.exc_info and record.exc_info[0] else ""
+        exception = redacted(self.formatException(record.exc_info)) if record.exc_info and record.exc_info[0] else ""
         if self._is_json:
             return json.dumps(fields | {"exception": exception} if exception else fields, default=str)
         return f"{self._console_line(fields)}\n{exception}" if exception else self._console_line(fields)

@@ -122,7 +122,7 @@ def export(invocation: Invocation, /, names: Sequence[str], scale: int) -> int:
     if invocation.is_json:
         invocation.emit(as_otlp(with_coverage(result), invocation.load().settings.cluster, time.time()))
     else:
-        click.echo(as_text(with_coverage(result), scale), nl=False)
+        click.echo("\n".join(map(printable, as_text(with_coverage(result), scale).split("\n"))), nl=False)
     return _report(result)
 
 
@@ -192,12 +192,13 @@ def _note_unmatched(result: "MetricsResult", wanted: dict[str, str]) -> None:
 
 def _row(series: "MetricSeries") -> dict[str, Any]:
     row = {"name": series.name, "kind": series.kind, "labels": series.labels, **_figures(series)}
-    ends = {"min": series.min, "max": series.max} if series.kind == "gauge" else {}
-    return {**row, **ends, "points": [_figures(point) for point in series.points]}
+    return {**row, "points": [_figures(point) for point in series.points]}
 
 
 def _figures(point: "MetricPoint") -> dict[str, Any]:
     figures: dict[str, Any] = {"at": point.at, "value": point.value, "rate": point.rate}
+    if point.max is not None:
+        figures |= {"min": point.min, "max": point.max}
     if (samples := point.distribution) is not None:
         figures |= {"count": samples.count, "sum": samples.sum, "mean": samples.mean}
         figures |= {key: samples.quantile(q) for key, q in _QUANTILES.items()}

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.consensus.claims import OnLine
+from fdn.consensus.claims import ClaimQueue, OnLine
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex, NodeId
 from fdn.consensus.machine import (
@@ -66,6 +66,7 @@ from fdn.consensus.raft.messages import (
     TimeoutNow,
 )
 from fdn.consensus.storage import Opened, StorageError
+from fdn.coordination.claim_ages import ClaimAges
 from fdn.coordination.errors import ended, error_of, unknown
 from fdn.coordination.storage_driver import GroupStorage, StorageDriver, state_of
 from fdn.errors import DeadlineExceeded, Error, NoQuorum, NotLeader
@@ -98,6 +99,7 @@ class Group:
     Attributes:
         electable: The only candidates that this member helps to elect while its log is in doubt; otherwise None.
         malformed: Messages that were none.
+        ages: How long locks have been held, and items have waited.
         on_line: Told of lines that have changed; see `fdn.consensus.claims.ClaimTable`.
     """
 
@@ -127,11 +129,12 @@ class Group:
         self._settings = settings or RaftSettings()
         self._raft = Raft(me, opened.durable, self._settings, rng, loop.time())
         self.on_line: OnLine = lambda line, settled: None
+        self.ages = ClaimAges(loop.time())
         limits = limits or MachineLimits()
         self._machine = Machine(
             limits,
             on_session=self._on_session,
-            on_line=lambda line, settled: self.on_line(line, settled),
+            on_line=self._on_line,
         )
         self._disk = StorageDriver(storage, self._machine, limits, self._give)
         self._disk_wait_s = disk_wait_s
@@ -527,6 +530,10 @@ class Group:
                 if not known.done():
                     known.set_result(changed.leader)
         self._on_changed(changed)
+
+    def _on_line(self, line: ClaimQueue, settled: Collection[int]) -> None:
+        self.ages.on_line(line, self._loop.time())
+        self.on_line(line, settled)
 
     def _on_session(self, session: LogIndex, ttl_s: float | None) -> None:
         if ttl_s is None:

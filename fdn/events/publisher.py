@@ -234,13 +234,13 @@ class Publisher:
         return await self.publish(subject, payload)
 
     async def _publish_late(self, route: SubjectRoute, event: Envelope, deadline_at: float) -> int:
-        meter, began = self._meters.known.get(event.to) or self._meters[event.to], self._now()
+        began = self._now()
         try:
             sent = await self._send_to_all(route, event, deadline_at)
         except BaseException as error:
-            meter.failed(began, get_scope(), "", error)
+            self._meters[event.to].failed(began, get_scope(), "", error)
             raise
-        meter.done(began, get_scope(), "")
+        self._meters[event.to].done(began, get_scope(), "")
         return sent if self.published < self._turn_at else await self._after_a_turn(sent)
 
     async def _refuse(self, subject: str, error: Error) -> int:

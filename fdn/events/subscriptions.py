@@ -136,6 +136,7 @@ class Subscription(Generic[I_co]):
     ) -> None:
         self._meters = (recorder or Recorder(loop)).tables["event.in"]
         self.pattern = valid_pattern(pattern)
+        self._meters.declare(self.pattern)
         self.queue = valid_queue(queue)
         self.policy = policy
         if events_max < 1:
@@ -149,7 +150,7 @@ class Subscription(Generic[I_co]):
         self._loop = loop
         self._detach = detach
         self._withdraw = withdraw
-        self._log = FailureLog(loop, "%d event(s) could not be delivered, the last of %s: %s")
+        self._log = FailureLog(loop, "%d event(s) failed, the last of %s: %s")
         self._closed = False
         self._readers: list[asyncio.Future[None]] = []
         self._senders: list[asyncio.Future[None]] = []

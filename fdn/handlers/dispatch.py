@@ -173,6 +173,10 @@ class Dispatcher(QueuedJobs):
         """What each service has called since it is served. May be asked from any thread."""
         return {name: tuple(service.callees) for name, service in tuple(self._services.items()) if not service.system}
 
+    def targets(self) -> list[str]:
+        """Return the full names of the program's methods, on any thread."""
+        return [target for it in tuple(self._services.values()) if not it.system for target in it.methods]
+
     def offers(self) -> Offers:
         """What the cluster is told."""
         return Offers(tuple(service.offer for _, service in sorted(self._services.items()) if not service.system))

@@ -253,7 +253,7 @@ class QueuedJobs:
             self._n_expired += 1
             job.method.counts.expired += 1
             late = DeadlineExceeded(
-                f"{job.envelope.to} did not end before the caller's deadline", hint="give it more time"
+                f"{job.envelope.to} did not end before the caller's deadline", hint="give it more time", expired=True
             )
             if is_call:
                 self._answer_error(job.origin, job.envelope.id, late)

@@ -8,6 +8,7 @@ from fdn.errors import BadRequest, Error, Overloaded, to_wire
 from fdn.handlers.services import Method
 from fdn.messages.payloads import encode
 from fdn.messages.reporting import FailureLog
+from fdn.runtime.redaction import redacted
 from fdn.transports.parcel import ATTACHED_BYTES_MIN
 
 __all__ = ("Results",)
@@ -34,6 +35,7 @@ class Results:
         self._body_bytes_max = body_bytes_max
         self._plain_bytes = min(body_bytes_max, ATTACHED_BYTES_MIN)  # shorter bytes are their own body
         self._log = FailureLog(loop, "%d cast(s) failed, the last to %s: %s")
+        self._calls_log = FailureLog(loop, "%d call(s) failed, the last to %s: %s")
 
     def body_of(self, result: Any) -> Any:
         """The body of an answer.
@@ -55,8 +57,13 @@ class Results:
         """The body of an ERROR. `target` names the method that raised it."""
         if not isinstance(error, Error):
             self._count(target)
+            if target:
+                self._calls_log.report(target, error)
         try:
-            return encode(to_wire(error, node=self._node))
+            body = to_wire(error, node=self._node)
+            if "traceback" in body:  # it quotes source lines
+                body["traceback"] = redacted(body["traceback"])
+            return encode(body)
         except Exception as broken:  # a user's own error class; the caller must be answered all the same
             return encode(to_wire(broken, node=self._node))
 

@@ -9,16 +9,17 @@ import logging
 import operator
 import time
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Any, Final, TypeVar, get_args
+from typing import Any, Final, TypeVar, cast, get_args
 
 from fdn.context import Scope, scope_var
 from fdn.errors import Cancelled
 from fdn.messages.observers import Activity, Observer, combined
 from fdn.messages.spans import SpanRing
+from fdn.messages.subject_shapes import SubjectShapes, has_digit
 from fdn.metrics.histogram import HistogramMetric
 from fdn.transports.wire.envelope import Envelope
 
-__all__ = ("OTHER", "Meter", "MeterTable", "Recorder", "RunTimer")
+__all__ = ("OTHER", "FoldedSubject", "Meter", "MeterTable", "Recorder", "RunTimer")
 
 T = TypeVar("T")
 OTHER: Final = "(other)"
@@ -42,6 +43,7 @@ class Meter(HistogramMetric):
         untimed: Messages that were only counted. Each gets the duration of the last `sample`, or 0.
         untimed_max: A plain handler need not be timed while `untimed` is below this number.
         errors: Failures by the name of the exception.
+        retries: Further tries of outgoing calls.
     """
 
     __slots__ = (
@@ -57,6 +59,7 @@ class Meter(HistogramMetric):
         "_was_slow",
         "activity",
         "errors",
+        "retries",
         "target",
         "untimed",
         "untimed_max",
@@ -70,38 +73,45 @@ class Meter(HistogramMetric):
         self.activity = activity
         self.target = target
         self.errors: dict[str, int] = {}
-        self.untimed = self.untimed_max = self._booked = self._streak = 0
+        self.untimed = self.untimed_max = self.retries = self._booked = self._streak = 0
         self._sample_s = self._streak_at = 0.0
         self._now = now
 
-    def done(self, began: float, scope: Scope | None, peer: str, call_id: int = 0) -> None:
+    @property
+    def meter(self) -> "Meter":
+        """This meter. A span names a meter or a `FoldedSubject`."""
+        return self
+
+    def done(self, began: float, scope: Scope | None, peer: str, call_id: int = 0, name: object = None) -> None:
         """Record a message that has just succeeded. A caller's `call_id` joins its span to the handler's."""
         now = self._now
         seconds = now() - began
         self._pending.append(seconds)
         if call_id or scope is not None:
-            self._ring.append((self, began, seconds, scope, peer, call_id, None))
+            self._ring.append((name or self, began, seconds, scope, peer, call_id, None))
         if seconds > self._slow_s:
             self._was_slow = True
-            self._spans.on_long((self, began, seconds, scope, peer, call_id, None))
+            self._spans.on_long((name or self, began, seconds, scope, peer, call_id, None))
         if len(self._pending) >= self._batch:
             self._fold()
 
-    def failed(self, began: float, scope: Scope | None, peer: str, error: BaseException, call_id: int = 0) -> None:
+    def failed(
+        self, began: float, scope: Scope | None, peer: str, error: BaseException, call_id: int = 0, name: object = None
+    ) -> None:
         """Record a message that has just failed. A cancellation is an error only at the deadline."""
         now = self._now()
         self.observe(now - began)
-        self._spans.on_failed((self, began, now - began, scope, peer, call_id, None), error)
+        self._spans.on_failed((name or self, began, now - began, scope, peer, call_id, None), error)
         if not isinstance(error, asyncio.CancelledError | GeneratorExit | Cancelled) or getattr(error, "node", None):
             self.count_error(type(error).__name__)
         elif scope is not None and 0 < scope.deadline_at <= now + _DEADLINE_SLACK_S:
             self.count_error("DeadlineExceeded")
 
-    def count_error(self, kind: str) -> None:
+    def count_error(self, kind: str, times: int = 1) -> None:
         """Record the failure of a message that is counted elsewhere."""
         if kind not in self.errors and len(self.errors) >= _ERROR_KINDS_MAX:
             kind = OTHER
-        self.errors[kind] = self.errors.get(kind, 0) + 1
+        self.errors[kind] = self.errors.get(kind, 0) + times
 
     def sample(self, began: float) -> None:
         """Record a plain handler's run outside any trace. In a flood, let the next messages go untimed."""
@@ -124,6 +134,14 @@ class Meter(HistogramMetric):
             with self._lock:
                 self._folded.add(seconds / messages, messages)
 
+    def absorb(self, other: "Meter") -> None:
+        """Add everything that another meter has recorded."""
+        samples = other.read()
+        with self._lock:
+            self._folded.merge(samples)
+        for kind, times in other.errors.items():
+            self.count_error(kind, times)
+
     def _take_pending(self) -> None:
         super()._take_pending()
         if self._was_slow and self._folded.count >= _P99_SAMPLES_MIN:  # spare the ring the calls that it would dismiss
@@ -134,41 +152,120 @@ class Meter(HistogramMetric):
             self._folded.add(self._sample_s, messages)
 
 
+class FoldedSubject:
+    """Counts an event under the shape of its subject, such as `user.*.seen`, while its span keeps the whole subject."""
+
+    __slots__ = ("meter", "target")
+
+    def __init__(self, meter: Meter, target: str) -> None:
+        self.meter = meter
+        self.target = target
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.meter, name)
+
+    @property
+    def untimed(self) -> int:
+        """See `Meter`."""
+        return self.meter.untimed
+
+    @untimed.setter
+    def untimed(self, count: int) -> None:
+        self.meter.untimed = count
+
+    def done(self, began: float, scope: Scope | None, peer: str, call_id: int = 0) -> None:
+        """See `Meter`."""
+        self.meter.done(began, scope, peer, call_id, self)
+
+    def failed(self, began: float, scope: Scope | None, peer: str, error: BaseException, call_id: int = 0) -> None:
+        """See `Meter`."""
+        self.meter.failed(began, scope, peer, error, call_id, self)
+
+
 class MeterTable:
-    """The meters of one activity.
+    """The meters of one activity. Subjects that differ only in ids share a meter.
 
     Attributes:
-        known: A cache of `table[target]`, which hot paths try first.
+        known: A cache of `table[target]`, which hot paths try first. A meter is valid until the next look-up.
         meters: Every meter by its target.
+        declared: The patterns of subscriptions. They have room in a full table.
     """
 
     def __init__(self, activity: Activity, targets_max: int, now: Callable[[], float], spans: SpanRing) -> None:
         self._spans = spans
         self._activity = activity
         self._targets_max = targets_max
+        self._shapes = SubjectShapes() if activity.startswith("event") and targets_max else None
+        self._is_full = False
         self.now = now
         self.known: dict[str, Meter] = {}
         self.meters: dict[str, Meter] = {}
+        self.declared: dict[str, None] = {}
 
     def __getitem__(self, target: str) -> Meter:
         meter = self.known.get(target)
         if meter is None:
-            name = str(target)[:_TARGET_CHARACTERS_MAX]
+            whole = str(target)
+            name = whole[:_TARGET_CHARACTERS_MAX]
             if not self._activity.startswith("event"):
                 name = name.partition("@")[0]
-            meter = self.meters.get(name) or self.meters.get(OTHER) or self._add(name)
-            if len(self.known) < 4 * self._targets_max + 64 and len(str(target)) <= _TARGET_CHARACTERS_MAX:
+            meter = self.meters.get(name) or self.meters.get(self.fold(name)) or self._add(name)
+            room = (4 if meter.target == name else 2) * self._targets_max + 64  # ids leave room for later names
+            if meter.target != name and self._activity == "event.in" and name.isprintable():
+                meter = cast(Meter, FoldedSubject(meter, name))
+            if len(self.known) < room and len(whole) <= _TARGET_CHARACTERS_MAX:
                 self.known[target] = meter
         return meter
 
+    def declare(self, pattern: str) -> None:
+        """Reserve room for a subscription's pattern, unless the pattern may hold an id."""
+        if len(self.declared) < self._targets_max and self.fold(pattern) == pattern and pattern.isprintable():
+            self.declared[pattern] = None
+
+    def fold(self, name: str) -> str:
+        """Return the target under which a name without a meter of its own counts. Any thread may ask."""
+        return name if self._shapes is None or self._is_named(name) else self._shapes.fold(name)
+
+    def _is_named(self, name: str) -> bool:
+        return name in self.declared and not has_digit(name)
+
     def _add(self, name: str) -> Meter:
-        if len(self.meters) >= self._targets_max:
-            name = OTHER
-            if self._targets_max:
-                _log.info("metrics.targets_max is reached: further targets of %s count as %s", self._activity, OTHER)
-        else:
-            name = "(invalid)" if name == OTHER or not name.isprintable() else name
-        return self.meters.setdefault(name, Meter(self._activity, name, self.now, self._spans))
+        if name == OTHER or not name.isprintable():
+            name = "(invalid)"
+        elif self._shapes is not None and not self._is_full and not self._is_named(name):
+            family = self._shapes.learn_numbers(self.fold(name), self.meters)
+            if not family and len(self.meters) >= self._targets_max:
+                family = self._shapes.learn_words({it: meter.read().count for it, meter in self.meters.items()})
+            self._merge([it for it in family if self.fold(it) != it])
+            name = self.fold(name)
+        if name not in self.meters and len(self.meters) >= self._targets_max:
+            name = self._overflow(name)
+        return self.meters.get(name) or self.meters.setdefault(name, self._meter(name))
+
+    def _merge(self, names: list[str]) -> None:
+        """Replace the meters of subjects by the meter of their shape, in one step for readers on other threads."""
+        if names:
+            meters, merged = self.meters.copy(), dict[str, Meter]()
+            for name in names:
+                shape = self.fold(name)
+                if shape not in merged:
+                    merged[shape] = self._meter(shape)
+                    if shape in meters:
+                        merged[shape].absorb(meters[shape])
+                merged[shape].absorb(meters.pop(name))
+            self.meters = meters | merged
+            self.known.clear()
+
+    def _overflow(self, name: str) -> str:
+        if not self._is_full and self._targets_max:
+            _log.warning("metrics.targets_max is reached: further targets of %s count as %s", self._activity, OTHER)
+        self._is_full = True
+        if name in self.declared:
+            return name
+        return next((it for it in self.declared if ("*" in it or ">" in it) and _covers(it, name)), OTHER)
+
+    def _meter(self, name: str) -> Meter:
+        return Meter(self._activity, name, self.now, self._spans)
 
 
 class Recorder(Observer):
@@ -192,15 +289,15 @@ class Recorder(Observer):
 
     def begin(self, activity: Activity, target: str, envelope: Envelope | None) -> Any:
         table = self.tables[activity]
-        meter = table.known.get(target) or table[target]
         if activity in ("item.in", "item.out"):
-            meter.untimed += 1
+            (table.known.get(target) or table[target]).untimed += 1
             return None
-        return meter, self.now(), scope_var.get()
+        return table, target, self.now(), scope_var.get()
 
     def end(self, token: Any, peer: str, error: BaseException | None, call_id: int = 0) -> None:
         if token is not None:
-            meter, began, scope = token
+            table, target, began, scope = token
+            meter = table.known.get(target) or table[target]
             if error is None:
                 meter.done(began, scope, peer, call_id)
             else:
@@ -256,6 +353,12 @@ class RunTimer:
         finished = max(0, taken - unfinished)
         self._meter.ran(each_s * finished, finished)
         return self._began - each_s
+
+
+def _covers(pattern: str, subject: str) -> bool:
+    wanted, tokens = pattern.split("."), subject.split(".")
+    fits = len(tokens) >= len(wanted) if wanted[-1] == ">" else len(tokens) == len(wanted)
+    return fits and all(it in ("*", ">", token) for it, token in zip(wanted, tokens, strict=False))
 
 
 def _clock_of(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:

@@ -15,13 +15,14 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from fdn.context import Scope, new_span, new_trace, scope_var
-from fdn.errors import Cancelled, Error, RemoteError
+from fdn.errors import Cancelled, DeadlineExceeded, Error, RemoteError
 from fdn.log_ring import clipped
 
 __all__ = ("ErrorGroup", "RingEntry", "SpanFailure", "SpanRing", "Symptom", "keep_trace", "trace_id_of")
 
 _PACKAGE: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _STANDARD_LIBRARY: Final = os.path.dirname(os.__file__) + os.sep
+_DEADLINE_SLACK_S: Final = 0.001
 _QUOTA_S: Final = 60.0
 _QUOTAS_MAX: Final = 4096
 _SAMPLES_MIN: Final = 100  # fewer samples have no p99
@@ -112,7 +113,7 @@ class SpanRing:
 
     def on_long(self, entry: RingEntry) -> None:
         """Judge a span that took longer than `slow_min_s` against its method's p99."""
-        meter, seconds = entry[0], entry[2]
+        meter, seconds = entry[0].meter, entry[2]
         now = entry[1] + seconds
         p99_s, expires_at = self._p99s.get(meter, (0.0, 0.0))
         if now >= expires_at:
@@ -127,13 +128,14 @@ class SpanRing:
 
     def on_failed(self, entry: RingEntry, error: BaseException) -> None:
         """Record a span that ended with `error`, and count the error in its group."""
-        meter, began, seconds, scope, peer, call_id, _ = entry
+        named, began, seconds, scope, peer, call_id, _ = entry
+        meter = named.meter
         is_handler = meter.activity.endswith(".in")
         is_remote = isinstance(error, Error) and bool(getattr(error, "node", ""))  # a subclass may skip `__init__`
         if not call_id and not trace_id_of(entry):
             scope = Scope(new_trace(), new_span())
         failure = _failure_of(error, is_handler)
-        entry = meter, began, seconds, scope, peer, call_id, failure
+        entry = named, began, seconds, scope, peer, call_id, failure
         self.entries.append(entry)
         is_cancelled = isinstance(error, asyncio.CancelledError | GeneratorExit | Cancelled) and not is_remote
         if is_cancelled or meter.target.startswith("fdn."):
@@ -142,8 +144,8 @@ class SpanRing:
             return
         kind = f"{failure.type} {failure.file or meter.target}:{failure.line}"
         self._offer("deadline" if failure.type == "DeadlineExceeded" else "error", kind, entry)
-        if is_remote and (is_handler or failure.type != "DeadlineExceeded"):
-            return  # the node that raised the error has counted it
+        if isinstance(error, Error) and not _counts_here(error, meter.activity, scope, began + seconds):
+            return
         group = self.groups[kind] = self.groups.pop(kind, ErrorGroup(failure, meter.target, began + seconds))
         group.failure, group.last, group.count = failure, began + seconds, group.count + 1
         group.trace_id = trace_id_of(entry)
@@ -180,6 +182,21 @@ class SpanRing:
             self._quotas.clear()
         self._quotas[kind] = min(full_at, now + _QUOTA_S), max(seconds, slowest_s)
         self.report(Symptom(cause, kind, trace_id_of(entry), entry))
+
+
+def _counts_here(error: Error, activity: str, scope: Scope | None, now: float) -> bool:
+    """Whether this span counts an error. Of the spans through which an error passes, the first one counts it."""
+    is_handler, state = activity.endswith(".in"), vars(error)
+    if is_handler and state.pop("_is_counted", False):
+        getattr(error, "facts", {}).pop("expired", None)
+        return False
+    if not is_handler:
+        state["_is_counted"] = True
+    inherited_at = scope.deadline_at if scope is not None and scope.call_id else 0.0
+    if isinstance(error, DeadlineExceeded) and 0 < inherited_at <= now + _DEADLINE_SLACK_S:
+        return False  # the caller that has set the deadline counts its expiry
+    # A node that cancels a handler at the deadline leaves the count to the caller.
+    return not getattr(error, "node", "") or (not is_handler and bool(getattr(error, "facts", {}).get("expired")))
 
 
 def _failure_of(error: BaseException, with_place: bool) -> SpanFailure:

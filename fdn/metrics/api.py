@@ -62,22 +62,31 @@ class CounterMetric:
 class GaugeMetric:
     """A value that rises and falls. Safe to use from any thread."""
 
-    __slots__ = ("_value",)
+    __slots__ = ("_high", "_low", "_value")
 
     def __init__(self, name: str) -> None:
         self._value = 0.0
+        self._low, self._high = math.inf, -math.inf  # since the history's last interval
 
     def __repr__(self) -> str:
         return f"<gauge {self.read()}>"
 
     def set(self, value: float) -> None:
         """Replace the value."""
-        self._value = float(value)
+        self._value = value = float(value)
+        if value > self._high:
+            self._high = value
+        if value < self._low:
+            self._low = value
 
     def inc(self, amount: float = 1.0) -> None:
         """Add `amount`."""
         amount = float(amount)
         self._value += amount
+        if self._value > self._high:
+            self._high = self._value
+        if self._value < self._low:
+            self._low = self._value
 
     def dec(self, amount: float = 1.0) -> None:
         """Subtract `amount`."""
@@ -86,6 +95,12 @@ class GaugeMetric:
     def read(self) -> float:
         """Return this node's value."""
         return _plain(self._value)
+
+    def _range(self, restart: bool) -> tuple[float, float]:
+        low, high = self._low, self._high
+        if restart and not math.isnan(self._value):
+            self._low = self._high = self._value
+        return _plain(low), _plain(high)
 
 
 M = TypeVar("M", CounterMetric, GaugeMetric, HistogramMetric)
@@ -122,6 +137,10 @@ class MetricFamily(Generic[M]):
         key = tuple(str(value).encode(errors="replace").decode() for value in ordered)
         return self._series.get(key) or self._add(key)
 
+    def remove(self, /, *values: object) -> None:
+        """Forget the series with these label values, in order, and free its place. An unknown series is ignored."""
+        self._series.pop(tuple(str(value).encode(errors="replace").decode() for value in values), None)
+
     def _add(self, key: tuple[str, ...]) -> M:
         if any(len(value) > _VALUE_CHARACTERS_MAX for value in key):
             raise BadRequest(
@@ -135,9 +154,16 @@ class MetricFamily(Generic[M]):
             )
         return self._series.setdefault(key, _CLASSES[self._kind](self._name))
 
-    def _read(self) -> MetricValues:
-        series = {tuple(zip(self._labels, key, strict=True)): each.read() for key, each in self._series.copy().items()}
-        return MetricValues(self._kind, dict(series), self._help)
+    def _read(self, restart: bool) -> MetricValues:
+        values = MetricValues(self._kind, {}, self._help)
+        for key, each in self._series.copy().items():
+            labels = tuple(zip(self._labels, key, strict=True))
+            values.series[labels] = value = each.read()
+            if isinstance(each, GaugeMetric):
+                low, high = each._range(restart)
+                if low <= high and not low == high == value:
+                    values.ranges[labels] = low, high
+        return values
 
 
 class Metrics:
@@ -275,9 +301,9 @@ class Metrics:
         return self._families.setdefault(name, MetricFamily(name, kind, help, labels, self._settings.series_max))
 
 
-def own_readings(metrics: Metrics) -> Readings:
-    """Read the metrics that the program has declared."""
-    return {name: family._read() for name, family in metrics._families.copy().items()}
+def own_readings(metrics: Metrics, *, restart: bool = False) -> Readings:
+    """Read the metrics that the program has declared. `restart` begins a new interval for the peaks of gauges."""
+    return {name: family._read(restart) for name, family in metrics._families.copy().items()}
 
 
 def _plain(value: float) -> float:

@@ -8,10 +8,11 @@ import msgspec
 from fdn.metrics.distribution import Distribution
 from fdn.metrics.readings import MetricKind
 
-__all__ = ("QUERY", "READ", "MetricPoint", "MetricSeries", "MetricsQuery", "MetricsResult")
+__all__ = ("DEPARTED", "QUERY", "READ", "MetricPoint", "MetricSeries", "MetricsQuery", "MetricsResult")
 
 QUERY: Final = "fdn.metrics.query"
 READ: Final = "fdn.metrics.read"
+DEPARTED: Final = "(departed)"  # a label with the id of the stopped member that has handed a series over
 
 _Text = Annotated[str, msgspec.Meta(max_length=300)]
 _Texts = Annotated[list[_Text], msgspec.Meta(max_length=64)]
@@ -41,14 +42,20 @@ class MetricPoint(msgspec.Struct, kw_only=True):
     Attributes:
         at: The start of the step, in seconds since 1970.
         value: A counter's increase, a histogram's number of samples, or the sum of the gauges' last values.
-        rate: `value` per second, summed over the nodes. None for a gauge.
+        rate: `value` divided by `seconds`. None for a gauge.
         distribution: The samples of a histogram; otherwise None.
+        min: The lowest value that one of the merged gauges had in the step; otherwise None.
+        max: The highest value that one of the merged gauges had in the step; otherwise None.
+        seconds: The time that the step covers, also if some of the nodes ran for only a part of it.
     """
 
     at: float
     value: int | float = 0
     rate: float | None = None
     distribution: Distribution | None = None
+    min: int | float | None = None
+    max: int | float | None = None
+    seconds: float = 0.0
 
 
 class MetricSeries(MetricPoint, kw_only=True):
@@ -59,8 +66,6 @@ class MetricSeries(MetricPoint, kw_only=True):
         kind: `counter`, `gauge` or `histogram`.
         labels: The labels that the query kept.
         help: The metric's description.
-        min: The lowest of the merged gauges; otherwise None.
-        max: The highest of the merged gauges; otherwise None.
         points: The steps, oldest first, if the query gave `step`.
     """
 
@@ -68,8 +73,6 @@ class MetricSeries(MetricPoint, kw_only=True):
     kind: MetricKind
     labels: dict[str, str]
     help: str = ""
-    min: int | float | None = None
-    max: int | float | None = None
     points: list[MetricPoint] = []
 
     def quantile(self, q: float) -> float | None:

@@ -1,5 +1,6 @@
 """The values of all series at one moment or over one interval, and their arithmetic. Pure."""
 
+import math
 from typing import Literal, TypeAlias
 
 import msgspec
@@ -14,11 +15,19 @@ Value: TypeAlias = int | float | Distribution
 
 
 class MetricValues(msgspec.Struct, array_like=True):
-    """The series of one metric."""
+    """The series of one metric. `ranges` has the lowest and highest value of each gauge that has moved."""
 
     kind: MetricKind
     series: dict[Labels, Value]
     help: str = ""
+    ranges: dict[Labels, tuple[int | float, int | float]] = {}
+
+    def range_of(self, labels: Labels) -> tuple[int | float, int | float]:
+        """Return the lowest and the highest value of a gauge."""
+        if labels in self.ranges:
+            return self.ranges[labels]
+        value = self.series[labels]
+        return (value.count, value.count) if isinstance(value, Distribution) else (value, value)
 
 
 Readings: TypeAlias = dict[str, MetricValues]
@@ -42,19 +51,28 @@ def change(now: Readings, earlier: Readings, *, keep_idle: bool) -> Readings:
         series = {labels: _minus(value, before.get(labels)) for labels, value in metric.series.items()}
         if metric.kind != "gauge" and not keep_idle:
             series = {labels: value for labels, value in series.items() if getattr(value, "count", value)}
-        if series:
-            changed[name] = MetricValues(metric.kind, series, metric.help if keep_idle else "")
+        if series or metric.kind == "gauge":  # an empty gauge ends the series of earlier intervals
+            changed[name] = MetricValues(metric.kind, series, metric.help if keep_idle else "", metric.ranges)
     return changed
 
 
 def accumulate(total: Readings, later: Readings) -> None:
-    """Extend `total` by the following interval: increases add up, and gauges take the later values."""
+    """Extend `total` by the following interval: increases add up; gauges take the later values and keep peaks."""
     for name, metric in later.items():
-        if name not in total or total[name].kind != metric.kind or metric.kind == "gauge":
+        if name not in total or total[name].kind != metric.kind:
             total[name] = MetricValues(metric.kind, {})
-        total[name].help, series = metric.help, total[name].series
-        for labels, value in metric.series.items():
-            series[labels] = fold_value(series.get(labels), value)
+        held = total[name]
+        held.help = metric.help
+        if metric.kind != "gauge":
+            for labels, value in metric.series.items():
+                held.series[labels] = fold_value(held.series.get(labels), value)
+            continue
+        for labels in {*held.series, *metric.series, *metric.ranges}:
+            ranges = (it.range_of(labels) for it in (held, metric) if labels in it.series or labels in it.ranges)
+            ends = [end for each in ranges for end in each if not math.isnan(end)]
+            if ends and not min(ends) == max(ends) == metric.series.get(labels):
+                held.ranges[labels] = min(ends), max(ends)
+        held.series = dict(metric.series)
 
 
 def _minus(value: Value, before: Value | None) -> Value:

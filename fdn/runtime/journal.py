@@ -9,6 +9,7 @@ from typing import Annotated, Final
 import msgspec
 
 from fdn.runtime.hybrid_clock import HybridClock
+from fdn.runtime.redaction import redacted
 
 __all__ = ("Journal", "JournalEntry")
 
@@ -70,7 +71,10 @@ class Journal:
             level: `info`, `warning` or `error`.
             age_s: How long ago the change happened.
         """
-        at, texts = self._wall() - age_s, map(_fitted, (subject, text, cause, actor, level, key))
+        at, texts = (
+            self._wall() - age_s,
+            map(_fitted, (subject, *map(redacted, (text, cause)), actor, level, redacted(key))),
+        )
         with self._lock:
             entry = JournalEntry(at, self._clock.tick(int(at * 1000)), kind, *texts)
             last = self._last.get((kind, entry.subject))

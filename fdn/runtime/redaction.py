@@ -1,11 +1,17 @@
-"""Removes credentials from log lines, error messages and source lines before they leave the node. Pure."""
+"""Removes credentials from text that leaves the node: logs, errors, source lines, journal, pages, exports. Pure."""
 
+import functools
 import re
-from typing import Final
+from typing import Any, Final
 
-__all__ = ("REDACTED", "redacted", "redacted_source")
+__all__ = ("REDACTED", "redacted", "redacted_source", "redacted_tree")
 
 REDACTED: Final = "[redacted]"
+# Each pattern below needs one of these words. Most text has none, and costs no search.
+_CUES: Final = (
+    *("pass", "pwd", "secret", "token", "credential", "key", "authorization", "cookie"),
+    *("://", "bearer ", "eyj", "sk-", "sk_live_", "ghp_", "xox", "akia"),
+)
 _NAME: Final = (
     r"(?:passw(?:or)?d|passphrase|pwd|secret|token|credentials?|(?:api|access|private|secret)[_-]?key"
     r"|authorization|cookie)\\?[\"']? ?[=:] ?"
@@ -18,22 +24,50 @@ _LITERALS: Final = (
     r"|(-----BEGIN [A-Z ]{0,20}PRIVATE KEY-----[^-]*)"
     r"|\b(?-i:((?:eyJ|sk-|sk_live_|ghp_|xox.-|AKIA)[\w.-]{16,}))"
 )
-_IN_SOURCE: Final = re.compile(_LITERALS, re.IGNORECASE)
-_IN_TEXT: Final = re.compile(
+_IN_TEXT: Final = (
     rf"{_LITERALS}|(?:authorization|cookie) ?[=:] ?(.+)"
-    rf"|(?!token ?[=:] ?\d{{1,12}}\b(?!-)){_NAME}([^\s&\"']+)",  # a fencing token is a number, and no secret
-    re.IGNORECASE,
+    rf"|(?!token ?[=:] ?\d{{1,12}}\b(?!-)){_NAME}([^\s&\"']+)"  # a fencing token is a number, and no secret
 )
+_PROSE: Final = r"""(["'])((?:\\.|(?!\1).)*)(\1?)|(#)(.*)()"""  # a string literal or a comment
 
 
-def redacted(text: str) -> str:
-    """Replace each credential in a message, and keep the text around it."""
-    return _IN_TEXT.sub(_without_secret, text)
+def redacted(text: str, *, is_source: bool = False) -> str:
+    """Replace each credential, and keep the text around it.
+
+    Args:
+        text: A message, or a line of source.
+        is_source: Whether the text is Python, where `token=token` names a variable unless a string holds it.
+    """
+    lowered = text.lower()
+    if not any(cue in lowered for cue in _CUES):
+        return text
+    if not is_source:
+        return _compiled(_IN_TEXT).sub(_without_secret, text)
+    return _compiled(_PROSE).sub(_redacted_prose, _compiled(_LITERALS).sub(_without_secret, text))
 
 
 def redacted_source(line: str) -> str:
-    """Replace each credential that a line of Python holds as a literal."""
-    return _IN_SOURCE.sub(_without_secret, line)
+    """Redact a line of Python."""
+    return redacted(line, is_source=True)
+
+
+def redacted_tree(value: Any) -> Any:
+    """Redact every string in nested lists and in the values of nested dictionaries."""
+    if isinstance(value, str):
+        return redacted(value)
+    if isinstance(value, dict):
+        return {key: redacted_tree(each) for key, each in value.items()}
+    return [redacted_tree(each) for each in value] if isinstance(value, list | tuple) else value
+
+
+@functools.cache
+def _compiled(pattern: str) -> re.Pattern[str]:
+    return re.compile(pattern, re.IGNORECASE)
+
+
+def _redacted_prose(found: re.Match[str]) -> str:
+    opening, text, closing = found.group(1, 2, 3) if found[1] else found.group(4, 5, 6)
+    return f"{opening}{redacted(text)}{closing}"
 
 
 def _without_secret(found: re.Match[str]) -> str:

@@ -243,6 +243,7 @@ class Resilience:
                 if not (error.facts.get("abandoned") and not error.node) and not safeguard.may_try_again(now):
                     raise
             safeguard.n_retried += 1
+            self._caller.recorder.tables["call.out"][call.target].retries += 1
             if pause:
                 await self._caller.pause(pause)
 

@@ -18,7 +18,7 @@ from fdn.registry.directory import RegistryDirectory
 from fdn.runtime.ask_all import ClusterAnswers, MissingAnswer
 from fdn.runtime.journal import JournalEntry
 from fdn.runtime.view import Member, View
-from fdn.services.dashboard.periods import PeriodFigures, TimeAxis, add_traffic, most_moved
+from fdn.services.dashboard.periods import PeriodFigures, TimeAxis, add_traffic, joined, most_moved
 from fdn.services.dashboard.retention import RetainedSteps
 from fdn.services.dashboard.samples import NodeSample, NodeUsage, SampleQuery, ServiceTraffic
 from fdn.services.dashboard.verdicts import LEVELS, needs_of, node_row, service_row, status_of
@@ -179,7 +179,7 @@ class OverviewCollector:
             return previous  # an alert that cannot be read is not resolved
 
     async def _collect_recent(self, previous: _Recent) -> _Recent:
-        members, recent, usage = _by_name(self._cluster.view()), _Recent(), {}
+        members, recent, usage = _by_name(self._cluster.view()), _Recent(), dict[str, NodeUsage]()
         recent.journals = {name: held for name, held in previous.journals.items() if name in members}
         recent.cursors = {each.node: previous.cursors.get(each.node, 0) for each in members.values()}
         query = SampleQuery(_RECENT_S, cursors=recent.cursors, changes_max=_CHANGES_MAX)
@@ -188,7 +188,9 @@ class OverviewCollector:
             query = msgspec.structs.replace(query, witnesses=witnesses)
 
         def take(member: Member, sample: NodeSample) -> None:
-            usage[member.name], recent.versions[member.name] = sample.steps.get(0, NodeUsage()), sample.version
+            usage[member.name] = joined(usage.get(member.name), sample.steps.get(0, NodeUsage()))
+            if member.status == "alive":
+                recent.versions[member.name] = sample.version
             if sample.changes:
                 recent.cursors[member.node] = sample.changes[-1].hlc
                 recent.journals[member.name] = (recent.journals.get(member.name, []) + sample.changes)[-_CHANGES_MAX:]
@@ -230,7 +232,7 @@ class OverviewCollector:
             def take(member: Member, sample: NodeSample) -> None:
                 absent.pop(member.node, None)
                 if 0 in sample.steps:
-                    usage[member.name] = sample.steps[0]
+                    usage[member.name] = joined(usage.get(member.name), sample.steps[0])
 
             def finish() -> PeriodFigures:
                 one_step = range(since, until, until - since)
@@ -274,7 +276,7 @@ class OverviewCollector:
             it for it in _by_name(self._cluster.view()).values() if it.status == "alive" and only in ("", it.name)
         ]
         missing: dict[str, MissingAnswer] = {}
-        window = asyncio.Semaphore(_BATCHES_AT_ONCE)
+        window, known = asyncio.Semaphore(_BATCHES_AT_ONCE), self._cluster.view().members
 
         def merge(batch: list[Member], answers: Mapping[str, Any]) -> None:
             for member in (each for each in batch if each.name in answers):
@@ -283,6 +285,10 @@ class OverviewCollector:
                 except (ValueError, TypeError, RecursionError) as error:
                     missing[member.name] = MissingAnswer("failed", f"the answer cannot be read: {error}")
                 else:
+                    for node, steps in sample.departed.items() if not only else ():
+                        gone = known.get(node) or Member(node, node.rpartition("-")[0], "left", (0, 0), {}, {})
+                        if gone.status != "alive":
+                            take(gone, NodeSample(sample.version, sample.at, steps))
                     take(member, sample)
 
         async def ask(batch: list[Member]) -> None:

@@ -1,6 +1,7 @@
 """The dashboard as a part of a node: it sends samples, builds the overview, and may serve the page itself."""
 
 import asyncio
+import collections
 import importlib
 import logging
 from collections.abc import Callable, Coroutine, Sequence
@@ -9,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 import msgspec
 
 from fdn import __version__
-from fdn.metrics.query import MetricsQuery
+from fdn.metrics.query import DEPARTED, MetricsQuery
 from fdn.runtime.ask_all import ClusterAnswers
 from fdn.runtime.part import Part
 from fdn.runtime.request_fields import read
@@ -89,7 +90,7 @@ class DashboardPart(Part):
         now, cursor = kernel.wall(), query.cursors.get(me, 0)
         asked = MetricsQuery(
             _TRAFFIC + (_ALWAYS_STORED if query.step_s else _RESOURCES),
-            by=["service", "kind", "direction"],
+            by=["service", "kind", "direction", DEPARTED],
             last_s=min(query.last_s, max(1.0, now - cursor)) if query.step_s else query.last_s,
             until=query.until,
             step_s=query.step_s or None,
@@ -100,8 +101,11 @@ class DashboardPart(Part):
             changes, limit = kernel.journal.entries(cursor) if query.changes_max else [], query.changes_max
             if query.witnesses is not None and me not in query.witnesses:
                 changes, limit = [each for each in changes if each.kind not in _SEEN_BY_ALL], limit // 10 + 1
-            steps = usage_of(series, in_steps=query.step_s > 0)
-            return msgspec.msgpack.encode(NodeSample(__version__, now, steps, changes[-limit:]))
+            by_node = collections.defaultdict(list)
+            for each in series:
+                by_node[each.labels.get(DEPARTED, me)].append(each)
+            steps = {node: usage_of(found, in_steps=query.step_s > 0) for node, found in by_node.items()}
+            return msgspec.msgpack.encode(NodeSample(__version__, now, steps.pop(me, {}), changes[-limit:], steps))
 
         return await self.compute(encode)
 

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from fdn.services.dashboard.samples import NodeSample, NodeUsage, ServiceTraffic, rounded
 
-__all__ = ("PeriodFigures", "TimeAxis", "add_traffic", "most_moved")
+__all__ = ("PeriodFigures", "TimeAxis", "add_traffic", "joined", "most_moved")
 
 _SETTLE_S: Final = 2.0  # after the end of a step, until a member has stored it
 _SPARK_POINTS: Final = 30
@@ -21,7 +21,8 @@ class PeriodFigures:
     """The usage of each node over one period, and the figures of each service and of all services."""
 
     def __init__(self, nodes: Mapping[str, NodeUsage]) -> None:
-        self.nodes = nodes
+        longest_s = max((usage.seconds for usage in nodes.values()), default=0.0)
+        self.nodes = nodes = {name: usage.over(longest_s) for name, usage in nodes.items()}
         traffic = _summed(usage.services for usage in nodes.values())
         self.services = {name: each.figures() for name, each in traffic.items()}
         self.total = ServiceTraffic.total(traffic.values()).figures()
@@ -56,7 +57,7 @@ class TimeAxis:
         self.step_s = stored_s * math.ceil(last_s / points_max / stored_s)
         self.cursors: dict[str, int] = {}
         self.incomplete: dict[str, Any] = {}
-        self._finished: dict[int, _Services] = {}
+        self._finished: dict[int, NodeUsage] = {}
         self._unfinished: dict[str, dict[int, NodeUsage]] = {}
         self._steps: dict[int, _Services] = {}
         self._points: dict[str, dict[str, list[float | None]]] = {}
@@ -68,7 +69,7 @@ class TimeAxis:
         self._unfinished[node] = {at: usage for at, usage in sample.steps.items() if at == cursor}
         for at, usage in sample.steps.items():
             if known <= at < cursor:
-                add_traffic(self._finished.setdefault(at, {}), usage.services)
+                self._finished[at] = joined(self._finished.get(at), usage)
 
     def starts(self, now: float, node: str = "") -> range:
         """Return the starts of all steps, or of the steps that the member `node` has not sent."""
@@ -85,11 +86,11 @@ class TimeAxis:
         self._finished = {at: step for at, step in self._finished.items() if start <= at <= now + self.last_s}
         self.cursors = {node: at for node, at in self.cursors.items() if at >= start - self.step_s}
         self._unfinished = {node: self._unfinished[node] for node in self.cursors}
-        steps = {at: _summed([step]) for at, step in self._finished.items()}
+        steps = self._finished.copy()
         for share in itertools.chain(self._unfinished.values(), recalled):
             for at, usage in share.items():
-                add_traffic(steps.setdefault(at, {}), usage.services)
-        self._steps = {at: steps[at] for at in sorted(steps) if at <= now}
+                steps[at] = joined(steps.get(at), usage)
+        self._steps = {at: steps[at].services for at in sorted(steps) if at <= now}
         self._points = {}
 
     def points(self, service: str) -> dict[str, list[float | None]]:
@@ -138,6 +139,16 @@ def _summed(shares: Iterable[_Services]) -> _Services:
     for share in shares:
         add_traffic(total, share)
     return total
+
+
+def joined(first: NodeUsage | None, second: NodeUsage) -> NodeUsage:
+    """Return the usage of two nodes in one period: the sum of their counts, divided by the longer time."""
+    if first is None:
+        return second
+    seconds = max(first.seconds, second.seconds)
+    services = _summed(each.over(seconds).services for each in (first, second))
+    running = first if second.memory is None else second
+    return NodeUsage(services, running.cpu, running.memory, seconds)
 
 
 def add_traffic(total: _Services, share: _Services) -> None:

@@ -63,6 +63,11 @@ class ServiceTraffic(msgspec.Struct, array_like=True):
         for index, count in other.durations.items():
             durations[index] = durations.get(index, 0) + count
 
+    def scaled(self, factor: float) -> "ServiceTraffic":
+        """Return a copy whose rates are multiplied by `factor`."""
+        rates = {name: it * factor for name, it in msgspec.structs.asdict(self).items() if isinstance(it, int | float)}
+        return msgspec.structs.replace(self, **rates, durations=self.durations.copy())
+
     def figures(self) -> dict[str, float | None]:
         """Return rate, error share and quantiles. Only callers see the failures of calls that reach no handler."""
         attempts, failed = max(self.handled, self.sent), max(self.handled_failed, self.sent_failed)
@@ -77,11 +82,19 @@ class ServiceTraffic(msgspec.Struct, array_like=True):
 
 
 class NodeUsage(msgspec.Struct, array_like=True):
-    """One node over one period: traffic by service, processor cores, and resident bytes."""
+    """One node over one period: traffic by service, processor cores, resident bytes, and the seconds that it ran."""
 
     services: dict[str, ServiceTraffic] = {}
     cpu: _Amount | None = None
     memory: _Amount | None = None
+    seconds: _Amount = 0.0  # 0 if unknown
+
+    def over(self, seconds: float) -> "NodeUsage":
+        """Return the usage with its counts divided by a longer period, in a part of which the node did not run."""
+        if not 0 < self.seconds < seconds:
+            return self
+        services = {name: it.scaled(self.seconds / seconds) for name, it in self.services.items()}
+        return NodeUsage(services, self.cpu, self.memory, seconds)
 
 
 class NodeSample(msgspec.Struct):
@@ -91,6 +104,7 @@ class NodeSample(msgspec.Struct):
     at: _Amount
     steps: dict[int, NodeUsage]
     changes: list[JournalEntry] = []
+    departed: dict[str, dict[int, NodeUsage]] = {}  # the steps of stopped members that this one answers for, by node id
 
 
 def usage_of(found: Iterable[MetricSeries], *, in_steps: bool) -> dict[int, NodeUsage]:
@@ -101,6 +115,7 @@ def usage_of(found: Iterable[MetricSeries], *, in_steps: bool) -> dict[int, Node
         counts = series.labels.get("kind") in ("call", "cast") and service.partition(".")[0] != "fdn"
         for point in series.points if in_steps else [series]:
             usage, rate = steps.setdefault(int(point.at) if in_steps else 0, NodeUsage()), point.rate or 0.0
+            usage.seconds = max(usage.seconds, point.seconds)
             if series.name == "fdn_process_cpu_seconds_total":
                 usage.cpu = rate
             elif series.name == "fdn_process_rss_bytes":

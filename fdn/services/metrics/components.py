@@ -1,26 +1,42 @@
 """The built-in metrics of a node's components, read from their counters on request."""
 
 import collections
+import heapq
 import operator
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Final, cast
 
+from fdn.messages.subject_shapes import without_ids
 from fdn.metrics.interpreter import GC, GIL
-from fdn.metrics.readings import Labels, MetricValues, Readings, Value
+from fdn.metrics.readings import Labels, MetricValues, Readings, Value, fold_value
 from fdn.parts import PARTS, resolve
 
 if TYPE_CHECKING:
+    from fdn.consensus.claims import ClaimQueue
+    from fdn.coordination.claim_ages import ClaimAges
     from fdn.kernel import Kernel
 
-__all__ = ("ON_OCCASION", "ChannelTotals", "control_readings", "data_readings", "recorded_readings")
+__all__ = ("ON_OCCASION", "ChannelTotals", "control_readings", "data_readings", "recorded_readings", "refolded")
 
-# Metrics that have no series until a message, an error or a hold occurs.
+# Metrics that have no series until a message, an error, a hold, a queue or a lock exists.
 ON_OCCASION: Final = (
     "fdn_messages_total",
     "fdn_message_errors_total",
     "fdn_message_duration_seconds",
+    "fdn_message_failures_total",
+    "fdn_message_retries_total",
     "fdn_gil_hold_seconds",
+    "fdn_queue_items",
+    "fdn_queue_running_items",
+    "fdn_queue_consumers",
+    "fdn_queue_oldest_age_seconds",
+    "fdn_lock_held_seconds",
+    "fdn_lock_waiters",
+    "fdn_lock_wait_seconds",
+    "fdn_breaker_open",
+    "fdn_ejected_instances",
 )
+_LINES_MAX: Final = 100  # queues, and locks, with series of their own
 
 # Each table maps a metric's name without `fdn_` to an attribute and a description. `_total` marks a counter.
 _Table = Mapping[str, tuple[str, str]]
@@ -59,6 +75,17 @@ _WORK: Final[_Table] = {
     "timer_runs_total": ("timers.runs", "Timer runs begun."),
     "timer_failures_total": ("timers.failed", "Timer runs that raised."),
     "blobs_held_bytes": ("blobs.holdings.held_bytes", "Size of the blobs that this node holds."),
+}
+_QUEUES: Final = {
+    "queue_items": "Items of a job queue that wait for a consumer.",
+    "queue_running_items": "Items of a job queue that consumers hold.",
+    "queue_consumers": "Consumers that wait for an item of a job queue.",
+    "queue_oldest_age_seconds": "Age of the oldest item of a job queue that waits for a consumer.",
+}
+_LOCKS: Final = {
+    "lock_held_seconds": "Time since the oldest holder of a lock, semaphore, election or barrier was admitted.",
+    "lock_waiters": "Waiters of a lock, semaphore, election or barrier.",
+    "lock_wait_seconds": "Time for which the oldest waiter has waited.",
 }
 _LISTENERS: Final[_Table] = {
     "channel_received_messages_total": ("messages_received", "Messages received by the channel's listener."),
@@ -111,6 +138,8 @@ def control_readings(kernel: "Kernel", stats: Any) -> Readings:
         readings |= _from_table(_RAFT, status)
         readings |= _metric("raft_has_leader", "1 if this node knows a leader.", {(): int(status.leader is not None)})
         readings |= _metric("raft_is_leader", "1 if this node leads.", {(): int(status.leader == member.me)})
+        leads, now = status.leader == member.me, kernel.host.loop.time()
+        readings |= _claim_readings(member.group.machine.lines if leads else (), member.group.ages, now)
     return readings
 
 
@@ -120,6 +149,7 @@ def data_readings(stats: Any, services: Mapping[str, Any]) -> Readings:
     instances: dict[Labels, Value] = {(("health", each),): counts[each] for each in ("passing", *counts)}
     return (
         _from_table(_WORK, stats)
+        | _safeguard_readings(stats.services.services)
         | _part_readings(stats.parts)
         | _metric("registry_services", "Services in this node's registry.", {(): len(services)})
         | _metric("registry_instances", "Instances in this node's registry.", instances)
@@ -131,24 +161,85 @@ def recorded_readings(kernel: "Kernel") -> Readings:
     counts = MetricValues("counter", {}, "Calls, casts, events and stream items, failed ones included.")
     errors = MetricValues("counter", {}, "Calls, casts and events that failed.")
     durations = MetricValues("histogram", {}, "Time that the sender waited (out), or that the handler took (in).")
+    failures = MetricValues("counter", {}, "Calls, casts and events that failed, counted from 0 for Prometheus.")
+    retries = MetricValues("counter", {}, "Further tries of outgoing calls.")
+    if kernel.recorder.is_on:  # `increase` needs a sample before the first failure
+        subjects = [it for it in kernel.recorder.tables["event.in"].declared.copy() if "*" not in it and ">" not in it]
+        methods = kernel.dispatcher.targets()
+        for kind, targets in (("call", methods), ("cast", methods), ("event", subjects)):
+            failures.series |= {(("kind", kind), ("direction", "in"), ("target", it)): 0 for it in targets}
     for meter in kernel.recorder.meters():
         kind, direction = meter.activity.split(".")
         labels = (("kind", kind), ("direction", direction), ("target", meter.target))
-        errors.series |= {(*labels, ("error", error)): count for error, count in meter.errors.copy().items()}
+        failed = meter.errors.copy()
+        errors.series |= {(*labels, ("error", error)): count for error, count in failed.items()}
+        if meter.activity == "call.out":
+            retries.series[labels] = meter.retries
         samples = meter.read()
         counts.series[labels] = samples.count
         if kind != "item":
-            durations.series[labels] = samples
+            durations.series[labels], failures.series[labels] = samples, sum(failed.values())
     GC.drain()
     holds: dict[Labels, Value] = {(("line", line),): each.read() for line, each in GIL.holds.copy().items()}
+    n_holds = sum(getattr(each, "count", 0) for each in holds.values())
     return {
         "fdn_messages_total": counts,
         "fdn_message_errors_total": errors,
+        "fdn_message_failures_total": failures,
+        "fdn_message_retries_total": retries,
         "fdn_message_duration_seconds": durations,
+        "fdn_gil_holds_total": MetricValues("counter", {(): n_holds}, "Long holds of the interpreter lock."),
         "fdn_loop_lag_seconds": MetricValues("histogram", {(): kernel.loop_lag.read()}, "Delay of the loop's beats."),
         "fdn_gc_pause_seconds": MetricValues("histogram", {(): GC.pauses.read()}, "Pauses for garbage collection."),
         "fdn_gil_hold_seconds": MetricValues("histogram", holds, "Long holds of the interpreter lock."),
     }
+
+
+def refolded(earlier: Readings, now: Readings, kernel: "Kernel") -> Readings:
+    """Return earlier totals under today's targets. Subjects that turned out to hold ids have merged meanwhile."""
+    result = dict(earlier)
+    for name in (it for it in now.keys() & earlier.keys() if it.startswith("fdn_message")):
+        series: dict[Labels, Value] = {}
+        for stored, value in earlier[name].series.items():
+            labels = dict(stored)
+            if stored not in now[name].series:
+                table = kernel.recorder.tables[cast(Any, f"{labels['kind']}.{labels['direction']}")]
+                labels["target"] = table.fold(labels["target"])
+            key = tuple(labels.items())
+            series[key] = fold_value(fold_value(None, series[key]), value) if key in series else value
+        result[name] = MetricValues(earlier[name].kind, series)
+    return result
+
+
+def _claim_readings(lines: Iterable["ClaimQueue"], ages: "ClaimAges", now: float) -> Readings:
+    """Describe the longest queues and the oldest locks. Names that differ only in ids share their series."""
+    queues: dict[Labels, list[float]] = {}
+    locks: dict[Labels, list[float]] = {}
+    for line in lines:
+        name, held_s, waiters = without_ids(line.name, "./: "), ages.held_s(line, now), len(line.waiting)
+        if line.kind == "queue":
+            row = queues.setdefault((("queue", name),), [0, 0, 0, 0])
+            oldest_s = max(row[3], round(ages.oldest_item_s(line, now), 1))
+            row[:] = row[0] + len(line.items), row[1] + len(line.holders), row[2] + waiters, oldest_s
+        else:
+            row = locks.setdefault((("kind", line.kind.value), ("lock", name)), [0, 0, 0])
+            row[:] = max(row[0], round(held_s, 1)), row[1] + waiters, max(row[2], round(ages.waited_s(line, now), 1))
+    readings: Readings = {}
+    for texts, rows in ((_QUEUES, queues), (_LOCKS, locks)):
+        kept = heapq.nlargest(_LINES_MAX, rows, key=rows.__getitem__)
+        for column, (name, text) in enumerate(texts.items()):
+            readings |= _metric(name, text, {labels: rows[labels][column] for labels in kept})
+    return readings
+
+
+def _safeguard_readings(services: Mapping[str, Any]) -> Readings:
+    breakers: dict[Labels, Value] = {}
+    ejected: dict[Labels, Value] = {}
+    for name, service in services.items():
+        breakers[("service", name),] = int(any(it.breaker != "closed" for it in service.policies.values()))
+        ejected[("service", name),] = sum(it.state != "in" for it in service.instances.values())
+    readings = _metric("breaker_open", "1 if this node's circuit breaker for a service is not closed.", breakers)
+    return readings | _metric("ejected_instances", "Instances that this node's load balancing leaves out.", ejected)
 
 
 def _part_readings(stats: Mapping[str, Any]) -> Readings:

@@ -16,9 +16,13 @@ TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
 PROTOBUF: Final = "application/vnd.google.protobuf; proto=io.prometheus.client.MetricFamily; encoding=delimited"
 
 _DENSE_MAX: Final = 128
-# Every node exports at least these bounds, as powers of two, so that `sum by (le)` over nodes is right.
-_SECONDS_RANGE: Final = (-20, 8)
-_OTHER_RANGE: Final = (-8, 32)
+# Up to this scale, the bounds depend on the metric's name alone, so that `sum by (le)` over nodes is right.
+_FIXED_SCALE_MAX: Final = 1
+# As powers of two.
+_BUILT_IN_RANGE: Final = (-20, 12)
+_SECONDS_RANGE: Final = (-20, 22)
+_OTHER_RANGE: Final = (-12, 44)
+_NEGATIVE_POWERS: Final = (-8, -4, -2, 0, 1, 2, 3, 4, 5, 6, 8, 12, 16, 24, 32)
 _TYPES: Final = {"counter": (0, 3), "gauge": (1, 2), "histogram": (4, 7)}  # MetricType, and the field of Metric
 
 
@@ -79,26 +83,29 @@ def _classic_buckets(family: Sequence[MetricSeries], scale: int) -> Iterator[lis
     """Yield the cumulative buckets of each series. All series of a family share their bounds."""
     width = 1 << (SCALE - scale)
     samples = [each.distribution for each in family if each.distribution is not None]
-    low, high = _SECONDS_RANGE if family[0].name.endswith("_seconds") else _OTHER_RANGE
+    is_time, is_built_in = family[0].name.endswith("_seconds"), family[0].name.startswith("fdn_")
+    low, high = _BUILT_IN_RANGE if is_built_in else _SECONDS_RANGE if is_time else _OTHER_RANGE
     grid = range(low * STEPS, high * STEPS + 1, width if (high - low) << scale <= _DENSE_MAX else STEPS)
 
     def edges(indexes: Iterable[int]) -> set[int]:
         uppers = {-(-index // width) * width for index in indexes}
         return uppers | {upper - width for upper in uppers}
 
-    positive = edges({index for each in samples for index in each.positive}).union(grid)
-    negative = edges({index for each in samples for index in each.negative})
+    positive, negative = set(grid), set() if is_time or is_built_in else {it * STEPS for it in _NEGATIVE_POWERS}
+    if scale > _FIXED_SCALE_MAX:
+        positive |= edges({index for each in samples for index in each.positive})
+        negative |= edges({index for each in samples for index in each.negative})
     bounds = sorted({0.0, *map(bound, positive), *(-bound(index) for index in negative)})
     for each in family:
         if each.distribution is None:
             yield []
             continue
-        counts = [0] * len(bounds)
+        counts = [0] * (len(bounds) + 1)  # the last one is +Inf
         counts[bounds.index(0.0)] = each.distribution.zeros
         for sign, buckets in ((1, each.distribution.positive), (-1, each.distribution.negative)):
             for index, count in buckets.items():
                 counts[bisect.bisect_left(bounds, sign * bound(index - 0.5))] += count
-        yield list(zip(bounds, itertools.accumulate(counts), strict=True))
+        yield list(zip(bounds, itertools.accumulate(counts[:-1]), strict=True))
 
 
 def _native(samples: Distribution, classic: Iterable[tuple[float, int]]) -> bytes:

@@ -20,7 +20,7 @@ from fdn.metrics.distribution import Distribution
 from fdn.metrics.readings import MetricValues, Readings, Value, accumulate
 from fdn.services.metrics.selection import MetricsInterval
 
-__all__ = ("DETAIL_S", "MetricsHistory")
+__all__ = ("DETAIL_S", "MetricsHistory", "PackedInterval", "unpacked")
 
 DETAIL_S: Final = 10.0
 
@@ -28,7 +28,16 @@ _log = logging.getLogger(__name__)
 _COARSE_S: Final = 1800.0
 _KEPT: Final = {"detail": 366, "coarse": 1441}
 _FILE: Final = re.compile(r"(detail|coarse)-([0-9]+)-(-?[0-9]+)-(-?[0-9]+)\.v1")
+_UNPACKED_BYTES_MAX: Final = 2**28
 _WIDTHS: Final = (1, 4, 16, 64)  # buckets joined into one, tried in this order until an interval fits
+
+
+class PackedInterval(NamedTuple):
+    """An interval as it is stored: `data` is a compressed map of `MetricValues`."""
+
+    start: float
+    end: float
+    data: bytes
 
 
 class _Entry(NamedTuple):
@@ -90,6 +99,21 @@ class MetricsHistory:
             if end > since and start < until and (readings := self._load(entry, wants)) is not None:
                 yield MetricsInterval(start, end, readings)
 
+    def last(self, wants: Callable[[str], bool]) -> Readings:
+        """Return the wanted metrics of the newest interval."""
+        return next((self._load(entry, wants) or {} for entry in self._tiers["detail"][-1:]), {})
+
+    def packed(self, since: float) -> list[PackedInterval]:
+        """Return the readable detailed intervals that end after `since`, oldest first."""
+        found = []
+        for entry in (each for each in self._tiers["detail"] if each.end_ms > since * 1000):
+            with contextlib.suppress(OSError):
+                found.append(PackedInterval(entry.start_ms / 1000, entry.end_ms / 1000, self._data(entry)))
+        return found
+
+    def _data(self, entry: _Entry) -> bytes:
+        return self._in_memory.get(entry) or ((self._folder / entry.file).read_bytes() if self._folder else b"")
+
     def _store(self, entry: _Entry, readings: Readings) -> None:
         data = self._in_memory[entry] = self._fit(readings)
         entries, kept = [*self._tiers[entry.tier], entry], _KEPT[entry.tier]
@@ -111,11 +135,7 @@ class MetricsHistory:
 
     def _load(self, entry: _Entry, wants: Callable[[str], bool]) -> Readings | None:
         try:
-            data = self._in_memory.get(entry) or ((self._folder / entry.file).read_bytes() if self._folder else b"")
-            metrics = msgspec.msgpack.decode(zlib.decompress(data), type=dict[str, msgspec.Raw])
-            return {
-                name: msgspec.msgpack.decode(raw, type=MetricValues) for name, raw in metrics.items() if wants(name)
-            }
+            return unpacked(self._data(entry), wants)
         except (OSError, zlib.error, msgspec.DecodeError) as error:
             if entry in self._tiers[entry.tier]:
                 self._warn_once("the history of metrics skips unreadable intervals: %s", f"{entry.file}: {error}")
@@ -142,13 +162,28 @@ class MetricsHistory:
             _log.warning(message, detail)
 
 
+def unpacked(data: bytes, wants: Callable[[str], bool]) -> Readings:
+    """Decode the wanted metrics of an interval.
+
+    Raises:
+        zlib.error: The data is damaged.
+        msgspec.DecodeError: The data is no interval.
+    """
+    inflater = zlib.decompressobj()
+    encoded = inflater.decompress(data, _UNPACKED_BYTES_MAX)
+    if not inflater.eof:
+        raise zlib.error("the interval is cut off, or too large")
+    metrics = msgspec.msgpack.decode(encoded, type=dict[str, msgspec.Raw])
+    return {name: msgspec.msgpack.decode(raw, type=MetricValues) for name, raw in metrics.items() if wants(name)}
+
+
 def _half_hour(entry: _Entry) -> float:
     return (entry.start_ms + entry.end_ms) / 2000 // _COARSE_S
 
 
 def _encode(metric: MetricValues, width: int) -> msgspec.Raw:
     series = {labels: _widened(value, width) for labels, value in metric.series.items()}
-    return msgspec.Raw(msgspec.msgpack.encode(MetricValues(metric.kind, series)))
+    return msgspec.Raw(msgspec.msgpack.encode(MetricValues(metric.kind, series, "", metric.ranges)))
 
 
 def _widened(value: Value, width: int) -> Value:

@@ -17,14 +17,17 @@ import msgspec
 from fdn.errors import BadRequest, Error, Overloaded
 from fdn.metrics.api import own_readings
 from fdn.metrics.query import READ, MetricSeries, MetricsQuery, MetricsResult
-from fdn.metrics.readings import Labels, Readings, change
+from fdn.metrics.readings import Labels, MetricValues, Readings, change
 from fdn.metrics.settings import MetricsSettings
-from fdn.parts import PartOf
+from fdn.parts import PARTS, PartOf
 from fdn.runtime.loop_call import run_on
 from fdn.runtime.part import Part
 from fdn.runtime.pausing import pause
+from fdn.runtime.redaction import redacted
 from fdn.runtime.request_fields import bounded, read
-from fdn.services.metrics.components import ChannelTotals, control_readings, data_readings, recorded_readings
+from fdn.runtime.view import NodeState, View
+from fdn.services.metrics.components import ChannelTotals, control_readings, data_readings, recorded_readings, refolded
+from fdn.services.metrics.departed import ADOPT, KEPT_S, DepartedHistories, DepartedHistory, newest_within
 from fdn.services.metrics.history import DETAIL_S, MetricsHistory
 from fdn.services.metrics.process import PROCESS_METRICS, process_readings
 from fdn.services.metrics.selection import MetricsInterval, SeriesMerger, select
@@ -38,8 +41,13 @@ __all__ = ("MetricsPart",)
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 _PATIENCE_S: Final = 0.25  # for the user's loop; afterwards its components report their last known values
+_TICK_LATE_S: Final = 2.0
 _READS_MAX: Final = 256
 _SERVICES_REMEMBERED_MAX: Final = 10_000
+_HANDED_BYTES_MAX: Final = 2**18
+_HAND_OVER_S: Final = 0.5
+_RESTARTS: Final = "fdn_node_restarts_total"
+_BOOTS: Final = "fdn_node_boots"
 
 
 class MetricsPart(Part):
@@ -53,6 +61,9 @@ class MetricsPart(Part):
         self._data_plane: Any = None
         self._services: Collection[str] = ()
         self._history: MetricsHistory | None = None
+        self._departed = DepartedHistories(self._settings.history_bytes_max // 8)
+        self._predecessors: set[str] = set()  # earlier members with this node's name
+        self._counted_boots = 0  # as of the history's last interval before this start
         self._stored: Readings = {}  # the totals at the end of the history's last interval
         self._stored_at = kernel.started_at
         self._stored_number = 0
@@ -69,13 +80,19 @@ class MetricsPart(Part):
             folder = Path(data_dir, "metrics") if data_dir else None
             self._history = await self._compute(lambda: MetricsHistory(folder, self._settings.history_bytes_max))
             self._stored_number = self._history.newest
+            self._counted_boots = await self._compute(self._last_boots)
             self._ticks = asyncio.create_task(self._keep_history(), name="fdn-metrics-history")
 
     async def leave(self) -> None:
-        if self._history is not None and self.kernel.settings.data_dir:
+        if self._history is not None:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self.kernel.settings.stop_timeout_s / 4):
                     await self._store()
+                    await self._hand_over(self._history)
+
+    def on_view(self, view: View) -> None:
+        me = self.kernel.identity
+        self._predecessors.update(it.node for it in view.members.values() if it.name == me.name and not it.me)
 
     async def close(self) -> None:
         if self._ticks is not None:
@@ -83,6 +100,8 @@ class MetricsPart(Part):
             await asyncio.wait([self._ticks])
 
     async def answer(self, name: str, payload: Any) -> Any:
+        if name == ADOPT:
+            return self._departed.adopt(read(payload, list[DepartedHistory]), self.kernel.wall())
         query = read(payload, MetricsQuery)
         if name == READ:
             return msgspec.msgpack.encode(await self.read(query))  # as bytes, which the requester decodes on a thread
@@ -145,42 +164,80 @@ class MetricsPart(Part):
             end, stored, newest = self.kernel.wall(), self._stored, self._stored_number
             now = self.kernel.loop.time()
             start = end - (now - self._stored_at)
+        running = {it.node for it in self.kernel.control.last_view.members.values() if it.status == "alive"}
+        first = -math.inf if query.last_s is None else ((query.until or end) - query.last_s) // DETAIL_S * DETAIL_S
 
         def intervals() -> Iterable[MetricsInterval]:
             if query.last_s is None:
-                return [MetricsInterval(self._born, self._born + now - self.kernel.started_at, totals)]
-            since, until = (query.until or end) - query.last_s, query.until or math.inf
+                current = {name: msgspec.structs.replace(it, ranges={}) for name, it in totals.items()}
+                return [MetricsInterval(self._born, self._born + now - self.kernel.started_at, current)]
+            # The last interval before a stop may end early in its 10 s.
+            since, until = min((query.until or end) - query.last_s, first + _TICK_LATE_S), query.until or math.inf
             past = history.read(since, until, query.wants, newest) if history else ()
+            if query.members is None:
+                past = itertools.chain(self._departed.read(since, until, query.wants, running), past)
             if start >= until or end <= since:
                 return past
-            return itertools.chain(past, [MetricsInterval(start, end, change(totals, stored, keep_idle=True))])
+            return itertools.chain(past, [MetricsInterval(start, end, self._change(totals, stored, keep_idle=True))])
 
-        return await self._compute(lambda: select(query, intervals(), self._labels_of))
+        return await self._compute(lambda: select(query, intervals(), self._labels_of, first))
 
     def _labels_of(self, name: str, stored: Labels) -> dict[str, str]:
-        labels = dict(stored, node=self.kernel.identity.name)
-        if name.startswith("fdn_message") and labels["kind"] != "event":
+        labels = dict(stored) if name.startswith("fdn_") else {label: redacted(text) for label, text in stored}
+        labels.setdefault("node", self.kernel.identity.name)
+        if name.startswith("fdn_message") and labels.get("kind", "event") != "event":
             target = labels["target"]
             labels["service"] = target if target in self._services else target.rpartition(".")[0] or target
         return labels
 
+    def _change(self, totals: Readings, stored: Readings, *, keep_idle: bool) -> Readings:
+        if _RESTARTS not in stored:  # the count outlives the process, and the history has the earlier restarts
+            counted = self._counted_boots - 1 if self._counted_boots else self._restarts() - 1
+            stored = stored | {_RESTARTS: MetricValues("counter", {(): max(0, counted)})}
+        return change(totals, refolded(stored, totals, self.kernel), keep_idle=keep_idle)
+
+    def _restarts(self) -> int:
+        return max(self.kernel.identity.generation - 1, len(self._predecessors))
+
+    def _last_boots(self) -> int:
+        assert self._history is not None
+        last = self._history.last(_BOOTS.__eq__).get(_BOOTS)
+        return int(last.range_of(())[1]) if last else 0
+
+    async def _hand_over(self, history: MetricsHistory) -> None:
+        """Give the recent history to the serving member before this one by name, which a rollout has passed."""
+        me, since = self.kernel.identity, self.kernel.wall() - KEPT_S
+        others = [it for it in self.kernel.control.last_view.members.values() if it.reachable and not it.me]
+        if serving := [it for it in others if it.state is NodeState.SERVING]:
+            heir = max(serving, key=lambda it: (it.name < me.name, it.name))
+            own = DepartedHistory(me.node, me.name, await self._compute(lambda: history.packed(since)))
+            handed = newest_within([*self._departed.held, own], _HANDED_BYTES_MAX, since)
+            await self.ask_all(ADOPT, handed, members=[heir.node], timeout_s=_HAND_OVER_S)
+
     async def _ask_data_plane(self) -> None:
         async def there() -> None:
-            stats, services = await self.kernel.node.stats(), self.kernel.node.registry.services()
+            stats = await self.kernel.node.stats()
+            parts = [await self.kernel.load(it.name) for it in PARTS if it.readings and it.name in stats.parts]
+            if measuring := [part.measure() for part in parts if hasattr(part, "measure")]:
+                await asyncio.wait([asyncio.gather(*measuring, return_exceptions=True)], timeout=_PATIENCE_S / 2)
+                stats = await self.kernel.node.stats()
+            services = self.kernel.node.registry.services()
             self._data, self._data_plane = data_readings(stats, services), stats.data
             self._services = {*services, *(self._services if len(self._services) < _SERVICES_REMEMBERED_MAX else ())}
 
         with contextlib.suppress(TimeoutError, RuntimeError, Error):  # the loop is blocked, or the node is not running
             await run_on(self.kernel.loop, there, _PATIENCE_S)
 
-    async def _collect(self, query: MetricsQuery) -> Readings:
+    async def _collect(self, query: MetricsQuery, *, ends_interval: bool = False) -> Readings:
         kernel = self.kernel
         control = kernel.control.stats()
         data = self._data_plane or control
         readings = self._data | control_readings(kernel, control)
+        readings[_RESTARTS] = MetricValues("counter", {(): self._restarts()}, "Starts of this node after its first.")
+        readings[_BOOTS] = MetricValues("gauge", {(): kernel.identity.generation}, "Starts with this data directory.")
 
         def rest() -> Readings:
-            found = readings | recorded_readings(kernel) | own_readings(kernel.node.metrics)
+            found = readings | recorded_readings(kernel) | own_readings(kernel.node.metrics, restart=ends_interval)
             found |= self._channels.read({**control.listeners, **data.listeners}, {**control.links, **data.links})
             if any(map(query.wants, PROCESS_METRICS)):
                 found |= process_readings(kernel.settings.data_dir)
@@ -189,7 +246,8 @@ class MetricsPart(Part):
         return await self._compute(rest)
 
     async def _keep_history(self) -> None:
-        is_overdue = self.kernel.loop.time() - self._stored_at > DETAIL_S  # the part has started at a query
+        age_s = self.kernel.loop.time() - self._stored_at
+        is_overdue = age_s > 1 + self.kernel.wall() % DETAIL_S  # the part has started at a query, in a later interval
         while True:
             if not is_overdue:
                 await pause(self.kernel.host.loop, DETAIL_S + 1 - (self.kernel.wall() + 1) % DETAIL_S)
@@ -205,13 +263,14 @@ class MetricsPart(Part):
         await self._ask_data_plane()
         async with self._storing:  # queries do not wait for the disk
             async with self._collecting:
-                totals = await self._collect(MetricsQuery())
+                totals = await self._collect(MetricsQuery(), ends_interval=True)
             end, now = self.kernel.wall(), self.kernel.loop.time()
             start, stored = end - (now - self._stored_at), self._stored
             await self._compute(
-                lambda: history.append(MetricsInterval(start, end, change(totals, stored, keep_idle=False)))
+                lambda: history.append(MetricsInterval(start, end, self._change(totals, stored, keep_idle=False)))
             )
             self._stored, self._stored_at, self._stored_number = stored | totals, now, history.newest
+            self._departed.adopt((), end)
 
     async def _compute(self, work: Callable[[], _T]) -> _T:
         """Run `work` on a thread, unless both planes share one loop, as in virtual time."""

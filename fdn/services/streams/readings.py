@@ -12,6 +12,7 @@ __all__ = ("consumer_readings",)
 # Each metric's name without `fdn_`, with the field of a group and a description.
 _GROUPS: Final = {
     "consumer_lag_events": ("lag", "Events that a durable group has not finished or examined."),
+    "consumer_lag_seconds": ("lag_s", "Age of the oldest event that a durable group has not finished or examined."),
     "consumer_dead_letters": ("dead", "Dead letters of a durable group."),
     "consumer_expired_events": ("expired", "Events that retention removed before a durable group had finished them."),
 }

@@ -308,7 +308,8 @@ class TracesPart(Part):
             return _listed((kept.summary for kept in self._store), query), self._ring.skipped
         answers, coverage = await gather(self, "fdn.trace.ls", query, tuple[list[TraceSummary], int])
         rows = _listed((row for found, _ in answers.values() for row in found), query)
-        return {"traces": rows, "skipped": sum(skipped for _, skipped in answers.values()), **coverage}
+        skipped = sum(skipped for _, skipped in answers.values())
+        return {"traces": rows, "skipped": skipped, "truncated": len(rows) == query.limit, **coverage}
 
     async def _errors(self, query: _ListQuery) -> Any:
         if query.local:
@@ -335,7 +336,7 @@ class TracesPart(Part):
             if group is not row:
                 group.count += row.count
                 group.first_at, group.nodes = min(group.first_at, row.first_at), sorted({*group.nodes, *row.nodes})
-        return {"groups": list(groups.values())[: query.limit], **coverage}
+        return {"groups": list(groups.values())[: query.limit], "truncated": len(groups) > query.limit, **coverage}
 
 
 def _unanswered(coverage: dict[str, Any]) -> str:

@@ -22,6 +22,7 @@ __all__ = ("RingSearch",)
 
 _PAUSE_PER_ENTRY_S: Final = 1e-5  # between passes: about 50 times the cost of a pass
 _NO_SCOPE: Final = Scope()
+_DESCRIBED_BY_RECEIVERS: Final = ("cast.out", "event.out")
 _Key = bytes | int | str  # a trace id, a call id, or a header value or subject token
 
 
@@ -61,8 +62,6 @@ class RingSearch:
         """Describe entries for other nodes."""
         members, name, records = self._kernel.control.last_view.members, self._kernel.identity.name, []
         for meter, began, seconds, given, peer, call_id, failure in entries:
-            if failure is None and meter.activity in ("cast.out", "event.out"):
-                continue  # the receivers' records describe the message
             scope, queued_s = given or _NO_SCOPE, 0.0
             if meter.activity.endswith(".in"):
                 call_id = scope.call_id
@@ -78,13 +77,15 @@ class RingSearch:
         """Add the line of source to a failure of this node, and redact credentials."""
         place = failure.file, failure.line
         if failure.file and place not in self._code:
-            self._code[place] = redacted_source(clipped((await offload(linecache.getline, *place)).strip(), 200))
+            self._code[place] = clipped(redacted_source((await offload(linecache.getline, *place)).strip()), 200)
         return msgspec.structs.replace(failure, message=redacted(failure.message), code=self._code.get(place, ""))
 
 
 def _matching(entries: list[RingEntry], wanted: set[_Key]) -> dict[_Key, list[RingEntry]]:
     found: dict[_Key, list[RingEntry]] = collections.defaultdict(list)
     for entry in entries:
+        if entry[6] is None and entry[0].activity in _DESCRIBED_BY_RECEIVERS:
+            continue
         scope = entry[3] or _NO_SCOPE
         if scope.trace_id in wanted:
             found[trace_id_of(entry)].append(entry)
@@ -94,5 +95,6 @@ def _matching(entries: list[RingEntry], wanted: set[_Key]) -> dict[_Key, list[Ri
         meters = {
             it for it in {entry[0] for entry in entries} if it.activity == "event.in" and word in it.target.split(".")
         }
-        found[word] = [it for it in entries if it[0] in meters or word in ((it[3] or _NO_SCOPE).headers or {}).values()]
+        shown = (it for it in entries if it[6] is not None or it[0].activity not in _DESCRIBED_BY_RECEIVERS)
+        found[word] = [it for it in shown if it[0] in meters or word in ((it[3] or _NO_SCOPE).headers or {}).values()]
     return found

@@ -61,6 +61,7 @@ class GroupHost:
         self._saved_cursor = self.position.cursor
         self._oldest = 0  # no unacknowledged event of the log has a lower sequence number
         self._warned_at: dict[str, float] = {}
+        self._oldest_event: tuple[int, float] | None = None  # its sequence number and wall time
         self._lacks_room = self._is_closed = False
         self._beat: asyncio.TimerHandle | None = None
         self._pause: asyncio.TimerHandle | None = None
@@ -212,12 +213,21 @@ class GroupHost:
         self._lacks_room = False
         await self.save()
 
+    async def measure_lag(self) -> None:
+        """Look up when the oldest unfinished event was stored, for `lag_s` in `describe`."""
+        waiting = (it.sequence for it in self.group.unacked.values() if not it.is_revived)
+        sequence = max(min(waiting, default=self.position.cursor + 1), self._led.first)
+        if self._oldest_event is None or self._oldest_event[0] != sequence:
+            event = self._events.get(sequence) or next(iter((await self._led.read(sequence, limit=1)).events), None)
+            self._oldest_event = None if event is None else (sequence, event.time)
+
     def describe(self) -> dict[str, Any]:
         """Return the group's row of `fdn.stream.groups`."""
         self._drop_removed()
         position, unacked = self.position, self.group.unacked
         skipped = max(0, self._led.first - 1 - position.cursor)
         lag = len(unacked) + self._led.last - position.cursor - skipped
+        age_s = self._kernel.wall() - self._oldest_event[1] if self._oldest_event else 0.0
         problems = {
             "no consumer runs": lag and not self._consumers,
             "dead letters fill consumers.dead_bytes_max": self._lacks_room,
@@ -231,6 +241,7 @@ class GroupHost:
             "consumers": sorted(map(_name_of, self._consumers)),
             "position": min(unacked, default=position.cursor + 1) - 1,
             "lag": lag,
+            "lag_s": round(max(0.0, age_s), 3) if lag else 0.0,
             "running": sum(bool(each.holder) for each in unacked.values()),
             "retrying": sum(each.due_at is not None for each in unacked.values()),
             "handled": position.handled,

@@ -64,6 +64,8 @@ class LedGroups:
         query = read(payload, GroupQuery)
         hosts = [self._host(name) for name in ([query.group] if query.group else sorted(self.hosts))]
         if verb == "groups":
+            for host in hosts:
+                await host.measure_lag()
             return [host.describe() for host in hosts]
         if verb == "group.delete":
             self._host(query.group).close()

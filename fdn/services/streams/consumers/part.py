@@ -107,6 +107,11 @@ class ConsumersPart(Part):
             groups.close()
         await asyncio.gather(*(each._abort(leave_s=0.0) for each in self._subscriptions))
 
+    async def measure(self) -> None:
+        """Refresh `lag_s` of the groups in `stats`. The metrics call this before they read."""
+        for host in [host for groups in self._led.values() for host in groups.hosts.values()]:
+            await host.measure_lag()
+
     def stats(self) -> ConsumerStats:
         rows = tuple(host.describe() for groups in self._led.values() for host in groups.hosts.values())
         return ConsumerStats(len(self._subscriptions), self._stopped, rows)

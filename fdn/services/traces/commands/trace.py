@@ -119,6 +119,8 @@ def export(invocation: Invocation, /, trace_ids: tuple[str, ...]) -> None:
         if not trace_ids:
             kept = ask_cluster(client, "fdn.trace.ls", limit=100)
             note_missing(kept, told)
+            if len(kept["traces"]) == 100:
+                note("note: the newest 100 traces are exported; name further traces by their ids")
             for row in kept["traces"]:
                 with contextlib.suppress(NotFound):  # a newer trace has replaced it
                     traces.append(

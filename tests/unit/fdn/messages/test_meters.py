@@ -115,9 +115,9 @@ async def test_a_flood_is_counted_exactly():
 
 def test_targets_past_the_limit_share_one_meter():
     table = MeterTable("event.out", 2, float, SpanRing())
-    for subject in ("\udc80", *map(str, range(500))):
+    for subject in ("\udc80", *(chr(0x4E00 + it) for it in range(500))):
         table[subject].untimed += 1
-    assert {name: each.read().count for name, each in table.meters.items()} == {"(invalid)": 1, "0": 1, "(other)": 499}
+    assert {name: each.read().count for name, each in table.meters.items()} == {"(invalid)": 1, "一": 1, "(other)": 499}
     assert len(table.known) < 100
 
 

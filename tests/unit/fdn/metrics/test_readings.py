@@ -11,4 +11,5 @@ def test_counters_change_by_their_increase_and_gauges_keep_their_last_value():
     assert list(change(readings(5, 0), readings(5, 0), keep_idle=False)) == ["b"]
     total = readings(5, 1)
     accumulate(total, readings(2, 3))
+    assert total["b"].ranges.pop(()) == (1, 3)
     assert total == readings(7, 3)

@@ -31,6 +31,14 @@ def test_harmless_text_stays():
     assert redacted_source("login(token=token, pwd='x')") == "login(token=token, pwd='[redacted]')"
 
 
+@pytest.mark.parametrize(
+    "line",
+    ['connect("host=db password=%s user=bob")', "run('pwd=%s', token=token)  # secret: %s", 'open("a?token=%s'],
+)
+def test_a_string_or_comment_in_a_source_line_is_redacted_like_a_log_line(line):
+    assert redacted_source(line.replace("%s", "hunter2")) == line.replace("%s", "[redacted]")
+
+
 @virtual
 async def test_logs_errors_and_traces_hold_no_credential():
     app = fdn.App()
@@ -42,10 +50,13 @@ async def test_logs_errors_and_traces_hold_no_credential():
 
     async with Cluster(**ON) as cluster:
         node = await cluster.start("", app)
-        with fdn.trace() as span, pytest.raises(fdn.RemoteError):
+        with fdn.trace() as span, pytest.raises(fdn.RemoteError) as raised:
             await node.call("connect")
+        assert "hunter2" not in raised.value.remote_traceback
+        node._journal.write("config", "db", "changed", cause="dsn is db://me:hunter2@host")
+        node.metrics.gauge("pool", labels=["dsn"]).labels("db://me:hunter2@host").set(1)
         await cluster.advance(1)
-        for request in ("debug.logs", "trace.errors", "trace.ls", "trace.get"):
+        for request in ("debug.logs", "trace.errors", "trace.ls", "trace.get", "journal.read", "metrics.query"):
             answer = str(await ask(node, request, trace_id=span.trace_id))
             assert "[redacted]" in answer
             assert "hunter2" not in answer

@@ -29,7 +29,19 @@ def test_prometheus_client_computes_the_same_values(scale):
         return {(each.name, each.labels["a"], float(each.labels.get("le", 0))): each.value for each in kept}
 
     assert values(parsed) == pytest.approx(values(theirs.collect()[0]), rel=1e-14)
-    assert (len({each.value for each in parsed.samples[:-2]}) == len(ours.positive) + 1) is (scale == 6)
+    assert (len({each.value for each in parsed.samples[:-2]} - {0}) == len(ours.positive) + 1) is (scale == 6)
+
+
+@pytest.mark.parametrize("scale", [0, 1])
+@pytest.mark.parametrize("name", ["job_seconds", "size_bytes", "fdn_message_duration_seconds"])
+def test_every_node_has_the_same_bounds(name, scale):
+    def bounds(sample):
+        samples = Distribution()
+        samples.add(sample)
+        series = MetricSeries(at=0, name=name, kind="histogram", labels={}, value=1, distribution=samples)
+        return [line.split()[0] for line in as_text([series], scale).splitlines()]
+
+    assert all(bounds(sample) == bounds(1) for sample in (-7, 0, 1e-30, 300, 3000, 2**35, 1e30))
 
 
 def test_nodes_that_disagree_on_a_kind_do_not_break_the_page():

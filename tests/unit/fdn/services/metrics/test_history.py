@@ -1,6 +1,8 @@
 import math
 import random
+import zlib
 
+import msgspec
 import pytest
 
 from fdn.metrics.distribution import Distribution
@@ -44,6 +46,16 @@ def test_a_damaged_file_costs_one_interval_and_a_clock_jump_none(tmp_path, caplo
     next(tmp_path.glob("detail-3-*")).write_bytes(b"\0" * 9)
     assert sum(hits(fill(tmp_path, [20]))) == 3
     assert "unreadable" in caplog.text
+
+
+def test_a_coarse_interval_keeps_peaks_also_from_the_first_format(tmp_path):
+    first_format = msgspec.msgpack.encode({"heap": ["gauge", {(): 374}, ""]})
+    (tmp_path / "detail-1-0-10000.v1").write_bytes(zlib.compress(first_format))
+    fill(tmp_path, [10, 1800], readings={"heap": MetricValues("gauge", {(): 20})})
+    for path in tmp_path.glob("detail-[12]-*"):
+        path.unlink()
+    coarse = read(fill(tmp_path, []))[0].readings["heap"]
+    assert (coarse.series[()], coarse.range_of(())) == (20, (20, 374))
 
 
 def test_history_stays_in_memory_while_writes_fail(tmp_path, caplog):

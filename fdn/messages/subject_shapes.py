@@ -1,0 +1,86 @@
+"""Finds the ids in subjects, so that `user.4711.seen` and `user.4712.seen` count together as `user.*.seen`. Pure.
+
+A token that looks like an id folds at once. Any other token folds when many subjects differ only there: a few dozen
+for tokens with a digit, and a full table for words.
+"""
+
+import collections
+import re
+from collections.abc import Collection, Mapping
+from typing import Final
+
+__all__ = ("SubjectShapes", "has_digit", "without_ids")
+
+_SIBLINGS_MAX: Final = 24
+_SHAPES_MAX: Final = 256
+_BUSY_FACTOR: Final = 20  # a subject with this many times the median's messages is a name among ids
+_ID: Final = re.compile(
+    r"\d{4}|@|^(?=[^0-9]*[0-9])(?=[^a-f]*[a-f])[0-9a-f-]{12,}$|^(?=(?:\D*\d){3})[0-9a-z]{20,}$", re.IGNORECASE
+)
+_DIGIT: Final = re.compile(r"\d")
+
+
+def has_digit(text: str) -> bool:
+    """Whether a subject or token holds a digit."""
+    return _DIGIT.search(text) is not None
+
+
+def without_ids(name: str, separators: str = ".") -> str:
+    """Replace by `*` each token with four digits in a row, and each UUID, hash, ULID or e-mail address."""
+    if not has_digit(name) and "@" not in name:
+        return name
+    return re.sub(f"[^{separators}]+", lambda token: "*" if _ID.search(token[0]) else token[0], name)
+
+
+class SubjectShapes:
+    """The shapes that one table of subjects has learned."""
+
+    def __init__(self) -> None:
+        self._shapes: list[str] = []
+        self._expressions: list[str] = []
+        self._matcher = re.compile("(?!)")
+
+    def fold(self, subject: str) -> str:
+        """Return the name under which a subject counts."""
+        if found := self._matcher.fullmatch(subject):
+            return self._shapes[(found.lastindex or 1) - 1]
+        return without_ids(subject)
+
+    def learn_numbers(self, subject: str, names: Collection[str]) -> list[str]:
+        """Learn a shape if many `names` differ from `subject` only in tokens with digits. Return those names."""
+        tokens = subject.split(".")
+        digits = re.compile(_expression(["*" if it == "*" or has_digit(it) else it for it in tokens], numbers=True))
+        family = [name for name in names if digits.fullmatch(name)] if has_digit(subject) else []
+        if len(family) < _SIBLINGS_MAX and not any("*" in name for name in family):
+            return []
+        columns = zip(tokens, *(name.split(".") for name in family), strict=True)
+        shape = [column[0] if len(set(column)) == 1 else "*" for column in columns]
+        return family if self._learn(shape, numbers=True) else []
+
+    def learn_words(self, counts: Mapping[str, int]) -> list[str]:
+        """Learn the shape of the largest family in a full table of messages by subject. Return the family's names."""
+        split = {name: name.split(".") for name in counts}
+        uses = collections.Counter((len(tokens), *each) for tokens in split.values() for each in enumerate(tokens))
+        families = collections.defaultdict(list)
+        for name, tokens in split.items():
+            shape = tuple(it if uses[len(tokens), at, it] >= _SIBLINGS_MAX else "*" for at, it in enumerate(tokens))
+            if set(shape) != {"*"}:
+                families[shape].append(name)
+        shape, family = max(families.items(), key=lambda it: len(it[1]), default=((), []))
+        if len(family) < _SIBLINGS_MAX or not self._learn(list(shape), numbers=False):
+            return []
+        median = sorted(counts[name] for name in family)[len(family) // 2]
+        return [name for name in family if counts[name] <= _BUSY_FACTOR * max(1, median)]
+
+    def _learn(self, shape: list[str], *, numbers: bool) -> bool:
+        if len(self._shapes) >= _SHAPES_MAX:
+            return False
+        self._shapes.append(".".join(shape))
+        self._expressions.append(f"({_expression(shape, numbers=numbers)})")
+        self._matcher = re.compile("|".join(self._expressions))
+        return True
+
+
+def _expression(shape: list[str], *, numbers: bool) -> str:
+    wildcard = r"[^.\d*@]*+[\d*@][^.]*+" if numbers else r"[^.]++"
+    return r"\.".join(wildcard if token == "*" else re.escape(token) for token in shape)

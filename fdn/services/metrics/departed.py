@@ -1,0 +1,69 @@
+"""The recent counts of members that have stopped in order. Pure.
+
+A stopping node hands its last hour to one member, which answers for it. Rates therefore do not dip after a stop.
+"""
+
+import contextlib
+import zlib
+from collections.abc import Callable, Collection, Iterable, Iterator
+from typing import Final
+
+import msgspec
+
+from fdn.metrics.query import DEPARTED
+from fdn.metrics.readings import MetricValues
+from fdn.services.metrics.history import PackedInterval, unpacked
+from fdn.services.metrics.selection import MetricsInterval
+
+__all__ = ("ADOPT", "KEPT_S", "DepartedHistories", "DepartedHistory", "newest_within")
+
+ADOPT: Final = "fdn.metrics.adopt"
+KEPT_S: Final = 3600.0
+
+
+class DepartedHistory(msgspec.Struct, frozen=True):
+    """The last intervals of one member."""
+
+    node: str
+    name: str
+    intervals: list[PackedInterval]
+
+
+class DepartedHistories:
+    """The histories that this node answers for, within `bytes_max` together."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
+        self.held: list[DepartedHistory] = []  # replaced whole, for readers on other threads
+
+    def adopt(self, more: Iterable[DepartedHistory], now: float) -> None:
+        """Take histories over, and drop what is too old. A member's later history replaces its earlier one."""
+        by_node = {each.node: each for each in (*self.held, *more)}
+        self.held = newest_within(by_node.values(), self._bytes_max, now - KEPT_S)
+
+    def read(
+        self, since: float, until: float, wants: Callable[[str], bool], running: Collection[str]
+    ) -> Iterator[MetricsInterval]:
+        """Yield counters and histograms, labelled with their member. A member that runs again answers itself."""
+        for history in (each for each in self.held if each.node not in running):
+            origin = (("node", history.name), (DEPARTED, history.node))
+            for start, end, data in history.intervals:
+                if end > since and start < until:
+                    with contextlib.suppress(zlib.error, msgspec.DecodeError):
+                        readings = {
+                            name: MetricValues(it.kind, {(*labels, *origin): it.series[labels] for labels in it.series})
+                            for name, it in unpacked(data, wants).items()
+                            if it.kind != "gauge"
+                        }
+                        yield MetricsInterval(start, end, readings)
+
+
+def newest_within(histories: Collection[DepartedHistory], bytes_max: int, since: float) -> list[DepartedHistory]:
+    """Keep the newest intervals after `since` that fit into `bytes_max`."""
+    for each in sorted((it for history in histories for it in history.intervals), key=lambda it: -it.end):
+        bytes_max -= len(each.data) + 32
+        if bytes_max < 0:
+            since = max(since, each.end)
+            break
+    cut = (msgspec.structs.replace(it, intervals=[one for one in it.intervals if one.end > since]) for it in histories)
+    return [each for each in cut if each.intervals]
