@@ -11,3 +11,5 @@ class Handle:
     """
 
     __slots__ = ()
+    _NEEDS_TURNS = False  # a blocking form admits one thread at a time
+    _THREAD_SAFE: tuple[str, ...] = ()  # methods that a blocking form calls directly

@@ -14,7 +14,7 @@ import time
 import weakref
 from collections.abc import Callable, Collection, Mapping, Sequence
 from threading import get_ident
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final, Unpack
 
 from fdn.assembly import TransportFactory
 from fdn.call_site import raise_site
@@ -23,6 +23,7 @@ from fdn.coordination.founding.joiners import joiners_of, shows_joiners
 from fdn.declarations import AppContents, with_streams
 from fdn.durations import Duration, to_seconds
 from fdn.errors import ConfigError, Error, Overloaded
+from fdn.faces import add_handles
 from fdn.handlers.draining import DrainReport, DrainStage, Stage, drain
 from fdn.handlers.injection import given
 from fdn.handlers.services import Service
@@ -42,7 +43,7 @@ from fdn.settings import Settings
 from fdn.tracing import carry_through_executors
 from fdn.transports.wire.handshake import Identity
 from fdn.verbs.agreement import AgreementVerbs
-from fdn.verbs.config import ConfigVerbs, reads_config
+from fdn.verbs.config import ConfigVerbs
 from fdn.verbs.events import EventVerbs
 from fdn.verbs.members import MemberVerbs, NodeStats
 from fdn.verbs.objects import ObjectVerbs
@@ -51,8 +52,11 @@ from fdn.verbs.requests import RequestVerbs
 
 if TYPE_CHECKING:
     from fdn.app import App
+    from fdn.face_types import NodeHandles, SettingOverrides
+else:
+    NodeHandles = object
 
-__all__ = ("Node", "NodeStats", "TransportFactory", "WhenFull")
+__all__ = ("HANDLES", "Node", "NodeStats", "TransportFactory", "WhenFull")
 
 _log = logging.getLogger(__name__)
 _SETTLE_S = 1.0  # how long a start waits for what the other members serve, and for the first look at our own
@@ -62,7 +66,7 @@ _CLOSE_LEAST_S = 0.5  # what each part gets to close when another has used up `s
 _running: "weakref.WeakSet[Node]" = weakref.WeakSet()
 
 
-class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, MemberVerbs):
+class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, MemberVerbs, NodeHandles):
     """A cluster member that runs on the current event loop.
 
     ```python
@@ -104,7 +108,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         transport: TransportFactory | None = None,
         rng: random.Random | None = None,
         wall: Callable[[], float] = time.time,
-        **overrides: Any,
+        **overrides: "Unpack[SettingOverrides]",
     ) -> None:
         if control not in ("thread", "inline"):
             raise ConfigError(f"control={control!r}", hint="expected 'thread' or 'inline'")
@@ -124,8 +128,6 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         self._open_config()
         self._apps = apps
         self._lifespans = Lifespans(apps, self, self._begin_stop)
-        # Services are made after the lifespans, and after the release that their constructors read.
-        self._serves_late = bool(self._lifespans) or any(reads_config(it.target) for app in apps for it in app.services)
         self._endings: set[asyncio.Task[None]] = set()  # of services that were not accepted
         self._stopped: asyncio.Event | None = None
         self._starting: asyncio.Task[Any] | None = None
@@ -166,7 +168,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             self._identity = establish(self._name_to_go_by(), self.settings.data_dir)
             await self._assemble(self._identity, self._stop_soon)
             self._closers.append(self._lifespans.leave)
-            if not self._serves_late:
+            if not self._lifespans:
+                self._add_services(late=False)
                 await self._add_declared()
             if self.settings.joins or self._identity.cluster_id:
                 self._events.gate.hold()
@@ -391,7 +394,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         try:
             if self._lifespans:
                 await self._lifespans.enter()
-            if self._serves_late:
+            self._add_services(late=True)
+            if self._lifespans:
                 await self._add_declared()
             if consumers := self._parts.get("consumers"):
                 await consumers.check_declared()
@@ -408,10 +412,14 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         for service in (service for app in self._apps for service in app.services):
             self._compare_version(service.name, service.version)
 
+    def _add_services(self, *, late: bool) -> None:
+        """Add the early or the late services. A constructor runs after the lifespans and the cluster's release."""
+        for service in (service for app in self._apps for service in app.services):
+            if late == bool(self._lifespans or isinstance(service.target, type)):
+                self._add_service(**_fields(service))
+
     async def _add_declared(self) -> None:
         for app in self._apps:
-            for service in app.services:
-                self._add_service(**_fields(service))
             for wish in app.subscriptions:
                 wanted = _fields(wish) | {"handler": given(wish.handler, self._injected)}
                 if durability := wanted.pop("durability"):
@@ -566,6 +574,9 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             detach_loop(self._loop)
         if self._identity is not None:
             self._identity.release()  # our copy of it; the parent still holds its own
+
+
+HANDLES: Final = add_handles(Node)
 
 
 def _fields(declared: Any) -> dict[str, Any]:

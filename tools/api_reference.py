@@ -76,7 +76,8 @@ def entries() -> dict[str, Any]:
 
 def members_of(cls: type) -> dict[str, Any]:
     """Return the public methods and properties of a class, including those that it inherits from fdn."""
-    found = {name: member for base in _bases(cls) for name, member in vars(base).items() if name[0] != "_"}
+    names = [name for base in _bases(cls) for name in vars(base) if name[0] != "_" and hasattr(cls, name)]
+    found = {name: inspect.getattr_static(cls, name) for name in names}  # `hasattr` has made the lazy members
     return {
         name: member if isinstance(member, _PROPERTIES) else getattr(cls, name)
         for name, member in sorted(found.items())
@@ -136,16 +137,14 @@ def _call(name: str, member: Any) -> str:
         return name if result in ("", "Any") else f"{name}: {result}"
     signature = inspect.signature(member)
     if any(each.kind is each.VAR_KEYWORD for each in signature.parameters.values()):
-        # `**options` stands for the widest overload, or for the parameters of the asyncio node's method.
-        forms = [*typing.get_overloads(member)]
-        if name.startswith("fdn.sync.Node."):
-            forms.append(getattr(fdn.Node, member.__name__, member))
-        signature = max(map(inspect.signature, forms), key=lambda each: len(each.parameters), default=signature)
+        forms = map(inspect.signature, reversed(typing.get_overloads(member)))  # `**options` is the widest overload
+        signature = max(forms, key=lambda each: len(each.parameters), default=signature)
     kept = [each.replace(annotation=each.empty) for key, each in signature.parameters.items() if key != "self"]
     parameters = re.sub(r" at 0x[0-9a-f]+", "", str(inspect.Signature(kept)))
     result, awaited = re.subn(r"^(?:Awaitable\[|Coroutine\[Any, Any, )(.*)\]$", r"\1", result)
-    prefix = "async " if awaited or inspect.iscoroutinefunction(member) else ""
-    is_plain = result in ("", "Any", "None") or hasattr(member, "__wrapped__")
+    blocks = name.startswith("fdn.sync.") and hasattr(member, "__wrapped__")  # its source is the asyncio form
+    prefix = "async " if not blocks and (awaited or inspect.iscoroutinefunction(_function(member))) else ""
+    is_plain = result in ("", "Any", "None") or blocks
     return f"{prefix}{name}{parameters}" + ("" if is_plain else f" -> {result}")
 
 
@@ -156,6 +155,8 @@ def _function(member: Any) -> Any:
 def _result(member: Any) -> str:
     """Return the result annotation as the source spells it, which is equal on all Python versions."""
     node = ast.parse(textwrap.dedent(inspect.getsource(_function(member)))).body[0]
+    if isinstance(node, ast.ClassDef):  # a part's handle
+        return node.name
     returns = getattr(node, "returns", None)
     return "" if returns is None else ast.unparse(returns).strip("'")
 

@@ -14,6 +14,7 @@ import inspect
 import subprocess
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any, Final
 
 import fdn
@@ -162,7 +163,8 @@ class _StubWriter:
             item = _definitions(value.__anext__)[0].returns
             return self._generator(self._type(item, value.__module__, blocks=True))
         is_data = hasattr(value, "__struct_fields__") or value is fdn.Blob  # a blob travels in messages
-        if blocks and inspect.isclass(value) and not is_data and inspect.getmembers(value, inspect.iscoroutinefunction):
+        waits = any(key[0] != "_" for key, _ in inspect.getmembers(value, inspect.iscoroutinefunction))
+        if blocks and inspect.isclass(value) and waits and not is_data:
             raise TypeError(f"{module} returns {name}, which has coroutines; derive it from fdn.handle.Handle")
         return self._name(module, name)
 
@@ -255,3 +257,7 @@ def _value(module: str, name: str) -> Any:
 @functools.cache
 def _tree(module: str) -> ast.Module:
     return ast.parse(inspect.getsource(importlib.import_module(module)))
+
+
+if __name__ == "__main__":
+    Path(__file__).parents[1].joinpath(PATH).write_text(stub(), encoding="utf-8")

@@ -32,7 +32,7 @@ from fdn.node import NodeStats
 from fdn.parts import resolve
 from fdn.runtime import facts
 from fdn.settings.node import part_sections
-from tools import api_reference
+from tools import api_reference, face_types
 from tools.error_index import messages_in
 
 __all__ = ("FOLDER", "differences", "pages", "write")
@@ -52,7 +52,7 @@ _KINDS: Final[dict[Any, str]] = {
 
 @functools.cache
 def pages() -> Mapping[str, str]:
-    """Every page, by its path from the root of the checkout. The code of a process stays as it is."""
+    """Return every page, and the stub of the faces, by its path from the root of the checkout."""
     made = {
         "api": api_reference.page(),
         "settings": _settings(),
@@ -61,7 +61,8 @@ def pages() -> Mapping[str, str]:
         "facts": _facts(),
         "stats": _stats(),
     }
-    return {f"{FOLDER}/{name}.md": f"{_HEAD}\n\n" + "\n".join(lines).strip() + "\n" for name, lines in made.items()}
+    texts = {f"{FOLDER}/{name}.md": f"{_HEAD}\n\n" + "\n".join(lines).strip() + "\n" for name, lines in made.items()}
+    return texts | {face_types.PATH: face_types.stub()}
 
 
 def write(root: Path) -> list[str]:

@@ -4,13 +4,14 @@ import contextlib
 import difflib
 import time
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, overload
 
 from fdn.cli.options import Invocation, default_target
 from fdn.cli.versions import warn_of_old_members
 from fdn.errors import ConfigError, DeadlineExceeded, Denied, Error, NotFound, Unreachable, VersionMismatch
 
 if TYPE_CHECKING:
+    from fdn.port import A, Request
     from fdn.sync import Client
 
 __all__ = ("ask", "connected", "find_member", "member_client", "members_of", "node_client")
@@ -60,9 +61,15 @@ def connected(invocation: Invocation, *, reconnect: bool = False) -> Iterator["C
     raise _none_answers(targets, failures)
 
 
-def ask(client: "Client", target: str, payload: Any = None) -> Any:
-    """Ask the node itself, which answers even while its user's code is stuck."""
-    return client.call(target, payload, channel="coordination")
+@overload
+def ask(client: "Client", target: "Request[A]", *, timeout: float | None = None) -> "A": ...
+@overload
+def ask(client: "Client", target: str, payload: Any = None) -> Any: ...
+def ask(client: "Client", target: "str | Request", payload: Any = None, *, timeout: float | None = None) -> Any:
+    """Send a system request to the connected node, which answers even while its user code is stuck."""
+    if isinstance(target, str):
+        return client.call(target, payload, channel="coordination")
+    return target.read_answer(client.call(target.NAME, target.to_payload(), channel="coordination", timeout=timeout))
 
 
 def members_of(client: "Client") -> list[dict[str, Any]]:

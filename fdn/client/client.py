@@ -8,10 +8,19 @@ import atexit
 import contextlib
 import os
 import weakref
-from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Collection, Iterable, Mapping
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterable,
+    AsyncIterator,
+    Callable,
+    Collection,
+    Coroutine,
+    Iterable,
+    Mapping,
+)
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
-from fdn.client.agreement import AgreeingDriver
+from fdn.client.agreement import ClientVerbs
 from fdn.client.core import StartJob, Stop
 from fdn.client.decoded import Decoded
 from fdn.client.driver import converter
@@ -47,7 +56,7 @@ T = TypeVar("T")
 _open: "weakref.WeakSet[Client]" = weakref.WeakSet()
 
 
-class Client(AgreeingDriver["ClientClaim"]):
+class Client(ClientVerbs):
     """An asyncio client of a cluster. It is not a member, and binds no port.
 
     ```python
@@ -454,7 +463,10 @@ class Client(AgreeingDriver["ClientClaim"]):
         return ClientClaim(self, steps, timeout)
 
     def _spawn(self, steps: Steps[None]) -> None:
-        task = self._bind().create_task(self._do(steps), name="fdn-lock")
+        self._in_background(lambda: self._do(steps))
+
+    def _in_background(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        task = self._bind().create_task(work(), name="fdn-client")
         self._background.add(task)
         task.add_done_callback(self._background.discard)
 

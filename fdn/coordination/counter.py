@@ -39,6 +39,8 @@ class Counter(Handle):
 class Sequence(Handle):
     """A generator of unique numbers from 1. A stopped process leaves the rest of its block as a gap."""
 
+    _NEEDS_TURNS = True
+
     def __init__(self, kv: Kv, name: str, block: int = 100) -> None:
         if block < 1:
             raise BadRequest(f"block={block}", hint="expected 1 or more")

@@ -11,6 +11,7 @@ import msgspec
 
 from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, ConfigError, Overloaded
+from fdn.handle import Handle
 from fdn.metrics.histogram import HistogramMetric
 from fdn.metrics.query import MetricsQuery, MetricsResult
 from fdn.metrics.readings import MetricKind, MetricValues, Readings
@@ -166,8 +167,10 @@ class MetricFamily(Generic[M]):
         return values
 
 
-class Metrics:
+class Metrics(Handle):
     """A node's metrics. Declaring a name again returns the same metric. Declarations are safe from any thread."""
+
+    _THREAD_SAFE = ("counter", "gauge", "histogram")
 
     def __init__(self, settings: MetricsSettings, run: Callable[[MetricsQuery], Awaitable[MetricsResult]]) -> None:
         self._settings = settings

@@ -6,14 +6,15 @@ in is taken by the client's own thread, which wakes whoever waits. No event loop
 
 import atexit
 import collections
+import functools
 import os
 import threading
 import time
 import weakref
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
-from fdn.client.agreement import AgreeingDriver
+from fdn.client.agreement import AgreeingDriver, ClientVerbs
 from fdn.client.core import StartJob, Stop
 from fdn.client.decoded import Decoded
 from fdn.client.driver import converter
@@ -27,6 +28,7 @@ from fdn.client.wires import Wires
 from fdn.durations import Duration
 from fdn.errors import ConfigError, Error, may_have_run, raised_by_handler
 from fdn.messages.rerun_pauses import subscription_retries
+from fdn.sync.blocking import add_blocking_forms, at_once, blocking_proxy, run_at_once
 from fdn.sync.client_streams import ClientService, ClientStream, ClientSubscription
 from fdn.sync.waiter import Waiter
 from fdn.sync.workers import WorkerThreads
@@ -36,11 +38,14 @@ if TYPE_CHECKING:
 
     from fdn.calls.retry import Retry
     from fdn.client.claims import ClaimSteps
+    from fdn.face_types import BlockingClientVerbs
     from fdn.messages.published import Published
     from fdn.services.streams.consumers.event import DurableEvent
     from fdn.services.streams.consumers.moments import Moment
     from fdn.sync.claims import ClientClaim
     from fdn.sync.durable import BlockingDurableSubscription
+else:
+    BlockingClientVerbs = object
 
 __all__ = ("Client", "ClientService")
 
@@ -49,7 +54,7 @@ _EXIT_S: Final = 1.0  # what the end of a program may wait for one client
 _open: "weakref.WeakSet[Client]" = weakref.WeakSet()
 
 
-class Client(AgreeingDriver["ClientClaim"]):
+class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
     """A blocking, thread-safe client of a cluster. It is not a member, and binds no port.
 
     ```python
@@ -431,10 +436,24 @@ class Client(AgreeingDriver["ClientClaim"]):
         """Round trip to the node on one channel, in seconds."""
         return self._do(self._verbs.ping(channel, timeout))
 
-    def _in_our_way(self, thing: Any, *, serial: bool = False) -> Any:
-        from fdn.sync.agreement import blocking_on_client
+    @blocking_proxy
+    def proxy(
+        self,
+        protocol: Any,
+        name: str,
+        *,
+        retry: "Retry | int | None" = None,
+        timeout: Duration | None = None,
+        match: str | None = None,
+    ) -> Any:
+        """Blocking form of `fdn.Client.proxy`. `fdn.sync.Node.proxy` describes its types."""
+        return self._proxy(protocol, name, retry, timeout, match)
 
-        return blocking_on_client(thing, serial)
+    def _in_our_way(self, thing: Any) -> Any:
+        return at_once(thing)
+
+    def _forward(self, name: str, verb: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        return at_once(verb(self, *arguments, **options))
 
     # -- the driver
 
@@ -445,6 +464,9 @@ class Client(AgreeingDriver["ClientClaim"]):
 
     def _spawn(self, steps: Steps[None]) -> None:
         threading.Thread(target=self._do, args=(steps,), name="fdn-lock", daemon=True).start()
+
+    def _in_background(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        threading.Thread(target=run_at_once, args=(work,), name="fdn-client", daemon=True).start()
 
     def _do(self, steps: Steps[T]) -> T:
         """Run a verb to its end."""
@@ -623,6 +645,9 @@ class Client(AgreeingDriver["ClientClaim"]):
             failure = Error(f"the items could not be produced: {type(error).__name__}: {error}")
             failure.__cause__ = error
             self._now(stream.fail, failure)
+
+
+add_blocking_forms(Client, ClientVerbs, Client._forward, functools.cached_property, of="fdn.Client")
 
 
 def _ignore(effect: Stop) -> None:

@@ -1,61 +1,79 @@
-"""A node for programs with threads: `fdn.Node` on an event loop in a thread of its own, behind blocking verbs."""
+"""A node for programs with threads: `fdn.Node` on an event loop in a thread of its own, behind blocking verbs.
+
+This module holds the verbs that differ from their asyncio forms. `add_blocking_forms` derives the others.
+"""
 
 import asyncio
 import atexit
 import concurrent.futures
+import functools
 import logging
 import os
 import threading
-import types
 import weakref
-from collections.abc import AsyncIterable, Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, overload
+from collections.abc import AsyncIterable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, TypedDict, TypeVar, Unpack, overload
 
 from fdn import node as async_node
 from fdn.app import App
-from fdn.blobs.blobs import BlobSource
 from fdn.call_site import call_site
 from fdn.calls.retry import Retry
 from fdn.calls.streams import Stream
 from fdn.durations import Duration
 from fdn.errors import Error
-from fdn.events.delivery.classes import DeliveryClass
 from fdn.events.queue import Gap
-from fdn.events.subscriptions import Event, Subscription
+from fdn.events.subscriptions import Event
 from fdn.exits import run_loop
-from fdn.handlers.draining import DrainReport
 from fdn.messages.blob import Blob, Progress
-from fdn.messages.offers import Offer
 from fdn.messages.rerun_pauses import subscription_retries
-from fdn.node import NodeStats
 from fdn.registry.check import Looking
-from fdn.runtime.facts import Fact
-from fdn.runtime.hand_over import PendingMove, RetireReport
 from fdn.runtime.send_options import Key
-from fdn.runtime.view import Member
 from fdn.settings import Settings
 from fdn.settings.policy import Policy
-from fdn.sync.agreement import Blocking, BlockingAgreement
+from fdn.sync.blocking import Blocking, Run, add_blocking_forms, at_once, blocking_form, blocking_proxy, call_blocking
 from fdn.sync.node_streams import NodeStream, NodeSubscription, aside
+from fdn.verbs.config import SectionHandles
 from fdn.verbs.options import T, WhenFull
 
 if TYPE_CHECKING:
-    import numpy
+    from typing_extensions import TypeForm
 
-    from fdn.runtime.ask_all import ClusterAnswers, MemberSelection, Merge
-    from fdn.services.streams.consumers.event import DurableEvent
+    from fdn import Config, DurableEvent
+    from fdn.face_types import BlockingLiveConfig, BlockingNodeVerbs, NodeOptions
     from fdn.services.streams.consumers.moments import Moment
     from fdn.sync.durable import BlockingDurableSubscription
+    from fdn.sync.port import BlockingPort
+else:
+    BlockingNodeVerbs = object
 
 __all__ = ("Node",)
 
 _log = logging.getLogger(__name__)
 _EXIT_S: Final = 2.0  # what the end of a program may wait for a node to say goodbye
 _HANDLER_THREADS: Final = 4
+# These members of `fdn.Node` need no visit to the loop, and work before the start and after the stop.
+_ANY_THREAD: Final = {
+    *("id", "name", "node_id", "node_name", "endpoint", "endpoints", "http", "dns", "metrics"),
+    *("members", "reachable", "neighbours", "shared_buffer", "shared_array"),
+}
+_Section = TypeVar("_Section", bound="Config")
 _running: "weakref.WeakSet[Node]" = weakref.WeakSet()
 
 
-class Node(BlockingAgreement):
+class _OnceOptions(TypedDict, total=False):
+    ttl: Duration | None
+    timeout: Duration
+
+
+class _ProxyOptions(TypedDict, total=False):
+    retry: Retry | int | None
+    timeout: Duration | None
+    balance: str | None
+    policy: Policy | None
+    match: str | None
+
+
+class Node(BlockingNodeVerbs):
     """The blocking, thread-safe form of `fdn.Node`.
 
     ```python
@@ -71,7 +89,7 @@ class Node(BlockingAgreement):
         **settings: The keyword arguments of `fdn.Node`.
     """
 
-    def __init__(self, *apps: App, **settings: Any) -> None:
+    def __init__(self, *apps: App, **settings: "Unpack[NodeOptions]") -> None:
         self._node = async_node.Node(*apps, **settings)
         self._pid = os.getpid()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -129,24 +147,6 @@ class Node(BlockingAgreement):
         """Alias of `stop`, for `contextlib.closing`."""
         self.stop()
 
-    def wait_stopped(self) -> None:
-        """Wait until the node has stopped for any reason, including `fdn leave`."""
-        self._do(self._node.wait_stopped)
-
-    def drain(self) -> DrainReport:
-        """Stop accepting work, and finish the running work. See `fdn.Node.drain`."""
-        return self._do(self._node.drain)
-
-    def retire(
-        self, *, timeout: Duration | None = None, progress: Callable[[Sequence[PendingMove]], object] | None = None
-    ) -> RetireReport:
-        """Move this node's votes, copies and leaderships away. See `fdn.Node.retire`. `progress` must not block."""
-        return self._do(lambda: self._node.retire(timeout=timeout, progress=progress))
-
-    def join(self, *seeds: str) -> None:
-        """Join the cluster of `seeds`, which are base addresses."""
-        self._do(lambda: self._node.join(*seeds))
-
     # -- messaging
 
     def call(
@@ -154,7 +154,7 @@ class Node(BlockingAgreement):
         target: str,
         payload: Any = None,
         *,
-        returns: type[T] | None = None,
+        returns: "TypeForm[T] | None" = None,
         timeout: Duration | None = None,
         retry: Retry | int | None = None,
         items: Iterable[Any] | AsyncIterable[Any] | None = None,
@@ -183,76 +183,6 @@ class Node(BlockingAgreement):
             )
         )
 
-    def cast(
-        self,
-        target: str,
-        payload: Any = None,
-        *,
-        delivery: DeliveryClass | None = None,
-        confirm: bool = False,
-        key: Key | None = None,
-        priority: int | None = None,
-        latest: str | None = None,
-        when_full: WhenFull | None = None,
-        match: str | None = None,
-        headers: Mapping[str, str] | None = None,
-    ) -> None:
-        """Send a one-way message to one instance of a service. See `fdn.Node.cast`."""
-
-        async def cast() -> None:
-            await self._node.cast(
-                target,
-                payload,
-                delivery=delivery,
-                confirm=confirm,
-                key=key,
-                priority=priority,
-                latest=latest,
-                when_full=when_full,
-                headers=headers,
-                match=match,
-            )
-
-        self._do(cast)
-
-    def publish(
-        self,
-        subject: str,
-        payload: Any = None,
-        *,
-        delivery: DeliveryClass | None = None,
-        causal: str | None = None,
-        confirm: bool = False,
-        key: Key | None = None,
-        priority: int | None = None,
-        latest: str | None = None,
-        when_full: WhenFull | None = None,
-        headers: Mapping[str, str] | None = None,
-        id: str | None = None,
-    ) -> int:
-        """Publish an event, and return the number of receiving nodes. See `fdn.Node.publish`."""
-
-        async def publish() -> int:
-            return await self._node.publish(
-                subject,
-                payload,
-                delivery=delivery,
-                causal=causal,
-                confirm=confirm,
-                key=key,
-                priority=priority,
-                latest=latest,
-                when_full=when_full,
-                headers=headers,
-                id=id,
-            )
-
-        return self._do(publish)
-
-    def blob(self, source: BlobSource) -> Blob:
-        """Create a blob that other nodes can fetch until `blob.release()`. See `fdn.Node.blob`."""
-        return self._do(lambda: self._node.blob(source))
-
     def read_blob(self, blob: Blob, progress: Progress | None = None) -> memoryview:
         """Fetch a blob into memory. `progress` runs on the node's thread. See `fdn.Blob.read`."""
         return self._do(lambda: blob.read(progress))
@@ -263,25 +193,13 @@ class Node(BlockingAgreement):
         """Fetch a blob into a file. `progress` runs on the node's thread. See `fdn.Blob.save`."""
         self._do(lambda: blob.save(path, progress, hold))
 
-    def shared_buffer(self, size: int) -> memoryview:
-        """Allocate shared memory for zero-copy sends on this host. See `fdn.Node.shared_buffer`."""
-        return self._node.shared_buffer(size)
-
-    def shared_array(self, shape: "int | tuple[int, ...]", dtype: Any = "float64") -> "numpy.ndarray[Any, Any]":
-        """Allocate a numpy array in shared memory. See `fdn.Node.shared_array`."""
-        return self._node.shared_array(shape, dtype)
-
-    def flush(self, timeout: Duration | None = None) -> int:
-        """Wait until every message sent with `delivery=` is acknowledged or abandoned. See `fdn.Node.flush`."""
-        return self._do(lambda: self._node.flush(timeout))
-
     def stream(
         self,
         target: str,
         payload: Any = None,
         *,
         items: Iterable[Any] | AsyncIterable[Any] | None = None,
-        returns: type[T] | None = None,
+        returns: "TypeForm[T] | None" = None,
         timeout: Duration | None = None,
         key: Key | None = None,
         priority: int | None = None,
@@ -307,17 +225,22 @@ class Node(BlockingAgreement):
 
         return NodeStream(self, self._do(make))
 
-    def proxy(self, protocol: Callable[..., T], name: str, **options: Any) -> T:
-        """Blocking form of `fdn.Node.proxy`. The protocol may declare plain functions and iterators."""
+    @blocking_proxy
+    def proxy(self, protocol: Any, name: str, **options: Unpack[_ProxyOptions]) -> Any:
+        """Blocking form of `fdn.Node.proxy`.
+
+        A type checker accepts a Protocol with plain functions and iterators. For a Protocol with `async def` methods,
+        pass one method: `node.proxy(Math.add, "math")(2, 3)`.
+        """
         return self._node._proxy(self, protocol, name, **options)
 
     @overload
     def subscribe(
         self,
         pattern: str,
-        handler: Callable[["Event[Any] | Gap"], Any] | None = None,
+        handler: Callable[["Event[T] | Gap"], Any] | None = None,
         *,
-        payload: type[T] | None = None,
+        payload: "TypeForm[T] | None" = None,
         queue: str = "",
         policy: str = "wait",
         queue_max: int | None = None,
@@ -329,9 +252,9 @@ class Node(BlockingAgreement):
     def subscribe(
         self,
         pattern: str,
-        handler: Callable[["DurableEvent[Any]"], Any] | None = None,
+        handler: Callable[["DurableEvent[T]"], Any] | None = None,
         *,
-        payload: type[T] | None = None,
+        payload: "TypeForm[T] | None" = None,
         queue: str = "",
         policy: str = "wait",
         queue_max: int | None = None,
@@ -347,7 +270,7 @@ class Node(BlockingAgreement):
         pattern: str,
         handler: Callable[[Any], Any] | None = None,
         *,
-        payload: type[T] | None = None,
+        payload: "TypeForm[T] | None" = None,
         queue: str = "",
         policy: str = "wait",
         queue_max: int | None = None,
@@ -357,58 +280,19 @@ class Node(BlockingAgreement):
         since: "Moment | None" = None,
         backoff: Duration | None = None,
     ) -> "NodeSubscription[T] | BlockingDurableSubscription[T]":
-        """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`.
+        """Blocking form of `fdn.Node.subscribe`. Iterate over the result, or pass `handler`.
 
-        Args:
-            pattern: A subject. `*` matches one token, and a final `>` matches one or more tokens.
-            handler: A function that receives each event or `Gap` in turn, on its own thread. Its exceptions are logged.
-            payload: The payload type for iteration. None yields plain values. Events of another type are logged and
-                dropped.
-            queue: A consumer group. Each event reaches one member of the group in the whole cluster.
-            policy: The action when the queue is full: `wait`, `drop_oldest` or `drop_newest`. `wait` delays all events
-                from the publishers' nodes to this node.
-            queue_max: The queue's capacity in events. None uses `events.queue_max`.
-            retries: The number of reruns after the handler raises. The pauses double from 0.1 s to 5 s.
-                None is 0, or 5 with `durable`.
-            timeout: The time limit for the members' confirmations. None uses the node's `events.subscribe_timeout_s`; 0
-                does not wait.
-            durable: The name of a durable group on the streams that store `pattern`. See `fdn.Node.subscribe`.
-            since: Where a new durable group starts. None is the oldest stored event.
-            backoff: A durable subscription's first pause after a failure. None is 0.5 s.
+        The handler receives each event or `Gap` in turn, on its own thread. Its exceptions are logged.
         """
+        options: dict[str, Any] = {"payload": payload, "queue": queue, "policy": policy, "queue_max": queue_max}
         if durable or since is not None or backoff is not None:
             from fdn.sync.durable import subscribe_node
 
-            return self._do(
-                lambda: subscribe_node(
-                    self._node,
-                    pattern,
-                    handler,
-                    payload=payload,
-                    timeout=timeout,
-                    queue=queue,
-                    retries=retries,
-                    durable=durable,
-                    since=since,
-                    backoff=backoff,
-                    policy=policy,
-                    queue_max=queue_max,
-                )
-            )
-
-        async def subscribe() -> Subscription[Any]:
-            wanted = self._node.subscribe(
-                pattern,
-                payload=payload,
-                queue=queue,
-                policy=policy,
-                queue_max=queue_max,
-                timeout=timeout,
-            )
-            return await wanted
-
+            options |= {"retries": retries, "durable": durable, "since": since, "backoff": backoff}
+            return self._do(lambda: subscribe_node(self._node, pattern, handler, timeout=timeout, **options))
         retries = subscription_retries(retries, handler)
-        return NodeSubscription(self, self._do(subscribe), handler, retries)
+        subscription = self._do(lambda: self._node.subscribe(pattern, timeout=timeout, **options))
+        return NodeSubscription(self, subscription, handler, retries)
 
     def serve(
         self,
@@ -449,124 +333,24 @@ class Node(BlockingAgreement):
 
         self._do(serve)
 
-    def withdraw(self, name: str) -> None:
-        """Stop serving `name`, and cancel its running handlers."""
-        self._do(lambda: self._node.withdraw(name))
+    def once(self, name: str, work: Callable[[], bytes | str], **options: Unpack[_OnceOptions]) -> bytes:
+        """Blocking form of `fdn.Node.once`. `work` is a plain function, and runs on a worker thread."""
+        from contextvars import copy_context
 
-    # -- what is known
+        from fdn.transports.offload import offload
 
-    @property
-    def id(self) -> str:
-        """The node id: the name and 64 random bits."""
-        return self._node.id
-
-    @property
-    def name(self) -> str:
-        """The human-readable node name."""
-        return self._node.name
-
-    @property
-    def endpoint(self) -> str:
-        """The coordination endpoint, which other nodes join and clients connect to."""
-        return self._node.endpoint
-
-    @property
-    def endpoints(self) -> Mapping[str, str]:
-        """Channel name to advertised endpoint."""
-        return self._node.endpoints
-
-    @property
-    def node_id(self) -> str:
-        """The unique id of the node. Alias of `id`."""
-        return self.id
-
-    @property
-    def node_name(self) -> str:
-        """The name of the node. Alias of `name`."""
-        return self.name
+        return self._do(lambda: self._node.once(name, lambda: offload(copy_context().run, work), **options))
 
     @property
     def settings(self) -> Settings:
-        """The settings of the node."""
+        """The settings in force."""
         return self._node.settings
 
-    @property
-    def http(self) -> str:
-        """The node's HTTP address as `http://HOST:PORT`; empty if HTTP is off."""
-        return self._node.http
-
-    @property
-    def dns(self) -> str:
-        """The node's DNS address as `HOST:PORT`; empty if DNS is off."""
-        return self._node.dns
-
-    @property
-    def topology(self) -> Any:
-        """Blocking form of `fdn.Node.topology`."""
-        return self._agree(lambda: self._node.topology)
-
-    def neighbours(self) -> tuple[Member, ...]:
-        """Return the members to which this node has direct links."""
-        return self._node.neighbours()
-
-    def facts(self) -> Iterator[Fact]:
-        """Iterate over changes of members and links. See `fdn.Node.facts`."""
-        facts: Iterator[Fact] = Blocking(self, self._node).facts()
-        return facts
-
-    def members(self) -> tuple[Member, ...]:
-        """Return all remembered members, including dead and departed members, sorted by name."""
-        return self._node.members()
-
-    def reachable(self) -> tuple[Member, ...]:
-        """Return the members that this node can reach, including itself."""
-        return self._node.reachable()
-
-    def offers(self) -> Mapping[str, tuple[Offer, ...]]:
-        """Return the services of each living member, by node id."""
-        return self._on_loop(self._node.offers)
-
-    @property
-    def registry(self) -> Any:
-        """Blocking form of `fdn.Node.registry`. Iterate over `watch()` with `for`."""
-        return Blocking(self, self._on_loop(lambda: self._node.registry))
-
-    @property
-    def metrics(self) -> Any:
-        """The node's metrics, with a blocking `query`. See `fdn.Node.metrics`."""
-        own = self._node.metrics
-        query = Blocking(self, own).query
-        return types.SimpleNamespace(counter=own.counter, gauge=own.gauge, histogram=own.histogram, query=query)
-
-    def ping(self, node: str, channel: str = "data", timeout: Duration = 1.0) -> float:
-        """Round trip to a member on one channel, in seconds."""
-        return self._do(lambda: self._node.ping(node, channel, timeout))
-
-    def ask(self, node: str, request: str, payload: Any = None, *, timeout: Duration | None = None) -> Any:
-        """Ask a member's control plane a system request. See `fdn.Node.ask`."""
-        return self._do(lambda: self._node.ask(node, request, payload, timeout=timeout))
-
-    def ask_all(
-        self,
-        request: str,
-        payload: Any = None,
-        *,
-        members: "MemberSelection" = None,
-        merge: "Merge | None" = None,
-        initial: Any = None,
-        timeout: Duration | None = None,
-        bytes_max: int | None = None,
-    ) -> "ClusterAnswers":
-        """Send one system request to every member. `merge` runs on the node's thread. See `fdn.Node.ask_all`."""
-        return self._do(
-            lambda: self._node.ask_all(
-                request, payload, members=members, merge=merge, initial=initial, timeout=timeout, bytes_max=bytes_max
-            )
-        )
-
-    def stats(self) -> NodeStats:
-        """Counters of every component."""
-        return self._do(self._node.stats)
+    def config(self, section: "type[_Section]", /) -> "BlockingLiveConfig[_Section]":
+        """Blocking form of `fdn.Node.config`: `node.config(Shop).set(timeout_s=3, why="slow database")`."""
+        handles = SectionHandles(lambda kind: _BlockingConfig(self._do, self._node.config(kind)))
+        handle: BlockingLiveConfig[_Section] = vars(self).setdefault("config", handles.__getitem__)(section)
+        return handle
 
     # -- the thread
 
@@ -587,11 +371,18 @@ class Node(BlockingAgreement):
             future.cancel()  # an interrupt, or the timeout: nobody waits any more
             raise
 
-    def _on_loop(self, act: Callable[[], T]) -> T:
-        async def run() -> T:
-            return act()
+    def _forward(self, name: str, verb: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        if name in async_node.HANDLES:
+            return at_once(verb(self, *arguments, **options))  # over this object's own port
+        if name in _ANY_THREAD:
+            return blocking_form(self._do, verb(self._node, *arguments, **options))
+        return call_blocking(self._do, verb, self._node, *arguments, **options)
 
-        return self._do(run)
+    @functools.cached_property
+    def _port(self) -> "BlockingPort":
+        from fdn.sync.port import BlockingPort
+
+        return BlockingPort(self._do, self._node._port)
 
     def _check(self) -> asyncio.AbstractEventLoop:
         if self._pid != os.getpid():
@@ -637,6 +428,22 @@ class Node(BlockingAgreement):
                 except RuntimeError:
                     pass  # another thread was first
             self._thread.join()
+
+
+class _BlockingConfig(Blocking):
+    """A `LiveConfig` whose `now` skips the wrapping, and which a worker process can receive."""
+
+    __slots__ = ("_entered", "_handle", "_run")
+
+    def __init__(self, run: Run, handle: Any) -> None:
+        super().__init__(run, handle)
+        self.__dict__ = vars(handle)  # a forked worker removes `now` from it, and `__getattr__` takes over
+
+    def __reduce__(self) -> Any:
+        return self._handle.__reduce__()
+
+
+add_blocking_forms(Node, async_node.Node, Node._forward, of="fdn.Node", without=("aclose",))
 
 
 @atexit.register

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fdn.errors import Error
-from fdn.verbs.agreement import AgreementVerbs
+from fdn.verbs.members import MemberVerbs
 
 if TYPE_CHECKING:
     from fdn.config_file import Loaded
@@ -18,18 +18,10 @@ if TYPE_CHECKING:
     from fdn.services.config.declaring import Config
     from fdn.services.config.holder import ConfigHolder
 
-__all__ = ("ConfigVerbs", "SectionHandles", "reads_config")
+__all__ = ("ConfigVerbs", "SectionHandles")
 
 _log = logging.getLogger(__name__)
 _C = TypeVar("_C", bound="Config")
-
-
-def reads_config(target: Any) -> bool:
-    """Return whether a service is a class whose constructor may call `node.config`."""
-    if not isinstance(target, type) or "fdn.services.config.declaring" not in sys.modules:
-        return False
-    codes = (getattr(method, "__code__", None) for kind in target.__mro__ for method in vars(kind).values())
-    return any(code is not None and "config" in code.co_names for code in codes)
 
 
 class SectionHandles(dict[type, Any]):
@@ -42,7 +34,7 @@ class SectionHandles(dict[type, Any]):
         return self.setdefault(section, self._declare(section))
 
 
-class ConfigVerbs(AgreementVerbs):
+class ConfigVerbs(MemberVerbs):
     """A node as far as it runs the live configuration."""
 
     __slots__ = ("_configs", "_holders", "_is_joined", "_loaded")
@@ -65,7 +57,7 @@ class ConfigVerbs(AgreementVerbs):
             raise Error("this section was not used before the fork", hint="call node.config(...) in the parent first")
         if self._state == "stopped":
             raise self._misuse_error()
-        handle = self._config_holder().declare(section, self._ask_leaderless)
+        handle = self._config_holder().declare(section, self._port)
         if self._is_joined:
             self._tell_config("refresh")
             self._warn_of_defaults()

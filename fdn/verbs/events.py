@@ -1,7 +1,6 @@
 """To everybody who wants it: `publish`, `subscribe`, and `flush` for what is to be acknowledged."""
 
-import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Literal, overload
 
@@ -21,9 +20,8 @@ from fdn.runtime.send_options import NO_OPTIONS, Key, SendOptions
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
 
 if TYPE_CHECKING:
-    from fdn.services.streams.api import StreamAdmin
-    from fdn.services.streams.consumers.event import DurableEvent
-    from fdn.services.streams.consumers.messages import StreamAccess
+    from typing_extensions import TypeForm
+
     from fdn.services.streams.consumers.moments import Moment
     from fdn.services.streams.consumers.subscription import DurableSubscription
 
@@ -60,7 +58,20 @@ class EventVerbs(Assembly):
 
     @overload
     def publish(
-        self, subject: str, payload: Any = None, *, durable: Literal[True], **options: Any
+        self,
+        subject: str,
+        payload: Any = None,
+        *,
+        delivery: DeliveryClass | None = None,
+        causal: str | None = None,
+        confirm: bool = False,
+        key: Key | None = None,
+        priority: int | None = None,
+        latest: str | None = None,
+        when_full: WhenFull | None = None,
+        headers: Mapping[str, str] | None = None,
+        id: str | None = None,
+        durable: Literal[True],
     ) -> Awaitable[Published]: ...
 
     @overload
@@ -135,19 +146,6 @@ class EventVerbs(Assembly):
         publish = self._publish  # CPython calls a local faster than a function that is an attribute
         return publish(subject, payload)
 
-    @property
-    def streams(self) -> "StreamAdmin":
-        """The cluster's durable streams: `await node.streams.create("orders", ["orders.>"])`."""
-        from fdn.services.streams.api import StreamAdmin
-
-        return StreamAdmin(self._administer_streams)
-
-    async def _administer_streams(self, request: str, payload: dict[str, Any]) -> Any:
-        self._check_running()
-        if request.startswith("fdn.stream.group."):
-            return await self._stream_access().ask(request, payload, self.settings.calls.timeout_s)
-        return await (await self._parts.load("streaming")).administer(request, payload)
-
     async def flush(self, timeout: Duration | None = None) -> int:
         """Wait until every message sent with `delivery=` is acknowledged or abandoned.
 
@@ -171,7 +169,7 @@ class EventVerbs(Assembly):
         pattern: str,
         handler: Callable[..., Any] | None = None,
         *,
-        payload: type[T] | None = None,
+        payload: "TypeForm[T] | None" = None,
         queue: str = "",
         policy: Literal["wait"] = "wait",
         queue_max: int | None = None,
@@ -187,7 +185,7 @@ class EventVerbs(Assembly):
         pattern: str,
         handler: Callable[..., Any] | None = None,
         *,
-        payload: type[T] | None = None,
+        payload: "TypeForm[T] | None" = None,
         queue: str = "",
         policy: str,
         queue_max: int | None = None,
@@ -203,7 +201,7 @@ class EventVerbs(Assembly):
         pattern: str,
         handler: Callable[..., Any] | None = None,
         *,
-        payload: type[T] | None = None,
+        payload: "TypeForm[T] | None" = None,
         queue: str = "",
         policy: str = "wait",
         queue_max: int | None = None,
@@ -221,7 +219,7 @@ class EventVerbs(Assembly):
         pattern: str,
         handler: Callable[..., Any] | None = None,
         *,
-        payload: type[T] | None = None,
+        payload: "TypeForm[T] | None" = None,
         queue: str = "",
         policy: str = "wait",
         queue_max: int | None = None,
@@ -299,49 +297,6 @@ class EventVerbs(Assembly):
         )
         await self._events.announced(subscription, timeout)
         return subscription
-
-    def replay(
-        self,
-        pattern: str = ">",
-        *,
-        since: "Moment | None" = None,
-        until: "Moment | None" = None,
-        from_sequence: int | None = None,
-        stream: str = "",
-        speed: float | None = None,
-        follow: bool = False,
-        payload: type[T] | None = None,
-    ) -> "AsyncIterator[DurableEvent[T]]":
-        """Iterate over stored events, up to the end that each stream has when the iteration starts.
-
-        Args:
-            pattern: A subject or pattern. The events of several streams are merged by time.
-            since: The start: a time ago such as `"2h"`, a `datetime` or ISO date, seconds since 1970, or a journal
-                entry as `"journal:ID"`. None is the oldest stored event.
-            until: The end, in the forms of `since`.
-            from_sequence: The first sequence number. It needs a pattern within one stream, or `stream`.
-            stream: Read only this stream.
-            speed: 1 keeps the original pauses between events, and 10 is ten times as fast. None is full speed.
-            follow: Go on with new events.
-            payload: The payload type. None yields plain values.
-
-        Raises:
-            NotFound: No stream stores `pattern`, or retention has removed the next event.
-            BadRequest: An argument is invalid, or a payload does not fit.
-        """
-        from fdn.services.streams.consumers.replay import replay
-
-        return replay(self._stream_access(), pattern, since, until, from_sequence, stream, speed, follow, payload)
-
-    def _stream_access(self) -> "StreamAccess":
-        from fdn.services.streams.consumers.messages import StreamAccess
-
-        async def ask(request: str, payload: dict[str, Any], timeout_s: float) -> Any:
-            self._check_running()
-            return await (await self._parts.load("consumers")).access.ask(request, payload, timeout_s)
-
-        self._check_running()
-        return StreamAccess(ask, asyncio.sleep, self._wall, self.settings.calls.timeout_s)
 
     async def _subscribe_durably(
         self, pattern: str, handler: Any, timeout: Duration | None, **options: Any

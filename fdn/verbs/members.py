@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from fdn.metrics.api import Metrics
     from fdn.metrics.query import MetricsQuery, MetricsResult
     from fdn.runtime.ask_all import ClusterAnswers, MemberSelection, Merge
+    from fdn.verbs.port import NodePort
 
 __all__ = ("MemberVerbs", "NodeStats")
 
@@ -139,6 +140,12 @@ class MemberVerbs(Assembly):
         self._check_running()
         result: MetricsResult = await self._host.run((await self._parts.load("metrics")).query(query))
         return result
+
+    @functools.cached_property
+    def _port(self) -> "NodePort":
+        from fdn.verbs.port import NodePort
+
+        return NodePort(self)
 
     def facts(self) -> AsyncIterator[Fact]:
         """Iterate over changes of members and links until the node stops. A slow reader gets `FactsMissed`."""

@@ -4,7 +4,7 @@ import dataclasses
 import functools
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from threading import get_ident
-from typing import Any, overload
+from typing import TYPE_CHECKING, Any, overload
 
 import msgspec
 
@@ -24,6 +24,9 @@ from fdn.registry.matching import match_of
 from fdn.runtime.send_options import NO_OPTIONS, Key, SendOptions
 from fdn.settings.policy import Policy
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
 
 __all__ = ("RequestVerbs",)
 
@@ -103,7 +106,7 @@ class RequestVerbs(Assembly):
         target: str,
         payload: Any = None,
         *,
-        returns: type[T] | None = None,
+        returns: "TypeForm[T] | None" = None,
         timeout: Duration | None = None,
         retry: Retry | int | None = None,
         items: Items | None = None,
@@ -169,7 +172,7 @@ class RequestVerbs(Assembly):
         payload: Any = None,
         *,
         items: Items | None = None,
-        returns: type[T] | None = None,
+        returns: "TypeForm[T] | None" = None,
         timeout: Duration | None = None,
         key: Key | None = None,
         priority: int | None = None,

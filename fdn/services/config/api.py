@@ -3,16 +3,30 @@
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
-from typing import Any, Generic, Literal, TypeAlias, TypeVar
-
-import msgspec
+from collections.abc import AsyncIterator, Collection, Mapping
+from typing import Any, Generic, TypeVar, cast
 
 from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, ConfigError, Error
+from fdn.handle import Handle
+from fdn.port import A, Port
 from fdn.services.config.declaring import Config, Secret, report_reads
 from fdn.services.config.mirror import WorkerMirror
-from fdn.services.config.model import MergeConflict, ValueChange
+from fdn.services.config.model import ValueChange
+from fdn.services.config.requests import (
+    ConfigHistory,
+    ConfigQuery,
+    ConfigRelease,
+    ConfigWrite,
+    DiffConfig,
+    ExplainConfig,
+    GetConfig,
+    OverrideConfig,
+    PromoteConfig,
+    RevealConfig,
+    RollbackConfig,
+    SetConfig,
+)
 from fdn.services.config.schema import ConfigSchema, plain
 
 __all__ = ("ClusterConfig", "ConfigRelease", "LiveConfig")
@@ -20,45 +34,21 @@ __all__ = ("ClusterConfig", "ConfigRelease", "LiveConfig")
 _log = logging.getLogger(__name__)
 _log = logging.getLogger(__name__)
 _C = TypeVar("_C", bound=Config)
-_Ask: TypeAlias = Callable[[str, dict[str, Any], float | None], Awaitable[Any]]
 
 
-class ConfigRelease(msgspec.Struct, frozen=True):
-    """One change of the configuration. Its secrets are masked.
+class ClusterConfig(Handle, Generic[_C]):
+    """Reads and changes one section of the live configuration: `client.config(Shop)`. Paths may omit the section.
 
     Attributes:
-        number: The release number; 0 for a pending edit or an override.
-        state: `stable`, `trial`, `reverted`, `pending` (eventual paths, set without a majority) or `override`.
-        at: The time of the change, in seconds since 1970.
-        author: The name of the key that made the change. Without keys, the caller's own description.
-        why: The author's reason.
-        evidence: The reason why a trial ended, with its figures.
-        changes: Each `path` with `before` and `after`. `msgspec.UNSET` means that the layer has no value.
-        conflicts: Each merged `path` with its `policy`, and the values `ours`, `theirs` and `kept`.
-        nodes: The nodes that got the change. Empty in the history.
-        silent: The members that did not answer. They check the change before they apply it.
-        notes: Reasons why the change is not in force, or not on the disk, everywhere.
+        now: The current immutable snapshot. On a client, the first read fetches it and starts a watch, and secrets are
+            masked. That read blocks `fdn.Client` for one round trip, unless it directly follows `await get()`.
     """
 
-    number: int
-    state: Literal["stable", "trial", "reverted", "pending", "override"]
-    at: float
-    author: str
-    why: str
-    evidence: str
-    changes: tuple[ValueChange, ...]
-    conflicts: tuple[MergeConflict, ...]
-    nodes: tuple[str, ...] = ()
-    silent: tuple[str, ...] = ()
-    notes: tuple[str, ...] = ()
+    now: _C
 
-
-class ClusterConfig(Generic[_C]):
-    """Reads and changes one section of the live configuration: `client.config(Shop)`. Paths may omit the section."""
-
-    def __init__(self, schema: ConfigSchema, ask: _Ask, poll: _Ask | None = None) -> None:
+    def __init__(self, schema: ConfigSchema, ask: Port, poll: Port | None = None) -> None:
         self._schema = schema
-        self._ask = ask
+        self._port = ask
         self._poll = poll or ask  # asks again after an outage
 
     def __repr__(self) -> str:
@@ -66,7 +56,7 @@ class ClusterConfig(Generic[_C]):
 
     async def get(self) -> _C:
         """Return a snapshot of the values that a node runs. A client gets the secrets masked."""
-        answer = await self._request("get", path=self._schema.name)
+        answer = await self._ask(GetConfig(self._schema.name))
         if answer.get("cut_off"):
             _log.warning("section %s has its defaults, because the node has not met its cluster", self._schema.name)
         snapshot: _C = self._schema.build(_values(answer))
@@ -74,13 +64,13 @@ class ClusterConfig(Generic[_C]):
 
     async def watch(self) -> AsyncIterator[_C]:
         """Yield the current snapshot, then the newest snapshot after each change. The watch survives node failures."""
-        answer, last = await self._request("get", path=self._schema.name), None
+        answer, last = await self._ask(GetConfig(self._schema.name)), None
         while True:
             seen = [(row["value"], row["secret"] and row["at"]) for row in answer["values"]]  # all masks are equal
             if seen != last and not (last and answer.get("cut_off")):  # such a node knows only the defaults
                 last = seen
                 yield self._schema.build(_values(answer))
-            answer = await self._poll("fdn.config.get", {"path": self._schema.name, "after": answer["token"]}, None)
+            answer = await self._ask(GetConfig(self._schema.name, after=answer["token"]), self._poll)
 
     async def set(
         self,
@@ -114,9 +104,9 @@ class ClusterConfig(Generic[_C]):
             NoQuorum: There is no majority, and a path is not `eventual`.
         """
         options = {"why": why, "unset": unset, "node": node, "base": base, "first": first, "watch": watch}
-        paths = list(map(self._schema.path, [unset] if isinstance(unset, str) else unset))
-        payload = {"values": self._written(values, fields, options), "unset": paths, "base": base, "first": first}
-        return await self._write("set", why=why, node=node, watch_s=to_seconds("watch", watch), **payload)
+        paths = tuple(map(self._schema.path, [unset] if isinstance(unset, str) else unset))
+        written, watch_s = self._written(values, fields, options), to_seconds("watch", watch)
+        return await self._write(SetConfig(written, paths, why=why, node=node, base=base, first=first, watch_s=watch_s))
 
     async def override(
         self,
@@ -130,31 +120,31 @@ class ClusterConfig(Generic[_C]):
     ) -> ConfigRelease:
         """Set values above all layers for `ttl`, on the reachable nodes or on `node`. This needs no majority."""
         written = self._written(values, fields, {"ttl": ttl, "why": why, "node": node})
-        return await self._write("override", values=written, ttl_s=to_seconds("ttl", ttl), why=why, node=node)
+        return await self._write(OverrideConfig(written, ttl_s=to_seconds("ttl", ttl), why=why, node=node))
 
     async def rollback(self, release: int | None = None, *, why: str = "") -> ConfigRelease:
         """Return all sections to a release. Without a number, revert the trial or undo the last release."""
-        return await self._write("rollback", release=release, why=why)
+        return await self._write(RollbackConfig(release=release, why=why))
 
     async def promote(self, *, why: str = "") -> ConfigRelease:
         """Give the release on trial to all nodes at once."""
-        return await self._write("promote", why=why)
+        return await self._write(PromoteConfig(why=why))
 
     async def history(self, limit: int = 20) -> list[ConfigRelease]:
         """Return the releases that changed this section, newest first."""
-        return msgspec.convert(await self._request("history", path=self._schema.name, limit=limit), list[ConfigRelease])
+        return await self._ask(ConfigHistory(self._schema.name, limit=limit))
 
     async def diff(self, old: int, new: int | None = None) -> list[ValueChange]:
         """Return this section's changes between two releases. `new` defaults to the stable release."""
-        return msgspec.convert(await self._request("diff", path=self._schema.name, old=old, new=new), list[ValueChange])
+        return await self._ask(DiffConfig(self._schema.name, old=old, new=new))
 
     async def explain(self, path: str, *, node: str = "") -> dict[str, Any]:
         """Return a path's `value`, `layer`, `source`, `release`, `author` and `why`, and the layers `below`."""
-        return dict(await self._request("explain", path=self._schema.path(path), node=node))
+        return await self._ask(ExplainConfig(self._schema.path(path), node=node))
 
     async def reveal(self, path: str) -> Any:
         """Return a secret as plain data. With keys, the caller needs the rule `admin secrets.PATH`."""
-        return await self._request("reveal", path=self._schema.path(path))
+        return await self._ask(RevealConfig(self._schema.path(path)))
 
     def _written(self, values: Any, fields: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
         schema, written = self._schema, {}
@@ -175,11 +165,12 @@ class ClusterConfig(Generic[_C]):
                 raise ConfigError(f"{path}: {error}") from None
         return dict(schema.flatten(written))
 
-    async def _write(self, verb: str, **payload: Any) -> ConfigRelease:
-        return msgspec.convert(await self._request(verb, **payload), ConfigRelease)
+    async def _write(self, request: ConfigWrite[ConfigRelease]) -> ConfigRelease:
+        return await self._ask(request)
 
-    async def _request(self, verb: str, **payload: Any) -> Any:
-        return await self._ask(f"fdn.config.{verb}", payload, None)
+    async def _ask(self, request: ConfigQuery[A] | ConfigWrite[A], port: Port | None = None) -> A:
+        request.timeout_s = self._port.node_timeout_s()
+        return await (port or self._port).ask(request)
 
 
 class LiveConfig(ClusterConfig[_C]):
@@ -194,7 +185,7 @@ class LiveConfig(ClusterConfig[_C]):
 
     now: _C
 
-    def __init__(self, schema: ConfigSchema, ask: _Ask, mirror: WorkerMirror) -> None:
+    def __init__(self, schema: ConfigSchema, ask: Port, mirror: WorkerMirror) -> None:
         super().__init__(schema, ask)
         self._mirror = mirror
         self._values: dict[str, Any] = {}
@@ -242,9 +233,7 @@ class LiveConfig(ClusterConfig[_C]):
     def _follow_mirror(self) -> None:
         """Become a worker's handle."""
         if not self._is_closed:
-            vars(self).update(
-                _ask=_refuse, _counter=self._mirror.counter, _latest=(-1, vars(self).pop("now", self.now))
-            )
+            vars(self).update(_counter=self._mirror.counter, _latest=(-1, vars(self).pop("now", self.now)))
             self.__class__ = _WorkerConfig
 
 
@@ -265,7 +254,11 @@ class _WorkerConfig(LiveConfig[_C]):
         return snapshot
 
     async def watch(self) -> AsyncIterator[_C]:
-        yield await _refuse()
+        await self._ask(GetConfig())
+        yield self.now
+
+    async def _ask(self, request: ConfigQuery[A] | ConfigWrite[A], port: Port | None = None) -> A:
+        raise Error("a worker process can only read `now`", hint="use the node's process, or an fdn.Client")
 
 
 def _attach(kind: type[_C], address: tuple[str, int], values: dict[str, Any]) -> LiveConfig[_C]:
@@ -275,15 +268,11 @@ def _attach(kind: type[_C], address: tuple[str, int], values: dict[str, Any]) ->
     except OSError as error:
         _log.warning("this worker gets no changes of %s, because its node is out of reach: %s", schema.name, error)
         mirror = WorkerMirror(list(values))
-    handle = LiveConfig[_C](schema, _refuse, mirror)
+    handle = LiveConfig[_C](schema, cast("Port", None), mirror)  # a worker sends no request
     handle._values, handle.now = values, schema.build(values)
     handle._follow_mirror()
     return handle
 
 
-async def _refuse(*request: Any) -> Any:
-    raise Error("a worker process can only read `now`", hint="use the node's process, or an fdn.Client")
-
-
-def _values(answer: Mapping[str, Any]) -> dict[str, Any]:
+def _values(answer: dict[str, Any]) -> dict[str, Any]:
     return {row["path"]: row["value"] for row in answer["values"]}

@@ -1,19 +1,76 @@
-"""The payloads of the `fdn.config.*` requests, which `docs/spec/0001-wire.md` lists."""
+"""The `fdn.config.*` requests, which `docs/spec/0001-wire.md` lists."""
 
-from typing import Annotated, Any, TypeAlias
+from typing import Annotated, Any, Final, Literal, TypeAlias
 
 import msgspec
 
 from fdn.durations import NO_LIMIT_S
+from fdn.parts import Permission
+from fdn.port import A, Request, request
+from fdn.services.config.model import MergeConflict, ValueChange
 
-__all__ = ("ConfigQuery", "ConfigWrite")
+__all__ = (
+    "ConfigDrift",
+    "ConfigHistory",
+    "ConfigQuery",
+    "ConfigRelease",
+    "ConfigStatus",
+    "ConfigWrite",
+    "DiffConfig",
+    "DropConfig",
+    "ExplainConfig",
+    "FixConfig",
+    "GetConfig",
+    "KeepConfig",
+    "LearnConfig",
+    "OverrideConfig",
+    "PromoteConfig",
+    "RevealConfig",
+    "RollbackConfig",
+    "SetConfig",
+    "SuggestConfig",
+)
 
 _Name: TypeAlias = Annotated[str, msgspec.Meta(max_length=256)]
 _Number: TypeAlias = Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
 _Seconds: TypeAlias = Annotated[float, msgspec.Meta(gt=0, le=NO_LIMIT_S)]
+_Report: TypeAlias = dict[str, Any]
+_READ: Final = Permission("admin", "config.read")
+_SET: Final = Permission("admin", "config.set")
+_OVERRIDE: Final = Permission("admin", "config.override")
 
 
-class ConfigQuery(msgspec.Struct, forbid_unknown_fields=True):
+class ConfigRelease(msgspec.Struct, frozen=True):
+    """One change of the configuration. Its secrets are masked.
+
+    Attributes:
+        number: The release number; 0 for a pending edit or an override.
+        state: `stable`, `trial`, `reverted`, `pending` (eventual paths, set without a majority) or `override`.
+        at: The time of the change, in seconds since 1970.
+        author: The name of the key that made the change. Without keys, the caller's own description.
+        why: The author's reason.
+        evidence: The reason why a trial ended, with its figures.
+        changes: Each `path` with `before` and `after`. `msgspec.UNSET` means that the layer has no value.
+        conflicts: Each merged `path` with its `policy`, and the values `ours`, `theirs` and `kept`.
+        nodes: The nodes that got the change. Empty in the history.
+        silent: The members that did not answer. They check the change before they apply it.
+        notes: Reasons why the change is not in force, or not on the disk, everywhere.
+    """
+
+    number: int
+    state: Literal["stable", "trial", "reverted", "pending", "override"]
+    at: float
+    author: str
+    why: str
+    evidence: str
+    changes: tuple[ValueChange, ...]
+    conflicts: tuple[MergeConflict, ...]
+    nodes: tuple[str, ...] = ()
+    silent: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+
+
+class ConfigQuery(Request[A], forbid_unknown_fields=True):
     """The fields of the requests that change nothing."""
 
     path: _Name = ""
@@ -26,10 +83,10 @@ class ConfigQuery(msgspec.Struct, forbid_unknown_fields=True):
     timeout_s: _Seconds = 5.0
 
 
-class ConfigWrite(msgspec.Struct, forbid_unknown_fields=True):
+class ConfigWrite(Request[A], forbid_unknown_fields=True):
     """The fields of the requests that change the configuration."""
 
-    values: dict[_Name, Any] = {}
+    values: dict[_Name, Any] = {}  # noqa: RUF012
     unset: tuple[_Name, ...] = ()
     path: _Name = ""
     node: _Name = ""
@@ -45,3 +102,83 @@ class ConfigWrite(msgspec.Struct, forbid_unknown_fields=True):
     def key(self, path: str) -> str:
         """Return the key of a path in the layer that the request addresses."""
         return f"{path}@{self.node}" if self.node else path
+
+
+@request("fdn.config.get", _READ)
+class GetConfig(ConfigQuery[_Report]):
+    """Asks for the running values under `path`. With `after`, the answer waits for a change."""
+
+
+@request("fdn.config.explain", _READ)
+class ExplainConfig(ConfigQuery[_Report]):
+    """Asks for the layers of one value."""
+
+
+@request("fdn.config.status", _READ)
+class ConfigStatus(ConfigQuery[_Report]):
+    """Asks for the release, the trial, the overrides, and the release of each node."""
+
+
+@request("fdn.config.history", _READ)
+class ConfigHistory(ConfigQuery[list[ConfigRelease]]):
+    """Asks for the releases that touch `path`, newest first."""
+
+
+@request("fdn.config.diff", _READ)
+class DiffConfig(ConfigQuery[list[ValueChange]]):
+    """Asks for the changes from release `old` to release `new`."""
+
+
+@request("fdn.config.drift", _READ)
+class ConfigDrift(ConfigQuery[_Report]):
+    """Asks for the values that differ from the desired ones, and for unread paths."""
+
+
+@request("fdn.config.suggest", _READ)
+class SuggestConfig(ConfigQuery[_Report]):
+    """Asks for the experiments on `path`, and the next value to try."""
+
+
+@request("fdn.config.reveal", Permission("admin", "secrets.{path}"), audited=True)
+class RevealConfig(ConfigQuery[Any]):
+    """Asks for one value, unmasked."""
+
+
+@request("fdn.config.set", _SET, audited=True)
+class SetConfig(ConfigWrite[ConfigRelease]):
+    """Makes one release of `values` and `unset`."""
+
+
+@request("fdn.config.rollback", _SET, audited=True)
+class RollbackConfig(ConfigWrite[ConfigRelease]):
+    """Returns to `release`, or undoes the trial or the last release."""
+
+
+@request("fdn.config.promote", _SET, audited=True)
+class PromoteConfig(ConfigWrite[ConfigRelease]):
+    """Gives the release on trial to all nodes."""
+
+
+@request("fdn.config.keep", _SET, audited=True)
+class KeepConfig(ConfigWrite[ConfigRelease]):
+    """Releases the overrides under `path`."""
+
+
+@request("fdn.config.fix", _SET, audited=True)
+class FixConfig(ConfigWrite[_Report]):
+    """Mends the drift under `path`."""
+
+
+@request("fdn.config.learn", _SET, audited=True)
+class LearnConfig(ConfigWrite[_Report]):
+    """Starts the experiments on `path`. An empty path stops them."""
+
+
+@request("fdn.config.override", _OVERRIDE, audited=True)
+class OverrideConfig(ConfigWrite[ConfigRelease]):
+    """Sets `values` above all layers for `ttl_s`."""
+
+
+@request("fdn.config.drop", _OVERRIDE, audited=True)
+class DropConfig(ConfigWrite[_Report]):
+    """Discards the overrides under `path`."""

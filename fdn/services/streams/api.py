@@ -2,12 +2,14 @@
 
 import builtins
 import dataclasses
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from fdn._dataclass import dataclass
 from fdn.durations import Duration, to_seconds
 from fdn.errors import ConfigError
+from fdn.handle import Handle
+from fdn.port import Port
 
 __all__ = ("StreamAdmin", "StreamInfo")
 
@@ -53,11 +55,11 @@ class StreamInfo:
     problem: str
 
 
-class StreamAdmin:
+class StreamAdmin(Handle):
     """Manages the cluster's durable streams: `node.streams`. Changes need a majority of the consensus voters."""
 
-    def __init__(self, ask: Callable[[str, dict[str, Any]], Awaitable[Any]]) -> None:
-        self._ask = ask
+    def __init__(self, ask: Port) -> None:
+        self._ask = ask.send
 
     def __repr__(self) -> str:
         return "<durable streams>"

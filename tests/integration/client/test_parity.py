@@ -22,7 +22,7 @@ from fdn.client.verbs import resolved as done
 
 # Every difference, with its reason. docs/reference/nodes-and-clients.md shows them to users.
 ONLY_NODES = {
-    "membership": "start stop leave drain join wait_stopped name endpoints settings http dns topology",
+    "membership": "start stop leave drain retire join wait_stopped name endpoints settings http dns topology",
     "a member's local state": "facts offers registry stats metrics ask ask_all withdraw",
     "large objects": "blob shared_array shared_buffer",
     "a member's send queues": "call.policy call.when_full stream.when_full cast.when_full cast.latest "

@@ -10,8 +10,19 @@ import msgspec
 
 from fdn.errors import BadRequest, Error
 from fdn.metrics.query import QUERY, MetricsResult
+from fdn.port import A, Request
 
-__all__ = ("Parameters", "SystemAsk", "ask_each", "call_figures", "given", "metrics", "rounded", "selection")
+__all__ = (
+    "Parameters",
+    "SystemAsk",
+    "ask_each",
+    "ask_typed",
+    "call_figures",
+    "given",
+    "metrics",
+    "rounded",
+    "selection",
+)
 
 Parameters: TypeAlias = Mapping[str, str]
 
@@ -23,6 +34,11 @@ class SystemAsk(Protocol):
     """Sends a system request to the serving node, or to the member named `node`."""
 
     async def __call__(self, request: str, payload: Any = None, *, node: str | None = None) -> Any: ...
+
+
+async def ask_typed(ask: SystemAsk, request: Request[A]) -> A:
+    """Send a typed request to the serving node."""
+    return request.read_answer(await ask(request.NAME, request.to_payload()))
 
 
 def given(parameters: Mapping[str, Any], *names: str) -> dict[str, Any]:

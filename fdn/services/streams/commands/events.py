@@ -52,12 +52,11 @@ def tell(invocation: Invocation, /, key: str, since: str, limit: int) -> None:
     KEY is a trace id, a header value or a subject token. In durable streams, it also matches an event's key, its id and
     any value in its payload. The story includes the whole trace of each match.
     """
-    from fdn.services.streams.consumers.clients import client_access
     from fdn.services.streams.consumers.story import story
-    from fdn.sync.agreement import blocking_on_client
+    from fdn.sync.blocking import at_once
 
     with connected(invocation) as client:
-        found = blocking_on_client(story(client_access(client.call, client.timeout), key, since, limit), False)
+        found = at_once(story(client._port, key, since, limit))
     note_missing(found)
     if found["truncated"]:
         note("note: older entries are left out; raise --limit, or use a more specific key")

@@ -5,16 +5,21 @@ import heapq
 import logging
 import math
 from collections.abc import AsyncIterator, Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
+from fdn.client.decoded import Decoded
 from fdn.context import loop_time
 from fdn.errors import BadRequest, Error, NotFound
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.subjects import valid_pattern
+from fdn.port import Port
 from fdn.services.streams.consumers.event import DurableEvent, opened, unpack_events
 from fdn.services.streams.consumers.messages import POLL_S, StreamAccess, is_passing
 from fdn.services.streams.consumers.moments import Moment, resolve_moment
 from fdn.services.streams.records import StoredEvent
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
 
 __all__ = ("ReplayCursor", "find_streams", "replay")
 
@@ -92,23 +97,41 @@ async def find_streams(access: StreamAccess, pattern: str) -> list[str]:
 
 
 async def replay(
-    access: StreamAccess,
+    port: Port,
     pattern: str = ">",
+    *,
     since: Moment | None = None,
     until: Moment | None = None,
     from_sequence: int | None = None,
     stream: str = "",
     speed: float | None = None,
     follow: bool = False,
-    payload: Any = None,
-) -> AsyncIterator[DurableEvent[Any]]:
-    """Yield stored events. `fdn.Node.replay` describes the arguments."""
+    payload: "TypeForm[Decoded] | None" = None,
+) -> AsyncIterator[DurableEvent[Decoded]]:
+    """Iterate over stored events, up to the end that each stream has when the iteration starts.
+
+    Args:
+        pattern: A subject or pattern. The events of several streams are merged by time.
+        since: The start: a time ago such as `"2h"`, a `datetime` or ISO date, seconds since 1970, or a journal
+            entry as `"journal:ID"`. None is the oldest stored event.
+        until: The end, in the forms of `since`.
+        from_sequence: The first sequence number. It needs a pattern within one stream, or `stream`.
+        stream: Read only this stream.
+        speed: 1 keeps the original pauses between events, and 10 is ten times as fast. None is full speed.
+        follow: Go on with new events.
+        payload: The payload type. None yields plain values.
+
+    Raises:
+        NotFound: No stream stores `pattern`, or retention has removed the next event.
+        BadRequest: An argument is invalid, or a payload does not fit.
+    """
+    access = StreamAccess(port.send, port.sleep, port.wall, port.timeout_s)
     valid_pattern(pattern)
     if from_sequence is not None and (type(from_sequence) is not int or from_sequence < 1):
         raise BadRequest(f"from_sequence={from_sequence!r}", hint="expected a whole number, 1 or more")
     if speed is not None and (type(speed) not in (int, float) or not speed > 0):
         raise BadRequest(f"speed={speed!r}", hint="expected a number above 0; 1 is real time, and None is full speed")
-    decoder = PLAIN if payload is None else decoder_for(payload)
+    decoder = PLAIN if payload is None else decoder_for(payload)  # type: ignore[arg-type]
     since_at = 0.0 if since is None else await resolve_moment("since", since, access)
     until_at = math.inf if until is None else await resolve_moment("until", until, access)
     names = [stream] if stream else await find_streams(access, pattern)

@@ -10,6 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, Error
+from fdn.port import Port
 from fdn.services.streams.consumers.event import DurableEvent, opened, traced_meta
 from fdn.services.streams.consumers.messages import StreamAccess
 from fdn.services.streams.consumers.moments import Moment, resolve_moment
@@ -24,12 +25,13 @@ _BLANK: Final = dict.fromkeys(
 ) | dict.fromkeys(("stream", "sequence", "payload"))
 
 
-async def story(access: StreamAccess, key: str, since: Moment, limit: int) -> dict[str, Any]:
+async def story(port: Port, key: str, since: Moment, limit: int) -> dict[str, Any]:
     """Return `entries`, the newest `limit` in order, with `truncated` and the `missing` members and streams."""
     if not key.strip():
         raise BadRequest("the key is empty", hint="pass a trace id, or a value such as an order number")
     if found := re.fullmatch(r"00-([0-9a-f]{32})-[0-9a-f]{16}-[0-9a-f]{2}", key):
         key = found[1]
+    access = StreamAccess(port.send, port.sleep, port.wall, port.timeout_s)
     search = _Search(access, await resolve_moment("since", since, access), limit)
     events = await search.events([key])
     spans = await search.spans(key, [event.trace_id for event in events])

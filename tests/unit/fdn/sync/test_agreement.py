@@ -51,7 +51,7 @@ def test_a_lock_that_was_lost(agreeing: fdn.sync.Node):
     def work() -> None:
         with agreeing.lock("lost") as held:
             held.release()
-            held._thing.release = lost
+            held._handle.release = lost
 
     with pytest.raises(Conflict, match="was lost"):
         work()

@@ -29,10 +29,13 @@ async def test_an_imported_class_checks_releases_before_its_first_use():
 async def test_the_constructor_of_a_new_nodes_service_reads_the_release():
     app, sizes = fdn.App("pool"), []
 
+    def size_at(node):
+        return node.config(Unused).now.size
+
     @app.service("pool")
     class Pool:
         def __init__(self, node: fdn.Node):
-            sizes.append(node.config(Unused).now.size)
+            sizes.append(size_at(node))
 
         def use(self): ...
 

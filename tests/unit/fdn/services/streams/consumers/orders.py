@@ -15,7 +15,7 @@ async def ordering(count=1, events=(), *, consumers=None, **stream):
 
 
 async def ask(node, verb, **fields):
-    return await node._stream_access().ask(f"fdn.stream.{verb}", {"stream": "orders", **fields}, 30)
+    return await node._port.send(f"fdn.stream.{verb}", {"stream": "orders", **fields}, 30)
 
 
 async def group(node, *names):

@@ -16,7 +16,7 @@ async def test_streams_merge_by_time_from_any_start_and_at_any_speed():
             node._journal.write("config", str(number), "changed")
             await node.publish(subject, number)
             await cluster.advance(1)
-        (entry,) = (await node._stream_access().ask("fdn.journal.read", {"subject": "1"}, 5))["entries"]
+        (entry,) = (await node._port.send("fdn.journal.read", {"subject": "1"}, 5))["entries"]
         for pattern, options, numbers, seconds in [
             (">", {"since": "3.5s", "until": 1.5}, [1, 2], 0),
             (">", {"since": f"journal:{entry['id']}"}, [1, 2, 3], 0),

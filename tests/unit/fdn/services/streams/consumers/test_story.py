@@ -27,7 +27,7 @@ async def test_a_key_finds_its_events_and_what_they_caused_on_all_nodes():
             await n1.call("look", headers={"order": order})
             await cluster.advance(1)
             await n1.publish("mail", headers={"order": order})
-        rows = (await story(n1._stream_access(), "4711", "1h", 100))["entries"]
+        rows = (await story(n1._port, "4711", "1h", 100))["entries"]
         assert [(it["kind"], it["target"], it["node"], bool(it["error"])) for it in rows] == [
             ("stored", "orders.new", "n1", False),
             ("event", "orders.new", "n2", True),
@@ -37,7 +37,7 @@ async def test_a_key_finds_its_events_and_what_they_caused_on_all_nodes():
             ("call", "look", "n2", False),
             ("event", "mail", "n2", False),
         ]
-        by_trace = await story(n2._stream_access(), rows[0]["trace_id"], "1h", 4)
+        by_trace = await story(n2._port, rows[0]["trace_id"], "1h", 4)
         assert (by_trace["entries"], by_trace["truncated"]) == (rows[1:5], True)
 
 

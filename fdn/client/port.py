@@ -1,0 +1,41 @@
+"""The port of a client's handles: requests go to the connected node. It loads with the first handle."""
+
+import time
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any
+
+from fdn.client.verbs import node_timeout_s, resolved
+from fdn.port import Port
+
+if TYPE_CHECKING:
+    from fdn.client.agreement import AgreeingDriver
+
+__all__ = ("ClientPort",)
+
+
+class ClientPort(Port):
+    """Serves both clients. On the blocking client, its coroutines never suspend."""
+
+    def __init__(self, client: "AgreeingDriver[Any]") -> None:
+        super().__init__()
+        self.client = client
+
+    async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
+        return await resolved(self.client.call(name, payload, timeout=timeout_s, channel="coordination"))
+
+    async def sleep(self, seconds: float) -> None:
+        await resolved(self.client._do(self.client._verbs.sleep(seconds)))
+
+    def spawn(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Run `work` in the background: as a task, or on a thread of the blocking client."""
+        self.client._in_background(work)
+
+    def wall(self) -> float:
+        return time.time()
+
+    @property
+    def timeout_s(self) -> float:
+        return self.client.timeout
+
+    def node_timeout_s(self, timeout_s: float | None = None) -> float:
+        return node_timeout_s(super().node_timeout_s(timeout_s))

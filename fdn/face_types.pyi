@@ -1,0 +1,1076 @@
+"""The types of the members that `fdn.faces` and `fdn.sync.blocking` add at run time.
+
+`python3 -m tools docs --write` generates this file. Change the asyncio classes instead.
+"""
+
+import builtins
+import random
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Generator, Iterable, Mapping, Sequence
+from types import TracebackType
+from typing import Any, Generic, Literal, Self, TypedDict, overload
+
+import numpy
+from typing_extensions import TypeForm
+
+from fdn.assembly import TransportFactory
+from fdn.blobs.blobs import BlobSource
+from fdn.client.decoded import Decoded
+from fdn.client.kv import ClientChange, ClientRow, ClientTxnResult
+from fdn.client.kv import T as T_
+from fdn.client.port import ClientPort
+from fdn.consensus.machine import Add, Compare, Delete, Get, Guard, KeyChange, KeyValue, Put, TxnResult
+from fdn.coordination.election import Leader
+from fdn.coordination.kv import Consistency, Guarding, T
+from fdn.coordination.lease import LeaseState
+from fdn.coordination.messages import LineShown
+from fdn.coordination.quorum import QuorumRow
+from fdn.coordination.rows import Storable
+from fdn.durations import Duration
+from fdn.events.delivery.classes import DeliveryClass
+from fdn.handlers.draining import DrainReport
+from fdn.messages.blob import Blob
+from fdn.messages.interceptors import Interceptor
+from fdn.messages.observers import Observer
+from fdn.messages.offers import Offer
+from fdn.messages.published import Published
+from fdn.metrics.api import CounterMetric, GaugeMetric, MetricFamily
+from fdn.metrics.histogram import HistogramMetric
+from fdn.metrics.query import MetricsResult
+from fdn.moments import Moment as Moment_
+from fdn.port import Port
+from fdn.registry.check import Looking
+from fdn.registry.index import Change
+from fdn.registry.instance import Instance
+from fdn.runtime.ask_all import ClusterAnswers, MemberSelection, Merge
+from fdn.runtime.facts import Fact
+from fdn.runtime.hand_over import PendingMove, RetireReport
+from fdn.runtime.send_options import Key
+from fdn.runtime.view import Member
+from fdn.services.config.api import _C as _C_
+from fdn.services.config.api import ClusterConfig
+from fdn.services.config.clients import _C
+from fdn.services.config.model import ValueChange
+from fdn.services.config.requests import ConfigRelease
+from fdn.services.streams.api import StreamAdmin, StreamInfo
+from fdn.services.streams.consumers.event import DurableEvent
+from fdn.services.streams.consumers.moments import Moment
+from fdn.settings import Settings
+from fdn.verbs.members import NodeStats
+from fdn.verbs.options import WhenFull
+
+class SettingOverrides(TypedDict, total=False):
+    name: Any
+    cluster: Any
+    bind: Any
+    advertise: Any
+    join: Any
+    join_timeout_s: Any
+    expect: Any
+    data_dir: Any
+    key_file: Any
+    audit_file: Any
+    insecure: Any
+    http: Any
+    dns: Any
+    open_catalog: Any
+    preset: Any
+    drain_timeout_s: Any
+    stop_timeout_s: Any
+    role: Any
+    tags: Any
+    topology: Any
+    links: Any
+    data: Any
+    calls: Any
+    events: Any
+    delivery: Any
+    blobs: Any
+    shared: Any
+    discovery: Any
+    overlay: Any
+    relay: Any
+    consensus: Any
+    replicas: Any
+    registry: Any
+    facts: Any
+    log: Any
+    services: Any
+    federation: Any
+    streams: Any
+    parts: Any
+
+class NodeOptions(SettingOverrides, total=False):
+    settings: Settings | None
+    interceptors: Sequence[Interceptor]
+    observers: Sequence[Observer]
+    control: str
+    transport: TransportFactory | None
+    rng: random.Random | None
+    wall: Callable[[], float]
+
+class NodeHandles:
+    def replay(
+        self,
+        pattern: str = ...,
+        *,
+        since: Moment | None = ...,
+        until: Moment | None = ...,
+        from_sequence: int | None = ...,
+        stream: str = ...,
+        speed: float | None = ...,
+        follow: bool = ...,
+        payload: TypeForm[Decoded] | None = ...,
+    ) -> AsyncIterator[DurableEvent[Decoded]]:
+        """Iterate over stored events, up to the end that each stream has when the iteration starts."""
+    @property
+    def streams(self) -> StreamAdmin:
+        """Manages the cluster's durable streams: `node.streams`. Changes need a majority of the consensus voters."""
+
+class ClientHandles:
+    def config(self, section: type[_C]) -> ClusterConfig[_C]:
+        """Return a section of the live configuration: `client.config(Shop).now.timeout_s`."""
+    def replay(
+        self,
+        pattern: str = ...,
+        *,
+        since: Moment | None = ...,
+        until: Moment | None = ...,
+        from_sequence: int | None = ...,
+        stream: str = ...,
+        speed: float | None = ...,
+        follow: bool = ...,
+        payload: TypeForm[Decoded] | None = ...,
+    ) -> AsyncIterator[DurableEvent[Decoded]]:
+        """Iterate over stored events, up to the end that each stream has when the iteration starts."""
+    @property
+    def streams(self) -> StreamAdmin:
+        """Manages the cluster's durable streams: `node.streams`. Changes need a majority of the consensus voters."""
+
+class BlockingNodeVerbs:
+    def ask(self, node: str, request: str, payload: Any = ..., *, timeout: Duration | None = ...) -> Any:
+        """Send a system request, such as `fdn.node.info`, to one member."""
+    def ask_all(
+        self,
+        request: str,
+        payload: Any = ...,
+        *,
+        members: MemberSelection = ...,
+        merge: Merge | None = ...,
+        initial: Any = ...,
+        timeout: Duration | None = ...,
+        bytes_max: int | None = ...,
+    ) -> ClusterAnswers:
+        """Send one system request to every member, this node included, and account for each of them."""
+    def barrier(
+        self, name: str, parties: int, *, party: str = ..., ttl: Duration | None = ..., timeout: Duration | None = ...
+    ) -> BlockingBarrier:
+        """Return a reusable barrier."""
+    def blob(self, source: BlobSource) -> Blob:
+        """Create a blob: a large object that other nodes fetch on demand."""
+    @overload
+    def cast(self, target: str, payload: Any = ...) -> None:
+        """Send a one-way message to one instance of a service. The default delivery is at most once."""
+    @overload
+    def cast(
+        self,
+        target: str,
+        payload: Any = ...,
+        *,
+        delivery: DeliveryClass | None = ...,
+        confirm: bool = ...,
+        key: Key | None = ...,
+        priority: int | None = ...,
+        latest: str | None = ...,
+        when_full: WhenFull | None = ...,
+        match: str | None = ...,
+        headers: Mapping[str, str] | None = ...,
+    ) -> None:
+        """Send a one-way message to one instance of a service. The default delivery is at most once."""
+    def counter(self, name: str) -> BlockingCounter:
+        """Return a cluster-wide atomic counter."""
+    @property
+    def dns(self) -> str:
+        """The node's DNS address as `HOST:PORT`; empty if DNS is off."""
+    def drain(self) -> DrainReport:
+        """Stop accepting work, and finish the running work within `drain_timeout_s`."""
+    def election(
+        self, name: str, *, value: bytes | str = ..., ttl: Duration | None = ..., timeout: Duration | None = ...
+    ) -> BlockingElection: ...
+    @property
+    def endpoint(self) -> str:
+        """The coordination endpoint, which other nodes join and clients connect to."""
+    @property
+    def endpoints(self) -> Mapping[str, str]:
+        """Channel name to advertised endpoint."""
+    @property
+    def eventual(self) -> BlockingEventual:
+        """CRDT counters, sets and maps, which stay writable during a partition."""
+    def facts(self) -> Generator[Fact, None, None]:
+        """Iterate over changes of members and links until the node stops. A slow reader gets `FactsMissed`."""
+    def flush(self, timeout: Duration | None = ...) -> int:
+        """Wait until every message sent with `delivery=` is acknowledged or abandoned."""
+    def gate(self, name: str) -> BlockingGate:
+        """Return a gate that blocks waiters while it is closed."""
+    @property
+    def http(self) -> str:
+        """The node's HTTP address as `http://HOST:PORT`; empty if HTTP is off."""
+    @property
+    def id(self) -> str:
+        """The unique node id: the name and 64 random bits."""
+    def join(self, *seeds: str) -> None:
+        """Join the cluster of `seeds`, which are base addresses."""
+    @property
+    def kv(self) -> BlockingKv:
+        """The cluster's linearizable key-value store."""
+    def latch(self, name: str, count: int) -> BlockingLatch:
+        """Return a latch that opens after `count` countdowns. All users must pass one `count`."""
+    def lock(
+        self, name: str, *, ttl: Duration | None = ..., delay: Duration = ..., timeout: Duration | None = ...
+    ) -> BlockingLock:
+        """Return a cluster-wide lock for `async with`. `fdn.Lock` describes the guarantees."""
+    def members(self) -> tuple[Member, ...]:
+        """Return all remembered members, including dead and departed members, sorted by name."""
+    @property
+    def metrics(self) -> BlockingMetrics:
+        """This program's own counters, gauges and histograms, and queries over the cluster's metrics."""
+    @property
+    def name(self) -> str:
+        """The human-readable node name."""
+    def neighbours(self) -> tuple[Member, ...]:
+        """Return the members to which this node has direct links. A full mesh links all living members."""
+    @property
+    def node_id(self) -> str:
+        """The unique id of the node. Alias of `id`."""
+    @property
+    def node_name(self) -> str:
+        """The name of the node. Alias of `name`."""
+    def offers(self) -> Mapping[str, tuple[Offer, ...]]:
+        """Return the services of each living member, by node id."""
+    def ping(self, node: str, channel: str = ..., timeout: Duration = ...) -> float:
+        """Return the round-trip time to a member on one channel, in seconds."""
+    @overload
+    def publish(self, subject: str, payload: Any = ...) -> int:
+        """Publish an event to all subscribers of `subject`. The default delivery is at most once."""
+    @overload
+    def publish(
+        self,
+        subject: str,
+        payload: Any = ...,
+        *,
+        delivery: DeliveryClass | None = ...,
+        causal: str | None = ...,
+        confirm: bool = ...,
+        key: Key | None = ...,
+        priority: int | None = ...,
+        latest: str | None = ...,
+        when_full: WhenFull | None = ...,
+        headers: Mapping[str, str] | None = ...,
+        id: str,
+        durable: bool = ...,
+    ) -> Published:
+        """Publish an event to all subscribers of `subject`. The default delivery is at most once."""
+    @overload
+    def publish(
+        self,
+        subject: str,
+        payload: Any = ...,
+        *,
+        delivery: DeliveryClass | None = ...,
+        causal: str | None = ...,
+        confirm: bool = ...,
+        key: Key | None = ...,
+        priority: int | None = ...,
+        latest: str | None = ...,
+        when_full: WhenFull | None = ...,
+        headers: Mapping[str, str] | None = ...,
+        id: str | None = ...,
+        durable: Literal[True],
+    ) -> Published:
+        """Publish an event to all subscribers of `subject`. The default delivery is at most once."""
+    @overload
+    def publish(
+        self,
+        subject: str,
+        payload: Any = ...,
+        *,
+        delivery: DeliveryClass | None = ...,
+        causal: str | None = ...,
+        confirm: bool = ...,
+        key: Key | None = ...,
+        priority: int | None = ...,
+        latest: str | None = ...,
+        when_full: WhenFull | None = ...,
+        headers: Mapping[str, str] | None = ...,
+        id: str | None = ...,
+        durable: bool = ...,
+    ) -> int:
+        """Publish an event to all subscribers of `subject`. The default delivery is at most once."""
+    def queue(
+        self, name: str, *, ttl: Duration | None = ..., timeout: Duration | None = ..., tries: int = ...
+    ) -> BlockingQueue:
+        """Return a durable job queue."""
+    def quorum(
+        self, name: str, replicas: Collection[str], *, r: int = ..., w: int = ..., sloppy: bool = ...
+    ) -> BlockingQuorumRegisters:
+        """Return leaderless registers with quorum reads and writes."""
+    def reachable(self) -> tuple[Member, ...]:
+        """Return the members that are alive, not wedged, and connected, including this node."""
+    @property
+    def registry(self) -> BlockingRegistry:
+        """The local copy of the cluster's service registry."""
+    def replay(
+        self,
+        pattern: str = ...,
+        *,
+        since: Moment | None = ...,
+        until: Moment | None = ...,
+        from_sequence: int | None = ...,
+        stream: str = ...,
+        speed: float | None = ...,
+        follow: bool = ...,
+        payload: TypeForm[Decoded] | None = ...,
+    ) -> Generator[DurableEvent[Decoded], None, None]:
+        """Iterate over stored events, up to the end that each stream has when the iteration starts."""
+    def retire(
+        self, *, timeout: Duration | None = ..., progress: Callable[[Sequence[PendingMove]], object] | None = ...
+    ) -> RetireReport:
+        """Move this node's votes, copies and leaderships to other members, and drain."""
+    def rwlock(
+        self,
+        name: str,
+        *,
+        ttl: Duration | None = ...,
+        delay: Duration = ...,
+        timeout: Duration | None = ...,
+        prefer_writers: bool = ...,
+    ) -> BlockingRwLock:
+        """Return a read-write lock. `lock(name)` is the exclusive side of `rwlock(name)`."""
+    def semaphore(
+        self, name: str, permits: int, *, take: int = ..., ttl: Duration | None = ..., timeout: Duration | None = ...
+    ) -> BlockingSemaphore:
+        """Return a cluster-wide semaphore for `async with`."""
+    def sequence(self, name: str, *, block: int = ...) -> BlockingSequence:
+        """Return a generator of unique numbers. It draws from `counter(name)`."""
+    def shared_array(self, shape: int | tuple[int, ...], dtype: Any = ...) -> numpy.ndarray[Any, Any]:
+        """Allocate an uninitialised numpy array in a `shared_buffer`."""
+    def shared_buffer(self, size: int) -> memoryview:
+        """Allocate shared memory. Nodes on this host receive the buffer and its slices without a copy."""
+    def stats(self) -> NodeStats:
+        """Counters of every component."""
+    @property
+    def streams(self) -> BlockingStreamAdmin:
+        """Manages the cluster's durable streams: `node.streams`. Changes need a majority of the consensus voters."""
+    @property
+    def topology(self) -> BlockingTopology:
+        """The cluster's topology, which can be inspected and changed at run time."""
+    def wait_stopped(self) -> None:
+        """Wait until the node has stopped for any reason, including `fdn leave`."""
+    def withdraw(self, name: str) -> None:
+        """Stop serving `name`, and cancel its running handlers."""
+
+class BlockingClientVerbs:
+    def barrier(
+        self, name: str, parties: int, *, party: str = ..., ttl: Duration | None = ..., timeout: Duration | None = ...
+    ) -> BlockingBarrier:
+        """Return a reusable barrier."""
+    def config(self, section: type[_C]) -> BlockingClusterConfig[_C]:
+        """Return a section of the live configuration: `client.config(Shop).now.timeout_s`."""
+    def counter(self, name: str) -> BlockingCounter:
+        """Return a cluster-wide atomic counter."""
+    def election(
+        self, name: str, *, value: bytes | str = ..., ttl: Duration | None = ..., timeout: Duration | None = ...
+    ) -> BlockingElection: ...
+    @property
+    def eventual(self) -> BlockingEventual:
+        """CRDT counters, sets and maps, which stay writable during a partition."""
+    def gate(self, name: str) -> BlockingGate:
+        """Return a gate that blocks waiters while it is closed."""
+    @property
+    def kv(self) -> BlockingClientKv:
+        """The cluster's key-value store: `client.kv.put("color", "red")`."""
+    def latch(self, name: str, count: int) -> BlockingLatch:
+        """Return a latch that opens after `count` countdowns. All users must pass one `count`."""
+    def members(self) -> tuple[Member, ...]:
+        """Ask the connected node for all members that it remembers. Return `fdn.Member` objects, sorted by name."""
+    def neighbours(self) -> tuple[Member, ...]:
+        """Ask the connected node for the members to which it has direct links."""
+    def once(
+        self,
+        name: str,
+        work: Callable[[], Awaitable[bytes | str] | bytes | str],
+        *,
+        ttl: Duration | None = ...,
+        timeout: Duration = ...,
+    ) -> bytes:
+        """Run `work` once in the cluster, and return its stored result. See `fdn.Node.once`."""
+    def queue(
+        self, name: str, *, ttl: Duration | None = ..., timeout: Duration | None = ..., tries: int = ...
+    ) -> BlockingQueue:
+        """Return a durable job queue."""
+    def quorum(
+        self, name: str, replicas: Collection[str], *, r: int = ..., w: int = ..., sloppy: bool = ...
+    ) -> BlockingQuorumRegisters:
+        """Return leaderless registers with quorum reads and writes."""
+    def reachable(self) -> tuple[Member, ...]:
+        """Ask the connected node for the members that it can reach."""
+    def replay(
+        self,
+        pattern: str = ...,
+        *,
+        since: Moment | None = ...,
+        until: Moment | None = ...,
+        from_sequence: int | None = ...,
+        stream: str = ...,
+        speed: float | None = ...,
+        follow: bool = ...,
+        payload: TypeForm[Decoded] | None = ...,
+    ) -> Generator[DurableEvent[Decoded], None, None]:
+        """Iterate over stored events, up to the end that each stream has when the iteration starts."""
+    def rwlock(
+        self,
+        name: str,
+        *,
+        ttl: Duration | None = ...,
+        delay: Duration = ...,
+        timeout: Duration | None = ...,
+        prefer_writers: bool = ...,
+    ) -> BlockingRwLock:
+        """Return a read-write lock. `lock(name)` is the exclusive side of `rwlock(name)`."""
+    def semaphore(
+        self, name: str, permits: int, *, take: int = ..., ttl: Duration | None = ..., timeout: Duration | None = ...
+    ) -> BlockingSemaphore:
+        """Return a cluster-wide semaphore for `async with`."""
+    def sequence(self, name: str, *, block: int = ...) -> BlockingSequence:
+        """Return a generator of unique numbers. It draws from `counter(name)`."""
+    @property
+    def streams(self) -> BlockingStreamAdmin:
+        """Manages the cluster's durable streams: `node.streams`. Changes need a majority of the consensus voters."""
+
+class BlockingBarrier:
+    def acquire(self, *, timeout: Duration | None = ...) -> BlockingHold:
+        """Wait in first-come order, and return the hold. Use the result in `async with`, or release it."""
+    def try_acquire(self) -> BlockingHold | None:
+        """Acquire without waiting, or return None. Use the result in `async with`, or release it."""
+    def look(self) -> LineShown | None:
+        """Return the holders and waiters, or None if the name is unused."""
+    def __enter__(self) -> BlockingHold: ...
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None: ...
+    def end(self, hold: BlockingHold, error: BaseException | None = ...) -> None:
+        """Leave the barrier. Without `error`, wait until all participants have left."""
+    def wait(self, *, timeout: Duration | None = ...) -> int:
+        """Wait until all participants have arrived, and return the number of the round."""
+
+class BlockingCounter:
+    def add(self, amount: int = ..., *, timeout: Duration | None = ...) -> int:
+        """Add `amount`, and return the new value. A counter starts at 0."""
+    def get(self, *, timeout: Duration | None = ...) -> int:
+        """Return the current value."""
+
+class BlockingElection:
+    def acquire(self, *, timeout: Duration | None = ...) -> BlockingHold:
+        """Wait in first-come order, and return the hold. Use the result in `async with`, or release it."""
+    def try_acquire(self) -> BlockingHold | None:
+        """Acquire without waiting, or return None. Use the result in `async with`, or release it."""
+    def look(self) -> LineShown | None:
+        """Return the holders and waiters, or None if the name is unused."""
+    def __enter__(self) -> BlockingHold: ...
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None: ...
+    def end(self, hold: BlockingHold, error: BaseException | None = ...) -> None:
+        """Release `hold` as the end of an `async with` block does. Pass the block's exception as `error`."""
+    def leader(self) -> Leader | None:
+        """Return the current leader from a linearizable read, or None."""
+    def observe(self) -> Generator[Leader | None, None, None]:
+        """Yield the current leader or None, and each change. A short leadership may be skipped."""
+
+class BlockingEventual:
+    def counter(self, name: str) -> BlockingEventualCounter:
+        """Return a CRDT counter."""
+    def set(self, name: str) -> BlockingEventualSet:
+        """Return an add-wins CRDT set."""
+    def map(self, name: str) -> BlockingEventualMap:
+        """Return a last-writer-wins CRDT map."""
+
+class BlockingGate:
+    def close(self) -> None:
+        """Close the gate. Repeated calls are harmless."""
+    def open(self) -> None:
+        """Open the gate. Repeated calls are harmless."""
+    def wait(self, *, timeout: Duration | None = ...) -> None:
+        """Wait until the gate is open, or raise `DeadlineExceeded` after `timeout`."""
+
+class BlockingKv:
+    @overload
+    def get(
+        self,
+        key: str,
+        *,
+        returns: None = ...,
+        consistency: Consistency = ...,
+        max_age: Duration | None = ...,
+        timeout: Duration | None = ...,
+    ) -> KeyValue | None:
+        """Return the row of `key`, or None."""
+    @overload
+    def get(
+        self,
+        key: str,
+        *,
+        returns: TypeForm[T],
+        consistency: Consistency = ...,
+        max_age: Duration | None = ...,
+        timeout: Duration | None = ...,
+    ) -> T | None:
+        """Return the row of `key`, or None."""
+    def age(self, *, timeout: Duration | None = ...) -> float:
+        """Return the maximum staleness of `local` reads on this node, in seconds; infinity if unknown."""
+    @overload
+    def list(
+        self,
+        prefix: str = ...,
+        *,
+        start: str = ...,
+        limit: int = ...,
+        returns: None = ...,
+        consistency: Consistency = ...,
+        max_age: Duration | None = ...,
+        timeout: Duration | None = ...,
+    ) -> tuple[KeyValue, ...]:
+        """Return the rows whose keys begin with `prefix`, in code point order."""
+    @overload
+    def list(
+        self,
+        prefix: str = ...,
+        *,
+        start: str = ...,
+        limit: int = ...,
+        returns: TypeForm[T],
+        consistency: Consistency = ...,
+        max_age: Duration | None = ...,
+        timeout: Duration | None = ...,
+    ) -> dict[str, T]:
+        """Return the rows whose keys begin with `prefix`, in code point order."""
+    def put(
+        self,
+        key: str,
+        value: Storable,
+        *,
+        ttl: Duration | None = ...,
+        ephemeral: bool = ...,
+        guard: Guarding | None = ...,
+        timeout: Duration | None = ...,
+    ) -> int:
+        """Set `key`, and return the revision of the change once a majority has stored it."""
+    @overload
+    def update(
+        self,
+        key: str,
+        kind: TypeForm[T],
+        function: Callable[[T | None], T | Awaitable[T]],
+        *,
+        default: None = ...,
+        ttl: Duration | None = ...,
+        guard: Guarding | None = ...,
+        timeout: Duration | None = ...,
+    ) -> T:
+        """Replace the value of `key` atomically with `function(value)`, and return the new value."""
+    @overload
+    def update(
+        self,
+        key: str,
+        kind: TypeForm[T],
+        function: Callable[[T], T | Awaitable[T]],
+        *,
+        default: T,
+        ttl: Duration | None = ...,
+        guard: Guarding | None = ...,
+        timeout: Duration | None = ...,
+    ) -> T:
+        """Replace the value of `key` atomically with `function(value)`, and return the new value."""
+    def delete(
+        self, key: str, *, prefix: bool = ..., guard: Guarding | None = ..., timeout: Duration | None = ...
+    ) -> int:
+        """Delete `key`, or with `prefix` all keys that begin with it. Return the number of deleted keys."""
+    def cas(
+        self,
+        key: str,
+        value: Storable,
+        *,
+        ttl: Duration | None = ...,
+        revision: int | None = ...,
+        expected: Storable | None = ...,
+        guard: Guarding | None = ...,
+        timeout: Duration | None = ...,
+    ) -> int:
+        """Compare and set: write `key` only if it is unchanged. Return the new revision."""
+    def txn(
+        self,
+        when: Sequence[Compare | Mapping[str, Any]] = ...,
+        then: Sequence[Put | Delete | Get | Add | Mapping[str, Any]] = ...,
+        otherwise: Sequence[Put | Delete | Get | Add | Mapping[str, Any]] = ...,
+        *,
+        ttl: Duration | None = ...,
+        guard: Guarding | None = ...,
+        timeout: Duration | None = ...,
+    ) -> TxnResult:
+        """Run an atomic transaction. Conditions and operations may also be dicts, as `fdn kv txn` takes them."""
+    def watch(self, key: str = ..., *, prefix: bool = ..., since: int = ...) -> Generator[KeyChange, None, None]:
+        """Iterate over the changes of a key or prefix."""
+    def wait(
+        self, key: str, wanted: Callable[[KeyValue | None], bool], *, timeout: Duration | None = ...
+    ) -> KeyValue | None:
+        """Return the row of `key` as soon as `wanted(row)` is true. The row of a missing key is None."""
+
+class BlockingLatch:
+    def count_down(self, *, timeout: Duration | None = ...) -> int:
+        """Subtract 1, and return the remaining count. The latch is open at 0 or less."""
+    def wait(self, *, timeout: Duration | None = ...) -> None:
+        """Wait until the latch is open, or raise `DeadlineExceeded` after `timeout`."""
+    def reset(self) -> None:
+        """Restore the initial count."""
+
+class BlockingLock:
+    def acquire(self, *, timeout: Duration | None = ...) -> BlockingHold:
+        """Wait in first-come order, and return the hold. Use the result in `async with`, or release it."""
+    def try_acquire(self) -> BlockingHold | None:
+        """Acquire without waiting, or return None. Use the result in `async with`, or release it."""
+    def look(self) -> LineShown | None:
+        """Return the holders and waiters, or None if the name is unused."""
+    def __enter__(self) -> BlockingHold: ...
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None: ...
+    def end(self, hold: BlockingHold, error: BaseException | None = ...) -> None:
+        """Release `hold` as the end of an `async with` block does. Pass the block's exception as `error`."""
+
+class BlockingMetrics:
+    @overload
+    def counter(self, name: str, help: str = ...) -> CounterMetric:
+        """Declare a counter, or with `labels` a family of counters. `_total` is appended to a name that lacks it."""
+    @overload
+    def counter(self, name: str, help: str, labels: Sequence[str]) -> MetricFamily[CounterMetric]:
+        """Declare a counter, or with `labels` a family of counters. `_total` is appended to a name that lacks it."""
+    @overload
+    def counter(self, name: str, *, labels: Sequence[str]) -> MetricFamily[CounterMetric]:
+        """Declare a counter, or with `labels` a family of counters. `_total` is appended to a name that lacks it."""
+    @overload
+    def gauge(self, name: str, help: str = ...) -> GaugeMetric:
+        """Declare a gauge, or with `labels` a family of gauges. Raises the errors of `counter`."""
+    @overload
+    def gauge(self, name: str, help: str, labels: Sequence[str]) -> MetricFamily[GaugeMetric]:
+        """Declare a gauge, or with `labels` a family of gauges. Raises the errors of `counter`."""
+    @overload
+    def gauge(self, name: str, *, labels: Sequence[str]) -> MetricFamily[GaugeMetric]:
+        """Declare a gauge, or with `labels` a family of gauges. Raises the errors of `counter`."""
+    @overload
+    def histogram(self, name: str, help: str = ...) -> HistogramMetric:
+        """Declare a histogram, or with `labels` a family of histograms. Raises the errors of `counter`."""
+    @overload
+    def histogram(self, name: str, help: str, labels: Sequence[str]) -> MetricFamily[HistogramMetric]:
+        """Declare a histogram, or with `labels` a family of histograms. Raises the errors of `counter`."""
+    @overload
+    def histogram(self, name: str, *, labels: Sequence[str]) -> MetricFamily[HistogramMetric]:
+        """Declare a histogram, or with `labels` a family of histograms. Raises the errors of `counter`."""
+    def query(
+        self,
+        *names: str,
+        where: Mapping[str, str] | None = ...,
+        by: Sequence[str] | None = ...,
+        last: Duration | None = ...,
+        until: Moment_ | None = ...,
+        step: Duration | None = ...,
+        members: Collection[str] | None = ...,
+        timeout: Duration = ...,
+    ) -> MetricsResult:
+        """Read metrics from every member, and merge them exactly. The result names the members that are missing."""
+
+class BlockingQueue:
+    def acquire(self, *, timeout: Duration | None = ...) -> BlockingHold:
+        """Wait for the next item that has tries left; `timeout` starts again after an item is set aside."""
+    def try_acquire(self) -> BlockingHold | None:
+        """Take the next item that has tries left, or return None if no item waits."""
+    def look(self) -> LineShown | None:
+        """Return the holders and waiters, or None if the name is unused."""
+    def __enter__(self) -> BlockingHold: ...
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None: ...
+    def end(self, hold: BlockingHold, error: BaseException | None = ...) -> None:
+        """End an `async with` block. An error puts the item back, or sets it aside after its last try."""
+    def put(self, value: bytes | str, *, timeout: Duration | None = ...) -> int:
+        """Append an item, and return its increasing number."""
+    def size(self) -> int:
+        """Return the number of items that wait for a consumer."""
+    def failed(self) -> BlockingQueue:
+        """The dead-letter queue `NAME.failed`, which holds the items that were set aside."""
+    def retry_failed(self) -> int:
+        """Move the items that were set aside to the end of this queue, with fresh tries. Returns their number."""
+
+class BlockingQuorumRegisters:
+    def read(self, key: str, *, timeout: Duration | None = ...) -> QuorumRow | None:
+        """Read a register from `r` replicas. Return None if it is unwritten or deleted."""
+    def write(self, key: str, value: bytes | str, *, timeout: Duration | None = ...) -> tuple[int, int]:
+        """Write a register to `w` replicas, and return its version."""
+    def delete(self, key: str, *, timeout: Duration | None = ...) -> None:
+        """Delete a register. The replicas keep a small tombstone. Raises the errors of `write`."""
+
+class BlockingRegistry:
+    @property
+    def revision(self) -> int:
+        """A number that increases with every change of the local copy."""
+    def services(self) -> Mapping[str, tuple[Instance, ...]]:
+        """All instances by service: a snapshot that never changes."""
+    def instances(self, service: str, *, match: str | None = ...) -> tuple[Instance, ...]:
+        """Return the instances of `service` in any health, sorted by node id. An unknown service has none."""
+    def find(self, match: str) -> tuple[Instance, ...]:
+        """Return the matching instances of all services, ranked by availability, preferences, health and load."""
+    def watch(self, service: str = ...) -> Generator[Change, None, None]:
+        """Iterate over the current instances of `service`, then over each change. An empty name selects all."""
+    def register(
+        self,
+        service: str,
+        *,
+        endpoint: str,
+        version: str = ...,
+        capabilities: Collection[str] = ...,
+        labels: Mapping[str, str] | None = ...,
+        weight: int = ...,
+        checks: Sequence[Looking] = ...,
+    ) -> None:
+        """Register an external service, such as a database. This node runs its health checks."""
+    def deregister(self, service: str) -> None:
+        """Remove an external service."""
+    def hold(self, service: str) -> None:
+        """Take a local service out of load balancing until `resume`. Running and late calls still finish."""
+    def resume(self, service: str) -> None:
+        """Return a held service to load balancing."""
+    def beat(self, service: str) -> None:
+        """Send a heartbeat to the service's `heartbeat` check."""
+    def look(self, service: str) -> None:
+        """Run the health checks of `service` immediately."""
+
+class BlockingRwLock:
+    def shared(self) -> BlockingLock:
+        """Return the read lock."""
+    def exclusive(self) -> BlockingLock:
+        """Return the write lock. Release the read lock before acquiring it."""
+
+class BlockingSemaphore:
+    def acquire(self, *, timeout: Duration | None = ...) -> BlockingHold:
+        """Wait in first-come order, and return the hold. Use the result in `async with`, or release it."""
+    def try_acquire(self) -> BlockingHold | None:
+        """Acquire without waiting, or return None. Use the result in `async with`, or release it."""
+    def look(self) -> LineShown | None:
+        """Return the holders and waiters, or None if the name is unused."""
+    def __enter__(self) -> BlockingHold: ...
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None: ...
+    def end(self, hold: BlockingHold, error: BaseException | None = ...) -> None:
+        """Release `hold` as the end of an `async with` block does. Pass the block's exception as `error`."""
+    def resize(self, permits: int) -> None:
+        """Set the number of permits, overriding every user's `permits`. Pass 0 to remove the override."""
+
+class BlockingSequence:
+    def next(self) -> int:
+        """Return the next number. Reserving a block can raise the errors of `fdn.Kv`."""
+
+class BlockingStreamAdmin:
+    def create(
+        self,
+        name: str,
+        subjects: str | Sequence[str],
+        *,
+        copies: int = ...,
+        keep: Duration = ...,
+        events_max: int = ...,
+        bytes_max: int | str = ...,
+        dedup_window: Duration = ...,
+    ) -> StreamInfo:
+        """Create a stream, and return when the reachable members store its subjects. Repeating the call is harmless."""
+    def update(self, name: str, **settings: Any) -> StreamInfo:
+        """Change the given settings, which are those of `create`. Lower limits remove events at once."""
+    def update_group(self, stream: str, group: str, *, pattern: str | None = ..., ordered_by: str | None = ...) -> None:
+        """Change the pattern or the order of a durable group, which goes on from its position."""
+    def purge(self, name: str) -> StreamInfo:
+        """Remove all events of a stream, with their ids and retries. Settings, positions and dead letters stay."""
+    def recover(self, name: str) -> StreamInfo:
+        """Continue a stream from its running copies, after the permanent loss of a majority."""
+    def delete(self, name: str) -> None:
+        """Delete a stream with its events, positions and dead letters."""
+    def info(self, name: str) -> StreamInfo:
+        """Return the settings and the state of a stream."""
+    def list(self) -> builtins.list[StreamInfo]:
+        """Return all streams, sorted by name."""
+
+class BlockingTopology:
+    def show(self) -> dict[str, Any]:
+        """Return the current topology and this node's links."""
+    def set(self, name: str, timeout: Duration = ...) -> dict[str, Any]:
+        """Switch the running cluster to another topology, and wait for the outcome."""
+    def plan(self) -> dict[str, Any]:
+        """Return the advisor's `recommended` topology, and the estimated `costs` of each topology."""
+    def history(self) -> list[dict[str, Any]]:
+        """Return this node's topology changes, oldest first: dicts of `age_s`, `epoch`, `topology` and `said`."""
+
+class BlockingClusterConfig(Generic[_C_]):
+    now: _C_
+    def get(self) -> _C_:
+        """Return a snapshot of the values that a node runs. A client gets the secrets masked."""
+    def watch(self) -> Generator[_C_, None, None]:
+        """Yield the current snapshot, then the newest snapshot after each change. The watch survives node failures."""
+    def set(
+        self,
+        values: Mapping[str, Any] | None = ...,
+        /,
+        *,
+        why: str = ...,
+        unset: Collection[str] = ...,
+        node: str = ...,
+        base: int | None = ...,
+        first: float | None = ...,
+        watch: Duration | None = ...,
+        **fields: Any,
+    ) -> ConfigRelease:
+        """Make one release of all given values. Returns when the nodes that answer run it, and have it on disk."""
+    def override(
+        self,
+        values: Mapping[str, Any] | None = ...,
+        /,
+        *,
+        ttl: Duration = ...,
+        why: str = ...,
+        node: str = ...,
+        **fields: Any,
+    ) -> ConfigRelease:
+        """Set values above all layers for `ttl`, on the reachable nodes or on `node`. This needs no majority."""
+    def rollback(self, release: int | None = ..., *, why: str = ...) -> ConfigRelease:
+        """Return all sections to a release. Without a number, revert the trial or undo the last release."""
+    def promote(self, *, why: str = ...) -> ConfigRelease:
+        """Give the release on trial to all nodes at once."""
+    def history(self, limit: int = ...) -> list[ConfigRelease]:
+        """Return the releases that changed this section, newest first."""
+    def diff(self, old: int, new: int | None = ...) -> list[ValueChange]:
+        """Return this section's changes between two releases. `new` defaults to the stable release."""
+    def explain(self, path: str, *, node: str = ...) -> dict[str, Any]:
+        """Return a path's `value`, `layer`, `source`, `release`, `author` and `why`, and the layers `below`."""
+    def reveal(self, path: str) -> Any:
+        """Return a secret as plain data. With keys, the caller needs the rule `admin secrets.PATH`."""
+
+class BlockingClientKv:
+    @overload
+    def get(
+        self,
+        key: str,
+        *,
+        returns: None = ...,
+        consistency: Consistency = ...,
+        max_age: Duration | None = ...,
+        timeout: Duration | None = ...,
+    ) -> ClientRow | None:
+        """Return the row of `key`, or None. See `fdn.Kv.get`."""
+    @overload
+    def get(
+        self,
+        key: str,
+        *,
+        returns: TypeForm[T_],
+        consistency: Consistency = ...,
+        max_age: Duration | None = ...,
+        timeout: Duration | None = ...,
+    ) -> T_ | None:
+        """Return the row of `key`, or None. See `fdn.Kv.get`."""
+    def age(self, *, timeout: Duration | None = ...) -> float:
+        """Return the maximum staleness of `local` reads at the connected node, in seconds; infinity if unknown."""
+    @overload
+    def list(
+        self,
+        prefix: str = ...,
+        *,
+        start: str = ...,
+        limit: int = ...,
+        returns: None = ...,
+        consistency: Consistency = ...,
+        max_age: Duration | None = ...,
+        timeout: Duration | None = ...,
+    ) -> builtins.list[ClientRow]:
+        """Return a list of the rows whose keys begin with `prefix`. See `fdn.Kv.list`."""
+    @overload
+    def list(
+        self,
+        prefix: str = ...,
+        *,
+        start: str = ...,
+        limit: int = ...,
+        returns: TypeForm[T_],
+        consistency: Consistency = ...,
+        max_age: Duration | None = ...,
+        timeout: Duration | None = ...,
+    ) -> dict[str, T_]:
+        """Return a list of the rows whose keys begin with `prefix`. See `fdn.Kv.list`."""
+    def put(
+        self,
+        key: str,
+        value: Storable,
+        *,
+        ttl: Duration | None = ...,
+        guard: Guarding | None = ...,
+        timeout: Duration | None = ...,
+    ) -> int:
+        """Set `key`, and return the revision of the change. See `fdn.Kv.put`."""
+    @overload
+    def update(
+        self,
+        key: str,
+        kind: TypeForm[T_],
+        function: Callable[[T_ | None], T_ | Awaitable[T_]],
+        *,
+        default: None = ...,
+        ttl: Duration | None = ...,
+        guard: Guarding | None = ...,
+        timeout: Duration | None = ...,
+    ) -> T_:
+        """Replace the value of `key` atomically with `function(value)`, and return it. See `fdn.Kv.update`."""
+    @overload
+    def update(
+        self,
+        key: str,
+        kind: TypeForm[T_],
+        function: Callable[[T_], T_ | Awaitable[T_]],
+        *,
+        default: T_,
+        ttl: Duration | None = ...,
+        guard: Guarding | None = ...,
+        timeout: Duration | None = ...,
+    ) -> T_:
+        """Replace the value of `key` atomically with `function(value)`, and return it. See `fdn.Kv.update`."""
+    def delete(
+        self, key: str, *, prefix: bool = ..., guard: Guarding | None = ..., timeout: Duration | None = ...
+    ) -> int:
+        """Delete `key`, or with `prefix` all keys that begin with it. Return the revision of the change."""
+    def cas(
+        self,
+        key: str,
+        value: Storable,
+        *,
+        ttl: Duration | None = ...,
+        revision: int | None = ...,
+        expected: Storable | None = ...,
+        guard: Guarding | None = ...,
+        timeout: Duration | None = ...,
+    ) -> int:
+        """Compare and set `key`. Return the new revision, or raise `Conflict`. See `fdn.Kv.cas`."""
+    def txn(
+        self,
+        when: Iterable[Compare | Mapping[str, Any]] = ...,
+        then: Iterable[Put | Delete | Get | Add | Mapping[str, Any]] = ...,
+        otherwise: Iterable[Put | Delete | Get | Add | Mapping[str, Any]] = ...,
+        *,
+        ttl: Duration | None = ...,
+        guard: Guarding | None = ...,
+        timeout: Duration | None = ...,
+    ) -> ClientTxnResult:
+        """Run a transaction. Its result has `succeeded`, `rows`, `count` and `revision`. See `fdn.Kv.txn`."""
+    def watch(self, key: str = ..., *, prefix: bool = ..., since: int = ...) -> Generator[ClientChange, None, None]:
+        """Iterate over the changes of a key or prefix. The watch survives reconnects. See `fdn.Kv.watch`."""
+    def wait(
+        self, key: str, wanted: Callable[[ClientRow | None], bool], *, timeout: Duration | None = ...
+    ) -> ClientRow | None:
+        """Return the row of `key` as soon as `wanted(row)` is true. See `fdn.Kv.wait`."""
+
+class BlockingLiveConfig(Generic[_C_]):
+    now: _C_
+    def get(self) -> _C_:
+        """Return `now`."""
+    def watch(self) -> Generator[_C_, None, None]:
+        """Yield the current snapshot, then the newest snapshot after each change, until the node stops."""
+    def set(
+        self,
+        values: Mapping[str, Any] | None = ...,
+        /,
+        *,
+        why: str = ...,
+        unset: Collection[str] = ...,
+        node: str = ...,
+        base: int | None = ...,
+        first: float | None = ...,
+        watch: Duration | None = ...,
+        **fields: Any,
+    ) -> ConfigRelease:
+        """Make one release of all given values. Returns when the nodes that answer run it, and have it on disk."""
+    def override(
+        self,
+        values: Mapping[str, Any] | None = ...,
+        /,
+        *,
+        ttl: Duration = ...,
+        why: str = ...,
+        node: str = ...,
+        **fields: Any,
+    ) -> ConfigRelease:
+        """Set values above all layers for `ttl`, on the reachable nodes or on `node`. This needs no majority."""
+    def rollback(self, release: int | None = ..., *, why: str = ...) -> ConfigRelease:
+        """Return all sections to a release. Without a number, revert the trial or undo the last release."""
+    def promote(self, *, why: str = ...) -> ConfigRelease:
+        """Give the release on trial to all nodes at once."""
+    def history(self, limit: int = ...) -> list[ConfigRelease]:
+        """Return the releases that changed this section, newest first."""
+    def diff(self, old: int, new: int | None = ...) -> list[ValueChange]:
+        """Return this section's changes between two releases. `new` defaults to the stable release."""
+    def explain(self, path: str, *, node: str = ...) -> dict[str, Any]:
+        """Return a path's `value`, `layer`, `source`, `release`, `author` and `why`, and the layers `below`."""
+    def reveal(self, path: str) -> Any:
+        """Return a secret as plain data. With keys, the caller needs the rule `admin secrets.PATH`."""
+
+class BlockingHold:
+    name: str
+    token: int
+    value: bytes
+    attempt: int
+    def __enter__(self) -> Self: ...
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None: ...
+    @property
+    def state(self) -> LeaseState:
+        """`safe`, `jeopardy` (renewals get no answer: finish or stop) or `expired` (lost or released)."""
+    @property
+    def guard(self) -> Guard:
+        """The fencing condition that `kv.put(..., guard=hold)` sends with a write."""
+    def states(self) -> Generator[LeaseState, None, None]:
+        """Yield the current state and each change, up to `expired`."""
+    def wait_lost(self) -> None:
+        """Wait until the hold is lost or released."""
+    def release(self, *, done: bool = ...) -> bool:
+        """Release the hold. Repeated calls return the first result."""
+    def proclaim(self, value: bytes | str) -> None:
+        """Change the value that this holder publishes."""
+    def close(self) -> None:
+        """Release the hold. An unreleased item returns to its queue."""
+
+class BlockingEventualCounter:
+    def add(self, amount: int = ...) -> None:
+        """Add `amount`, which may be negative."""
+    def value(self) -> int:
+        """Return the sum of the changes that this node has received."""
+
+class BlockingEventualSet:
+    def add(self, element: str) -> None:
+        """Add `element` to the set."""
+    def discard(self, element: str) -> None:
+        """Remove `element`, if present. Adds that this node has not yet received survive."""
+    def has(self, element: str) -> bool:
+        """Return whether the local replica contains `element`."""
+    def elements(self) -> set[str]:
+        """All elements that this node knows."""
+
+class BlockingEventualMap:
+    def put(self, key: str, value: bytes | str) -> None:
+        """Set `key` to `value`."""
+    def delete(self, key: str) -> None:
+        """Remove a key. Idempotent."""
+    def get(self, key: str) -> bytes | None:
+        """A key's value as this node knows it, or None."""
+    def items(self) -> dict[str, bytes]:
+        """All keys and values that this node knows."""

@@ -1,0 +1,65 @@
+"""Gives the four faces (`Node`, `Client` and their blocking forms) the members that are written once elsewhere.
+
+A member is made at its first use, so it costs no import before. `fdn/face_types.pyi` holds the generated types.
+"""
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+from fdn.parts import PARTS, resolve
+
+__all__ = ("add_handles", "add_lazily")
+
+
+def add_lazily(face: type, name: str, make: Callable[[], Any]) -> bool:
+    """Add the method or attribute that `make` returns. Returns False if the face has its own."""
+    if is_new := not any(name in vars(base) for base in face.__mro__):
+        setattr(face, name, _Unmade(face, name, make))
+    return is_new
+
+
+def add_handles(face: type, attribute: Callable[[Any], Any] = property) -> set[str]:
+    """Add the members that the parts declare in `PartOf.handle`. The face's `_port` sends their requests.
+
+    Args:
+        face: The asyncio class of a node or client.
+        attribute: `property`, or `functools.cached_property` for an attribute that a program may assign.
+
+    Returns:
+        The names that the face lacked.
+    """
+    return {
+        name
+        for part in PARTS
+        for name, reference in part.handle.items()
+        if add_lazily(face, name, functools.partial(_handle_member, reference, attribute))
+    }
+
+
+class _Unmade:
+    """Replaces itself with the real member at the first look-up."""
+
+    def __init__(self, face: type, name: str, make: Callable[[], Any]) -> None:
+        self._face, self._name, self._make = face, name, make
+
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        member = self._make()
+        if isinstance(member, functools.cached_property):
+            member.__set_name__(self._face, self._name)
+        setattr(self._face, self._name, member)
+        return member.__get__(instance, owner)
+
+
+def _handle_member(reference: str, attribute: Callable[[Any], Any]) -> Any:
+    import inspect
+
+    target = resolve(reference)
+    wraps = functools.wraps(target, updated=())
+    if isinstance(target, type):
+        return attribute(wraps(lambda face: face._port.kept(target, target)))
+    method: Any = wraps(lambda face, /, *arguments, **options: target(face._port, *arguments, **options))
+    signature = inspect.signature(target)
+    port, *others = signature.parameters.values()
+    method.__signature__ = signature.replace(parameters=[port.replace(name="self", annotation=port.empty), *others])
+    return method

@@ -1,0 +1,112 @@
+"""`client.config(Shop)`: a section of the live configuration on a client, whose `now` follows the cluster."""
+
+import logging
+import threading
+from typing import Any, Final, TypeVar
+
+from fdn.client.port import ClientPort
+from fdn.client.verbs import resolved
+from fdn.errors import Error, NotFound
+from fdn.services.config.api import ClusterConfig
+from fdn.services.config.declaring import Config
+from fdn.services.config.requests import ConfigRelease, ConfigWrite
+from fdn.services.config.schema import ConfigSchema
+from fdn.sync import Client
+from fdn.sync.blocking import run_at_once
+
+__all__ = ("config",)
+
+_log = logging.getLogger(__name__)
+_C = TypeVar("_C", bound=Config)
+_FRESH_S: Final = 1.0  # the age up to which the result of `get` serves as the first `now`
+
+
+def config(port: ClientPort, section: type[_C]) -> ClusterConfig[_C]:
+    """Return a section of the live configuration: `client.config(Shop).now.timeout_s`.
+
+    Raises:
+        ConfigError: The class is invalid.
+    """
+    return port.kept(section, lambda _: _ClientConfig[_C](ConfigSchema(section), port))
+
+
+class _ClientConfig(ClusterConfig[_C]):
+    """Watches its section from the first read of `now` until the client closes."""
+
+    def __init__(self, schema: ConfigSchema, port: ClientPort) -> None:
+        super().__init__(schema, port, _PatientPort(port.client))
+        self._client, self._spawn = port.client, port.spawn
+        self._fetched: tuple[float, _C] | None = None  # the client's clock, and the snapshot
+        self._is_following = False
+        self._starting = threading.Lock()
+
+    @property
+    def now(self) -> _C:  # type: ignore[override]
+        if self._fetched is None or not self._is_following:
+            return self._follow()
+        return self._fetched[1]
+
+    async def get(self) -> _C:
+        self._fetched = fetched = self._client._clock(), await super().get()
+        return fetched[1]
+
+    async def _write(self, request: ConfigWrite[ConfigRelease]) -> ConfigRelease:
+        release = await super()._write(request)
+        self._fetched = await self._refreshed() if self._is_following else None
+        return release
+
+    async def _refreshed(self) -> tuple[float, _C] | None:
+        """Let the author of a change read it, as on a node."""
+        try:
+            await self.get()
+        except Error as error:
+            _log.info("the watch will bring the change of %s: %s", self._schema.name, error)
+        return self._fetched
+
+    def _follow(self) -> _C:
+        with self._starting:
+            if self._fetched is None or not self._is_following:
+                self._fetched = self._client._clock(), self._first_snapshot()
+                self._is_following = True
+                self._spawn(self._keep_current)
+            return self._fetched[1]
+
+    def _first_snapshot(self) -> _C:
+        client, known = self._client, self._fetched
+        if known is not None and (client._clock() - known[0] < _FRESH_S or (client._in_memory and not client._BLOCKS)):
+            return known[1]
+        if client._BLOCKS:
+            return run_at_once(self.get)
+        if client._in_memory:
+            raise Error(
+                f"this client has not fetched the section {self._schema.name}, and cannot block an in-memory cluster",
+                hint="call `await client.config(...).get()` once before reading `now`",
+            )
+        seeds = dict.fromkeys((client.endpoint, *client._seeds))
+        with Client(*seeds, cluster=client.cluster, timeout=client.timeout, key_file=client.key_file) as blocking:
+            return run_at_once(ClusterConfig[_C](self._schema, blocking._port).get)
+
+    async def _keep_current(self) -> None:
+        try:
+            async for snapshot in ClusterConfig[_C](self._schema, self._poll).watch():
+                self._fetched = self._client._clock(), snapshot
+        except Error as error:
+            if not self._client._verbs.closed:
+                _log.warning("the watch of %s has ended; the next `now` asks again: %s", self._schema.name, error)
+        finally:
+            self._is_following = False
+
+
+class _PatientPort(ClientPort):
+    """Repeats a request through outages, and never reopens a closed client."""
+
+    async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
+        client, pause_s = self.client, 0.0
+        while True:
+            await resolved(client._do(client._verbs.pause_watch(pause_s)))
+            try:
+                return await super().send(name, payload, timeout_s)
+            except Error as error:  # NotFound: all nodes that declare the section are restarting
+                if not (client._verbs.outlasts(error) or isinstance(error, NotFound)):
+                    raise
+            pause_s = min(2 * pause_s + 0.05, 1.0)

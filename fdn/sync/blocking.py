@@ -1,0 +1,209 @@
+"""The one adapter of both blocking faces: it turns coroutines, async iterators and handles into blocking forms."""
+
+import contextlib
+import functools
+import threading
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from types import FunctionType
+from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, TypeAlias, TypeVar, cast, overload
+
+from fdn.client.verbs import resolved
+from fdn.faces import add_lazily
+from fdn.handle import Handle
+
+__all__ = (
+    "Blocking",
+    "Run",
+    "add_blocking_forms",
+    "at_once",
+    "blocking_form",
+    "blocking_proxy",
+    "call_blocking",
+    "run_at_once",
+)
+
+T = TypeVar("T")
+Run: TypeAlias = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]  # makes a coroutine, and waits for its result
+_END: Final = object()
+
+if TYPE_CHECKING:
+    _P = ParamSpec("_P")
+    _Options = ParamSpec("_Options")
+
+    class _ProxyVerb(Protocol[_Options]):
+        @overload
+        def __call__(
+            self,
+            method: Callable[Concatenate[Any, _P], Coroutine[Any, Any, T]],
+            /,
+            *name: _Options.args,
+            **options: _Options.kwargs,
+        ) -> Callable[_P, T]: ...
+        @overload
+        def __call__(
+            self,
+            method: Callable[Concatenate[Any, _P], AsyncIterator[T]],
+            /,
+            *name: _Options.args,
+            **options: _Options.kwargs,
+        ) -> Callable[_P, Iterator[T]]: ...
+        @overload
+        def __call__(self, protocol: Callable[..., T], /, *name: _Options.args, **options: _Options.kwargs) -> T: ...
+
+
+def run_at_once(make: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    """Run a coroutine that never suspends, because everything that it awaits blocks."""
+    coroutine = make()
+    try:
+        coroutine.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    coroutine.close()
+    raise RuntimeError(f"{coroutine!r} waits for an event loop; a handle may await only its port")
+
+
+def at_once(value: Any) -> Any:
+    """Return the result of a coroutine that never suspends, or the blocking form of a handle with such coroutines."""
+    return blocking_form(run_at_once, run_at_once(lambda: resolved(value)))
+
+
+def call_blocking(run: Run, function: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+    """Call a function where `run` runs coroutines, await its result, and return the result's blocking form."""
+
+    async def there() -> Any:
+        return await resolved(function(*arguments, **options))
+
+    return blocking_form(run, run(there))
+
+
+def blocking_form(run: Run, value: Any) -> Any:
+    """Wrap a `Handle` or an async iterator. Return every other value as it is."""
+    if isinstance(value, Handle):
+        return Blocking(run, value)
+    return _items(run, value) if isinstance(value, AsyncIterator) else value
+
+
+class Blocking:
+    """The blocking form of a `Handle`, for any thread. `with`, `for` and `close` replace their async forms."""
+
+    def __init__(self, run: Run, handle: Any) -> None:
+        self._run = functools.partial(_in_turn, threading.Lock(), run) if handle._NEEDS_TURNS else run
+        self._handle = handle
+        self._entered: dict[int, list[Any]] = {}  # by thread
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "close" and not hasattr(self._handle, name):
+            name = "aclose"
+        found = getattr(self._handle, name)
+        if name in self._handle._THREAD_SAFE:
+            return found
+        return (
+            functools.partial(call_blocking, self._run, found) if callable(found) else blocking_form(self._run, found)
+        )
+
+    def __dir__(self) -> list[str]:
+        return dir(self._handle)
+
+    def __repr__(self) -> str:
+        return f"<blocking {self._handle!r}>"
+
+    def __enter__(self) -> Any:
+        # A lock pairs `__aenter__` and `__aexit__` by task, and a thread has none. Its hold needs no pairing.
+        is_claim = hasattr(self._handle, "acquire")
+        entered = self.acquire() if is_claim else self.__aenter__()
+        self._entered.setdefault(threading.get_ident(), []).append(entered if is_claim else self)
+        return entered
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: object) -> None:
+        entered = self._entered[threading.get_ident()]
+        if len(entered) == 1:
+            del self._entered[threading.get_ident()]
+        entered.pop().__aexit__(kind, error, traceback)
+
+    def __iter__(self) -> Iterator[Any]:
+        return _items(self._run, aiter(self._handle))
+
+
+def add_blocking_forms(
+    face: type,
+    source: type,
+    call: Callable[..., Any],
+    attribute: Callable[[Any], Any] = property,
+    *,
+    of: str,
+    without: tuple[str, ...] = (),
+) -> None:
+    """Give a face the public members of `source` that it lacks.
+
+    Args:
+        face: The blocking class.
+        source: The class with the asyncio forms.
+        call: Gets the blocking object, the name, the asyncio function and its arguments. It returns the result.
+        attribute: `property`, or `functools.cached_property` for an attribute that a program may assign.
+        of: The public name of the asyncio class.
+        without: Members that get no blocking form.
+    """
+
+    def make(name: str) -> Any:
+        member = getattr(source, name)
+        function = getattr(member, "fget", None) or getattr(member, "func", member)
+        # Unless the face caches the attribute itself, the asyncio object's cache holds it.
+        target = member.__get__ if function is not member and attribute is property else function
+
+        @functools.wraps(function, assigned=("__name__",), updated=())
+        def blocking(self: Any, /, *arguments: Any, **options: Any) -> Any:
+            return call(self, name, target, *arguments, **options)
+
+        blocking.__doc__ = f"Blocking form of `{of}.{name}`."
+        if function is not member:
+            return attribute(blocking)
+        vars(blocking)["__signature__"] = _signature(function)
+        return blocking
+
+    for name in dir(source):
+        if not name.startswith("_") and name not in without:
+            add_lazily(face, name, functools.partial(make, name))
+
+
+def blocking_proxy(verb: "Callable[Concatenate[Any, Any, _Options], Any]") -> "_ProxyVerb[_Options]":
+    """Let a face's `proxy` also take one method of a Protocol. A type checker can drop the `async` of a method only."""
+
+    @functools.wraps(verb)
+    def proxy(self: Any, protocol: Any, *arguments: Any, **options: Any) -> Any:
+        if not isinstance(protocol, FunctionType):
+            return verb(self, protocol, *arguments, **options)
+        owner, _, name = protocol.__qualname__.rpartition(".")
+        return getattr(verb(self, type(owner.rpartition(".")[2], (), {name: protocol}), *arguments, **options), name)
+
+    return cast("_ProxyVerb[_Options]", proxy)
+
+
+def _signature(function: Callable[..., Any]) -> Any:
+    """Return the last widest overload. A single signature with options ends with `**options`, as released."""
+    import inspect
+    import typing
+
+    if overloads := typing.get_overloads(function):
+        return max(map(inspect.signature, reversed(overloads)), key=lambda each: len(each.parameters))
+    parameters = [*inspect.signature(function).parameters.values()]
+    if parameters[-1].kind is inspect.Parameter.KEYWORD_ONLY:
+        parameters.append(inspect.Parameter("options", inspect.Parameter.VAR_KEYWORD))
+    return inspect.Signature(parameters)
+
+
+def _in_turn(turn: contextlib.AbstractContextManager[Any], run: Run, make: Callable[[], Any]) -> Any:
+    with turn:
+        return run(make)
+
+
+def _items(run: Run, items: AsyncIterator[Any]) -> Iterator[Any]:
+    async def read() -> Any:
+        return await anext(items, _END)
+
+    try:
+        while (item := run(read)) is not _END:
+            yield blocking_form(run, item)
+    finally:
+        if (close := getattr(items, "aclose", None)) is not None:
+            run(close)

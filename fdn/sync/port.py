@@ -1,0 +1,30 @@
+"""The port of a blocking node's handles. They run on the caller's thread, and visit the loop once for each request."""
+
+import time
+from typing import Any
+
+from fdn.port import Port
+from fdn.sync.blocking import Run
+
+__all__ = ("BlockingPort",)
+
+
+class BlockingPort(Port):
+    """Passes requests to a node's port. Its coroutines never suspend."""
+
+    def __init__(self, run: Run, port: Port) -> None:
+        super().__init__()
+        self._run, self._port = run, port
+
+    async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
+        return self._run(lambda: self._port.send(name, payload, timeout_s))
+
+    async def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)  # noqa: ASYNC251
+
+    def wall(self) -> float:
+        return self._port.wall()
+
+    @property
+    def timeout_s(self) -> float:
+        return self._port.timeout_s
