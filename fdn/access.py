@@ -6,9 +6,10 @@ Made only where there is a `key_file`: without one a node asks nobody for anythi
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
+from fdn.coordination.desired import DesiredRows
 from fdn.coordination.lazy_consensus import LazyConsensus
 from fdn.errors import ConfigError, Denied
 from fdn.handlers.guard import AccessGuard
@@ -108,9 +109,6 @@ class Access:
             What ends it.
         """
 
-        async def ask(request: str, payload: Mapping[str, Any]) -> Any:
-            return await (await consensus.member()).answer(request, payload)
-
         def judge() -> None:
             control.links.judge_keys()
             with contextlib.suppress(RuntimeError):  # the loop is closed: nobody is left to tell
@@ -119,7 +117,7 @@ class Access:
         watch = KeyWatch(self.keyring, loop, judge)
         spreading = Spreading(
             self.keyring,
-            ask,
+            DesiredRows(consensus.ask_store),
             # The identity may know of a cluster before `LazyConsensus` has started.
             lambda: consensus in control.layers and bool(consensus.identity.cluster_id),
             lambda: [member.name for member in consensus.members.values() if member.status == "alive"],

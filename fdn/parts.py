@@ -164,7 +164,13 @@ PARTS: Final = [
         },
         protocols=("fdn.raft", "fdn.consensus", "fdn.detour", "fdn.acknowledged"),
         stores=("consensus*",),
-        exports=("fdn.coordination.paging", "fdn.coordination.kv", "fdn.coordination.singleton_timer"),
+        exports=(
+            "fdn.coordination.decider",
+            "fdn.coordination.desired",
+            "fdn.coordination.paging",
+            "fdn.coordination.kv",
+            "fdn.coordination.singleton_timer",
+        ),
     ),
     PartOf(
         "leaderless",
@@ -254,7 +260,6 @@ PARTS: Final = [
         record_bytes_max=28,
         rows="config",
         stores=("config.*",),
-        exports=("fdn.services.config.desired",),
         audited=tuple(_each("fdn.config", "reveal set rollback promote keep fix learn override drop", ADMIN)),
         follows_members=True,
     ),

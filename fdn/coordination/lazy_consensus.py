@@ -96,6 +96,10 @@ class LazyConsensus:
         assert self.awake is not None
         return self.awake
 
+    async def ask_store(self, request: str, payload: Any) -> Any:
+        """Answer a request of the key-value store with this node's own rights."""
+        return await (await self.member()).answer(request, payload)
+
     def answers(self) -> dict[str, Answer]:
         """Return the system requests that do not load the part."""
         return {"fdn.raft.aside": self._step_aside, "fdn.upgrade.confirm": self._confirm_upgrade}

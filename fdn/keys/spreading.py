@@ -7,22 +7,23 @@ Nothing is asked of consensus before the cluster has begun one for some reason.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Mapping
-from typing import Any, Final
+import contextlib
+from collections.abc import Callable, Collection, Mapping
+from typing import TYPE_CHECKING, Any, Final
 
-from fdn.errors import BadRequest, Conflict, Error
+from fdn.errors import BadRequest, Conflict
 from fdn.keys.authorized import Authorized
 from fdn.keys.keyring import Keyring
 from fdn.transports.offload import offload
 
-__all__ = ("KEY", "Ask", "Spreading", "reserved")
+if TYPE_CHECKING:
+    from fdn.coordination.desired import DesiredRows, StoredRow
+
+__all__ = ("KEY", "Spreading", "reserved")
 
 KEY: Final = "fdn/authorized"
 _RESERVED: Final = "fdn/"
-_WAIT_S: Final = 30.0  # for the next change, in one request
-_PAUSE_S: Final = 1.0  # after a request that failed, and between two looks whether there is consensus
-
-Ask = Callable[[str, Mapping[str, Any]], Awaitable[Any]]
+_PAUSE_S: Final = 1.0  # between two checks whether the cluster has consensus
 
 
 def reserved(request: str, payload: Any) -> bool:
@@ -42,11 +43,11 @@ def _touches(operation: Mapping[str, Any]) -> bool:
 
 
 class Spreading:
-    """See the module. It belongs to the control plane's loop.
+    """Follows and replaces the authorised set. It belongs to the control plane's loop.
 
     Args:
         keyring: Takes over what was agreed on.
-        ask: Answers a system request, as this node would.
+        rows: The key-value store.
         has_begun: Whether the cluster has consensus.
         living: The names of the members that are alive.
         loop: The control plane's.
@@ -56,14 +57,14 @@ class Spreading:
     def __init__(
         self,
         keyring: Keyring,
-        ask: Ask,
+        rows: "DesiredRows",
         has_begun: Callable[[], bool],
         living: Callable[[], Collection[str]],
         loop: asyncio.AbstractEventLoop,
         on_changed: Callable[[], None],
     ) -> None:
         self._keyring = keyring
-        self._ask = ask
+        self._rows = rows
         self._has_begun = has_begun
         self._living = living
         self._loop = loop
@@ -98,16 +99,11 @@ class Spreading:
                 "remain",
                 hint="authorise the new keys first, and revoke the old keys once they are unused",
             )
-        rows = (await self._ask("fdn.kv.get", {"key": KEY}))["rows"]
-        held = Authorized.parse(rows[0]["value"].decode()).revision if rows else 0
+        row = await self._rows.read(KEY)
+        held = 0 if row.value is None else Authorized.parse(row.value.decode()).revision
         newest = max(held, self._keyring.authorized.revision)
         made = Authorized(wanted.entries, newest + 1, wanted.rules.all)
-        when = {"key": KEY, "modified": rows[0]["modified"] if rows else 0}
-        then = {"op": "put", "key": KEY, "value": str(made).encode()}
-        if (
-            wanted.revision < newest
-            or not (await self._ask("fdn.kv.txn", {"when": [when], "then": [then]}))["succeeded"]
-        ):
+        if wanted.revision < newest or not await self._rows.replace([row], {KEY: str(made).encode()}):
             raise Conflict(
                 f"this set was made from revision {wanted.revision}, and there is a newer one",
                 hint="fetch it with `fdn keys pull`, and make your change again",
@@ -122,24 +118,15 @@ class Spreading:
             self._following.cancel()
 
     def _look(self) -> None:
-        if self._following is not None and self._following.done():
-            self._following = None
-        if self._following is None and self._has_begun():
-            self._following = self._loop.create_task(self._follow())
-        self._timer = self._loop.call_later(_PAUSE_S, self._look)
+        if self._has_begun():
+            self._following = self._loop.create_task(self._rows.follow(KEY, self._take_row))
+        else:
+            self._timer = self._loop.call_later(_PAUSE_S, self._look)
 
-    async def _follow(self) -> None:
-        """Until a request fails; the next look begins anew."""
-        try:
-            while True:
-                answer = await self._ask("fdn.kv.get", {"key": KEY})
-                for row in answer["rows"]:
-                    await self._take(Authorized.parse(row["value"].decode()))
-                since = answer["revision"] + 1
-                wanted = {"key": KEY, "prefix": False, "since": since, "wait_s": _WAIT_S, "timeout_s": 2 * _WAIT_S}
-                await self._ask("fdn.kv.watch", wanted)
-        except (Error, ValueError):
-            pass  # no majority, for now; or a value that is no set, which a member has written by hand
+    async def _take_row(self, row: "StoredRow") -> None:
+        with contextlib.suppress(ValueError):  # a member has written a value that is no set
+            if row.value is not None:
+                await self._take(Authorized.parse(row.value.decode()))
 
     async def _take(self, made: Authorized) -> None:
         if self._keyring.agree(made):

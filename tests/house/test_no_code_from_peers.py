@@ -70,10 +70,9 @@ def run_by_name(path: Path) -> set[str]:
     return found
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_no_package_runs_its_input(path: Path):
-    assert not imported(path) & EXECUTES
-    assert bool(run_by_name(path)) is (str(path.relative_to(ROOT)) in BY_NAME)
+def test_no_package_runs_its_input():
+    assert not [path for path in SOURCES if imported(path) & EXECUTES]
+    assert {str(path.relative_to(ROOT)) for path in SOURCES if run_by_name(path)} == set(BY_NAME)
 
 
 def test_the_rule_sees_what_it_forbids(tmp_path: Path):

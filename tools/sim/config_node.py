@@ -62,7 +62,7 @@ class ConfigWorld:
         if request != "fdn.kv.txn":
             rows = [self.rows[asked["key"]]] if asked["key"] in self.rows else []
             changes, revision = (
-                [{"now": it} for it in rows if it["modified"] >= asked.get("since", 0)],
+                [{"key": asked["key"], "now": it} for it in rows if it["modified"] >= asked.get("since", 0)],
                 len(self.writes),
             )
             return {"rows": rows, "revision": revision, "changes": changes, "next": revision + 1, "compacted": 0}
@@ -73,7 +73,7 @@ class ConfigWorld:
         self.rows |= {key: {"value": value, "modified": len(self.writes)} for key, value in puts.items()}
         for node in self.nodes.values():
             node.wake()
-        return {"succeeded": True}
+        return {"succeeded": True, "revision": len(self.writes)}
 
     def _gossip(self) -> None:
         for name, node in self.nodes.items():

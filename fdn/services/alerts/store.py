@@ -1,6 +1,6 @@
 """Keeps the ledger and the notifier's lease in the key-value store.
 
-The lease is an ephemeral key. Each write compares the ledger's revision, which fences a notifier that was replaced.
+The notifier is a `Decider`. Each write also compares the ledger's revision.
 """
 
 import asyncio
@@ -10,6 +10,8 @@ from typing import Any, Final
 
 import msgspec
 
+from fdn.coordination.decider import Decider
+from fdn.coordination.desired import DesiredRows, StoredRow
 from fdn.errors import Conflict, Corrupt, Error
 from fdn.services.alerts.ledger import AlertLedger
 
@@ -27,19 +29,21 @@ class LedgerStore:
         ask: Sends a system request to this node, with a timeout in seconds.
 
     Attributes:
-        holder: The id of the node that holds the lease, or empty.
         written: The revision of this node's last write.
     """
 
     def __init__(self, me: str, ask: Callable[[str, Any, float], Awaitable[Any]]) -> None:
-        self._me = me
-        self._ask = ask
+        self._rows = DesiredRows(lambda request, payload: ask(request, payload, _TIMEOUT_S), timeout_s=_TIMEOUT_S)
+        self._decider = Decider(self._rows, _LEASE, me)
         self._base = AlertLedger()
         self._lock = asyncio.Lock()
-        self._leased = 0
         self.ledger = AlertLedger()
-        self.holder = ""
         self.written = self._revision = 0
+
+    @property
+    def holder(self) -> str:
+        """The id of the node that holds the lease, or empty."""
+        return self._decider.holder
 
     @property
     def is_dirty(self) -> bool:
@@ -53,10 +57,11 @@ class LedgerStore:
             Error: There is no majority, or the stored ledger cannot be read.
         """
         async with self._lock:
-            holder, leased = await self._get(_LEASE)
-            if whole or not leased or leased != self._leased:
-                self._adopt(*await self._get(_LEDGER))
-            self.holder, self._leased = holder.decode(errors="replace"), leased
+            changed = await self._decider.read()
+            if whole or changed:
+                self._adopt(await self._rows.read(_LEDGER))
+            if changed:
+                self._decider.adopt(changed)
 
     async def write(self, *, lease: bool) -> None:
         """Store the copy. With `lease`, also take or keep the lease.
@@ -66,28 +71,24 @@ class LedgerStore:
             Error: There is no majority.
         """
         async with self._lock:
-            written, leased, self._leased = self.ledger.copy(), self._leased, 0
-            then: list[dict[str, Any]] = [{"op": "put", "key": _LEDGER, "value": msgspec.json.encode(written)}]
-            when = [{"key": _LEDGER, "modified": self._revision}, {"key": _LEASE, "modified": leased}]
-            if lease:
-                then.append({"op": "put", "key": _LEASE, "value": self._me, "ephemeral": True})
-            result = await self._ask("fdn.kv.txn", {"when": when, "then": then, "timeout_s": _TIMEOUT_S}, _TIMEOUT_S)
-            if not result["succeeded"]:
+            written, stored = self.ledger.copy(), StoredRow(_LEDGER, revision=self._revision)
+            if not (
+                revision := await self._decider.write([stored], {_LEDGER: msgspec.json.encode(written)}, take=lease)
+            ):
                 raise Conflict("another node has changed the alerts", hint="try again")
-            self._base, self._revision = written, result["revision"]
-            self.written = self._revision
-            if lease:
-                self.holder, self._leased = self._me, self._revision
+            self._base = written
+            self.written = self._revision = revision
 
     async def read_replica(self) -> None:
         """Read the ledger without a majority, if this node holds a replica that is newer than the copy."""
         with contextlib.suppress(Error):
             async with self._lock:
-                value, revision = await self._get(_LEDGER, "local")
-                if revision > self._revision:
-                    self._adopt(value, revision)
+                row = await self._rows.read(_LEDGER, consistency="local")
+                if row.revision > self._revision:
+                    self._adopt(row)
 
-    def _adopt(self, value: bytes, revision: int) -> None:
+    def _adopt(self, row: StoredRow) -> None:
+        _, value, revision = row
         if revision == self._revision:
             return
         try:
@@ -100,8 +101,3 @@ class LedgerStore:
         if revision:  # a row that was deleted is written again from the copy
             self.ledger = self.ledger.rebased(self._base, stored)
         self._base, self._revision = stored, revision
-
-    async def _get(self, key: str, consistency: str = "linearizable") -> tuple[bytes, int]:
-        query = {"key": key, "consistency": consistency, "timeout_s": _TIMEOUT_S}
-        rows = (await self._ask("fdn.kv.get", query, _TIMEOUT_S))["rows"]
-        return (bytes(rows[0]["value"]), rows[0]["modified"]) if rows else (b"", 0)

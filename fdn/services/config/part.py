@@ -194,7 +194,7 @@ class ConfigPart(Part):
         return bool(self.kernel.identity.cluster_id)
 
     async def kv(self, request: str, payload: dict[str, Any]) -> Any:
-        return await (await self.kernel.consensus.member()).answer(request, payload)
+        return await self.kernel.consensus.ask_store(request, payload)
 
     async def ask(
         self, question: Any, members: Collection[str] | None, timeout_s: float

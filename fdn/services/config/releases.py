@@ -9,9 +9,9 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from fdn.coordination.desired import DesiredRow
 from fdn.errors import BadRequest, ConfigError, Conflict, DeadlineExceeded, NoQuorum, NotFound, Overloaded, Unreachable
 from fdn.keys.sealed import ROWS, is_sealed, unseal
-from fdn.services.config.desired import DesiredRow
 from fdn.services.config.layers import nearest
 from fdn.services.config.merge import merge_edits
 from fdn.services.config.model import (
@@ -237,7 +237,7 @@ class Releaser:
             if known.number == number:
                 return known
         if number <= head.last:
-            found, _ = await DesiredRow(self._port, _key(number), StoredRelease).read(timeout_s, consistency)
+            found, _ = await DesiredRow(self._replica.rows, _key(number), StoredRelease).read(timeout_s, consistency)
             if found is not None:
                 return found
         raise NotFound(f"there is no release {number}", hint="`fdn config history` lists the releases that are kept")

@@ -10,10 +10,10 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from fdn.coordination.desired import DesiredRow, DesiredRows
 from fdn.errors import ConfigError
 from fdn.keys.sealed import ROWS, masked
 from fdn.services.config.comparison import Samples, since
-from fdn.services.config.desired import DesiredRow
 from fdn.services.config.model import ConfigHead, ConfigState, StoredRelease
 from fdn.services.config.port import ConfigPort
 from fdn.services.config.settings import ConfigSettings
@@ -66,7 +66,8 @@ class ConfigReplica:
         self.tree = tree
         self.settings = settings
         self.name = tree.saved.node
-        self.row = DesiredRow(port, f"{ROWS}head", ConfigHead)
+        self.rows = DesiredRows(port.kv, port.sleep)
+        self.row = DesiredRow(self.rows, f"{ROWS}head", ConfigHead)
         self.is_confirmed = False
         self.record = b""
         self._saved = tree.saved.state
@@ -185,6 +186,7 @@ class ConfigReplica:
                 self.is_confirmed = True
                 self.run(self.state)
 
+        await self.port.until(self.port.has_store, None)  # a reader must not be the reason why consensus begins
         await self.row.follow(take)
 
     async def follow_members(self) -> None:

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from fdn.coordination.desired import DesiredRows
 from fdn.errors import BadRequest, Conflict, NoQuorum
 from fdn.keys.authorized import Authorized, AuthorizedKey
 from fdn.keys.files import KeyFolder, read_authorized, write_authorized
@@ -32,14 +33,14 @@ class Store:
             while self.revision < payload["since"]:
                 self.changed.clear()
                 await self.changed.wait()
-            return {}
+            return {"changes": [{"key": KEY, "now": self.row}], "next": self.revision + 1, "compacted": 0}
         if request == "fdn.kv.txn":
             (when,), (then,) = payload["when"], payload["then"]
             if when["modified"] != (self.row["modified"] if self.row else 0):
                 return {"succeeded": False}
             self.put(then["value"])
-            return {"succeeded": True}
-        assert payload == {"key": KEY}
+            return {"succeeded": True, "revision": self.revision}
+        assert payload["key"] == KEY
         return {"rows": [self.row] if self.row else [], "revision": self.revision}
 
     def put(self, value: bytes) -> None:
@@ -60,7 +61,7 @@ class Rig:
         self.changes = asyncio.Semaphore(0)
         self.spreading = Spreading(
             self.ring,
-            self.store.ask,
+            DesiredRows(self.store.ask),
             lambda: True,
             lambda: ["n1", "n2"],
             asyncio.get_running_loop(),

@@ -9,7 +9,7 @@ from tests.unit.fdn.services.alerts.watching import firing, found
 @virtual
 async def test_a_replaced_writer_is_fenced_and_its_changes_are_merged():
     async with Cluster(1) as cluster:
-        old, new = (LedgerStore(me, lambda name, payload, _: cluster[0].ask("n1", name, payload)) for me in "ab")
+        old, new, late = (LedgerStore(me, lambda name, payload, _: cluster[0].ask("n1", name, payload)) for me in "abc")
         await old.write(lease=True)
         await new.read(whole=False)
         old.ledger, new.ledger = firing(found("x")), firing(found("y"))
@@ -18,7 +18,6 @@ async def test_a_replaced_writer_is_fenced_and_its_changes_are_merged():
             await old.write(lease=True)
         await old.read(whole=False)
         assert (old.holder, sorted(old.ledger.alerts)) == ("b", ["node_gone:x", "node_gone:y"])
-        late = LedgerStore("c", old._ask)
         await late.read_replica()
         assert late.ledger == new.ledger
         for value in ("[", '{"version": 2}', '{"alerts": {"a": {"id": "b"}}}'):
