@@ -26,11 +26,24 @@ pytest_plugins = ["fdn.testing.plugin", "tests.hosts.table", "tests.interop.tabl
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite", action="store_true", help="write what scripts in testdata/ do now; read the diff")
+    parser.addoption("--long", action="store_true", help="also run every case of the tests that are marked long")
+
+
+def long_cases(items):
+    for _, cases in itertools.groupby(items, lambda item: item.nodeid.partition("[")[0]):
+        for index, case in enumerate(cases):
+            mark = case.get_closest_marker("long")
+            if mark and (not mark.kwargs or index % mark.kwargs["keep_one_in"]):
+                yield case
 
 
 @pytest.hookimpl(tryfirst=True)  # xdist reads the marks in its own hook
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """The tests of one file run on one worker, and files run beside each other. `hosts/` counts as one file."""
+    if not config.getoption("--long"):
+        left_out = set(long_cases(items))
+        config.hook.pytest_deselected(items=list(left_out))
+        items[:] = [item for item in items if item not in left_out]
     for file, tests in itertools.groupby(items, lambda item: item.path):
         path = file.relative_to(Path(__file__).parent)
         group = pytest.mark.xdist_group("hosts" if path.parts[0] == "hosts" else str(path))

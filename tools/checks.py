@@ -11,7 +11,7 @@ from typing import Final, NoReturn
 
 from tools.progress import Step
 
-__all__ = ("CHECKS", "become_pytest", "check", "test")
+__all__ = ("CHECKS", "become_pytest", "check", "long_tests", "test")
 
 _BIN: Final = Path(sys.executable).parent
 
@@ -71,6 +71,11 @@ def test(root: Path, arguments: Sequence[str], install: Callable[[], None]) -> i
         print("the tests were not run; `python3 -m tools test --no-check` runs them all the same")
         return 1
     return become_pytest(root, arguments or _IN_PARALLEL)
+
+
+def long_tests(root: Path, arguments: Sequence[str]) -> int:
+    """Run every case of the tests that are marked `long`."""
+    return become_pytest(root, ["--long", "-m", "long", *(arguments or _IN_PARALLEL)])
 
 
 def become_pytest(root: Path, arguments: Sequence[str]) -> NoReturn:

@@ -292,6 +292,7 @@ def test_a_peer_counts_what_arrives(peer: Contestant) -> None:
         assert peer.large(1_000_000, 5)["received"] == 5
 
 
+@pytest.mark.long
 def test_ours_count_what_arrives() -> None:
     peers = ["pyzmq"] if erlang.missing() else ["pyzmq", "erlang"]
     with contestants.everyone(peers, None, 8) as found:
@@ -320,6 +321,7 @@ def test_a_server_ends_with_its_block() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)  # a busy machine starts processes slowly
+@pytest.mark.long
 def test_the_whole_run(tmp_path: Path) -> None:
     out = tmp_path / "results.json"
     plan = SuitePlan(peers=("pyzmq",), parts=("side_by_side", "imports"), rounds=1, round_s=0.02, long_s=0.2)

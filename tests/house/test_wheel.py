@@ -53,7 +53,7 @@ class Environment:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.bin = folder / "env" / "bin"
-        subprocess.run([sys.executable, "-m", "venv", folder / "env"], check=True, timeout=120)
+        subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder / "env"], check=True, timeout=120)
 
     def run(self, name: str, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
         env = {key: value for key, value in os.environ.items() if not key.startswith(("PYTHON", "FDN_"))}
@@ -61,6 +61,9 @@ class Environment:
         return subprocess.run(
             command, cwd=self.folder, env=env, capture_output=True, text=True, timeout=200, check=False
         )
+
+    def pip(self, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
+        return self.run(sys.executable, "-m", "pip", "--python", self.bin / "python", *arguments)
 
 
 @pytest.fixture(scope="module")
@@ -73,7 +76,7 @@ def bare(empty: Environment, wheel: Path) -> tuple[Environment, set[str], set[st
     """The environment with the wheel alone: what that added to bin/ and to site-packages."""
     (site,) = empty.folder.glob("env/lib/python3*/site-packages")
     before = [{path.name for path in folder.iterdir()} for folder in (empty.bin, site)]
-    done = empty.run("python", "-m", "pip", "install", "--no-deps", "--no-index", "--no-compile", wheel)
+    done = empty.pip("install", "--no-deps", "--no-index", "--no-compile", wheel)
     assert done.returncode == 0, done.stderr
     scripts, packages = (
         {path.name for path in folder.iterdir()} - old for folder, old in zip((empty.bin, site), before, strict=True)
@@ -84,7 +87,7 @@ def bare(empty: Environment, wheel: Path) -> tuple[Environment, set[str], set[st
 @pytest.fixture(scope="module")
 def installed(bare: tuple[Environment, set[str], set[str]], wheel: Path) -> Environment:
     environment = bare[0]
-    done = environment.run("python", "-m", "pip", "install", "--disable-pip-version-check", "--no-compile", wheel)
+    done = environment.pip("install", "--disable-pip-version-check", "--no-compile", wheel)
     if done.returncode:
         skip_without_index(done.stdout + done.stderr)
     assert done.returncode == 0, done.stderr
@@ -134,7 +137,7 @@ def test_command_works_when_installed(installed: Environment):
     assert installed.run("fdn", "--help").returncode == 0
     done = installed.run("fdn", "version", "--json")
     assert done.returncode == 0, done.stderr
-    assert json.loads(done.stdout)["fdn"] in str(installed.run("python", "-m", "pip", "show", "fdn-cluster").stdout)
+    assert json.loads(done.stdout)["fdn"] in str(installed.pip("show", "fdn-cluster").stdout)
 
 
 def test_pytest_finds_the_plugin_when_installed(installed: Environment):
@@ -143,5 +146,5 @@ def test_pytest_finds_the_plugin_when_installed(installed: Environment):
 
 
 def test_installed_libraries_agree(installed: Environment):
-    done = installed.run("python", "-m", "pip", "check")
+    done = installed.pip("check")
     assert done.returncode == 0, done.stdout

@@ -4,6 +4,7 @@ A command that is new needs a line in `PLANS`, or the first test fails.
 """
 
 import dataclasses
+import functools
 import io
 import json
 import os
@@ -291,7 +292,7 @@ Typed = Callable[..., Done]
 def typed(here: ProcessCluster, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Typed:
     """Runs a command to its end, in this process: for hundreds of them, to start Python would be most of the work.
 
-    That each also works as a process is told by those that print JSON.
+    One command of each group also runs as a process, in the test of JSON.
     """
 
     def run_here(*arguments: str, given: str = "") -> Done:
@@ -361,10 +362,14 @@ def test_a_wrong_argument(path: str, typed: Typed) -> None:
     assert json.loads(done.stderr)["error"]["code"] == "usage"
 
 
-@pytest.mark.parametrize("path", ENDING)
+AS_PROCESS = set({path.split()[0]: path for path in ENDING}.values())  # one command of each group
+
+
+@pytest.mark.parametrize("path", [pytest.param(it, marks=[pytest.mark.long] * it.startswith("bench")) for it in ENDING])
 def test_json_is_one_document_or_one_a_line(path: str, here: ProcessCluster, typed: Typed) -> None:
     plan = prepared(path, here, typed)
-    done = here.command(*path.split(), *words(here, *plan.arguments), "--json", given=plan.given, timeout_s=200.0)
+    command = functools.partial(here.command, timeout_s=200.0) if path in AS_PROCESS else typed
+    done = command(*path.split(), *words(here, *plan.arguments), "--json", given=plan.given)
     assert done.returncode in plan.statuses, done.stderr
     assert "Traceback" not in done.stderr
     json.loads(done.stderr if done.returncode and not done.stdout else done.stdout)  # an error is a document, too

@@ -167,6 +167,7 @@ def test_ctrl_c_while_it_starts(up: Up):
 
 
 @pytest.mark.parametrize("words", ["work: ", "is killed (SIGKILL", "single process that indexes"])
+@pytest.mark.long(keep_one_in=3)
 def test_ctrl_c_in_the_middle_of_the_demonstration(words: str, up: Up):
     up.spawn("3", "--demo", "--exit", "--json", "--base-port", "0")
     up.wait_told(words)

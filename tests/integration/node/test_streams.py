@@ -42,6 +42,7 @@ def reading(node: NodeProcess, target: str, pause_s: float = 0.0) -> Iterator[No
         yield
 
 
+@pytest.mark.long
 def test_a_hundred_thousand_items_between_two_processes(cluster: ProcessCluster) -> None:
     one, two = cluster.start(2, app=APP)
     assert ask(two, "reader.check", ["n1", _ITEMS]) == _ITEMS
@@ -56,6 +57,7 @@ def test_a_hundred_thousand_items_between_two_processes(cluster: ProcessCluster)
     as_member(cluster, one, scenario)
 
 
+@pytest.mark.long
 def test_a_hundred_thousand_items_to_a_client(cluster: ProcessCluster) -> None:
     one, _two = cluster.start(2, app=APP)
     with one.client() as client:

@@ -39,6 +39,7 @@ async def cluster(topology: str) -> AsyncIterator[list[fdn.Node]]:
 
 
 @pytest.mark.parametrize("topology", ["full-mesh", "hyparview", "client-server", "static"])
+@pytest.mark.long(keep_one_in=2)
 def test_all_call_all_and_hear_all(topology: str):
     async def main() -> None:
         async with cluster(topology) as nodes:

@@ -288,6 +288,7 @@ def leader_of(cluster: Cluster) -> str:
 
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("with_autopilot", [True, False])
+@pytest.mark.long(keep_one_in=4)
 def test_nine_voters_lose_one_after_another_until_five_are_dead(seed: int, with_autopilot: bool):
     cluster = Cluster("abcdefghi", seed)
     settings = AutopilotSettings(voters_target=9, learners_target=0, dead_after_s=2.0)

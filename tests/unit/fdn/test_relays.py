@@ -237,6 +237,7 @@ async def test_a_call_that_waits_for_the_direct_way_goes_on_over_another():
 
 
 @pytest.mark.parametrize("seed", range(5))
+@pytest.mark.long(keep_one_in=5)
 @virtual
 async def test_calls_are_answered_once_or_fail_while_ways_come_and_go(seed: int):
     """Each call has one answer, of the node that was asked, whatever way it took; and after all is healed they are

@@ -14,6 +14,7 @@ def others_declared_dead(cluster, *guilty):
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("count", [2, 3, 10])
+@pytest.mark.long(keep_one_in=4)
 def test_all_find_each_other_through_one_seed(make_cluster, count, seed):
     cluster = make_cluster(count, seed)
     cluster.converge(2.0)
@@ -22,6 +23,7 @@ def test_all_find_each_other_through_one_seed(make_cluster, count, seed):
     assert cluster.verdicts(Status.SUSPECT) == []
 
 
+@pytest.mark.long
 def test_fifty_find_each_other_and_miss_one_that_is_killed(make_cluster):
     cluster = make_cluster(50, 1)
     cluster.converge(2.0)
@@ -85,6 +87,7 @@ def test_a_short_stop_is_refuted_in_time(make_cluster):
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize(("count", "lasting"), [(2, 10.0), (4, 30.0), (7, 1.2), (10, 20.0)])
+@pytest.mark.long(keep_one_in=7)
 def test_a_partition_heals_within_seconds_however_long_it_was(make_cluster, count, lasting, seed):
     cluster = make_cluster(count, seed)
     cluster.converge()
@@ -113,6 +116,7 @@ def test_one_broken_path_kills_nobody(make_cluster, seed):
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("count", [3, 5])
+@pytest.mark.long(keep_one_in=5)
 def test_losing_one_message_in_twenty_kills_nobody(make_cluster, count, seed):
     cluster = make_cluster(count, seed, loss=0.05)
     cluster.converge(20.0)

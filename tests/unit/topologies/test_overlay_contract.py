@@ -76,6 +76,7 @@ def members(network: OverlayNetwork, count: int, pause_s: float) -> list[NodeId]
 
 @pytest.mark.parametrize("pause_s", [0.1, 0.0], ids=["one-by-one", "at-once"])
 @pytest.mark.parametrize("count", [2, 3, 7, 40])
+@pytest.mark.long(keep_one_in=7)
 def test_all_are_connected_after_joining_and_views_are_symmetric(
     network: OverlayNetwork, make: Make, count: int, pause_s
 ):
@@ -85,6 +86,7 @@ def test_all_are_connected_after_joining_and_views_are_symmetric(
     assert max(map(len, network.graph().values())) <= neighbours_max(make, count)
 
 
+@pytest.mark.long(keep_one_in=4)
 def test_links_are_held_to_neighbours_and_to_nobody_else(network: OverlayNetwork):
     members(network, 30, 0.0)
     for host in network.living():
@@ -93,6 +95,7 @@ def test_links_are_held_to_neighbours_and_to_nobody_else(network: OverlayNetwork
 
 
 @pytest.mark.parametrize("share", [0.3, 0.6])
+@pytest.mark.long(keep_one_in=7)
 def test_who_survives_is_connected_again(network: OverlayNetwork, make: Make, share: float):
     nodes = members(network, 40, 0.0)
     dead = network.rng.sample(nodes, int(share * 40))
@@ -139,6 +142,7 @@ def test_a_restart_that_nobody_noticed_is_noticed_when_membership_tells(network:
     assert network.asymmetric() == []
 
 
+@pytest.mark.long(keep_one_in=4)
 def test_pinned_peers_have_direct_links_beside_those_that_the_overlay_chose(network: OverlayNetwork, make: Make):
     nodes = members(network, 30, 0.0)
     pinned = nodes[:8]

@@ -166,6 +166,7 @@ class Storm:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.long(keep_one_in=2)
 def test_storm(seed: int):
     deferring = {"defer_s": 0.02, "defer_after_commits": 0} if seed % 4 > 1 else {}
     storm = Storm(seed, dataclasses.replace(LEASES if seed % 2 else SETTINGS, **deferring))

@@ -1,9 +1,12 @@
 import json
 
+import pytest
+
 from fdn.bench.balance import BalancePlan, measure_balance, pick
 from fdn.settings.policy import BALANCES
 
 
+@pytest.mark.long
 def test_each_balance_is_measured_beside_a_slow_instance() -> None:
     said: list[str] = []
     result = measure_balance(BalancePlan(instances=2, rate=100.0, duration_s=0.6, say=said.append))

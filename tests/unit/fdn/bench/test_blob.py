@@ -1,8 +1,11 @@
 import json
 
+import pytest
+
 from fdn.bench.blob import BlobPlan, measure_blob
 
 
+@pytest.mark.long
 def test_it_arrives_whole_each_time() -> None:
     said: list[str] = []
     result = measure_blob(BlobPlan(size=3_000_000, times=2, say=said.append))

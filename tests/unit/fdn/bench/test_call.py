@@ -1,9 +1,12 @@
 import json
 
+import pytest
+
 from fdn.bench.call import measure_call
 from fdn.bench.plan import ROUNDS, Plan
 
 
+@pytest.mark.long
 def test_every_figure_is_there() -> None:
     result = measure_call(
         Plan(size=10, count=200, duration_s=0.05, handlers=("async",), in_flight=8, transport="ipc", keys=True)

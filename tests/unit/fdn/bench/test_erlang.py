@@ -53,6 +53,7 @@ def test_messages_round_trips_and_a_schedule() -> None:
 
 
 @needed
+@pytest.mark.long
 def test_a_sender_may_be_led_another_way() -> None:
     ways: list[tuple[str, int]] = []
 
@@ -76,6 +77,7 @@ def test_a_node_that_nobody_knows_is_an_error() -> None:
 
 
 @needed
+@pytest.mark.long
 def test_what_does_not_come_is_not_waited_for_for_ever() -> None:
     with erlang.pair() as (receiver, _):
         assert receiver.ask("tally", 120.0, expected=1)["received"] == 0

@@ -17,6 +17,7 @@ def test_writes_are_counted_beside_etcd_where_it_is() -> None:
         assert each["writes_per_s"] > 0
 
 
+@pytest.mark.long
 def test_single_writes_are_measured_beside_calls_too(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fdn.bench.etcd.missing", lambda: "not now")
     monkeypatch.setattr("fdn.bench.kv._STEP_S", 0.1)

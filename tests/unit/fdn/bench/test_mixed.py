@@ -90,6 +90,7 @@ def test_who_is_not_there_is_named(orders: list[Any], monkeypatch: pytest.Monkey
     assert "b0" not in result
 
 
+@pytest.mark.long
 def test_real_processes() -> None:
     peers = ("b0",) if erlang.missing() else ("b0", "erlang")
     said: list[str] = []

@@ -1,10 +1,13 @@
 import json
 
+import pytest
+
 from fdn.bench.overload import OverloadPlan, measure_overload
 
 MEMORY = {"begin_mib", "end_mib", "peak_mib", "slope_kib_s"}
 
 
+@pytest.mark.long
 def test_everything_is_measured_and_nothing_that_was_promised_is_lost() -> None:
     said: list[str] = []
     plan = OverloadPlan(duration_s=0.6, work_s=2e-3, deadline_s=0.2, clients=2, handlers=("def",), say=said.append)

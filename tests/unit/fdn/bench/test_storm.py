@@ -5,6 +5,7 @@ import pytest
 from fdn.bench.storm import POLICIES, StormPlan, measure_storm, recovery_s
 
 
+@pytest.mark.long
 def test_each_policy_meets_the_same_storm() -> None:
     plan = StormPlan(work_s=0.02, storm_s=0.5, rounds=1, deadline_s=0.4, try_timeout_s=0.1)
     result = measure_storm(plan)

@@ -1,12 +1,10 @@
 """What holds for every command alike."""
 
-import importlib
 import json
 
-import click
 import pytest
 
-from fdn.cli.root import COMMANDS, run
+from fdn.cli.root import run
 
 # Commands that talk to a running node, with arguments that are in order.
 TALKING = (
@@ -22,36 +20,6 @@ TALKING = (
     ("pub", "orders.eu", "1"),
     ("sub", "orders.>"),
 )
-
-
-def leaves(command: click.Command, path: tuple[str, ...]) -> list[tuple[str, ...]]:
-    if not isinstance(command, click.Group):
-        return [path]
-    return [leaf for name, inner in command.commands.items() for leaf in leaves(inner, (*path, name))]
-
-
-def all_commands() -> list[tuple[str, ...]]:
-    return [
-        leaf
-        for name, (module, _) in COMMANDS.items()
-        for leaf in leaves(importlib.import_module(module).command, (name,))
-    ]
-
-
-@pytest.mark.parametrize("path", all_commands(), ids=" ".join)
-def test_help_goes_to_standard_output(path: tuple[str, ...], capsys: pytest.CaptureFixture[str]) -> None:
-    assert run([*path, "--help"]) == 0
-    out, err = capsys.readouterr()
-    assert out.startswith(f"Usage: fdn {' '.join(path)}")
-    assert err == ""
-
-
-@pytest.mark.parametrize("path", all_commands(), ids=" ".join)
-def test_a_wrong_option_is_a_usage_error(path: tuple[str, ...], capsys: pytest.CaptureFixture[str]) -> None:
-    assert run([*path, "--no-such-option", "--json"]) == 2
-    out, err = capsys.readouterr()
-    assert out == ""
-    assert json.loads(err)["error"]["code"] == "usage"
 
 
 @pytest.mark.parametrize("arguments", TALKING, ids=" ".join)

@@ -5,6 +5,7 @@ from fdn.testing import Cluster, until, virtual
 
 
 @pytest.mark.parametrize("role", ["leader", "voter", "learner"])
+@pytest.mark.long(keep_one_in=3)
 @virtual
 async def test_a_node_that_is_cut_off_names_every_other_voter_at_once(role):
     async with Cluster(6, preset="lan") as cluster:

@@ -173,6 +173,7 @@ def test_who_cannot_be_connected_to_is_reached_over_others(topology: str):
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.long(keep_one_in=3)
 def test_many_that_join_at_the_same_instant_are_one_cluster(seed: int):
     @virtual
     async def scenario() -> None:

@@ -53,6 +53,7 @@ def test_the_table_tells_the_longest(result):
 
 
 @pytest.mark.parametrize(("seed", "split", "lasts_s"), [(3, "1|n-1", 5.0), (1, "bridge", 60.0)])
+@pytest.mark.long(keep_one_in=2)
 def test_nobody_goes_on_to_suspect_the_living(monkeypatch, seed, split, lasts_s):
     """Seeds in which one of fifty did, for 20 s and more."""
     monkeypatch.setattr(partition_study, "_LASTS_S", (lasts_s,))

@@ -13,6 +13,7 @@ def result():
     return PLUMTREE.measure(StudyRequest(nodes=NODES, seed=3, messages=12, cycles=5))
 
 
+@pytest.mark.long
 def test_a_tree_costs_one_payload_a_node(result):
     for kind in ("plain", "optimised", "own_trees"):
         assert result[kind]["one"]["rmr"] <= 0.01

@@ -16,6 +16,7 @@ def result():
         return SWIM.measure(StudyRequest(nodes=16, seed=7, messages=1, cycles=45))
 
 
+@pytest.mark.long
 def test_slow_members_make_plain_swim_hold_the_living_dead_and_lifeguard_hardly(result):
     swim, lifeguard = result["rows"]["swim"], result["rows"]["lifeguard"]
     assert swim["false_positives"] > 50

@@ -80,6 +80,7 @@ def test_passive_views_are_full_and_hold_others_than_neighbours(overlay: Overlay
 @pytest.mark.parametrize(
     ("share", "bar"), [(0.1, 1.0), (0.3, 1.0), (0.5, 1.0), (0.7, 0.99), (0.8, 0.99), (0.9, 0.9)], ids=str
 )
+@pytest.mark.long(keep_one_in=6)
 def test_broadcasts_reach_the_survivors_of_simultaneous_failures(share: float, bar: float):
     """Figures 2 and 3, reactive steps on, no shuffles: mean over messages after the links have failed."""
     network = copy_of(grown(COUNT, seed=11, cycles=10))
@@ -95,6 +96,7 @@ def test_broadcasts_reach_the_survivors_of_simultaneous_failures(share: float, b
     assert statistics.mean(reached) >= bar
 
 
+@pytest.mark.long
 def test_failures_that_only_show_when_a_link_is_used_are_repaired_as_broadcasts_use_them():
     """No connection tells of its end here: each broadcast tests the links on its way, and the next one gets further."""
     network = grown(COUNT, seed=13, cycles=10)
@@ -109,6 +111,7 @@ def test_failures_that_only_show_when_a_link_is_used_are_repaired_as_broadcasts_
 
 
 @pytest.mark.parametrize("share", [0.3, 0.5, 0.6], ids=str)
+@pytest.mark.long
 def test_reliability_is_what_it_was_after_two_cycles(share: float):
     """Figure 4: healing time, with ten broadcasts a cycle. Again nobody is told of failures; links are used."""
     network = copy_of(grown(COUNT, seed=17, cycles=10))
@@ -121,6 +124,7 @@ def test_reliability_is_what_it_was_after_two_cycles(share: float):
     assert statistics.mean(len(flood.hops) for flood in floods) / len(living) > 0.99
 
 
+@pytest.mark.long
 def test_many_nodes_that_start_at_one_instant_are_one_overlay():
     network = OverlayNetwork(3, latency=(0.0005, 0.02))
     network.start("n0")

@@ -25,6 +25,7 @@ def hyparview(host: Host) -> HyParView:
 
 
 @pytest.mark.parametrize("seed", range(8))
+@pytest.mark.long(keep_one_in=4)
 def test_many_that_join_at_the_same_instant_through_one_node_are_no_islands(seed: int):
     """Issue 75."""
     network = OverlayNetwork(seed, latency=LATENCY)
@@ -37,6 +38,7 @@ def test_many_that_join_at_the_same_instant_through_one_node_are_no_islands(seed
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("sizes", [(60, 60), (90, 8), (40, 40, 40), (100, 1)], ids=str)
+@pytest.mark.long(keep_one_in=7)
 def test_islands_that_learn_of_one_another_become_one(seed: int, sizes: tuple[int, ...]):
     """Views are full on every side, and nobody misses a neighbour: only membership knows that there are others."""
     network = OverlayNetwork(seed, latency=LATENCY)
@@ -63,6 +65,7 @@ def test_islands_that_learn_of_one_another_become_one(seed: int, sizes: tuple[in
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.long(keep_one_in=4)
 def test_nothing_that_is_sent_to_a_neighbour_is_lost_while_it_is_demoted(seed: int):
     """Issue 255. Every neighbour is sent to all the time, while joins and trades demote neighbours all the time."""
     network = OverlayNetwork(seed, settings=HyParViewSettings(mix_interval_s=2.0), latency=LATENCY)
@@ -145,6 +148,7 @@ def test_nobody_is_dialled_for_ever_by_one_that_is_alone():
 
 
 @pytest.mark.parametrize("seed", range(6))
+@pytest.mark.long(keep_one_in=5)
 def test_views_are_symmetric_again_after_any_messages_were_lost(seed: int):
     """A lost Accept or Disconnect leaves a neighbour on one side only, until a shuffle finds it out."""
     network = OverlayNetwork(seed, latency=LATENCY)
@@ -178,6 +182,7 @@ def test_a_link_that_broke_one_way_is_given_up_at_both_ends():
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.long(keep_one_in=4)
 def test_churn_loss_and_cuts_leave_one_symmetric_overlay_behind(seed: int):
     network = OverlayNetwork(seed, latency=LATENCY)
     chance = random.Random(seed)

@@ -66,6 +66,7 @@ def test_each_message_of_many_senders_reaches_everybody():
     assert broadcasts.twice == 0
 
 
+@pytest.mark.long
 def test_trees_of_single_roots_are_shorter_for_many_senders_and_cost_nothing_more():
     """The paper's price of many senders: a long last hop, or 22.5 % more control messages."""
     last_hops, control = {}, {}
@@ -98,6 +99,7 @@ def test_with_more_senders_than_trees_nothing_becomes_a_flood():
     assert broadcasts.sent["Gossip"] / (48 * 15) - 1 < 0.3  # a flood has 3
 
 
+@pytest.mark.long
 def test_everything_arrives_while_nodes_are_killed_in_every_cycle():
     """Figure 4: the tree mends itself; what was on its way on a broken branch is grafted."""
     broadcasts = grown(4)
@@ -113,6 +115,7 @@ def test_everything_arrives_while_nodes_are_killed_in_every_cycle():
 
 
 @pytest.mark.parametrize("share", [0.4, 0.6])
+@pytest.mark.long(keep_one_in=2)
 def test_the_tree_is_whole_again_after_a_mass_failure(share: float):
     """Figure 6."""
     broadcasts = grown(5)
@@ -127,6 +130,7 @@ def test_the_tree_is_whole_again_after_a_mass_failure(share: float):
     assert broadcasts.sent["Gossip"] / (len(network.living()) - 1) - 1 <= 0.02
 
 
+@pytest.mark.long
 def test_lost_messages_are_grafted_or_reported():
     broadcasts = grown(6)
     network = broadcasts.network
@@ -143,6 +147,7 @@ def test_lost_messages_are_grafted_or_reported():
     assert broadcasts.twice == 0
 
 
+@pytest.mark.long
 def test_a_batch_of_messages_is_announced_in_few():
     broadcasts = grown(7, ihave_interval_s=0.1)
     network = broadcasts.network

@@ -496,6 +496,7 @@ class World:
 
 
 @pytest.mark.parametrize("seed", range(40))
+@pytest.mark.long(keep_one_in=4)
 def test_five_nodes_under_random_cuts_find_their_ways_and_never_a_loop(seed):
     """Simulated. While links come and go no route loops; when they stay, every route leads over links that are up."""
     world = World(seed)

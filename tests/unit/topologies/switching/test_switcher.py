@@ -84,6 +84,7 @@ class Cluster(OverlayNetwork):
 
 @pytest.mark.parametrize("count", [1, 2, 3, 25])
 @pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.long(keep_one_in=3)
 def test_there_and_back_and_the_cluster_is_in_one_piece_all_the_time(seed: int, count: int):
     cluster = Cluster(seed, count)
     for shape in (HYPARVIEW, CLIENT_SERVER, FULL_MESH):
@@ -207,6 +208,7 @@ def test_when_the_leader_dies_the_next_goes_on(after_s: float):
 
 
 @pytest.mark.parametrize("seed", range(8))
+@pytest.mark.long(keep_one_in=3)
 def test_with_lost_messages_all_end_with_the_same(seed: int):
     cluster = Cluster(seed, 12)
     cluster.drop = lambda one, other, message: (

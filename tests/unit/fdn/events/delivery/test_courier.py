@@ -406,6 +406,7 @@ async def test_a_client_is_told_why_not():
 
 
 @pytest.mark.parametrize("seed", range(10))
+@pytest.mark.long(keep_one_in=3)
 def test_whole_nodes_on_a_line_that_spoils_everything(seed: int, monkeypatch: pytest.MonkeyPatch):
     """Loss, duplication, and connections that end, by chance: once each, in the order of their keys; casts as well."""
     rng = random.Random(seed)

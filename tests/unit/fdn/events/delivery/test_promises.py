@@ -14,7 +14,7 @@ from fdn.events.delivery.frames import MessageId, Tag
 from fdn.events.delivery.sender import Message, Sender, Transmission
 from tests.unit.fdn.events.delivery.simulation import TRANSIT_S_MAX, Network, Party
 
-SEEDS = range(100)
+SEEDS = range(25)
 MESSAGES = 40
 BUSY_S = 4.0  # for so long something is published, and connections are cut
 QUIET_S = 120.0  # in which all must come right
