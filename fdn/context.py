@@ -26,6 +26,7 @@ __all__ = (
     "DEADLINE_S_MAX",
     "HEADERS_BYTES_MAX",
     "Context",
+    "NestedScope",
     "Scope",
     "callees_var",
     "client_scope",
@@ -39,7 +40,9 @@ __all__ = (
     "get_scope",
     "headers",
     "inherited_meta",
+    "lifted_with",
     "loop_time",
+    "nested",
     "new_span",
     "new_trace",
     "received_scope",
@@ -88,6 +91,25 @@ class Scope(msgspec.Struct, frozen=True):  # made for every call: a frozen datac
     arrived_at: float | None = None
 
 
+class NestedScope(Scope, frozen=True):
+    """The scope of a block such as `headers`. It reads the deadline of its call anew each time, so an answer lifts it.
+
+    Attributes:
+        until: The deadline that `deadline` blocks have set, or 0.0.
+        call: The scope of the call, or anything else with its `deadline_at`; None outside a call.
+    """
+
+    until: float = 0.0
+    call: Any = None
+
+
+def _nested_deadline(scope: NestedScope) -> float:
+    inherited: float = 0.0 if scope.call is None else scope.call.deadline_at
+    return min(inherited, scope.until) if inherited and scope.until else inherited or scope.until
+
+
+NestedScope.deadline_at = property(_nested_deadline)  # type: ignore[assignment,misc]  # a Struct's body cannot hide a field
+lifted_with: Final[dict[int, Callable[[], None]]] = {}  # by the id of a scope: what `end_deadline` also calls
 scope_var: contextvars.ContextVar[Scope | None] = contextvars.ContextVar("fdn_scope", default=None)
 # Set in the context of every service and worker: see `fdn.handlers.callees`.
 callees_var: contextvars.ContextVar[set[str] | None] = contextvars.ContextVar("fdn_callees", default=None)
@@ -115,7 +137,18 @@ def current_scope() -> Scope | None:
 def end_deadline(scope: Scope | None) -> None:
     """Lift the deadline of a call that has its reply, for the tasks and threads that its handler leaves running."""
     if scope is not None:
+        if type(scope) is NestedScope and type(scope := scope.call) is not Scope:
+            return
         _force_setattr(scope, "deadline_at", 0.0)
+        if lifted_with and (lift := lifted_with.get(id(scope))) is not None:
+            lift()
+
+
+def nested(outer: Scope | None, **changes: Any) -> NestedScope:
+    """Return a changed copy of a scope, whose inherited deadline ends with that of `outer`."""
+    if type(outer) is not NestedScope:
+        outer = NestedScope() if outer is None else NestedScope(*msgspec.structs.astuple(outer), call=outer)
+    return msgspec.structs.replace(outer, **changes)
 
 
 class Context(msgspec.Struct, frozen=True):
@@ -176,11 +209,8 @@ def deadline(seconds: Duration) -> Iterator[None]:
     seconds = to_seconds("deadline", seconds, error=ValueError, required=True)
     if seconds <= 0:
         raise ValueError(f"deadline of {seconds!r} s; expected seconds above 0")
-    outer = scope_var.get() or Scope()
-    at = loop_time() + seconds
-    inner = msgspec.structs.replace(
-        outer, deadline_at=min(at, outer.deadline_at or at), expires_at=min(at, outer.expires_at or at)
-    )
+    outer, at = nested(scope_var.get()), loop_time() + seconds
+    inner = nested(outer, until=min(at, outer.until or at), expires_at=min(at, outer.expires_at or at))
     token = scope_var.set(inner)
     try:
         yield
@@ -210,7 +240,7 @@ def headers(added: Mapping[str, str]) -> Iterator[None]:
         raise BadRequest(
             f"headers of {size} bytes; at most {HEADERS_BYTES_MAX}", hint="they travel with every message: send less"
         )
-    token = scope_var.set(msgspec.structs.replace(outer, headers=merged))
+    token = scope_var.set(nested(outer, headers=merged))
     try:
         yield
     finally:

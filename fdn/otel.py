@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 from opentelemetry import context, trace
 
-from fdn.context import Scope, scope_var
+from fdn.context import Scope, nested, scope_var
 
 __all__ = ("is_decided", "join_contexts", "span_context", "with_decision")
 
@@ -90,5 +90,6 @@ def _follow(new: Any, handler_id: bytes) -> None:
 
 def _set_trace(source: Scope) -> None:
     fields = {name: getattr(source, name) for name in _TRACE_FIELDS}
-    scope = msgspec.structs.replace(scope_var.get() or _NO_SCOPE, **fields)
+    outer = scope_var.get() or _NO_SCOPE
+    scope = nested(outer, **fields) if outer.deadline_at else msgspec.structs.replace(outer, **fields)
     scope_var.set(None if scope == _NO_SCOPE else scope)  # only casts without a scope are batched

@@ -120,8 +120,8 @@ class SharedVerbs:
             ttl: The length of the lease. A holder loses its claim after this much silence. None uses
                 `consensus.session_ttl_s`, or 15 s on a client.
             timeout: The longest wait. None uses `calls.timeout_s`.
-            tries: The number of deliveries before an item moves to the dead-letter queue `NAME.failed`; 0 means no
-                limit.
+            tries: The number of deliveries before an item moves to the dead-letter queue `NAME.failed`, where it
+                stays; 0 means no limit. By default, an item moves there after 5 tries, and returns after a pause.
         """
         from fdn.coordination.queue import Queue
 

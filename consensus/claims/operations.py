@@ -72,12 +72,15 @@ class Leave(msgspec.Struct, frozen=True, array_like=True, tag=_name):
 
     Attributes:
         done: Of a queue: the item is dealt with, and goes. Else the next in line gets it.
+        unseen: Of a queue: no worker has seen the item, so the delivery is no try. Members of 0.1.0 ignore this, so
+            set it only in a cluster whose upgrade is confirmed.
     """
 
     kind: ClaimKind
     name: str
     claim: int
     done: bool = True
+    unseen: bool = False
 
 
 class Tell(msgspec.Struct, frozen=True, array_like=True, tag=_name):

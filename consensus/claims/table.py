@@ -82,8 +82,8 @@ class ClaimTable:
         match operation:
             case Enter():
                 return self._enter(operation, index, operation.session or session)
-            case Leave(kind=kind, name=name, claim=number, done=done):
-                return self._leave(kind, name, number, done, index)
+            case Leave(kind=kind, name=name, claim=number, done=done, unseen=unseen):
+                return self._leave(kind, name, number, done, index, unseen)
             case Tell():
                 return self._tell(operation, index)
             case Push():
@@ -187,11 +187,16 @@ class ClaimTable:
         line.changed = now.number
         self._on_line(line, (before.number,))
 
-    def _leave(self, kind: ClaimKind, name: str, number: int, done: bool, index: int) -> Claim | None:
+    def _leave(
+        self, kind: ClaimKind, name: str, number: int, done: bool, index: int, unseen: bool = False
+    ) -> Claim | None:
         line = self._lines.get((kind, name))
         claim = line.find(number) if line is not None else None
         if line is None or claim is None:
             return None
+        if unseen and claim.item is not None:
+            item = msgspec.structs.replace(claim.item, attempt=claim.item.attempt - 1)
+            line.replace(claim := msgspec.structs.replace(claim, item=item))
         self._remove(line, claim, done=done)
         self._disown(claim)
         self._admit(line, index, [number])

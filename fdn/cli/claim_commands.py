@@ -6,7 +6,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 import click
 
@@ -14,19 +14,21 @@ from fdn.cli.confirmation import confirm
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, duration, output_options, target_options
-from fdn.cli.output import Column, note
+from fdn.cli.output import Column, note, printable
 from fdn.coordination.lease import LeaseState
-from fdn.errors import Conflict, NotFound
+from fdn.errors import Conflict, DeadlineExceeded, Error, NotFound
 from fdn.processes import leash
 from fdn.units import format_duration
 
 if TYPE_CHECKING:
+    from fdn.sync import Client
     from fdn.sync.claims import ClientClaim
 
 __all__ = ("add_ls", "break_line", "claim_options", "run_held", "runs", "time_limit")
 
 _SHARE: Final = 0.9  # of --timeout for the cluster, so that its answer says more than that there was none
 _LOOK_S: Final = 0.05
+_AGAIN_S: Final = 1.0  # after an outage
 _GRACE_S: Final = 2.0  # for a command whose lock was taken away, between SIGTERM and SIGKILL
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
@@ -102,30 +104,53 @@ def run_held(
     ttl: float,
     wait: float,
     variables: "Callable[[ClientClaim], dict[str, str]]" = lambda claim: {},
+    follow: bool = False,
     **fields: Any,
 ) -> int:
     """Run a command while something is held, and end it when that is lost. Returns its exit status.
 
     Args:
         variables: Returns further environment variables for the command.
+        follow: Run the command again and again, until a signal. The first SIGTERM lets the command finish.
 
     Raises:
         Conflict: Somebody else has it, and we were not to wait; or it was lost.
         DeadlineExceeded: It was not to be had in time.
     """
-    with connected(invocation, reconnect=True) as client:
+    signals = _StopSignals(follow)
+
+    def run_once(client: "Client") -> int:
         claim = client.claim(kind, name, ttl=ttl, waits=wait > 0, **fields)
-        if not claim.acquire(wait or None):
-            raise Conflict(f'{kind} "{name}" is taken', hint=f"`fdn {kind} ls {name}` shows the holder")
+        with signals.ending_the_wait():
+            if not claim.acquire(wait or None):
+                raise Conflict(f'{kind} "{name}" is taken', hint=f"`fdn {kind} ls {name}` shows the holder")
         done = False
         try:
-            status = _run(claim, kind, name, command, variables(claim))
+            status = _run(claim, kind, name, command, variables(claim), signals)
             done = status == 0
         finally:
             was_held = claim.release(done=done)
-    if not was_held:
-        raise Conflict(f'{kind} "{name}" was lost while the command ran', hint="another holder may have acquired it")
-    return status
+        if not was_held:
+            raise Conflict(
+                f'{kind} "{name}" was lost while the command ran', hint="another holder may have acquired it"
+            )
+        return status
+
+    with connected(invocation, reconnect=True) as client, signals:
+        if not follow:
+            return run_once(client)
+        client.connect()
+        while not signals.received:
+            try:
+                if status := run_once(client):
+                    note(f"the command ended with exit status {status}")
+            except Error as error:
+                if not error.transient and not isinstance(error, Conflict | DeadlineExceeded):
+                    raise
+                if not isinstance(error, DeadlineExceeded):
+                    note(printable(f"note: {error.message}"))
+                    time.sleep(_AGAIN_S)
+    return 0 if signals.received[0] == signal.SIGTERM else 128 + signals.received[0]
 
 
 def _list_lines(invocation: Invocation, kind: str, name: str | None) -> None:
@@ -177,7 +202,14 @@ def _look(invocation: Invocation, client: Any, kind: str, name: str) -> list[dic
     return lines
 
 
-def _run(claim: "ClientClaim", kind: str, name: str, command: Sequence[str], variables: dict[str, str]) -> int:
+def _run(
+    claim: "ClientClaim",
+    kind: str,
+    name: str,
+    command: Sequence[str],
+    variables: dict[str, str],
+    signals: "_StopSignals",
+) -> int:
     environment = {
         **os.environ,
         "FDN_LOCK_KIND": kind,
@@ -186,7 +218,7 @@ def _run(claim: "ClientClaim", kind: str, name: str, command: Sequence[str], var
         **variables,
     }
     child = subprocess.Popen(leash.command("fdn.processes.execute", *command), env=environment)
-    with _passed_on(child):
+    with signals.passed_on(child):
         while child.poll() is None:
             try:
                 child.wait(_LOOK_S)
@@ -209,15 +241,57 @@ def _end(claim: "ClientClaim", child: "subprocess.Popen[bytes]", what: str) -> N
         child.wait()
 
 
-@contextlib.contextmanager
-def _passed_on(child: "subprocess.Popen[bytes]") -> Iterator[None]:
-    """Ctrl-C reaches the command from the terminal; what is sent to us alone is passed on. We end when it has ended."""
-    before = {
-        signal.SIGTERM: signal.signal(signal.SIGTERM, lambda number, frame: child.terminate()),
-        signal.SIGINT: signal.signal(signal.SIGINT, lambda number, frame: None),
-    }
-    try:
-        yield
-    finally:
-        for number, handler in before.items():
+class _StopSignals:
+    """Handles SIGTERM and Ctrl-C so that the claim is always given back. The terminal sends Ctrl-C to the command too.
+
+    Args:
+        drains: Whether the first SIGTERM lets the command finish.
+    """
+
+    def __init__(self, drains: bool) -> None:
+        self.received: list[int] = []
+        self._drains = drains
+        self._is_waiting = False
+        self._child: subprocess.Popen[bytes] | None = None
+
+    def __enter__(self) -> None:
+        self._before = {number: signal.signal(number, self._on_signal) for number in (signal.SIGTERM, signal.SIGINT)}
+
+    def __exit__(self, *exception: object) -> None:
+        for number, handler in self._before.items():
             signal.signal(number, handler)
+
+    @contextlib.contextmanager
+    def ending_the_wait(self) -> Iterator[None]:
+        """Let a signal end the process inside the block."""
+        self._is_waiting = True
+        try:
+            if self.received:
+                self._end(self.received[0])
+            yield
+        finally:
+            self._is_waiting = False
+
+    @contextlib.contextmanager
+    def passed_on(self, child: "subprocess.Popen[bytes]") -> Iterator[None]:
+        """Pass SIGTERM on to the command inside the block."""
+        self._child = child
+        self._tell_child()
+        try:
+            yield
+        finally:
+            self._child = None
+
+    def _on_signal(self, number: int, frame: object) -> None:
+        self.received.append(number)
+        if self._is_waiting:
+            self._end(number)
+        if number == signal.SIGTERM:
+            self._tell_child()
+
+    def _tell_child(self) -> None:
+        if self._child is not None and self.received.count(signal.SIGTERM) > self._drains:
+            self._child.terminate()
+
+    def _end(self, number: int) -> NoReturn:
+        raise KeyboardInterrupt if number == signal.SIGINT else SystemExit(0 if self._drains else 128 + number)

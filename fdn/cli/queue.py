@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 __all__ = ("command",)
 
+_IDLE_S: Final = 3600.0  # after which an idle worker stands in line anew
 _VARIABLE_BYTES_MAX: Final = 128 * 1024 - len("FDN_ITEM=\0")  # MAX_ARG_STRLEN in execve(2)
 
 
@@ -46,26 +47,42 @@ def put(invocation: Invocation, /, name: str, value: str) -> None:
     invocation.emit({"name": name, "item": number})
 
 
-@examples("fdn queue run invoices -- ./send.sh", "fdn queue run scans --file --tries 3 -- ./convert.sh")
+@examples(
+    "fdn queue run invoices -- ./send.sh",
+    "fdn queue run invoices --follow -- ./send.sh",
+    "fdn queue run scans --file --tries 3 -- ./convert.sh",
+)
 @runs(command)
 @click.option(
     "--tries",
     type=click.IntRange(min=0),
     default=TRIES,
     show_default=True,
-    help="Set an item aside after this number of tries; 0 means no limit.",
+    help="Set an item aside for good after this number of tries; 0 means no limit. Without it, the item returns later.",
 )
+@click.option("--follow", is_flag=True, help="Take item after item, until SIGTERM, which lets COMMAND finish.")
 @click.option("--file", "as_file", is_flag=True, help="Pass the item in a temporary file, named in FDN_ITEM_FILE.")
 def run(
-    invocation: Invocation, /, name: str, command: tuple[str, ...], ttl: float, wait: float, tries: int, as_file: bool
+    invocation: Invocation,
+    /,
+    name: str,
+    command: tuple[str, ...],
+    ttl: float,
+    wait: float,
+    tries: int,
+    follow: bool,
+    as_file: bool,
 ) -> int:
     """Take the next item of queue NAME, and run COMMAND for it, with the item in FDN_ITEM.
 
     Exit status 0 finishes the item. After a failure or a crash the item is handed out again; FDN_ITEM_ATTEMPT counts
-    the tries. After the last try the item moves to the queue NAME.failed. Without --file, an item moves there at once
-    if it has a zero byte or about 128 KiB or more.
+    the tries. After the last try the item moves to the queue NAME.failed. Without --tries, workers take it up again
+    after a pause. Without --file, an item moves there for good if it has a zero byte or about 128 KiB or more.
     """
     import tempfile
+
+    if click.get_current_context().get_parameter_source("tries") is click.core.ParameterSource.DEFAULT:
+        tries = TRIES
 
     with contextlib.ExitStack() as files:
 
@@ -73,6 +90,7 @@ def run(
             found = {"FDN_ITEM_ATTEMPT": str(item.attempt)}
             if not as_file:
                 return found | {"FDN_ITEM": os.fsdecode(item.value)}
+            files.close()  # of the last item
             path = os.path.join(files.enter_context(tempfile.TemporaryDirectory(prefix="fdn-")), "item")
             with open(path, "wb") as file:
                 file.write(item.value)
@@ -89,7 +107,8 @@ def run(
             name,
             command,
             ttl=ttl,
-            wait=wait,
+            wait=_IDLE_S if follow else wait,
+            follow=follow,
             variables=variables,
             tries=tries,
             objection=objection,

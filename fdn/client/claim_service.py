@@ -4,22 +4,24 @@ Clients therefore return the same classes as nodes. On a blocking client these c
 """
 
 import contextlib
+import logging
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.client.claims import ClaimSteps
 from fdn.client.verbs import Steps, resolved
 from fdn.consensus.claims import Claim, ClaimKind, Enter, LineOperation, Push, Resize
-from fdn.coordination.claims import Hold, lost
+from fdn.coordination.claims import IDLE_S, Hold, lost, outlasts
 from fdn.coordination.lease import LeaseState
 from fdn.coordination.messages import LineShown
-from fdn.errors import BadRequest, DeadlineExceeded, Error
+from fdn.errors import BadRequest, DeadlineExceeded, Error, Unreachable
 
 if TYPE_CHECKING:
     from fdn.client.agreement import AgreeingDriver
 
 __all__ = ("ClientClaimService", "ClientHold")
 
+_log = logging.getLogger(__name__)
 _POLL_S: Final = 0.25  # between two looks of an observer
 
 
@@ -49,6 +51,26 @@ class ClientClaimService:
             return await self._ask("push", ClaimKind.QUEUE, operation.name, timeout, value=operation.value)
         assert isinstance(operation, Resize)
         return await self._ask("resize", ClaimKind.SEMAPHORE, operation.name, timeout, size=operation.size)
+
+    async def postpone(self, name: str, value: bytes) -> None:
+        """Copy a queue's item to its dead-letter queue, from which workers take it up again."""
+        await self._ask("postpone", ClaimKind.QUEUE, name, value=value)
+
+    async def next_item(self, wanted: Enter, ttl: float | None) -> Hold | None:
+        """Wait for a queue's item, through outages. Returns None when the client is closed."""
+        verbs, problem = self._client._verbs, ""
+        while not verbs.closed:
+            try:
+                return await self.enter(wanted, ttl=ttl, timeout=IDLE_S)
+            except Error as error:
+                if verbs.closed:
+                    return None
+                if not outlasts(error) or (isinstance(error, Unreachable) and not verbs.core.reconnects):
+                    raise
+                if not isinstance(error, DeadlineExceeded) and problem != (problem := type(error).__name__):
+                    _log.warning("the worker of queue %r waits: %s", wanted.name, error)
+            await resolved(self._client._do(verbs.sleep(_POLL_S)))
+        return None
 
     async def look(self, kind: ClaimKind, name: str = "") -> tuple[LineShown, ...]:
         """Read the holders and waiters."""
@@ -118,6 +140,9 @@ class ClientHold(Hold):
         if not await resolved(self._client._do(self._steps.tell(value))):
             raise lost(self._kind, self.name)
         self.value = value.encode() if isinstance(value, str) else value
+
+    def _note_worker(self) -> None:
+        """A client has no drain."""
 
     def _is_released(self) -> bool:
         return not self._steps.in_use

@@ -73,6 +73,21 @@ class Bridge:
         member = await self._host.run(self._consensus.member())
         return await self._host.call(lambda: member.expiring(txn, ttl_s))
 
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether the log may hold commands that members of the last release do not know."""
+        return self._consensus.awake is not None and self._consensus.awake.takes_new_commands()
+
+    async def postpone(self, name: str, value: bytes, timeout_s: float) -> None:
+        """See `ItemRetries.postpone`."""
+        member = await self._host.run(self._consensus.member())
+        await self._host.run(member.retries.postpone(name, value, timeout_s))
+
+    async def check_retries(self, name: str, wait_s: float) -> None:
+        """See `ItemRetries.check`."""
+        member = await self._host.run(self._consensus.member())
+        await self._host.run(member.retries.check(name, wait_s))
+
     async def why_late(self, maybe: bool = True) -> Error:
         """The error for an unanswered request; `maybe` says that it may yet be carried out."""
         member = await self._host.run(self._consensus.member())

@@ -6,12 +6,14 @@ renews through any node.
 
 import asyncio
 import time
+from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
 
 from fdn.consensus.claims import Claim, ClaimKind, Enter, Leave, LineOperation, Push, Resize, Tell
 from fdn.consensus.machine import Do, Failure, encode_command
+from fdn.coordination.item_retries import ItemRetries
 from fdn.coordination.kv_requests import TIMEOUT_S, Seconds, bounded, bytes_of, read
 from fdn.coordination.messages import Answer, LineFor, LineIs, LineShown, QuestionKind, Until
 from fdn.coordination.requester import Requester, error_of, settle
@@ -20,6 +22,7 @@ from fdn.errors import BadRequest
 __all__ = ("ClaimRequests",)
 
 _encode = msgspec.msgpack.Encoder().encode
+_ENTERING_MAX: Final = 4096
 _UNTIL: Final = {"held": Until.HELD, "gone": Until.GONE}
 
 
@@ -71,9 +74,18 @@ class _Resize(_Asked, forbid_unknown_fields=True, kw_only=True):
 class ClaimRequests:
     """See the module. It belongs to the control plane's loop."""
 
-    def __init__(self, requester: Requester, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(
+        self,
+        requester: Requester,
+        loop: asyncio.AbstractEventLoop,
+        retries: ItemRetries,
+        is_confirmed: Callable[[], bool],
+    ) -> None:
         self._requester = requester
         self._loop = loop
+        self._retries = retries
+        self._is_confirmed = is_confirmed
+        self._entering: dict[int, asyncio.Future[int]] = {}  # by session, the number of its newest claim in a queue
 
     async def answer(self, name: str, payload: Any) -> Any:
         """Answer one of them.
@@ -91,6 +103,13 @@ class ClaimRequests:
                 leave = read(payload, _Leave)
                 left = await self._do(Leave(leave.kind, leave.name, leave.claim, leave.done), leave)
                 return left is not None and left.token > 0
+            case "fdn.line.withdraw":
+                return await self._withdraw(read(payload, _Leave))
+            case "fdn.line.postpone":
+                item = read(payload, _Push)
+                if item.kind is not ClaimKind.QUEUE:
+                    raise BadRequest(f"kind={item.kind.value!r}", hint="only the items of a queue can be postponed")
+                return await self._retries.postpone(item.name, bytes_of(item.value), bounded(item.timeout_s))
             case "fdn.line.tell":
                 told = read(payload, _Tell)
                 return await self._do(Tell(told.kind, told.name, told.claim, bytes_of(told.value)), told) is not None
@@ -120,12 +139,31 @@ class ClaimRequests:
             int(time.time() * 1000),
             wanted.session,
         )
-        return _claim(await self._do(operation, wanted))
+        if wanted.kind is not ClaimKind.QUEUE:
+            return _claim(await self._do(operation, wanted))
+        if len(self._entering) >= _ENTERING_MAX:
+            del self._entering[next(iter(self._entering))]
+        number = self._entering[wanted.session] = self._loop.create_future()
+        taking = self._loop.create_task(self._take(operation, wanted))
+        taking.add_done_callback(lambda _: number.set_result(_number_of(taking)))
+        return _claim(await asyncio.shield(taking))
+
+    async def _take(self, operation: Enter, wanted: _Enter) -> Any:
+        await self._retries.check(wanted.name, 0.0 if wanted.waits else bounded(wanted.timeout_s) / 4)
+        return await self._do(operation, wanted)
+
+    async def _withdraw(self, wanted: _Leave) -> None:
+        """End a claim whose item no worker has seen. A client that has stopped waiting may not know its number."""
+        entering = self._entering.pop(wanted.session, None)
+        if number := wanted.claim or (entering is not None and await asyncio.shield(entering)):
+            await self._do(Leave(wanted.kind, wanted.name, number, False, self._is_confirmed()), wanted)
 
     async def _wait(self, wanted: _Wait) -> dict[str, Any] | None:
         until = _UNTIL.get(wanted.until)
         if until is None:
             raise BadRequest(f"until={wanted.until!r}", hint=f"expected one of {', '.join(_UNTIL)}")
+        if wanted.kind is ClaimKind.QUEUE and until is Until.HELD:
+            await self._retries.check(wanted.name)
         wait_s = min(wanted.wait_s, wanted.timeout_s)
         found = await self._ask(LineFor(wanted.kind, wanted.name, until, wanted.claim, wait_s), wanted.timeout_s)
         return _claim(found.claim)
@@ -155,6 +193,11 @@ class ClaimRequests:
         result = (await answered).result
         assert isinstance(result, LineIs)
         return result
+
+
+def _number_of(taking: "asyncio.Task[Claim | None]") -> int:
+    claim = None if taking.cancelled() or taking.exception() else taking.result()
+    return 0 if claim is None else claim.number
 
 
 def _claim(claim: Claim | None) -> dict[str, Any] | None:

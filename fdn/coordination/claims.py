@@ -10,16 +10,18 @@ import functools
 import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final, Protocol, Self
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, Self
 
 import msgspec
 
 from fdn.consensus.claims import Claim, ClaimKind, Enter, Leave, LineOperation, Tell
 from fdn.consensus.machine import Guard
 from fdn.context import current_scope
+from fdn.coordination.failed_items import CHECK_S
 from fdn.coordination.leak_watch import watch_for_leak
 from fdn.coordination.lease import LeaseState
 from fdn.coordination.messages import Answer, LineFor, LineIs, LineShown, QuestionKind, Until
+from fdn.coordination.queue_takers import QueueTakers
 from fdn.coordination.time_limit import before_deadline
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, NoQuorum
 from fdn.handle import Handle
@@ -29,9 +31,11 @@ if TYPE_CHECKING:
     from fdn.coordination.lease_keeper import HeldLease
 from fdn.raw_values import bytes_of
 
-__all__ = ("ClaimService", "Hold", "MemberClaimService", "lost")
+__all__ = ("IDLE_S", "ClaimService", "Hold", "MemberClaimService", "lost", "outlasts")
 
 _log = logging.getLogger(__name__)
+IDLE_S: Final = 3600.0  # after which an idle worker stands in line anew
+_QUEUES_MAX: Final = 4096  # whose last check for retries is remembered
 _LOOK_S: Final = 10.0  # of one question that waits; then it is asked again
 _SETTLE_S: Final = 3600.0  # for what must be carried out though nobody waits for it; the lease ends long before
 _EXPLAIN_S: Final = 0.5  # to find out who holds what was not to be had
@@ -71,10 +75,12 @@ class Hold(Handle):
         self._is_over = False
         self._left: asyncio.Future[Answer] | None = None  # once it was released
         self._end_watch = claim_service.watch_hold(self, kind, lease)
+        self._note_worker()
 
     async def __aenter__(self) -> Self:
         if self._is_released():
             raise BadRequest(f"{self._kind} {self.name!r} was released already", hint="acquire it again")
+        self._note_worker()
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
@@ -156,6 +162,10 @@ class Hold(Handle):
         """Release the hold. An unreleased item returns to its queue."""
         await self.release(done=False)
 
+    def _note_worker(self) -> None:
+        if self._kind is ClaimKind.QUEUE and not self._is_over:
+            self._claim_service.takers.on_held(self)
+
     def _is_released(self) -> bool:
         return self._left is not None
 
@@ -164,6 +174,7 @@ class Hold(Handle):
             self._set_over()
             self._lease.users -= 1
             self._left = self._claim_service.leave(self._kind, self.name, self._claim, done=done)
+            self._left.add_done_callback(lambda _: self._claim_service.takers.on_over(self))
         return self._left
 
     def _set_over(self) -> None:
@@ -179,6 +190,10 @@ class ClaimService(Protocol):
     ) -> Hold | None: ...
 
     async def do(self, operation: LineOperation, timeout: float | None = None) -> Any: ...
+
+    async def postpone(self, name: str, value: bytes) -> None: ...
+
+    async def next_item(self, wanted: Enter, ttl: float | None) -> Hold | None: ...
 
     async def look(self, kind: ClaimKind, name: str = "") -> tuple[LineShown, ...]: ...
 
@@ -214,6 +229,8 @@ class MemberClaimService:
         self._leases: dict[tuple[float, float], HeldLease] = {}
         self._settling: set[asyncio.Future[Any]] = set()
         self._asked_ms = 0
+        self._checked_at: dict[str, float] = {}  # by queue
+        self.takers = QueueTakers()
 
     async def enter(
         self,
@@ -222,6 +239,7 @@ class MemberClaimService:
         ttl: float | None = None,
         delay: float = 0.0,
         timeout: float | None = None,
+        until_drain: bool = False,
     ) -> Hold | None:
         """Stand in line until let in; None if it was not to wait, and would have had to.
 
@@ -231,6 +249,7 @@ class MemberClaimService:
                 `consensus.session_ttl_s`.
             delay: Seconds for which nobody else gets it after it was lost so.
             timeout: Seconds to wait; None takes `calls.timeout_s`.
+            until_drain: Return None when the node drains. Otherwise a queue of a draining node seems empty.
 
         Raises:
             DeadlineExceeded: It was not to be had in time; says who holds it.
@@ -240,8 +259,13 @@ class MemberClaimService:
         self._check()
         ends_at = self._ends_at(timeout)
         ttl = self._ttl_s if ttl is None else ttl
+        is_queue = wanted.kind is ClaimKind.QUEUE
         while True:
+            if is_queue and not self.takers.may_take():
+                return None if until_drain or not wanted.waits else await self._wait_drained(wanted, ends_at)
             lease = await self._lease(ttl, delay, ends_at)
+            if is_queue:
+                await self._check_retries(wanted, ends_at)
             lease.users += 1
             try:
                 claim = await self._enter(wanted, lease, ends_at)
@@ -251,9 +275,29 @@ class MemberClaimService:
             if claim is not None:
                 return Hold(self, wanted.kind, wanted.name, claim, lease)
             lease.users -= 1
-            if lease.state is not LeaseState.EXPIRED:
+            if lease.state is not LeaseState.EXPIRED and not (is_queue and wanted.waits):
                 return None
             # The lease has ended, as when this node was cut off for long: it stands in line anew.
+
+    async def next_item(self, wanted: Enter, ttl: float | None) -> Hold | None:
+        """Wait for a queue's item, through outages. Returns None when the node drains."""
+        problem = ""
+        while True:
+            try:
+                return await self.enter(wanted, ttl=ttl, timeout=IDLE_S, until_drain=True)
+            except Error as error:
+                if not self.takers.may_take():
+                    return None
+                if not outlasts(error) or self._ends_at(IDLE_S) <= self._now() + _AGAIN_S:
+                    raise
+                if not isinstance(error, DeadlineExceeded) and problem != (problem := type(error).__name__):
+                    _log.warning("the worker of queue %r waits: %s", wanted.name, error)
+            await asyncio.sleep(_AGAIN_S)
+
+    async def postpone(self, name: str, value: bytes) -> None:
+        """Copy a queue's item to its dead-letter queue, from which workers take it up again."""
+        self._check()
+        await self._bridge.postpone(name, value, self._ends_at(None) - self._now())
 
     def watch_hold(self, hold: Hold, kind: ClaimKind, lease: "HeldLease") -> Callable[[], None]:
         """Log the hold if its holder does not release it. Returns the function that ends the watch."""
@@ -325,6 +369,24 @@ class MemberClaimService:
 
     # -- inside
 
+    async def _check_retries(self, wanted: Enter, ends_at: float) -> None:
+        now = self._now()
+        if now >= self._checked_at.get(wanted.name, now - CHECK_S) + CHECK_S / 2:
+            if len(self._checked_at) >= _QUEUES_MAX:
+                self._checked_at.clear()
+            self._checked_at[wanted.name] = now
+            await self._bridge.check_retries(wanted.name, 0.0 if wanted.waits else max(0.0, ends_at - now) / 4)
+
+    async def _wait_drained(self, wanted: Enter, ends_at: float) -> NoReturn:
+        while self._now() < ends_at - _TICK_S:
+            await asyncio.sleep(min(_AGAIN_S, ends_at - self._now()))
+            self._check()
+        raise DeadlineExceeded(f"queue {wanted.name!r} gave no item, because this node drains", hint="use another node")
+
+    def _withdraw(self, wanted: Enter, claim: int) -> None:
+        """End a claim that its caller has never held."""
+        self._settle(Leave(wanted.kind, wanted.name, claim, False, self._bridge.is_confirmed))
+
     async def _lease(self, ttl: float, delay: float, ends_at: float) -> "HeldLease":
         lease = self._leases.get((ttl, delay))
         if lease is None or lease.state is not LeaseState.SAFE:
@@ -352,30 +414,42 @@ class MemberClaimService:
                 raise
         if claim is None:
             return None
+        is_queue, withdraw = wanted.kind is ClaimKind.QUEUE, functools.partial(self._withdraw, wanted, claim.number)
+        if is_worker := is_queue and self.takers.is_worker():
+            self.takers.waiting[claim.number] = withdraw
         try:
             held = claim if claim.token else await self._wait_held(wanted, claim.number, lease, ends_at)
         except BaseException:
-            self._settle(Leave(wanted.kind, wanted.name, claim.number, done=False))
+            withdraw()
             raise
+        finally:
+            was_withdrawn = is_worker and not self.takers.waiting.pop(claim.number, None)
+        if was_withdrawn or (is_queue and not self.takers.may_take()):
+            withdraw()
+            return None
         if held is None or (held.token > 0 and lease.state is not LeaseState.EXPIRED):
             return held
         # It was let in, and its lease ended before that was heard of here: whoever asked never had it.
-        self._settle(Leave(wanted.kind, wanted.name, claim.number, done=False))
+        withdraw()
         lease.lease = lease.lease.ended()
         return None
 
     async def _wait_held(self, wanted: Enter, number: int, lease: "HeldLease", ends_at: float) -> Claim | None:
-        while True:
+        is_listed = number in self.takers.waiting
+        while not is_listed or self.takers.may_take():
+            if wanted.kind is ClaimKind.QUEUE:
+                await self._check_retries(wanted, ends_at)
             question = LineFor(wanted.kind, wanted.name, Until.HELD, number, self._part(ends_at))
             found = await self._ask(question, ends_at)
             if found.claim is None:
-                if lease.state is LeaseState.EXPIRED:
+                if lease.state is LeaseState.EXPIRED or (is_listed and number not in self.takers.waiting):
                     return None
                 raise lost(wanted.kind, wanted.name)
             if found.claim.token:
                 return found.claim
             if self._now() >= ends_at - _TICK_S:
                 raise await self._too_late(wanted)
+        return None
 
     async def _too_late(self, wanted: Enter) -> Error:
         what = f"{wanted.kind} {wanted.name!r}"
@@ -423,7 +497,7 @@ class MemberClaimService:
             again = self._settle(msgspec.structs.replace(wanted, again=True))
             again.add_done_callback(functools.partial(self._undo, wanted))
         elif not entered.exception() and (claim := _claim_of(entered.result())):
-            self._settle(Leave(wanted.kind, wanted.name, claim.number, done=False))
+            self._withdraw(wanted, claim.number)
 
     async def _within(self, answered: "asyncio.Future[Answer]", ends_at: float) -> Answer:
         if not answered.done():
@@ -473,6 +547,11 @@ def _claim_of(answer: Answer) -> Claim | None:
 def _is_forgotten(error: BaseException | None) -> bool:
     """Whether the session that asked has ended, and nobody knows any more if it was done."""
     return isinstance(error, Conflict) and bool(error.facts.get("maybe_carried_out"))
+
+
+def outlasts(error: Error) -> bool:
+    """Return whether a worker that iterates over a queue asks again after `error`."""
+    return error.transient or isinstance(error, DeadlineExceeded | Conflict)
 
 
 def lost(kind: ClaimKind, name: str) -> Conflict:

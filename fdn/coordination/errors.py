@@ -33,7 +33,9 @@ def error_of(answer: RequestResult) -> Error:
             return Overloaded(f"consensus has too many requests under way{detail}", hint="ask again in a moment")
         case Refusal.NO_ANSWER | Refusal.TIMED_OUT | Refusal.NOT_CAUGHT_UP:
             return NoQuorum(f"consensus: {answer.refusal.value}{detail}", hint="are the voters running, and reachable?")
-        case Refusal.CHANGE_UNDER_WAY | Refusal.TRANSFERRING | Refusal.SUPERSEDED:
+        case Refusal.TRANSFERRING:  # every release repeats a request after this error
+            return NotLeader(f"consensus: {answer.refusal.value}{detail}", hint="ask the next leader", leader="")
+        case Refusal.CHANGE_UNDER_WAY | Refusal.SUPERSEDED:
             return Conflict(f"consensus: {answer.refusal.value}{detail}", hint="ask again when that is done")
         case Refusal.TOO_LARGE:
             return BadRequest(

@@ -8,9 +8,15 @@ from typing import Final
 
 from fdn.errors import BadRequest, Error
 
-__all__ = ("TRIES", "describe_set_aside", "failed_queue", "valid_tries")
+__all__ = ("CHECK_S", "TRIES", "describe_set_aside", "failed_queue", "valid_tries")
 
-TRIES: Final = 5
+
+class _DefaultTries(int):
+    """Tells the default from an explicit `tries=5`. Only items that fail under the default are retried later."""
+
+
+TRIES: Final[int] = _DefaultTries(5)
+CHECK_S: Final = 5.0  # between two looks of a worker's node for a retry that is due
 
 
 def failed_queue(name: str) -> str:
@@ -24,14 +30,19 @@ def valid_tries(tries: int) -> int:
     Raises:
         BadRequest: `tries` is negative, or is no integer.
     """
-    if type(tries) is not int or tries < 0:
+    if type(tries) not in (int, _DefaultTries) or tries < 0:
         raise BadRequest(f"tries={tries!r}", hint="expected a whole number; 0 means no limit")
     return tries
 
 
-def describe_set_aside(name: str, value: bytes, reason: str, refusal: Error | None = None) -> str:
+def describe_set_aside(
+    name: str, value: bytes, reason: str, refusal: Error | None = None, is_retried: bool = False
+) -> str:
     """The log line for an item that is set aside, or that the dead-letter queue has refused."""
     item = f"queue {name!r}: an item of {len(value)} bytes {reason}"
     if refusal is not None:
-        return f"{item}. It is skipped, because queue {failed_queue(name)!r} refuses it: {refusal.message}"
+        skipped = "It is skipped while other items wait" if is_retried else "It is skipped"
+        return f"{item}. {skipped}, because queue {failed_queue(name)!r} refuses it: {refusal.message}"
+    if is_retried:
+        return f"{item}. It is set aside in queue {failed_queue(name)!r}, and workers take it up again after a pause"
     return f"{item}. It is set aside in queue {failed_queue(name)!r}; `fdn queue retry {name}` puts it back"

@@ -28,6 +28,7 @@ from fdn.coordination.detours import DETOUR, Detours
 from fdn.coordination.expiry import Sweeper, with_expiry
 from fdn.coordination.founding.rivals import new_cluster_id
 from fdn.coordination.group import Group
+from fdn.coordination.item_retries import ItemRetries
 from fdn.coordination.keys_copy import KeysCopy
 from fdn.coordination.kv_requests import KvRequests
 from fdn.coordination.lazy_consensus import RAFT, LazyConsensus
@@ -81,6 +82,7 @@ class ConsensusMember:
 
     Attributes:
         requester: For what this node itself asks.
+        retries: Gives failed queue items back to their workers.
         leases: On which its locks stand.
         group: This node's copy of the log, if it holds one.
     """
@@ -143,7 +145,8 @@ class ConsensusMember:
         self._teller: NewsTeller | None = None
         self.leases = LeaseKeeper(consensus.identity.name, self.requester, loop, boottime, self._control.is_well)
         self._kv_requests = KvRequests(self.requester, loop, own.client_sessions_max, self.expiring)
-        self._line_requests = ClaimRequests(self.requester, loop)
+        self.retries = ItemRetries(self.requester, loop, wall)
+        self._line_requests = ClaimRequests(self.requester, loop, self.retries, self.takes_new_commands)
         self._raft_requests = RaftRequests(self, loop)
 
     # -- life
@@ -194,6 +197,7 @@ class ConsensusMember:
         if self._sweeper is not None:
             self._sweeper.close()
         await self._copy.close()
+        await self.retries.close()
         await self.requester.close()
         await self._probes.close()
         self._detours.close()
@@ -251,6 +255,11 @@ class ConsensusMember:
     def cluster_id(self) -> str:
         """Empty before consensus has begun."""
         return self._identity.cluster_id
+
+    def takes_new_commands(self) -> bool:
+        """Return whether the log may hold commands that the last release does not know. Thread-safe."""
+        members = tuple(self._consensus.members.values())
+        return self._identity.is_confirmed and not any(it.is_outdated for it in members if it.status != "left")
 
     def name_of(self, node: str) -> str:
         """A node's name for people, or its id if it is not known."""

@@ -24,6 +24,7 @@ from fdn.consensus.machine import (
     Operation,
     encode_command,
 )
+from fdn.consensus.raft import Refusal
 from fdn.coordination.messages import Answer, Question, QuestionKind
 from fdn.coordination.session import SessionRequests
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, NoQuorum, NotLeader, Overloaded, from_wire
@@ -224,6 +225,8 @@ class Requester:
                 asked.done(answer)
                 continue
             error = from_wire(answer.error)
+            if isinstance(error, Conflict) and Refusal.TRANSFERRING.value in error.message:  # from an older leader
+                error = NotLeader(error.message, leader="")
             if isinstance(error, NotLeader):
                 self._hint = error.leader if error.leader != asked.sent_to else ""
             if isinstance(error, NotLeader | NoQuorum | Overloaded) or error.facts.get("maybe_carried_out"):

@@ -5,6 +5,7 @@
 
 import asyncio
 import contextvars
+import sys
 import types
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final, Generic, TypeVar
@@ -106,7 +107,8 @@ class Subscription(Generic[I_co]):
     the wrong payload type is dropped, logged and counted in `failed`. After the node stops, iteration yields the queued
     events and ends.
 
-    An at-least-once event is handled when its task requests the next event, or calls `mark_handled`.
+    An at-least-once event is handled when its task requests the next event, calls `mark_handled`, or closes the
+    subscription without an exception.
 
     Attributes:
         pattern: The subject or pattern.
@@ -167,7 +169,9 @@ class Subscription(Generic[I_co]):
     async def __aenter__(self) -> "Subscription[I_co]":
         return self
 
-    async def __aexit__(self, *exception: object) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is None:
+            self.mark_handled()
         await self.close()
 
     def __aiter__(self) -> "Subscription[I_co]":
@@ -239,10 +243,10 @@ class Subscription(Generic[I_co]):
             return None
 
     def mark_handled(self) -> None:
-        """Report this task's last event as handled without requesting the next one, for example before `break`."""
+        """Report this task's last event as handled without requesting the next one."""
         own = (asyncio.current_task(), _reader_var.get())
         for reader in tuple(self._unhandled):
-            if reader is not None and reader.cancelled():
+            if reader is not None and reader.done() and (reader.cancelled() or reader.exception()):
                 self._unhandled.pop(reader).give_back()
             elif reader is None or reader in own or reader.done():
                 self._unhandled.pop(reader).handled()
@@ -254,11 +258,14 @@ class Subscription(Generic[I_co]):
     async def close(self) -> None:
         """End the subscription, and notify the cluster. Repeated calls are harmless.
 
-        In a consumer group, unhandled at-least-once events go to another member. Other queued events are dropped.
+        This task's last event counts as handled, unless an exception is under way. In a consumer group, the other
+        at-least-once events go to another member. Other queued events are dropped.
         """
         if not self._closed:
             self.end()
             self._detach(self)
+        if sys.exception() is None:
+            self.mark_handled()
         for reader in tuple(self._unhandled):
             self._unhandled.pop(reader).give_back()
         self._queue.clear()

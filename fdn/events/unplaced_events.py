@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.context import get_scope, scope_var
+from fdn.context import get_scope, nested, scope_var
 from fdn.errors import Error
 from fdn.transports.errors import LocalProtocolError
 from fdn.transports.parcel import Parcel
@@ -59,7 +59,7 @@ class UnplacedEvents:
         storing: list[asyncio.Future[bool]] = []
         context, deadline_at = contextvars.Context(), self._loop.time() + _STORE_S
         for subject, body, key, scope in events:
-            context.run(scope_var.set, scope and msgspec.structs.replace(scope, deadline_at=deadline_at))
+            context.run(scope_var.set, nested(scope, until=deadline_at, call=None))
             try:
                 if (stored := context.run(store, subject, body, key)) is not None:
                     storing.append(asyncio.ensure_future(stored))

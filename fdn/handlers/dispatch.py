@@ -437,6 +437,7 @@ class Dispatcher(QueuedJobs):
             if meters is not None:
                 meters[method.target].failed(began, scope, peer, error)
             self._answer_error(origin, envelope.id, method.failure(error), envelope.to)
+            end_deadline(scope)
             if from_signal(error):
                 raise
             return

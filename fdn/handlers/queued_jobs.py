@@ -248,7 +248,8 @@ class QueuedJobs:
                 else:
                     answer = job.origin.answer
                     answer(Envelope(_REPLY, "", job.envelope.id, 0, None, body))
-                    end_deadline(job.scope)
+            if is_call:
+                end_deadline(job.scope)
         elif expired:
             self._n_expired += 1
             job.method.counts.expired += 1
@@ -266,6 +267,7 @@ class QueuedJobs:
                 )
         elif is_call:
             self._answer_error(job.origin, job.envelope.id, job.method.failure(error), job.envelope.to)
+            end_deadline(job.scope)
         else:
             self.results.report_failed_cast(job.envelope.to, error)
 

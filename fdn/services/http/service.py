@@ -37,6 +37,7 @@ __all__ = ("HttpService",)
 
 _log = logging.getLogger(__name__)
 _WAIT_S: Final = 300.0
+_NO_WAIT_S: Final = 0.25  # for wait=0: a poller gets its answer, and a client that means the default does not spin
 _WAIT_MAX_S: Final = 600.0
 _WAITING_MAX: Final = 1024
 _GATHER_S: Final = 0.05  # changes that come together are told together,
@@ -204,4 +205,4 @@ def _seconds(written: str) -> float:
     if not _DURATION.fullmatch(written):
         raise ConsulRefusal(400, "Invalid wait time")
     seconds = sum(float(number) * _SECONDS[unit] for number, unit in _DURATION_PART.findall(written))
-    return min(seconds, _WAIT_MAX_S) if seconds and not written.startswith("-") else _WAIT_S
+    return min(seconds, _WAIT_MAX_S) if seconds and not written.startswith("-") else _NO_WAIT_S

@@ -30,12 +30,12 @@ async def test_deadlines_only_shrink():
     now = asyncio.get_running_loop().time()
     assert current_scope() is None
     with deadline(5.0):
-        assert current_scope() == Scope(deadline_at=now + 5.0, expires_at=now + 5.0)
+        assert current_scope().deadline_at == current_scope().expires_at == now + 5.0
         with deadline(9.0):
-            assert current_scope() == Scope(deadline_at=now + 5.0, expires_at=now + 5.0)
+            assert current_scope().deadline_at == current_scope().expires_at == now + 5.0
         with deadline(2.0):
-            assert current_scope() == Scope(deadline_at=now + 2.0, expires_at=now + 2.0)
-        assert current_scope() == Scope(deadline_at=now + 5.0, expires_at=now + 5.0)
+            assert current_scope().deadline_at == current_scope().expires_at == now + 2.0
+        assert current_scope().deadline_at == current_scope().expires_at == now + 5.0
     assert current_scope() is None
 
 

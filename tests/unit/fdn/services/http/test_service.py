@@ -171,7 +171,7 @@ def test_a_port_that_is_taken_is_named() -> None:
 
 def test_wait_takes_go_durations():
     good = {"1m30s": 90, "5m0s": 300, "30s1m": 90, ".5s": 0.5, "1.s": 1, "+2s": 2, "7": 7, "1h": 600, "5\u00b5s": 5e-6}
-    good |= {"1000ns": 1e-6, "10ms": 0.01, "": 300, "0": 300, "0s": 300, "-1s": 300}
+    good |= {"1000ns": 1e-6, "10ms": 0.01, "": 300, "0": 0.25, "0s": 0.25, "-1s": 0.25}
     assert {text: service_module._seconds(text) for text in good} == pytest.approx(good)
     for text in ("s", ".", "1m30", "1d", "1..5s", "1e3s", "-"):
         with pytest.raises(service_module.ConsulRefusal, match="Invalid wait"):
