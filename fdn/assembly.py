@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from threading import get_ident
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -72,6 +72,7 @@ if TYPE_CHECKING:
 __all__ = ("Assembly", "TransportFactory")
 
 _log = logging.getLogger(__name__)
+_HAS_TRACES: Final = any(part.name == "traces" for part in PARTS)
 TransportFactory = Callable[[asyncio.AbstractEventLoop, Limits, Keys | None], Transport]
 
 
@@ -272,7 +273,7 @@ class Assembly:
         if self._has_seen_otel or "opentelemetry.sdk.trace" not in sys.modules:
             return
         self._has_seen_otel = True
-        if self.settings.section("traces").opentelemetry:
+        if _HAS_TRACES and self.settings.section("traces").opentelemetry:
             try:
                 from fdn.services.traces.otel_spans import OtelObserver
             except ImportError as error:
@@ -281,6 +282,8 @@ class Assembly:
                 self._observer = combined([it for it in (OtelObserver(), self._observer) if it is not None])
 
     def _span_ring(self) -> SpanRing:
+        if not _HAS_TRACES:
+            return SpanRing()
         traces = self.settings.section("traces")
         ring = SpanRing(traces.spans_max, traces.slow_min_s, traces.kept_per_method, traces.error_groups_max)
         # A simulation's traffic must not depend on its symptoms, unless the test asks for traces.
