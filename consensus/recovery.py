@@ -2,7 +2,7 @@
 
 Raft cannot tell a majority that is dead from one that is cut off and goes on elsewhere; only people can. So nothing
 here happens by itself. An operator stops every survivor, looks at what each holds (`survey`), and founds the new group
-on one of them (`choose`, then `SqliteStorage.refound`). The others join it as new members, with empty directories.
+on one of them (`choose`, then `SqliteStorage.refound`). The others join it without their logs.
 
 What the dead had answered for and no survivor holds is lost. What the survivor holds counts from now on, also what was
 never committed: a write whose outcome its client never learned may turn out to have been done. The new group needs a

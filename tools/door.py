@@ -104,6 +104,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
         propagation,
         topologies,
         traces,
+        upgrade,
         witness,
     )
     from tools import soak as soaker
@@ -124,6 +125,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
         "streams": durable.run,
         "topologies": topologies.run,
         "traces": traces.run,
+        "upgrade": upgrade.run,
         "witness": witness.run,
     }
     if arguments and arguments[0] in kinds:
@@ -168,7 +170,7 @@ VERBS: Final = {
     "soak": Verb(
         "many real nodes; also alerts, cluster, consumers, cuts, founding, half, mesh, metrics, "
         "orders, power-cuts, propagation, snapshot, streams, topologies, "
-        "traces, witness",
+        "traces, upgrade, witness",
         _RUN,
         soak,
     ),

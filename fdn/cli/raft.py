@@ -167,32 +167,61 @@ def remove(invocation: Invocation, /, node: str, yes: bool) -> None:
         invocation.emit(_change(client, remove=member["node"]))
 
 
-@examples("fdn raft recover /var/lib/fdn/n1 /var/lib/fdn/n2 --dry-run", "fdn raft recover /var/lib/fdn/n1 --yes")
+@examples(
+    "fdn raft recover /var/lib/fdn/n1 /var/lib/fdn/n2 --dry-run",
+    "fdn raft recover /var/lib/fdn/n1 --yes",
+    "fdn raft recover /var/lib/fdn/n4 --into 0094d1a7e35c02be --yes",
+)
 @command.command("recover")
 @output_options
 @click.option("--dry-run", is_flag=True, help="Only show each directory's log, and which one would be chosen.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--into", metavar="CLUSTER_ID", help="Let the directories join a cluster that is recovered already.")
 @click.argument("folders", nargs=-1, required=True, metavar="DATA_DIR...", type=click.Path(path_type=Path))
 @click.pass_obj
-def recover(invocation: Invocation, /, folders: tuple[Path, ...], dry_run: bool, yes: bool) -> int:
+def recover(invocation: Invocation, /, folders: tuple[Path, ...], dry_run: bool, yes: bool, into: str | None) -> int:
     """Rebuild consensus from the longest surviving log, after the permanent loss of a majority.
 
     Stop all nodes first, and pass the data directories of all survivors. Start the chosen node without `join`: it
-    founds a new cluster. Join the other nodes to it with empty data directories. Writes that only the lost voters
-    stored are lost.
+    founds a new cluster. Join the other nodes to it with their directories, which keep their streams. For a directory
+    on another machine, run the command there with --into. Then run `fdn stream recover '*'`. Writes that only the
+    lost voters stored are lost.
     """
-    from fdn.coordination.recovery import Remains, recover_from
+    from fdn.coordination.recovery import Remains, follow_recovery, recover_from
 
+    if into is not None:
+        invocation.emit([_follow(folder, into.strip().lower(), dry_run, yes) for folder in folders])
+        return ExitCode.OK
     with Remains(folders) as remains:
         rows = remains.survey()
         if remains.best is None:
             note(remains.why_none)
         elif not dry_run:
+            others = remains.others()
             confirm(f"Rebuild the cluster from the log of {remains.best.identity.name}?", yes)
             cluster_id = recover_from(remains.best)
             note(f"recovered as cluster {cluster_id}: start {remains.best.identity.name} without `join`")
+            for identity in others:
+                follow_recovery(identity, cluster_id)
+                note(f"then start {identity.name} with its data_dir, and let it join")
+            note(f"empty no surviving data_dir, as it may hold streams: `fdn raft recover DIR --into {cluster_id}`")
+            note("when all survivors run, continue the streams: `fdn stream recover '*'`")
     invocation.emit(rows, *_SURVEY)
     return ExitCode.OK if remains.best is not None else ExitCode.DEGRADED
+
+
+def _follow(folder: Path, cluster_id: str, dry_run: bool, yes: bool) -> dict[str, str]:
+    from fdn.coordination.recovery import follow_recovery
+    from fdn.runtime.identity import visit
+
+    identity = visit(str(folder))
+    try:
+        if not dry_run:
+            confirm(f"Set the log of {identity.name} aside, so that it can join cluster {cluster_id}?", yes)
+            follow_recovery(identity, cluster_id)
+        return {"name": identity.name, "node": identity.node, "cluster_id": identity.cluster_id}
+    finally:
+        identity.release()
 
 
 def _digest(client: Any, holder: dict[str, Any]) -> dict[str, Any]:

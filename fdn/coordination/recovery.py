@@ -3,10 +3,12 @@
 See `fdn.consensus.recovery` for what is lost, and what may turn out to have been done.
 """
 
+import re
+import shutil
 import time
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from fdn._dataclass import dataclass
 from fdn.consensus.errors import RecoveryRefused
@@ -18,7 +20,9 @@ from fdn.coordination.founding.rivals import new_cluster_id
 from fdn.errors import ConfigError
 from fdn.runtime.identity import ACKNOWLEDGED_FILE, LOG_FOLDER, NodeIdentity, visit
 
-__all__ = ("Remains", "Remnant", "recover_from")
+__all__ = ("Remains", "Remnant", "follow_recovery", "recover_from")
+
+_FORMER_LOG: Final = f"{LOG_FOLDER}.before-recovery"
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +76,23 @@ class Remains:
         for identity in self._visited:
             identity.release()
 
+    def others(self) -> list[NodeIdentity]:
+        """Return the directories beside the chosen one, also those without a log.
+
+        Raises:
+            ConfigError: A directory belongs to another cluster than the chosen one.
+        """
+        assert self.best is not None
+        chosen = self.best.identity
+        for identity in self._visited:
+            if identity.cluster_id not in ("", chosen.cluster_id):
+                raise ConfigError(
+                    f"{identity.folder} belongs to cluster {identity.cluster_id}, "
+                    f"and {chosen.folder} to cluster {chosen.cluster_id}",
+                    hint="pass the directories of one cluster; use --into to add a directory to a recovered cluster",
+                )
+        return [identity for identity in self._visited if identity is not chosen]
+
     def survey(self) -> list[dict[str, Any]]:
         """What each holds, for people."""
         return [
@@ -102,6 +123,30 @@ def recover_from(remnant: Remnant) -> str:
     except (OSError, StorageError) as error:
         raise ConfigError(f"{remnant.identity.folder} cannot be written: {error}") from error
     return cluster_id
+
+
+def follow_recovery(identity: NodeIdentity, cluster_id: str) -> None:
+    """Let a stopped node join a recovered cluster. It keeps its id, streams and copies, and fetches the log anew.
+
+    Raises:
+        ConfigError: `cluster_id` is no id of a recovered cluster, or the directory cannot be written.
+    """
+    if not re.fullmatch(r"00[0-9a-f]{14}", cluster_id):
+        raise ConfigError(
+            f"{cluster_id!r} is not the id of a recovered cluster",
+            hint="pass the 16 digits that `fdn raft recover` has printed; `fdn raft status` shows them too",
+        )
+    folder = identity.folder
+    assert folder is not None
+    if identity.cluster_id == cluster_id:
+        return  # its log, if it has one, is the recovered cluster's
+    try:
+        if (folder / LOG_FOLDER).exists():  # first: the former log must never run under the new id
+            shutil.rmtree(folder / _FORMER_LOG, ignore_errors=True)
+            (folder / LOG_FOLDER).rename(folder / _FORMER_LOG)
+        identity.belong(cluster_id, has_log=False)
+    except OSError as error:
+        raise ConfigError(f"{folder} cannot be written: {error}") from error
 
 
 def _open(identity: NodeIdentity, folder: Path) -> Remnant:

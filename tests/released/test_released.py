@@ -1,4 +1,4 @@
-"""Programs and stored data of the released version work with this one. A missing file fails."""
+"""Programs and stored data of the released versions work with this one. A missing file fails."""
 
 import contextlib
 import os
@@ -13,11 +13,13 @@ import pytest
 pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).parent
+SECOND = HERE / "2b81f31b"
 
 
 def assert_passes(*script):
     command = [sys.executable, *script]
-    with subprocess.Popen(command, cwd=HERE.parents[1], stdout=subprocess.PIPE, text=True, process_group=0) as process:
+    where = {"cwd": HERE.parents[1], "env": os.environ | {"PYTHONPATH": str(HERE.parents[1])}}
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, process_group=0, **where) as process:
         try:
             output, _ = process.communicate(timeout=200)
         finally:
@@ -33,10 +35,16 @@ def test_stored_data_opens_whole(tmp_path):
     assert_passes(copy / "open_stored.py")
 
 
-def test_released_program_runs():
-    assert_passes(HERE / "api_program.py")
+def test_stored_streams_configuration_and_alerts_open_whole():
+    assert_passes(SECOND / "open_stored.py", "--only", "killed")
+
+
+@pytest.mark.parametrize("kit", [HERE, SECOND], ids=["30fc6cd", "2b81f31b"])
+def test_released_program_runs(kit):
+    assert_passes(kit / "api_program.py")
 
 
 def test_no_name_parameter_flag_or_setting_changed():
-    assert len((HERE / "api.txt").read_text().splitlines()) == 4327
-    assert_passes(HERE / "make_api.py", "--compare", HERE / "api.txt")
+    files = [HERE / "api.txt", SECOND / "api.txt"]
+    assert [len(file.read_text().splitlines()) for file in files] == [4327, 3182]
+    assert_passes(SECOND / "make_api.py", "--compare", *files)
