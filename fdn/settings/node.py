@@ -102,9 +102,9 @@ class Settings:
     # Seconds that a start may take to reach one of `join`. Higher lets whole clusters start in any order.
     join_timeout_s: Seconds = duration(10.0, 0.1, 86400.0)
 
-    # Number of nodes, each with this value, that must meet before consensus starts. Address lists in `join`, names with
-    # several addresses and discovery need it. With 0, the node that joins no other node founds consensus on its first
-    # use.
+    # Number of nodes, each with this value, that must meet before consensus starts. More nodes may share the value.
+    # Address lists in `join`, names with several addresses and discovery need it. With 0, the node that joins no other
+    # node founds consensus on its first use.
     expect: int = within(0, 0, 64)
 
     # The directory that keeps this node's identity across restarts. Each node needs its own. If empty, every start

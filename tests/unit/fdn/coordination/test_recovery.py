@@ -1,9 +1,11 @@
 """A cluster of three that loses two for good, on a virtual clock, with real data directories."""
 
+import json
 from pathlib import Path
 
 import pytest
 
+from fdn.cli.root import run
 from fdn.coordination.recovery import Remains, recover_from
 from fdn.errors import ConfigError, Conflict
 from fdn.testing import Cluster, until, virtual
@@ -47,3 +49,30 @@ def test_one_of_three_is_left(tmp_path: Path) -> None:
 def test_what_is_no_data_directory(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="not the data directory"), Remains([tmp_path]):
         pass
+
+
+@pytest.mark.parametrize("how", ["passed", "--into"])
+@virtual
+async def test_a_recovery_keeps_a_stream_whose_last_copy_is_on_another_survivor(how: str) -> None:
+    async with Cluster(4, expect=4) as cluster:
+        (holder,) = (await cluster[0].streams.create("orders", "orders.>", copies=1)).holders
+        await cluster[0].publish("orders.new", "tea")
+        chosen = next(node for node in cluster.nodes if node.name != holder)
+        cluster.kill(holder)
+        await chosen.kv.put("longer", "log")
+        for node in cluster.nodes:
+            if node.name != holder:
+                cluster.kill(node)
+        await cluster.advance(1)
+        folders = [chosen.settings.data_dir, cluster[holder].settings.data_dir]
+        if how == "passed":
+            assert run(["raft", "recover", *folders, "--yes"]) == 0
+        else:
+            assert run(["raft", "recover", folders[0], "--yes"]) == 0
+            cluster_id = json.loads(Path(folders[0], "identity.json").read_text())["cluster_id"]  # noqa: ASYNC240
+            assert run(["raft", "recover", folders[1], "--into", "orders", "--yes"]) == 2
+            assert run(["raft", "recover", folders[1], "--into", cluster_id, "--yes"]) == 0
+        first = await cluster.start(chosen.name, join=())
+        await cluster.start(holder, join=[first.endpoint])
+        await first.publish("orders.new", "milk")
+        assert [event.payload async for event in first.replay("orders.>")] == ["tea", "milk"]
