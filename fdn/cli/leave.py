@@ -46,8 +46,9 @@ def command(invocation: Invocation, /, yes: bool, dry_run: bool, node: str | Non
                 f"node {leaver['name']} is {leaver['status']} already", hint="`fdn members` lists the members"
             )
         result = {"node": leaver["node"], "name": leaver["name"], "status": leaver["status"]}
-        for risk in _risks(client, leaver) if sum(it["reachable"] for it in members) > 1 else ():
-            note(f"warning: {leaver['name']} takes {risk} with it; `fdn retire {leaver['name']}` prevents that")
+        if sum(it["reachable"] for it in members) > 1 and (risks := _risks(client, leaver)):
+            name = leaver["name"]
+            note(f"warning: node {name} stops with {'; '.join(risks)}; use `fdn retire {name}` to remove it for good")
         if dry_run:
             note(f"node {leaver['name']} would leave")
             invocation.emit(result)

@@ -13,11 +13,12 @@ from fdn.cli.calling import write_value
 from fdn.cli.confirmation import confirm
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
+from fdn.cli.exit_codes import ExitCode
 from fdn.cli.gathered import clock, echo
 from fdn.cli.moment_options import moment_option
 from fdn.cli.options import Invocation, output_options, target_options
-from fdn.cli.output import Column, Output, Printer
-from fdn.errors import NotFound
+from fdn.cli.output import Column, Output, Printer, note
+from fdn.errors import NoQuorum, NotFound
 from fdn.services.streams.commands.groups import GROUP_COLUMNS, ask_each, ask_stream, consumer, dead, event_record
 from fdn.services.streams.commands.match import command as match
 from fdn.units import format_duration, format_size
@@ -193,21 +194,34 @@ def purge(invocation: Invocation, /, name: str, yes: bool) -> None:
         invocation.emit(ask_stream(client, "purge", name=name), *_COLUMNS)
 
 
-@examples("fdn stream recover orders", "fdn stream recover orders --yes")
+@examples("fdn stream recover orders", "fdn stream recover '*' --yes")
 @command.command("recover")
 @output_options
 @target_options
 @click.option("--yes", "-y", "--force", "-f", is_flag=True, help="Do not ask for confirmation.")
 @click.argument("name")
 @click.pass_obj
-def recover(invocation: Invocation, /, name: str, yes: bool) -> None:
+def recover(invocation: Invocation, /, name: str, yes: bool) -> int:
     """Continue a stream after the permanent loss of most copies.
 
-    A stream with a majority of its copies stays unchanged.
+    A stream with a majority of its copies stays unchanged. NAME `*` recovers every stream that has a running copy,
+    and exits with 9 if a stream has none. Start all surviving nodes first.
     """
     with connected(invocation) as client:
-        confirm(f"Give up the events that only the unavailable copies of stream {name} hold?", yes)
-        invocation.emit(ask_stream(client, "recover", name=name), *_COLUMNS)
+        which = "each stream" if name == "*" else f"stream {name}"
+        confirm(f"Give up the events that only the unavailable copies of {which} hold?", yes)
+        if name != "*":
+            invocation.emit(ask_stream(client, "recover", name=name), *_COLUMNS)
+            return ExitCode.OK
+        rows, status = [], ExitCode.OK
+        for stream in client.streams.list():
+            try:
+                rows.append(ask_stream(client, "recover", name=stream.name))
+            except NoQuorum as error:
+                note(f"stream {stream.name} is not recovered: {error.message}")
+                status = ExitCode.DEGRADED
+    invocation.emit(rows, *_COLUMNS)
+    return status
 
 
 @examples("fdn stream get orders 4711", "fdn stream get orders 4711 --json")
