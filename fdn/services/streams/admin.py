@@ -153,11 +153,11 @@ class StreamDeclarations:
     def _recovered(self, row: StreamRow) -> StreamRow:
         """Return a row whose only copies are the surviving ones."""
         survivors = tuple(copy for copy in row.copies if copy in self._part.health.up)
-        if is_majority(survivors, row.copies):
+        if is_majority(survivors, row.copies) and (row.leader or survivors == row.copies):
             return row
         if not survivors:
             raise NoQuorum(f"no copy of stream {row.name} is running", hint="start one of its nodes, or delete it")
-        return row.changed(epoch=row.epoch + 1, leader="", boot=0, copies=survivors, moving_to=())
+        return row.changed(epoch=row.epoch + 1, leader="", boot=0, copies=survivors, moving_to=(), committed=(0, 0))
 
     def _changed(self, row: StreamRow, options: Mapping[str, Any] | None) -> StreamRow:
         """Return the row with other settings, or without `options` the row of a deleted stream."""

@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from fdn.errors import Error, NotLeader, Overloaded, Unreachable, may_have_run
+from fdn.errors import Corrupt, Error, NotLeader, Overloaded, Unreachable, may_have_run
 from fdn.services.streams.disk import StreamDisk
 from fdn.services.streams.messages import Submission
 from fdn.services.streams.records import EventBatch, EventPage, events_of, overlap
@@ -21,6 +21,7 @@ __all__ = ("LedStream",)
 _log = logging.getLogger(__name__)
 _WAIT_S_MAX: Final = 300.0
 _DISK_LAG_S: Final = 0.1  # before a reader asks again for events that only the followers' disks hold
+_FAILOVER_S: Final = 10.0  # for which a reader waits on a damaged leader
 _RECENT_MAX: Final = 32
 _RECENT_BYTES_MAX: Final = 512 * 1024
 _Done = Callable[[list[int] | Error], None]
@@ -144,9 +145,7 @@ class LedStream:
             batches = [it for begins, it in self._recent if it.last >= start and begins < start + limit]
         else:
             span = limit if pattern == ">" else max(limit, 4096)
-            stored, start, batches = await self._disk.run(
-                self._disk.store.read, self.uid, start, since, span, self.copy.commit
-            )
+            stored, start, batches = await self._read_disk(start, since, span)
             first = max(first, stored)
             if not batches and start <= last:
                 await asyncio.sleep(_DISK_LAG_S)
@@ -229,6 +228,18 @@ class LedStream:
         _wake(list(self._readers))
         for callback in self.on_commit:
             self._loop.call_soon(callback)
+
+    async def _read_disk(self, start: int, since: float, limit: int) -> tuple[int, int, list[EventBatch]]:
+        """Read from the store. Damage ends this leadership, and the reader's node then asks the next leader."""
+        try:
+            return await self._disk.run(self._disk.store.read, self.uid, start, since, limit, self.copy.commit)
+        except Corrupt as error:
+            if len(self.copy.row.copies) == 1:
+                raise
+            ends_at = self._loop.time() + _FAILOVER_S
+            while not self.ended and (left_s := ends_at - self._loop.time()) > 0:
+                await self._wait(left_s)
+            raise Unreachable(error.message, hint="try again; another copy leads as soon as a majority runs") from error
 
     async def _wait(self, seconds: float) -> None:
         self._readers.add(grown := self._loop.create_future())

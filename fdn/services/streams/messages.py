@@ -35,6 +35,7 @@ class SealLog(_BetweenCopies, tag=1, frozen=True):
     """Asks a copy to store `row`, after which the copy takes no batch from an earlier leader."""
 
     row: StreamRow
+    weighs_trust: bool = False  # an earlier version would count a copy that has gone back in time
 
 
 class SealedLog(_BetweenCopies, tag=2, frozen=True):
@@ -42,6 +43,7 @@ class SealedLog(_BetweenCopies, tag=2, frozen=True):
 
     end: tuple[int, int]
     boot: int
+    trust: int = 0  # a `fdn.consensus.storage.mark.Trust`
 
 
 class Replicate(_BetweenCopies, tag=3, frozen=True):
@@ -51,7 +53,7 @@ class Replicate(_BetweenCopies, tag=3, frozen=True):
     after: tuple[int, int]
     commit: int
     batches: list[EventBatch]
-    base: LogBase | None = None  # for a copy that needs removed batches
+    base: LogBase | None = None  # for a copy that needs removed batches or folded changes
     row: StreamRow | None = None  # until the copy has confirmed this version
 
 
@@ -61,6 +63,7 @@ class Replicated(_BetweenCopies, tag=4, frozen=True):
     round: int
     version: int
     ends: dict[int, int]
+    applied: int = 0  # the index of the newest state that the copy has taken from a base
 
 
 class LeaderRequest(msgspec.Struct, array_like=True, frozen=True, tag=5):

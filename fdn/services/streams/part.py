@@ -7,7 +7,7 @@ import itertools
 import logging
 import secrets
 import zlib
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -18,6 +18,7 @@ from fdn.errors import BadRequest, ConfigError, Corrupt, DeadlineExceeded, Error
 from fdn.messages.payloads import decode
 from fdn.messages.reporting import FailureLog
 from fdn.parts import PARTS, PartOf
+from fdn.problems import Problem
 from fdn.runtime.data_plane import Origin, Ticket
 from fdn.runtime.hand_over import PendingMove, StopSafety, is_retiring
 from fdn.runtime.part import Part
@@ -25,7 +26,7 @@ from fdn.runtime.view import NodeState, View
 from fdn.services.streams.admin import StreamDeclarations, no_such_stream
 from fdn.services.streams.catalog import PREFIX, StreamCatalog
 from fdn.services.streams.catch_up import CatalogCatchUp
-from fdn.services.streams.disk import StreamDisk
+from fdn.services.streams.disk import StoreFault, StreamDisk
 from fdn.services.streams.hand_over import pending_moves, safety_of_stop
 from fdn.services.streams.holder import CopyHolder
 from fdn.services.streams.led import LedStream
@@ -41,7 +42,9 @@ from fdn.services.streams.messages import (
 )
 from fdn.services.streams.outbox import StreamOutbox, stored_body
 from fdn.services.streams.pieces import PieceJoiner, pieces_of
-from fdn.services.streams.placement import CopyHealth, is_majority
+from fdn.services.streams.placement import CopyHealth
+from fdn.services.streams.problems import outage, shortfall, store_fault, store_problems, stream_problems
+from fdn.services.streams.progress import DOUBT, ProgressWatch
 from fdn.services.streams.records import EventPage, NewEvent, StreamRow, node_of
 from fdn.services.streams.requests import LeaderRequests
 from fdn.services.streams.responder import LeaderResponder
@@ -71,6 +74,7 @@ class _StoreRecord(msgspec.Struct, array_like=True, frozen=True):
     is_full: bool
     stores: bool  # its setting `streaming.stores`
     planned: int  # a digest of the streams that its settings are about to create, or 0
+    fault: int = 0  # a `StoreFault`
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +97,8 @@ class StreamsPart(Part):
         on_change: Callbacks that get the name of a stream whose row has changed.
         is_behind: Whether a member knows a newer declaration.
         health: The state of the members' stores.
+        faults: The `StoreFault` of each member that has one, by node id.
+        watch: Knows the members that answer no stream message.
     """
 
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
@@ -107,7 +113,10 @@ class StreamsPart(Part):
         self.settled = self._gate.settled
         self._object_to = kernel.events.object_to
         self._declarations = StreamDeclarations(self)
-        self._requests = LeaderRequests(self._loop, self.leader_of, self._send)
+        self.watch = ProgressWatch(
+            self._loop, self._node, self.settings.silent_after_s, self.catalog.row, self._send, self._review
+        )
+        self._requests = LeaderRequests(self._loop, self.leader_of, self._send, self.watch.doubt)
         self._responder = LeaderResponder(
             self._node, self.settings.requests_max, self._send, self._spawn, self._object_to, self._answer_stream
         )
@@ -116,7 +125,9 @@ class StreamsPart(Part):
         self._event_bytes_max = min(self.settings.event_bytes_max, kernel.settings.data.body_bytes_max)
         self._disk: StreamDisk | None = None
         self._holder: CopyHolder | None = None
+        self._open_failure = ""
         self.health = CopyHealth()
+        self.faults: dict[str, int] = {}
         self._unfit_since: dict[str, float] = {}
         self._repair_timer: asyncio.TimerHandle | None = None
         self._catch_up = CatalogCatchUp(self.catalog, kernel.rng, self._ask_for_rows, self.route)
@@ -145,6 +156,7 @@ class StreamsPart(Part):
             try:
                 await self._open(self._disk)
             except (Corrupt, Unreachable) as error:
+                self._open_failure = error.message
                 _log.error("this node stores no streams until its next start: %s", error)
         kernel.data.protocols[PROTOCOL] = self._on_envelope
         self._gate.sink = self
@@ -158,6 +170,11 @@ class StreamsPart(Part):
     def is_safe_to_stop(self) -> StopSafety:
         return safety_of_stop(self)
 
+    def problems(self) -> Iterator[Problem]:
+        if self._disk is not None:
+            yield from store_problems(self.kernel.identity.name, self._disk, self._holder, self._open_failure)
+        yield from stream_problems(self)
+
     async def leave(self) -> None:
         if waiting := [future for outbox in self._outboxes.values() for future in outbox.waiting()]:
             await asyncio.wait(waiting, timeout=self.kernel.settings.stop_timeout_s / 2)
@@ -170,6 +187,7 @@ class StreamsPart(Part):
         for outbox in self._outboxes.values():
             outbox.close(_stopped())
         self._requests.fail(_stopped())
+        self.watch.close()
         if self._repair_timer is not None:
             self._repair_timer.cancel()
         if self._holder is not None:
@@ -284,12 +302,16 @@ class StreamsPart(Part):
         row, up = self.catalog.row(name), self.health.up
         if not row.uid:
             return f"it is not created yet: {self._declarations.pending.get(name, 'see the log of its node')}"
-        if not is_majority(up - self.health.full, row.copies):
-            needed = f"a majority of its {len(row.copies)} copies" if len(row.copies) > 1 else "its only copy"
-            return f"it needs {needed}, and {self._shortfall(row)}"
+        if reason := outage(self, row):
+            return reason
         if row.leader in up:
             return f"its leader {self.name_of(row.leader)} is slow, cut off or restarting"
         return "it has no leader, and a failover needs a majority of the consensus voters"
+
+    def is_seal_blocked(self, name: str) -> bool:
+        """Return whether this node's copy has found that the running copies may lack a committed batch."""
+        copy = self._holder and self._holder.copies.get(name)
+        return bool(copy and copy.is_seal_blocked)
 
     def route(self, name: str) -> None:
         """Capture a stream's subjects, and those that a member's settings are about to give it."""
@@ -315,9 +337,11 @@ class StreamsPart(Part):
         await disk.run(disk.measure)
         self.catalog.learn(rows, serial)
         holder = self._holder = CopyHolder(
-            disk, self.settings, self.kernel.wall, self._send, self.catalog.propose, self._spawn, self.name_of
+            disk, self.settings, self.kernel.wall, self._send, self.catalog.propose, self._spawn, self.name_of, self.ask
         )
         holder.on_leading = lambda led: self._spawn(self._resume_consumers(led))
+        holder.on_verdict, holder.on_unanswered = self._gossip, self.watch.on_doubt
+        holder.is_upgraded = lambda: self.kernel.identity.is_confirmed
         for row in rows:
             if holder.me in row.holders:
                 holder.restore(row, *shapes[row.uid])
@@ -330,6 +354,9 @@ class StreamsPart(Part):
         await self._has_streams.wait()  # a cluster without streams needs no consensus
         while True:
             with contextlib.suppress(Error):
+                if (holder := self._holder) is not None and not holder.has_current_rows:
+                    await self.catalog._read_all()
+                    holder.on_current_rows()
                 await self.catalog.follow()
             await self._catch_up.pull()  # consensus has no majority, or this member may not read its keys
             await asyncio.sleep(_RETRY_S)
@@ -375,7 +402,9 @@ class StreamsPart(Part):
     def _record(self) -> _StoreRecord:
         holder = self._holder
         store, is_full = (holder.me.partition("/")[2], bool(holder.disk.problem)) if holder else ("", False)
-        return _StoreRecord(self.catalog.serial, store, is_full, self.settings.stores, self._planned)
+        return _StoreRecord(
+            self.catalog.serial, store, is_full, self.settings.stores, self._planned, store_fault(self._disk, holder)
+        )
 
     def _gossip(self) -> None:
         if self._gate.sink is self and not self._is_closed:
@@ -396,6 +425,11 @@ class StreamsPart(Part):
         serving = {node for node in records if view.members[node].status == "alive"}
         retiring = {node for node, member in view.members.items() if is_retiring(member)}
         serving = {node for node in serving - retiring if view.members[node].state is NodeState.SERVING}
+        self.watch.keep(serving)
+        serving -= self.watch.shunned
+        self.faults = {
+            node: record.fault or StoreFault.FULL for node, record in records.items() if record.fault or record.is_full
+        }
         others = {node: record for node, record in records.items() if node != self._node}
         self._catch_up.on_gossip(
             {node: record.serial for node, record in others.items()},
@@ -415,7 +449,15 @@ class StreamsPart(Part):
         lost = self._lost(fit)
         left = {node for node, member in view.members.items() if member.status == "left"}
         lost |= {copy for copy in self._unfit_since if node_of(copy) in left or node_of(copy) in retiring}
-        health = CopyHealth(frozenset(stores), fit, full, lost, frozenset(it for it in lost if node_of(it) in retiring))
+        health = CopyHealth(
+            frozenset(stores),
+            fit,
+            full,
+            lost,
+            retiring=frozenset(it for it in lost if node_of(it) in retiring),
+            damaged=frozenset(it for it in full if stores[it].fault == StoreFault.DAMAGED),
+            hanging=frozenset(it for it in full if stores[it].fault == StoreFault.HANGING),
+        )
         if health != self.health:
             self.health = health
             if self._holder is not None:
@@ -436,14 +478,6 @@ class StreamsPart(Part):
         """Return whether a member may store copies and pass rows on, because it may change every row anyway."""
         allows = self.kernel.allows
         return allows is None or allows(node, "write", PREFIX + ">")
-
-    def _shortfall(self, row: StreamRow) -> str:
-        health = self.health
-        faults = [f"the copy on {self.name_of(copy)} is unavailable" for copy in row.copies if copy not in health.up]
-        faults += [f"the disk of {self.name_of(copy)} is full or failing" for copy in row.copies if copy in health.full]
-        if len(row.copies) < row.policy.copies:
-            faults.append(f"only {len(row.copies)} of {row.policy.copies} copies exist")
-        return ", ".join(faults)
 
     # -- messages
 
@@ -480,7 +514,12 @@ class StreamsPart(Part):
     def _on_message(self, sender: str, message: StreamMessage) -> None:
         holder = self._holder
         if isinstance(message, LeaderAnswer):
-            self._requests.on_answer(sender, message)
+            if message.number:
+                self._requests.on_answer(sender, message)
+            else:
+                self.watch.on_answer(sender)
+        elif isinstance(message, LeaderRequest) and message.request == DOUBT:
+            self.watch.on_doubt(message.stream)
         elif isinstance(message, LeaderRequest):
             self._responder.on_request(sender, message, holder.led.get(message.stream) if holder else None)
         elif holder is None or isinstance(message, MessagePiece):
@@ -491,6 +530,8 @@ class StreamsPart(Part):
             holder.on_message(message)
 
     async def _answer_stream(self, led: LedStream, sender: str, request: str, body: msgspec.Raw) -> Any:
+        if request == "fingerprint" and self._disk is not None and self._is_trusted(sender):
+            return await self._disk.run(self._disk.store.fingerprint, led.uid, msgspec.msgpack.decode(body, type=int))
         if request == "info":
             return {
                 "first": led.first,
@@ -498,7 +539,7 @@ class StreamsPart(Part):
                 "events": led.last - led.first + 1,
                 "bytes": led.size,
                 "behind": {self.name_of(copy): count for copy, count in led.copy.behind().items()},
-                "problem": self._shortfall(led.copy.row),
+                "problem": outage(self, led.copy.row) or shortfall(self, led.copy.row),
             }
         name = request.partition(".")[0]
         part = await self.kernel.load(name) if any(each.name == name for each in PARTS) else None

@@ -18,10 +18,12 @@ class CopyHealth(msgspec.Struct, frozen=True):
 
     Attributes:
         up: Copies on living members.
-        fit: Copies that can take work: up, not suspected, not stalled, not draining and not full.
+        fit: Copies that can take work: up, not suspected, not stalled, not silent, not draining and not full.
         full: Copies that are up, and whose disk is full or failing.
         lost: Copies that have been unfit for `streaming.repair_after_s`, or whose node has left or retires.
         retiring: Copies on nodes that retire. They are unfit and lost.
+        damaged: Copies in `full` whose store has failed a checksum.
+        hanging: Copies in `full` whose disk finishes nothing.
     """
 
     up: frozenset[str] = frozenset()
@@ -29,6 +31,8 @@ class CopyHealth(msgspec.Struct, frozen=True):
     full: frozenset[str] = frozenset()
     lost: frozenset[str] = frozenset()
     retiring: frozenset[str] = frozenset()
+    damaged: frozenset[str] = frozenset()
+    hanging: frozenset[str] = frozenset()
 
 
 def is_majority(some: Collection[str], copies: Collection[str]) -> bool:

@@ -1,12 +1,14 @@
 """The values that streams store: events, batches, and each stream's row in consensus."""
 
-from typing import Any
+from typing import Any, Final, Literal
 
 import msgspec
 
 __all__ = (
+    "FOLDED",
     "EventBatch",
     "EventPage",
+    "Incident",
     "LogBase",
     "NewEvent",
     "StoredEvent",
@@ -16,6 +18,8 @@ __all__ = (
     "node_of",
     "overlap",
 )
+
+FOLDED: Final = b"\x80"  # the `changes` of a batch whose changes only the state holds: an empty map
 
 
 class NewEvent(msgspec.Struct, array_like=True, gc=False):
@@ -78,6 +82,21 @@ class LogBase(msgspec.Struct, frozen=True):
     state: dict[str, bytes]
 
 
+class Incident(msgspec.Struct, frozen=True):
+    """A finding that a stream has lost acknowledged events, or may have.
+
+    Attributes:
+        kind: `diverged` if a leader contradicts a committed batch; `rolled_back` if no majority of copies was intact.
+        after: The index up to which the copy's batches are not in question.
+    """
+
+    stream: str
+    kind: Literal["diverged", "rolled_back"]
+    epoch: int
+    after: int
+    text: str
+
+
 class StreamPolicy(msgspec.Struct, frozen=True):
     """The stored form of `fdn.StreamSettings`."""
 
@@ -102,6 +121,8 @@ class StreamRow(msgspec.Struct, frozen=True, omit_defaults=True):
         copies: The copies whose majority commits and seals.
         moving_to: The copies that will replace `copies`; empty outside a repair.
         purged: The sequence number up to which an operator has removed the events.
+        committed: The epoch and the index of a batch that was committed while a copy lacked it. A shorter log must
+            not lead, because the copies that held the batch may have gone back in time.
     """
 
     name: str
@@ -115,6 +136,7 @@ class StreamRow(msgspec.Struct, frozen=True, omit_defaults=True):
     copies: tuple[str, ...] = ()
     moving_to: tuple[str, ...] = ()
     purged: int = 0
+    committed: tuple[int, int] = (0, 0)
 
     @property
     def holders(self) -> tuple[str, ...]:

@@ -2,6 +2,9 @@
 
 Consensus orders the versions of the stream's row, and the log itself needs no election (virtual consensus, as in
 Delos). A node and the simulator run this same code through `CopyHost`.
+
+A disk may go back in time. A copy that knows so counts for no seal until it has caught up. For a copy that cannot know,
+the leader notes in the row how far a bare majority has committed, and no shorter log may lead.
 """
 
 from typing import Final, Protocol
@@ -9,9 +12,10 @@ from typing import Final, Protocol
 import msgspec
 
 from fdn._dataclass import dataclass
+from fdn.consensus.storage.mark import Trust
 from fdn.services.streams.messages import CopyMessage, Replicate, Replicated, SealedLog, SealLog
 from fdn.services.streams.placement import CopyHealth, is_majority, switched, wanted_copies, without_lost_half
-from fdn.services.streams.records import EventBatch, LogBase, StreamRow
+from fdn.services.streams.records import FOLDED, EventBatch, Incident, LogBase, StreamRow
 
 __all__ = ("CopyHost", "LogWrite", "StreamCopy")
 
@@ -25,12 +29,21 @@ _SMALL_BYTES: Final = 4096
 
 
 class LogWrite(msgspec.Struct, frozen=True):
-    """An atomic change of a log. `base` replaces the whole log; `truncates` removes the batches from the first on."""
+    """An atomic change of a log.
+
+    Attributes:
+        truncates: Whether the stored batches are removed from the first of `batches` on.
+        base: Replaces the whole log.
+        state: Replaces only the state.
+        incident: Is recorded first. With `base`, the record holds the events that the log loses.
+    """
 
     uid: str
     batches: list[EventBatch]
     truncates: bool = False
     base: LogBase | None = None
+    state: LogBase | None = None
+    incident: Incident | None = None
 
 
 class CopyHost(Protocol):
@@ -42,8 +55,17 @@ class CopyHost(Protocol):
     def write(self, copy: "StreamCopy", write: LogWrite | StreamRow) -> None:
         """Write in order, and call `on_synced` later, once for each write."""
 
-    def fetch(self, copy: "StreamCopy", to: str, round: int, after: int) -> None:
+    def fetch(self, copy: "StreamCopy", to: str, round: int, after: int, applied: int) -> None:
         """Read the batches that follow the index `after`, and call `on_fetched` later."""
+
+    def audit(self, copy: "StreamCopy", index: int) -> None:
+        """Compare a batch with the leader's, and call `on_contradiction` later if they differ."""
+
+    def on_trust(self, copy: "StreamCopy") -> None:
+        """Note that `trust` has changed. Store a lower trust before the copy's next write."""
+
+    def on_lagging(self, copy: "StreamCopy", follower: str, has_lost: bool) -> None:
+        """Note that a follower does not answer, or has lost batches that it had acknowledged."""
 
     def propose(self, row: StreamRow) -> None:
         """Store `row` in consensus if the previous version is still there."""
@@ -59,6 +81,8 @@ class CopyHost(Protocol):
 class _Follower:
     goal: int  # the index at which a new copy has caught up
     match: int = -1  # the index up to which its disk equals the leader's log
+    peak: int = -1  # `match` as of its last answer to a round
+    applied: int = 0  # the index of the state that it has taken
     version: int = 0  # of its row; 0 until its first answer
     told: int = -1  # the commit index that it was sent
     round: int = 0  # of the unanswered message, or 0
@@ -75,6 +99,11 @@ class StreamCopy:
         row: The row on this disk.
         ends: The index of each epoch's last batch on this disk, in rising order; `{0: 0}` for an empty log.
         commit: An index that is known to be committed.
+
+    Attributes:
+        trust: Whether this copy holds every batch that it has ever acknowledged.
+        has_current_row: Whether `row` is at least as new as every row that this copy has ever stored.
+        is_seal_blocked: Whether a majority is sealed, and yet may lack a committed batch.
     """
 
     def __init__(self, host: CopyHost, me: str, boot: int, row: StreamRow, ends: dict[int, int], commit: int) -> None:
@@ -86,6 +115,15 @@ class StreamCopy:
         self.last = self.synced = max(ends.values())
         self.commit = min(commit, self.last)
         self.leads = False
+        self.trust = Trust.CURRENT
+        self.has_current_row = True
+        self.is_seal_blocked = False
+        self._greets_at: float | None = None
+        self._audited = (0, "")  # the epoch and the leader whose log was last compared with this one
+        self._applied = 0
+        self._reported_epoch = 0
+        self._lagged = 0  # the commit index at the previous look at the followers
+        self._notes_at = 0.0
         self._led_epoch = 0
         self._health = CopyHealth()
         self._unsynced: list[int] = []  # for each write under way, the index that it makes durable
@@ -113,9 +151,38 @@ class StreamCopy:
         """Return the number of committed batches that each follower has not acknowledged."""
         return {copy: max(0, self.commit - max(0, each.match)) for copy, each in self._followers.items()}
 
+    def on_restart(self, trust: Trust) -> None:
+        """Note that this copy had an earlier process, so the leader may believe that it holds more than it does."""
+        self._greets_at, self.has_current_row = 0.0, not trust
+        self.set_trust(trust)
+
+    def set_trust(self, trust: Trust) -> None:
+        """Change `trust`. A trusted copy needs no proof that its row is current."""
+        self.has_current_row |= not trust
+        if trust != self.trust:
+            self.trust = trust
+            self._host.on_trust(self)
+
+    def on_contradiction(self, index: int) -> None:
+        """Put this log aside and begin anew, because the leader has another committed batch at `index`."""
+        row, epoch = self.row, self._place(index)[0]
+        after = max((end for each, end in self._ends.items() if each < epoch), default=0)
+        text = (
+            f"the copies of stream {row.name} disagree on the committed batch {index}; "
+            "this copy has put its events aside, and takes those of the leader"
+        )
+        self._truncate(0)
+        self._ends, self.last, self.commit, self._applied, self._greets_at = {0: 0}, 0, 0, 0, 0.0
+        self._replies.clear()
+        self.set_trust(Trust.ROLLED_BACK)
+        incident = Incident(row.name, "diverged", row.epoch, after, text)
+        self._write(LogWrite(row.uid, [], base=LogBase(EventBatch(), 0, {}), incident=incident))
+
     def on_row(self, row: StreamRow) -> None:
         """Take a newer row that lists this copy. Storing the row is the promise to refuse earlier epochs."""
-        self.row, self._seals, self._acts_at, self._is_joint = row, {}, None, False
+        if row != msgspec.structs.replace(self.row, version=row.version, committed=row.committed):
+            self._acts_at = None  # a leader's notes must not put off its replacement
+        self.row, self._seals, self._is_joint, self.is_seal_blocked = row, {}, False, False
         self._write(row)
         if self.leads and (row.leader != self.me or row.epoch != self._led_epoch):
             self.leads, self._followers, self._tail = False, {}, []
@@ -127,6 +194,8 @@ class StreamCopy:
                 self._advance()
             else:
                 self.leads, self._led_epoch = True, row.epoch
+                self._greets_at = None
+                self.set_trust(Trust.CURRENT)
                 self._host.on_role(self)
 
     def append(self, batch: EventBatch, now: float) -> None:
@@ -143,17 +212,20 @@ class StreamCopy:
     def on_message(self, message: CopyMessage, now: float) -> None:
         """Take another copy's message. Pass a newer row in the message to `on_row` first."""
         if not self._is_current(message):
+            if isinstance(message, Replicate) and self.row.leader and message.epoch < self.row.epoch:
+                self._host.send(message.sender, SealLog(*self._header(), self.row, True))  # tells a former leader
             return
         if isinstance(message, Replicate):
-            self._on_replicate(message)
+            self._on_replicate(message, now)
         elif isinstance(message, Replicated):
             self._on_replicated(message, now)
         elif isinstance(message, SealLog):
-            self._reply(message.sender, SealedLog(*self._header(), self._place(self.last), self._boot))
+            if message.weighs_trust or not self.trust:
+                self._reply(message.sender, SealedLog(*self._header(), self._place(self.last), self._boot, self.trust))
         elif not self.row.leader and message.sender in self.row.copies:
             self._seals[message.sender] = message
             if best := self._longest_sealed():
-                self._host.propose(self.row.changed(leader=best.sender, boot=best.boot, sealed=best.end[1]))
+                self._name_leader(best)
 
     def on_synced(self) -> None:
         """Note that the oldest write under way is on the disk."""
@@ -175,21 +247,23 @@ class StreamCopy:
         """Return whether a round with a follower is still open."""
         return follower in self._followers and self._followers[follower].round == round
 
-    def tend(self, health: CopyHealth, now: float) -> bool:
+    def tend(self, health: CopyHealth, now: float, note_every_s: float = 1.0) -> bool:
         """Resend, seal and repair as needed. Returns False if nothing is to do until the next input."""
         self._health = health
-        if (alone := without_lost_half(self.row, self.me, health)) is not None:
+        if not self.trust and (alone := without_lost_half(self.row, self.me, health)) is not None:
             self._host.propose(alone)
             return True
         if not self.leads:
-            return self._tend_leadership(now)
-        is_busy = self._tend_copies(now)
+            return self._greet(now) | self._tend_leadership(now)
+        is_busy = self._note_commit(now, note_every_s) | self._tend_copies(now)
         for copy, follower in self._followers.items():
             if not self._is_fed(copy):
                 follower.told, follower.pause_s, follower.due_at = -1, _RESEND_S, 0.0
                 continue
             self._feed(copy, follower, now)
             if follower.round and now >= follower.due_at:
+                if follower.pause_s > _RESEND_S:
+                    self._host.on_lagging(self, copy, False)
                 follower.pause_s = min(2 * follower.pause_s, _RESEND_S_MAX)
                 self._send(copy, follower, [], now)
             elif not follower.round and follower.told < self.commit:
@@ -223,6 +297,13 @@ class StreamCopy:
     def _has(self, epoch: int, index: int) -> bool:
         return index <= self.commit or index <= self._ends.get(epoch, -1)
 
+    def _contradicts(self, epoch: int, index: int) -> bool:
+        """Return whether this log has committed a batch of another epoch at `index`."""
+        if index > self.commit or epoch == (mine := self._place(index)[0]):
+            return False
+        oldest, end = next(iter(self._ends.items()))  # retention may have removed earlier epochs
+        return mine != oldest or epoch > mine or index == end
+
     def _write(self, write: LogWrite | StreamRow) -> None:
         self._unsynced.append(self.last)
         self._host.write(self, write)
@@ -236,25 +317,63 @@ class StreamCopy:
 
     # -- a follower
 
-    def _on_replicate(self, message: Replicate) -> None:
-        base = None if self._has(*message.after) else message.base
-        if base is not None:
+    def _greet(self, now: float) -> bool:
+        """Make the leader forget what it knows of this log, until it asks and this copy has caught up."""
+        if self._greets_at is None or self.row.leader not in self._health.up or self.row.leader == self.me:
+            return False
+        if now >= self._greets_at and self.has_current_row:
+            self._greets_at = now + _RESEND_S_MAX
+            self._host.send(self.row.leader, Replicated(*self._header(), 0, 0, {}))
+        return True
+
+    def _on_replicate(self, message: Replicate, now: float) -> None:
+        row = self.row
+        if not self.has_current_row:  # this copy may have promised to refuse this leader
+            return
+        if row.leader and row.leader != message.sender:  # consensus has gone back in time, and named two leaders
+            self._host.propose(row.changed(epoch=row.epoch + 1, leader="", boot=0))
+            return
+        places = [message.after, *((batch.epoch, batch.index) for batch in message.batches)]
+        if message.after[1] <= self.commit and (found := next((it for it in places if self._contradicts(*it)), None)):
+            self.on_contradiction(found[1])
+        base = message.base
+        if base is not None and message.after[1] == base.header.index and not self._has(*message.after):
             self._truncate(0)
-            self._ends = {base.header.epoch: base.header.index}
+            self._ends, self._applied = {base.header.epoch: base.header.index}, base.applied
             self.last = self.commit = base.header.index
+            self._audited = (row.epoch, message.sender)
+        else:
+            base = None
         if self._has(*message.after):
-            new = [batch for batch in message.batches if not self._has(batch.epoch, batch.index)]
-            truncates = bool(new) and new[0].index <= self.last
-            if truncates:
-                self._truncate(new[0].index - 1)
-            for batch in new:
-                self.last = self._ends[batch.epoch] = batch.index
-            if new or base is not None:
-                self._write(LogWrite(self.row.uid, new, truncates, base))
-            self.commit = max(self.commit, min(message.commit, message.after[1] + len(message.batches)))
+            if self._audited != (row.epoch, message.sender):
+                self._audited = (row.epoch, message.sender)
+                if shared := max(index for epoch, index in places if self._has(epoch, index)):
+                    self._host.audit(self, shared)
+            reached = self._take(message, base)
+            self.commit = max(self.commit, min(message.commit, reached))
+            if self.trust and row.leader and reached >= message.commit > row.sealed:
+                self.set_trust(Trust.CURRENT)
+        self._greets_at = now + _RESEND_S if self.trust else None
         epoch = message.epoch
         ends = {epoch: self._ends[epoch]} if epoch in self._ends else dict(self._ends)
-        self._reply(message.sender, Replicated(*self._header(), message.round, self.row.version, ends))
+        self._reply(message.sender, Replicated(*self._header(), message.round, row.version, ends, self._applied))
+
+    def _take(self, message: Replicate, base: LogBase | None) -> int:
+        """Store the new batches of a message that continues this log. Returns up to where the logs are equal."""
+        new = [batch for batch in message.batches if not self._has(batch.epoch, batch.index)]
+        state = None
+        if new and new[0].changes == FOLDED and max(it.index for it in new if it.changes == FOLDED) > self._applied:
+            if (state := message.base) is None:
+                return message.after[1]
+            self._applied = state.applied
+        truncates = bool(new) and new[0].index <= self.last
+        if truncates:
+            self._truncate(new[0].index - 1)
+        for batch in new:
+            self.last = self._ends[batch.epoch] = batch.index
+        if new or base is not None:
+            self._write(LogWrite(self.row.uid, new, truncates, base, state))
+        return message.after[1] + len(message.batches)
 
     def _truncate(self, last: int) -> None:
         newest, _ = self._place(last)
@@ -267,7 +386,8 @@ class StreamCopy:
     def _tend_leadership(self, now: float) -> bool:
         row, health = self.row, self._health
         if row.leader in health.up and row.leader != self.me:
-            is_needed = row.leader not in health.fit and is_majority(health.fit, row.copies)
+            can_relieve = row.leader in health.damaged and self.me in health.fit and is_majority(health.up, row.copies)
+            is_needed = row.leader not in health.fit and (can_relieve or is_majority(health.fit, row.copies))
         else:
             is_needed = is_majority(health.up, row.copies)
         if not is_needed or self.me not in row.copies:
@@ -283,14 +403,31 @@ class StreamCopy:
                 self._host.propose(row.changed(epoch=row.epoch + 1, leader="", boot=0))
             else:
                 for copy in row.copies:
-                    self._host.send(copy, SealLog(*self._header(), row))
+                    self._host.send(copy, SealLog(*self._header(), row, True))
         return True
 
     def _longest_sealed(self) -> SealedLog | None:
         """Return the next leader, once a majority is sealed. Its log holds every committed batch."""
         if not is_majority(self._seals, self.row.copies):
             return None
-        return max(self._seals.values(), key=lambda it: (it.end, it.sender in self._health.fit, it.sender == self.me))
+        best = max(self._seals.values(), key=lambda it: (it.end, it.sender in self._health.fit, it.sender == self.me))
+        is_safe = is_majority([it.sender for it in self._seals.values() if not it.trust], self.row.copies)
+        is_last_resort = len(self._seals) == len(self.row.copies)  # waiting cannot bring a longer log
+        self.is_seal_blocked = not (is_last_resort or (is_safe and best.end >= self.row.committed))
+        return None if self.is_seal_blocked else best
+
+    def _name_leader(self, best: SealedLog) -> None:
+        row = self.row
+        lost = sum(it.trust == Trust.ROLLED_BACK for it in self._seals.values())
+        if (best.end < row.committed or 2 * lost > len(row.copies)) and self._reported_epoch != row.epoch:
+            self._reported_epoch = row.epoch
+            text = (
+                f"most copies of stream {row.name} have gone back in time; it goes on from batch {best.end[1]}, "
+                "and later acknowledged events are lost"
+            )
+            self._write(LogWrite(row.uid, [], incident=Incident(row.name, "rolled_back", row.epoch, 0, text)))
+        committed = min(row.committed, best.end)
+        self._host.propose(row.changed(leader=best.sender, boot=best.boot, sealed=best.end[1], committed=committed))
 
     # -- the leader
 
@@ -324,12 +461,12 @@ class StreamCopy:
         if not follower.version or missing <= len(self._tail):
             self._send(copy, follower, self._tail[-missing:], now)
         else:
-            self._host.fetch(self, copy, follower.round, follower.match)
+            self._host.fetch(self, copy, follower.round, follower.match, follower.applied)
 
     def _send(
         self, copy: str, follower: _Follower, batches: list[EventBatch], now: float, base: LogBase | None = None
     ) -> None:
-        after = self._place(base.header.index if base else batches[0].index - 1 if batches else self.last)
+        after = self._place(batches[0].index - 1 if batches else base.header.index if base else self.last)
         size = sum(len(it.events) + len(it.changes) for it in batches)
         size += sum(map(len, base.state.values())) if base else 0
         follower.due_at, follower.told = now + follower.pause_s + size / _SLOW_BYTES_PER_S, self.commit
@@ -344,6 +481,11 @@ class StreamCopy:
         shared = (min(end, self._ends.get(epoch, -1)) for epoch, end in message.ends.items())
         follower.match = max(shared, default=-1)
         follower.round, follower.version, follower.pause_s = 0, message.version, _RESEND_S
+        follower.applied = message.applied
+        if message.round:
+            if follower.match < follower.peak:
+                self._host.on_lagging(self, message.sender, True)
+            follower.peak = follower.match
         self._advance()
         if self._is_due(message.sender, follower):
             self._feed(message.sender, follower, now)
@@ -360,6 +502,20 @@ class StreamCopy:
         if index > self.row.sealed:  # an earlier epoch's batch is safe only below a committed batch of this epoch
             self.commit = max(self.commit, index)
         self._host.on_commit(self)
+
+    def _note_commit(self, now: float, every_s: float) -> bool:
+        """Write the commit index to the row while a copy lags. Returns whether a copy lacks a commit with no note."""
+        row = self.row
+        held = min((it.peak for copy, it in self._followers.items() if copy in row.copies), default=self.commit)
+        if self.commit <= max(held, row.sealed + 1, row.committed[1]):
+            self._lagged = 0
+            return False
+        if now >= self._notes_at:
+            is_lagging = (self._lagged and held < self._lagged) or not self._health.up.issuperset(row.copies)
+            self._lagged, self._notes_at = self.commit, now + (every_s if is_lagging else _RESEND_S_MAX / 4)
+            if is_lagging:
+                self._host.propose(row.changed(committed=self._place(self.commit)))
+        return True
 
     def _tend_copies(self, now: float) -> bool:
         """Move the stream to the wanted copies: name them, fill them, then let them replace the present ones."""

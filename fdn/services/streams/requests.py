@@ -40,10 +40,12 @@ class LeaderRequests:
         loop: asyncio.AbstractEventLoop,
         leader_of: Callable[[str], str],
         send: Callable[[str, LeaderRequest], None],
+        on_unanswered: Callable[[str, str], None] = lambda node, stream: None,
     ) -> None:
         self._loop = loop
         self._leader_of = leader_of
         self._send = send
+        self._on_unanswered = on_unanswered
         self._number = secrets.randbits(62)
         self._open: dict[int, _OpenRequest] = {}
         self._by_stream: dict[str, dict[int, _OpenRequest]] = {}
@@ -94,6 +96,8 @@ class LeaderRequests:
     def _transmit(self, entry: _OpenRequest) -> None:
         entry.node = self._leader_of(entry.message.stream)
         if entry.node:
+            if entry.silent_s > _SILENT_S:
+                self._on_unanswered(entry.node, entry.message.stream)
             self._send(entry.node, entry.message)
             self._repeat_after(entry, entry.silent_s + len(entry.message.body) / _SLOW_BYTES_PER_S)
             entry.sends, entry.silent_s = entry.sends + 1, min(2 * entry.silent_s, _SILENT_S_MAX)

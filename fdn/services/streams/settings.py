@@ -22,6 +22,10 @@ class StreamingSettings:
     disk_bytes_max: int = within(0, 0, 2**60)
     # Time for which a copy may be unavailable before the leader replaces it on another node.
     repair_after_s: Seconds = duration(30.0, 0.1, 30 * 86_400.0)
+    # Time without a finished read or write, after which the disk counts as hanging and other copies take over.
+    hang_after_s: Seconds = duration(6.0, 1.0, 3600.0)
+    # Time for which a leader may leave the other copies without an answer before they replace it.
+    silent_after_s: Seconds = duration(4.0, 1.0, 3600.0)
     # Size of one stored event.
     event_bytes_max: int = within(8 * _MIB, 1024, 256 * _MIB)
     # Size of the events that may wait for one stream, at a publisher and at the leader.

@@ -1,39 +1,40 @@
-"""A node's stream store: one SQLite file for all streams, one row for each batch. One thread uses it at a time.
+"""A node's stream store: one SQLite file for all streams, one row for each batch. One thread uses it at a time."""
 
-A batch's row id is its log's slot and its index. Sequence, time and size rise with the index, so a binary search
-replaces every secondary index, and an append touches one table.
-"""
-
-import bisect
 import contextlib
+import itertools
 import math
 import os
 import sqlite3
-import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
+from fdn.consensus.storage.database import IN_MEMORY, open_database, transaction
+from fdn.consensus.storage.mark import ProgressMark, Trust
 from fdn.errors import ConfigError, Corrupt
-from fdn.services.streams.records import EventBatch, LogBase, StreamRow
+from fdn.services.streams import checksums
+from fdn.services.streams.batch_table import ROW_BYTES, BatchTable
+from fdn.services.streams.checksums import LogRecord, state_digest
+from fdn.services.streams.incidents import write_incident
+from fdn.services.streams.records import FOLDED, EventBatch, LogBase, StreamRow
 from fdn.services.streams.replication import LogWrite
 from fdn.services.streams.sequencer import apply_changes
 
 __all__ = ("FILE", "FORMAT", "StoreWrite", "StreamStore")
 
 FILE: Final = "streams.db"
-FORMAT: Final = 1
-_INDEX_BITS: Final = 40
-_INDEX_MAX: Final = (1 << _INDEX_BITS) - 1
+FORMAT: Final = 2  # a file has format 1 until its first compaction
 _READ_BYTES: Final = 512 * 1024  # a read ends with the batch that passes this size
 _READ_BATCHES_MAX: Final = 4096
 _REMOVE_BYTES_MAX: Final = 256 * 1024 * 1024  # of one log in one sweep, during which appends wait
+_SCRUB_READS: Final = 8  # in one call
 _PAGE_BYTES: Final = 4096
 _SPARE_PAGES: Final = 4096  # free pages that stay in the file
-_SETUP: Final = f"""
-PRAGMA page_size={_PAGE_BYTES}; PRAGMA auto_vacuum=INCREMENTAL; PRAGMA journal_mode=WAL;
+_PRAGMAS: Final = (f"page_size={_PAGE_BYTES}", "secure_delete=OFF", "journal_size_limit=16777216")
+_SETUP: Final = """
 BEGIN;
 CREATE TABLE facts (name TEXT PRIMARY KEY, value) WITHOUT ROWID;
 CREATE TABLE streams (name TEXT PRIMARY KEY, row BLOB) WITHOUT ROWID;
@@ -41,31 +42,52 @@ CREATE TABLE logs (slot INTEGER PRIMARY KEY, name TEXT UNIQUE, uid TEXT UNIQUE, 
 CREATE TABLE state (slot INTEGER, key TEXT, value BLOB, PRIMARY KEY (slot, key));
 CREATE TABLE batches (id INTEGER PRIMARY KEY, epoch INTEGER, last INTEGER, time REAL, total_bytes INTEGER,
     crc INTEGER, changes BLOB, events BLOB);
-PRAGMA user_version={FORMAT};
+PRAGMA user_version=1;
 COMMIT;
 """
-_HEADER: Final = f"id & {_INDEX_MAX}, epoch, last, time, total_bytes"
-_encode = msgspec.msgpack.Encoder().encode
+_NO_LOG: Final = LogRecord()  # a removed log reads as the empty slot 0
 _decode_changes = msgspec.msgpack.Decoder(dict[str, bytes | None]).decode
-_decode_header = msgspec.msgpack.Decoder(EventBatch).decode
 
-StoreWrite = LogWrite | StreamRow | int  # a number is the catalog's serial
+StoreWrite = LogWrite | StreamRow | Trust | int  # a plain number is the catalog's serial
+
+
+class _Facts(msgspec.Struct, frozen=True):
+    id: str
+    serial: int
+    rewinds: int  # transactions that shortened a log
+    versions: int = 0  # the sum of the rows' versions; not stored
 
 
 class StreamStore:
     """The store of the node `node`. Methods raise `sqlite3.Error` or `OSError` when the disk fails.
 
+    Damage raises `Corrupt`, or an error for which `fdn.consensus.storage.database.is_damage` holds.
+
     Attributes:
         me: The name of this store's copies, after `open`.
+        trust: Whether `open` found that the store may lack acknowledged writes.
+        may_compact: Whether every member reads format 2, so that folded changes may leave their batches.
     """
 
     _db: sqlite3.Connection
+    _batches: BatchTable
+    _facts: _Facts
 
     def __init__(self, path: Path, node: str) -> None:
         self.path = path
         self.me = ""
+        self.trust = Trust.CURRENT
+        self.may_compact = False
         self._node = node
-        self._slots: dict[str, int] = {}
+        self._mark: ProgressMark | None = None
+        self._logs: dict[str, LogRecord] = {}  # by uid
+        self._tips: dict[str, int] = {}  # the index of each log's last batch, by uid
+        self._unscrubbed: list[tuple[str, int]] = []  # uid and index
+
+    @property
+    def progress(self) -> tuple[int, int]:
+        """A value that no transaction lowers, and that each stored row or batch raises."""
+        return self._facts.versions + self._facts.rewinds, sum(self._tips.values())
 
     def open(self, new_id: str) -> tuple[int, list[StreamRow]]:
         """Open or create the file, and return the catalog's serial and rows.
@@ -73,64 +95,86 @@ class StreamStore:
         Raises:
             ConfigError: A newer version of fdn wrote the file.
         """
-        db = self._db = sqlite3.connect(self.path, isolation_level=None, check_same_thread=False)
-        db.executescript(
-            "PRAGMA locking_mode=EXCLUSIVE; PRAGMA synchronous=FULL; PRAGMA fullfsync=ON; PRAGMA secure_delete=OFF;"
-            "PRAGMA journal_size_limit=16777216"
-        )
+        is_new = not self.path.exists() or not self.path.stat().st_size
+        db = self._db = open_database(self.path, *_PRAGMAS, *["auto_vacuum=INCREMENTAL"] * is_new)
+        self._batches = BatchTable(db)
         found = self._number("PRAGMA user_version")
         if found > FORMAT:
             raise ConfigError(f"{self.path} has format {found}; this fdn reads format {FORMAT}", hint="upgrade fdn")
         if not found:
             db.executescript(_SETUP)
-        db.execute("INSERT OR IGNORE INTO facts VALUES ('id', ?), ('serial', 0)", (new_id,))
-        # A killed process may have left commits that only the page cache holds. This copy will report them as synced.
-        with contextlib.suppress(FileNotFoundError), Path(f"{self.path}-wal").open("rb") as wal:
-            os.fsync(wal.fileno())
-        facts = dict(db.execute("SELECT * FROM facts"))
-        self.me = f"{self._node}/{facts['id']}"
-        rows = db.execute("SELECT row FROM streams")
-        return facts["serial"], [msgspec.msgpack.decode(row, type=StreamRow) for (row,) in rows]
+        if not self._number("SELECT count(*) FROM facts"):
+            with transaction(db):
+                self._set_facts(_Facts(new_id, 0, 0))
+            self.checkpoint()  # the id outlives a damaged write-ahead log
+        rows = self._read_tables()
+        if self.path != IN_MEMORY:
+            self._mark = ProgressMark(self.path)
+            self.trust = self._mark.check(self._facts.id, self.progress)
+        return self._facts.serial, rows
 
     def close(self) -> None:
         """Close the file, if it is open."""
+        if self._mark is not None:
+            with contextlib.suppress(OSError):
+                self._mark.sync()
+            self._mark.close()
         if hasattr(self, "_db"):
             self._db.close()
 
     def shapes(self) -> dict[str, tuple[dict[int, int], int]]:
         """Return the index of each epoch's last batch and a committed index, for each log by uid."""
-        return {uid: self._shape(uid) for (uid,) in self._db.execute("SELECT uid FROM logs").fetchall()}
+        return {uid: (self._ends(log), log.applied) for uid, log in self._logs.items()}
 
     def write(self, writes: Sequence[StoreWrite]) -> None:
         """Apply all writes or none, with one sync."""
+        mark, trusts = self._mark, []
         match writes:
-            case [LogWrite(batches=[_], truncates=False, base=None) as only]:
+            case [LogWrite(batches=[batch], truncates=False, base=None, state=None) as only] if batch.changes != FOLDED:
                 self._write_log(only)  # one statement is a transaction
-                return
-        with self._transaction():
-            for write in writes:
-                if isinstance(write, LogWrite):
-                    self._write_log(write)
-                elif isinstance(write, StreamRow):
-                    self._write_row(write)
-                else:
-                    self._db.execute("UPDATE facts SET value = ? WHERE name = 'serial'", (write,))
+            case _:
+                trusts = [write for write in writes if isinstance(write, Trust)]
+                if mark is not None and trusts and max(trusts) > mark.trust:
+                    mark.set_trust(max(trusts))
+                with self._transaction():
+                    for write in writes:
+                        if isinstance(write, LogWrite):
+                            self._write_log(write)
+                        elif isinstance(write, StreamRow):
+                            self._write_row(write)
+                        elif not isinstance(write, Trust):
+                            self._set_facts(replace(self._facts, serial=write))
+        if mark is not None:
+            with contextlib.suppress(OSError):  # a mark that lags is never wrong
+                mark.note(self.progress)
+                if trusts:
+                    mark.set_trust(trusts[-1])
 
     def load(self, uid: str) -> tuple[EventBatch, EventBatch, dict[str, bytes]]:
         """Return the headers of a log's base and last batch, and the state after that batch."""
-        slot, base, applied = self._log(uid)
-        state = self._state(slot)
-        apply_changes(state, self._changes(slot, applied, _INDEX_MAX))
-        tip = self._header(slot, base, _INDEX_MAX)
-        if applied > tip.index:  # `recover` has chosen a copy that was still being filled
-            self._set_base(slot, base, tip.index, {})
-        return base, tip, state
+        log, last = self._find(uid)
+        state, tip = self._state(log), self._batches.header(log, last)
+        apply_changes(state, self._changes(log, last)[0])
+        if log.applied > last:  # `recover` has chosen a copy that was still being filled
+            self._set_log(replace(log, applied=last))
+        return log.base, tip, state
 
-    def fetch(self, uid: str, after: int) -> tuple[LogBase | None, list[EventBatch]]:
-        """Return the next batches for a follower, and the base if retention has passed the index `after`."""
-        slot, base, applied = self._log(uid)
-        batches = self._batches(slot, max(after, base.index), _INDEX_MAX, math.inf)
-        return LogBase(base, applied, self._state(slot)) if after < base.index else None, batches
+    def fetch(self, uid: str, after: int, applied: int = 0) -> tuple[LogBase | None, list[EventBatch]]:
+        """Return the next batches for a follower whose state is at the index `applied`.
+
+        The base comes too if retention has passed the index `after`, or if the follower needs changes that are folded.
+        """
+        log, last = self._find(uid)
+        index = max(after, log.base.index)
+        last = min(last, index + _READ_BATCHES_MAX)
+        stored = self._read(log, index, last, math.inf)
+        batches, by_index = [], {it.index: it for it in stored}
+        previous = self._batches.header(log, min(index, last))
+        for each in range(index + 1, (stored[-1].index if stored else last) + 1):
+            previous = by_index.get(each) or replace(previous, index=each, events=b"", changes=FOLDED)
+            batches.append(previous)
+        needs_base = after < log.base.index or max(index, applied) < min(log.compacted, previous.index)
+        return LogBase(log.base, log.applied, self._state(log)) if needs_base else None, batches
 
     def read(self, uid: str, start: int, since: float, limit: int, commit: int) -> tuple[int, int, list[EventBatch]]:
         """Read committed batches from the sequence `start` and the time `since`, for about `limit` events.
@@ -138,10 +182,18 @@ class StreamStore:
         Returns:
             The first stored sequence, the first sequence in the range, and the batches.
         """
-        slot, base, _ = self._log(uid)
-        before = self._search(slot, base, commit, lambda it: it.last < start or it.time < since)
+        log, last = self._find(uid, commit)
+        before = self._batches.search(log, last, lambda it: it.last < start or it.time < since)
         start = max(start, before.last + 1)
-        return base.last + 1, start, self._batches(slot, before.index, commit, start + limit - 1)
+        return log.base.last + 1, start, self._read(log, before.index, last, start + limit - 1)
+
+    def fingerprint(self, uid: str, index: int) -> tuple[int, int, float] | None:
+        """Return a batch's sequence, total size and time, or None if the log lacks it. Compaction makes the time 0."""
+        log, last = self._find(uid)
+        if not log.base.index <= index <= last:
+            return None
+        header = self._batches.header(log, index)
+        return header.last, header.total_bytes, header.time if index > log.compacted else 0.0
 
     def sweep(self, logs: Sequence[tuple[StreamRow, int]], wall: float) -> list[tuple[EventBatch, float]]:
         """Fold state changes and apply retention, for each log up to a committed index.
@@ -152,8 +204,26 @@ class StreamStore:
         with self._transaction():
             return [self._sweep(*log, wall) for log in logs]
 
+    def scrub(self, restart: bool) -> bool:
+        """Verify the next few megabytes of the store. Returns whether more is left."""
+        if restart:
+            self._unscrubbed = [(uid, -1) for uid in self._logs]
+        budget = _SCRUB_READS * _READ_BYTES
+        while self._unscrubbed and budget > 0:
+            uid, after = self._unscrubbed.pop()
+            log, last = self._find(uid)
+            if after < 0:
+                budget -= _PAGE_BYTES + sum(map(len, self._state(log).values()))
+            if batches := self._read(log, max(after, log.base.index), last, math.inf):
+                budget -= sum(len(it.events) + len(it.changes) + _READ_BYTES // _READ_BATCHES_MAX for it in batches)
+                if batches[-1].index < last:
+                    self._unscrubbed.append((uid, batches[-1].index))
+        return bool(self._unscrubbed)
+
     def shrink(self) -> bool:
-        """Return some free pages to the file system. Returns whether more can be returned."""
+        """Sync the mark, and return some free pages to the file system. Returns whether more can be returned."""
+        if self._mark is not None:
+            self._mark.sync()
         spare = self._number("PRAGMA freelist_count") - _SPARE_PAGES - self._number("PRAGMA page_count") // 4
         if spare > 0:
             self._db.executescript(f"PRAGMA incremental_vacuum({_SPARE_PAGES}); PRAGMA wal_checkpoint")
@@ -169,131 +239,186 @@ class StreamStore:
         used = self._number("PRAGMA page_count") - spare
         return used * _PAGE_BYTES, spare * _PAGE_BYTES + disk.f_bavail * disk.f_frsize
 
+    # -- opening
+
+    def _read_tables(self) -> list[StreamRow]:
+        """Verify the small tables, and add the checksums that an earlier version has left out."""
+        db = self._db
+        facts = dict(db.execute("SELECT * FROM facts"))
+        # An earlier version raises only `serial`. A lower serial costs one more look at the catalog.
+        checked = checksums.decode_checked(facts["checked"], "the store's id") if "checked" in facts else None
+        rows = dict(checksums.decode_row(*it) for it in db.execute("SELECT name, row FROM streams"))
+        logs = dict(checksums.decode_log(*it) for it in db.execute("SELECT * FROM logs"))
+        id, serial, rewinds = checked or (facts["id"], facts["serial"], 0)
+        self._facts = _Facts(id, serial, rewinds, sum(row.version for row in rows))
+        self.me = f"{self._node}/{self._facts.id}"
+        if facts["id"] != self._facts.id:
+            raise Corrupt("the store's id fails its checksum")
+        if not {(row.name, row.uid) for row in rows if self.me in row.holders} <= {(it.name, it.uid) for it in logs}:
+            raise Corrupt("the log of a stream is missing")
+        for log, is_checked in logs.items():
+            self._logs[log.uid] = log if is_checked else replace(log, digest=state_digest(self._items(log).items()))
+            self._tips[log.uid] = self._batches.tip(log).index
+        if checked is None or not all(rows.values()) or not all(logs.values()):
+            with contextlib.suppress(sqlite3.OperationalError), transaction(db):  # a full disk can still be read
+                self._set_facts(self._facts)
+                for row in rows:
+                    db.execute("REPLACE INTO streams VALUES (?, ?)", (row.name, checksums.encode_row(row)))
+                for log in list(self._logs.values()):
+                    self._set_log(log)
+        return list(rows)
+
+    def _ends(self, log: LogRecord) -> dict[int, int]:
+        end = self._batches.tip(log)
+        ends = {end.epoch: end.index}
+        while end.epoch > log.base.epoch:
+            end = self._batches.search(log, end.index, lambda it: it.epoch not in ends)
+            ends[end.epoch] = end.index
+        return dict(reversed(ends.items()))
+
+    # -- writing
+
     @contextlib.contextmanager
     def _transaction(self) -> Iterator[None]:
-        self._db.execute("BEGIN")
+        before = self._facts, self._logs.copy(), self._tips.copy()
         try:
-            yield
-            self._db.execute("COMMIT")
+            with transaction(self._db):
+                yield
         except BaseException:
-            self._slots.clear()
-            self._db.rollback()
+            self._facts, self._logs, self._tips = before
             raise
 
-    def _number(self, query: str) -> int:
-        return int(self._db.execute(query).fetchone()[0])
+    def _set_facts(self, facts: _Facts) -> None:
+        checked = checksums.encode_checked(facts.id, facts.serial, facts.rewinds)
+        values = (facts.id, facts.serial, checked)
+        self._db.execute("REPLACE INTO facts VALUES ('id', ?), ('serial', ?), ('checked', ?)", values)
+        self._facts = facts
 
-    def _log(self, uid: str) -> tuple[int, EventBatch, int]:
-        """Return slot, base and applied index. A removed log reads as the empty slot 0."""
-        found = self._db.execute("SELECT slot, base, applied FROM logs WHERE uid = ?", (uid,)).fetchone()
-        return (found[0], _decode_header(found[1]), found[2]) if found else (0, EventBatch(), 0)
-
-    def _shape(self, uid: str) -> tuple[dict[int, int], int]:
-        slot, base, applied = self._log(uid)
-        end = self._header(slot, base, _INDEX_MAX)
-        ends = {end.epoch: end.index}
-        while end.epoch > base.epoch:
-            end = self._search(slot, base, end.index, lambda it: it.epoch not in ends)
-            ends[end.epoch] = end.index
-        return dict(reversed(ends.items())), applied
+    def _set_log(self, log: LogRecord) -> None:
+        if log.compacted and not self._logs.get(log.uid, _NO_LOG).compacted:
+            self._db.execute(f"PRAGMA user_version={FORMAT}")
+        values = (log.slot, log.name, log.uid, checksums.encode_log(log), log.applied)
+        self._db.execute("REPLACE INTO logs VALUES (?, ?, ?, ?, ?)", values)
+        self._logs[log.uid] = log
 
     def _write_row(self, row: StreamRow) -> None:
         """Store a row, and create or remove this node's log as the row says."""
         db, uid = self._db, row.uid if self.me in row.holders else ""
-        db.execute("INSERT OR REPLACE INTO streams VALUES (?, ?)", (row.name, _encode(row)))
-        if old := db.execute("SELECT slot, uid FROM logs WHERE name = ? AND uid != ?", (row.name, uid)).fetchone():
-            self._clear(old[0])
-            self._slots.pop(old[1], None)
-            db.execute("DELETE FROM logs WHERE slot = ?", old[:1])
-        if uid:
-            db.execute("INSERT OR IGNORE INTO logs VALUES (NULL, ?, ?, ?, 0)", (row.name, uid, _encode(EventBatch())))
+        former = db.execute("SELECT name, row FROM streams WHERE name = ?", (row.name,)).fetchone()
+        was = checksums.decode_row(*former)[0] if former else StreamRow(row.name)
+        db.execute("REPLACE INTO streams VALUES (?, ?)", (row.name, checksums.encode_row(row)))
+        self._facts = replace(self._facts, versions=self._facts.versions + row.version - was.version)
+        if was.uid != uid and was.uid in self._logs:
+            db.execute("DELETE FROM logs WHERE slot = ?", (self._cleared(self._logs.pop(was.uid)).slot,))
+            del self._tips[was.uid]
+        if uid and uid not in self._logs:
+            self._set_log(LogRecord(self._number("SELECT coalesce(max(slot), 0) + 1 FROM logs"), row.name, uid))
+            self._tips[uid] = 0
 
     def _write_log(self, write: LogWrite) -> None:
-        slot = self._slots.get(write.uid) or self._slots.setdefault(write.uid, self._log(write.uid)[0])
+        log, last = self._find(write.uid)
+        if write.incident is not None and self.path != IN_MEMORY:
+            after = max(write.incident.after, log.base.index) if write.base else last
+            write_incident(self.path.parent, write.incident, self._batches.rows(log, after, last, events=True))
+        if log is _NO_LOG:
+            return
+        before, batches = log, write.batches
         if write.base is not None:
-            self._clear(slot)
-            self._set_base(slot, write.base.header, write.base.applied, {**write.base.state})
+            log, last = replace(self._cleared(log), base=write.base.header), write.base.header.index
+        if (state := write.base or write.state) is not None:
+            self._db.execute("DELETE FROM state WHERE slot = ?", (log.slot,))
+            log = self._fold(replace(log, digest=0), state.applied, state.state)
         if write.truncates:
-            self._remove(slot, write.batches[0].index - 1, _INDEX_MAX)
-        for it in write.batches:
-            self._db.execute(
-                "INSERT OR REPLACE INTO batches VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
-                (_id(slot, it.index), it.epoch, it.last, it.time, it.total_bytes, _crc(it), it.changes, it.events),
-            )
+            self._batches.remove(log, batches[0].index - 1)
+            self._note_rewind()
+        if batches and batches[0].changes == FOLDED:
+            log = replace(log, compacted=max(it.index for it in batches if it.changes == FOLDED))
+        self._batches.put(log, batches)
+        self._tips[write.uid] = batches[-1].index if batches else last
+        if log is not before:
+            self._set_log(log)
 
-    def _clear(self, slot: int) -> None:
-        self._remove(slot, 0, _INDEX_MAX)
-        self._db.execute("DELETE FROM state WHERE slot = ?", (slot,))
+    def _cleared(self, log: LogRecord) -> LogRecord:
+        self._batches.remove(log)
+        self._db.execute("DELETE FROM state WHERE slot = ?", (log.slot,))
+        self._note_rewind()
+        return LogRecord(log.slot, log.name, log.uid)
 
-    def _remove(self, slot: int, after: int, last: int) -> None:
-        self._db.execute("DELETE FROM batches WHERE id > ? AND id <= ?", (_id(slot, after), _id(slot, last)))
+    def _note_rewind(self) -> None:
+        self._set_facts(replace(self._facts, rewinds=self._facts.rewinds + 1))
 
-    def _set_base(self, slot: int, base: EventBatch, applied: int, changes: dict[str, bytes | None]) -> None:
-        db, items = self._db, changes.items()
-        db.executemany("DELETE FROM state WHERE slot = ? AND key = ?", [(slot, key) for key, it in items if it is None])
-        db.executemany("REPLACE INTO state VALUES (?, ?, ?)", [(slot, *it) for it in items if it[1] is not None])
-        db.execute("UPDATE logs SET base = ?, applied = ? WHERE slot = ?", (_encode(base), applied, slot))
-
-    def _state(self, slot: int) -> dict[str, bytes]:
-        return dict(self._db.execute("SELECT key, value FROM state WHERE slot = ?", (slot,)))
-
-    def _select(self, columns: str, slot: int, after: int, last: int, order: str = "") -> sqlite3.Cursor:
-        query = f"SELECT {columns} FROM batches WHERE id > ? AND id <= ? ORDER BY id {order}"
-        return self._db.execute(query, (_id(slot, after), _id(slot, last)))
-
-    def _changes(self, slot: int, after: int, last: int) -> dict[str, bytes | None]:
-        merged: dict[str, bytes | None] = {}
-        for (changes,) in self._select("changes", slot, after, last):
-            if changes:
-                merged.update(_decode_changes(changes))
-        return merged
-
-    def _header(self, slot: int, base: EventBatch, index: int) -> EventBatch:
-        """Return the header of the last batch at or before `index`."""
-        found = self._select(_HEADER, slot, 0, index, "DESC LIMIT 1").fetchone()
-        return EventBatch(*found) if found else base
-
-    def _search(self, slot: int, base: EventBatch, last: int, holds: Callable[[EventBatch], bool]) -> EventBatch:
-        """Return the last header up to the index `last` for which a condition on a log's prefix holds, or `base`."""
-        indexes = range(base.index + 1, last + 1)
-        count = bisect.bisect_left(indexes, True, key=lambda index: not holds(self._header(slot, base, index)))
-        return self._header(slot, base, base.index + count)
-
-    def _batches(self, slot: int, after: int, last: int, last_sequence: float) -> list[EventBatch]:
-        batches, size = [], 0
-        with contextlib.closing(self._select(f"crc, {_HEADER}, events, changes", slot, after, last)) as rows:
-            for crc, *fields in rows:
-                batches.append(batch := EventBatch(*fields))
-                if crc != _crc(batch) or batch.index != after + len(batches):
-                    raise Corrupt(f"batch {after + len(batches)} of log {slot} fails its checksum")
-                size += len(batch.events) + len(batch.changes)
-                if size >= _READ_BYTES or batch.last >= last_sequence or len(batches) == _READ_BATCHES_MAX:
-                    break
-        return batches
+    def _fold(self, log: LogRecord, applied: int, changes: Mapping[str, bytes | None]) -> LogRecord:
+        """Change the table `state`, and return the log with the new digest."""
+        db, digest = self._db, log.digest
+        for key, value in changes.items():
+            place = (log.slot, key)
+            digest ^= state_digest(db.execute("SELECT key, value FROM state WHERE slot = ? AND key = ?", place))
+            if value is None:
+                db.execute("DELETE FROM state WHERE slot = ? AND key = ?", place)
+            else:
+                db.execute("REPLACE INTO state VALUES (?, ?, ?)", (*place, value))
+                digest ^= state_digest([(key, value)])
+        return replace(log, applied=applied, digest=digest)
 
     def _sweep(self, row: StreamRow, commit: int, wall: float) -> tuple[EventBatch, float]:
-        (slot, old, applied), policy = self._log(row.uid), row.policy
-        tip = self._header(slot, old, commit)
+        (log, last), policy, table = self._find(row.uid, commit), row.policy, self._batches
+        old, tip = log, table.header(log, last)
         keep_s = policy.keep or math.inf
         sequence = max(row.purged or -1, tip.last - (policy.events_max or math.inf))
         size = tip.total_bytes - (policy.bytes_max or math.inf)
-        base = self._search(
-            slot, old, tip.index, lambda it: it.time <= wall - keep_s or it.last <= sequence or it.total_bytes <= size
+        base = table.search(
+            log, tip.index, lambda it: it.time <= wall - keep_s or it.last <= sequence or it.total_bytes <= size
         )
-        due_at = self._header(slot, old, base.index + 1).time + keep_s if base.index < tip.index else math.inf
-        if base.total_bytes > (most := old.total_bytes + _REMOVE_BYTES_MAX):
-            index = self._search(slot, old, base.index, lambda it: it.total_bytes <= most).index
-            base, due_at = self._header(slot, old, index + 1), wall
-        if tip.index > applied or base != old:
-            self._set_base(slot, base, max(applied, tip.index), self._changes(slot, applied, tip.index))
-            self._remove(slot, 0, base.index)
+        due_at = table.header(log, base.index + 1).time + keep_s if base.index < tip.index else math.inf
+        if base.total_bytes > (most := log.base.total_bytes + _REMOVE_BYTES_MAX):
+            index = table.search(log, base.index, lambda it: it.total_bytes <= most).index
+            base, due_at = table.header(log, index + 1), wall
+        if tip.index > log.applied:
+            changes, size = self._changes(log, tip.index)
+            log = replace(self._fold(log, tip.index, changes), loose_bytes=log.loose_bytes + size)
+        if base != log.base:
+            table.remove(log, 0, base.index)
+            log = replace(log, base=base)
+        if self.may_compact and 0 < policy.bytes_max < 2 * log.loose_bytes and log.applied == tip.index:
+            log = table.compact(log, policy.bytes_max // 4)
+            due_at = wall if policy.bytes_max < 2 * log.loose_bytes else due_at
+        if log is not old:
+            self._set_log(log)
         return base, due_at
 
+    # -- reading
 
-def _id(slot: int, index: int) -> int:
-    return slot << _INDEX_BITS | index
+    def _number(self, query: str) -> int:
+        return int(self._db.execute(query).fetchone()[0])
 
+    def _find(self, uid: str, index_max: float = math.inf) -> tuple[LogRecord, int]:
+        """Return a log, and the index of its last batch up to `index_max`."""
+        return self._logs.get(uid, _NO_LOG), int(min(self._tips.get(uid, 0), index_max))
 
-def _crc(batch: EventBatch) -> int:
-    header = b"%d %d %d" % (batch.index, batch.epoch, batch.last)
-    return zlib.crc32(batch.events, zlib.crc32(batch.changes, zlib.crc32(header)))
+    def _items(self, log: LogRecord) -> dict[str, bytes]:
+        return dict(self._db.execute("SELECT key, value FROM state WHERE slot = ?", (log.slot,)))
+
+    def _state(self, log: LogRecord) -> dict[str, bytes]:
+        state = self._items(log)
+        if state_digest(state.items()) != log.digest:
+            raise Corrupt(f"the state of stream {log.name} fails its checksum")
+        return state
+
+    def _changes(self, log: LogRecord, last: int) -> tuple[dict[str, bytes | None], int]:
+        """Return the changes that are not folded, up to the index `last`, and the size that their batches take."""
+        merged: dict[str, bytes | None] = {}
+        size = 0
+        for batch in self._batches.walk(log, log.applied, last, events=False):
+            merged.update(_decode_changes(batch.changes or FOLDED))
+            size += len(batch.changes) + ROW_BYTES
+        return merged, size
+
+    def _read(self, log: LogRecord, after: int, last: int, last_sequence: float) -> list[EventBatch]:
+        batches, size = [], 0
+        with contextlib.closing(self._batches.walk(log, after, last)) as walk:
+            for batch in itertools.islice(walk, _READ_BATCHES_MAX):
+                batches.append(batch)
+                size += len(batch.events) + len(batch.changes)
+                if size >= _READ_BYTES or batch.last >= last_sequence:
+                    break
+        return batches

@@ -1,5 +1,6 @@
 import asyncio
 import sqlite3
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -12,7 +13,7 @@ from fdn.testing import until, virtual
 
 @virtual
 async def test_a_failed_write_is_repeated_in_order_with_those_that_waited():
-    store, done, problems = Mock(path="file"), [], []
+    store, done, problems = Mock(path=Path("file")), [], []
     store.write.side_effect = [sqlite3.OperationalError("disk I/O error"), None]
     store.usage.return_value = (0, 2**40)
     disk = StreamDisk(store, StreamingSettings(), asyncio.get_running_loop(), lambda: problems.append(disk.problem))

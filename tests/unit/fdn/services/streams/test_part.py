@@ -146,7 +146,7 @@ async def test_lost_copies_are_made_anew_with_the_state_that_retention_left():
             damage(Path(cluster[name].settings.data_dir, "streams.db"))
             await cluster.start(name)
             await cluster.advance(4)
-        assert (await cluster[2].streams.info("orders")).problem == "the copy on n3 is unavailable"
+        assert (await cluster[2].streams.info("orders")).problem == "the store of n3 is damaged"
         await cluster.start("n4")
         await cluster.advance(2)
         info = await cluster[0].streams.info("orders")

@@ -67,7 +67,7 @@ def test_a_torn_write_costs_only_its_own_transaction(store, tmp_path):
     [
         ("UPDATE batches SET events = x'00' WHERE last = 30", Corrupt),
         ("DELETE FROM batches WHERE last = 30", Corrupt),
-        ("PRAGMA user_version=2", ConfigError),
+        ("PRAGMA user_version=3", ConfigError),
     ],
 )
 def test_a_damaged_or_newer_file_is_not_served(store, damage, error):
