@@ -114,7 +114,7 @@ class StreamCatalog:
 
     async def follow(self) -> None:
         """Read all rows, then take their changes until consensus raises an error."""
-        async with contextlib.aclosing(self._kv().watch(PREFIX, since=await self._read_all() + 1)) as changes:
+        async with contextlib.aclosing(self._kv().watch(PREFIX, since=await self.read_all() + 1)) as changes:
             async for change in changes:
                 if change.key == _SERIAL:
                     self.learn((), _serial_of(change.now))
@@ -126,7 +126,7 @@ class StreamCatalog:
         while True:
             counter, stored = await self._get([_SERIAL, PREFIX + name])
             if _serial_of(counter) > self.serial:
-                await self._read_all()
+                await self.read_all()
             self.learn(_rows_of([stored]))
             row, serial = decide(self.row(name)), self.serial + 1
             if row == self.row(name):
@@ -171,7 +171,7 @@ class StreamCatalog:
         result = await self._kv().txn(then=[Get(key) for key in keys], timeout=timeout_s)
         return [rows[0] if rows else None for rows in result.rows]
 
-    async def _read_all(self) -> int:
+    async def read_all(self) -> int:
         """Learn every row, and return a revision from before the reading."""
         before = await self._kv().txn(then=[Get(_SERIAL)], timeout=_TIMEOUT_S)
         self.learn(_rows_of(await self._kv().list(PREFIX)), _serial_of(next(iter(before.rows[0]), None)))

@@ -355,7 +355,7 @@ class StreamsPart(Part):
         while True:
             with contextlib.suppress(Error):
                 if (holder := self._holder) is not None and not holder.has_current_rows:
-                    await self.catalog._read_all()
+                    await self.catalog.read_all()
                     holder.on_current_rows()
                 await self.catalog.follow()
             await self._catch_up.pull()  # consensus has no majority, or this member may not read its keys
