@@ -68,6 +68,7 @@ if TYPE_CHECKING:
     from fdn.messages.spans import keep_trace
     from fdn.metrics.api import Metrics
     from fdn.node import Node
+    from fdn.problems import Problem, ProblemList
     from fdn.registry.check import Check
     from fdn.registry.instance import Health, Instance
     from fdn.registry.service import Registry
@@ -161,6 +162,8 @@ __all__ = (
     "PatternWatch",
     "PendingMove",
     "Policy",
+    "Problem",
+    "ProblemList",
     "Property",
     "Published",
     "Put",
@@ -258,6 +261,8 @@ _HOMES: Final = {
     "Member": "fdn.runtime.view",
     "Metrics": "fdn.metrics.api",
     "MissingAnswer": "fdn.runtime.ask_all",
+    "Problem": "fdn.problems",
+    "ProblemList": "fdn.problems",
     "Node": "fdn.node",
     "NodeStats": "fdn.verbs.members",
     "Observer": "fdn.messages.observers",

@@ -17,6 +17,7 @@ from fdn.blobs.blobs import BlobSource
 from fdn.client.decoded import Decoded
 from fdn.client.kv import ClientChange, ClientRow, ClientTxnResult
 from fdn.client.kv import T as T_
+from fdn.client.port import ClientPort
 from fdn.consensus.machine import Add, Compare, Delete, Get, Guard, KeyChange, KeyValue, Put, TxnResult
 from fdn.coordination.election import Leader
 from fdn.coordination.kv import Consistency, Guarding, T
@@ -36,6 +37,8 @@ from fdn.metrics.api import CounterMetric, GaugeMetric, MetricFamily
 from fdn.metrics.histogram import HistogramMetric
 from fdn.metrics.query import MetricsResult
 from fdn.moments import Moment as Moment_
+from fdn.port import Port
+from fdn.problems import ProblemList
 from fdn.registry.check import Looking
 from fdn.registry.index import Change
 from fdn.registry.instance import Instance
@@ -44,6 +47,7 @@ from fdn.runtime.facts import Fact
 from fdn.runtime.hand_over import PendingMove, RetireReport
 from fdn.runtime.send_options import Key
 from fdn.runtime.view import Member
+from fdn.services.alerts.api import ProblemReader
 from fdn.services.config.api import _C as _C_
 from fdn.services.config.api import ClusterConfig
 from fdn.services.config.clients import _C
@@ -107,6 +111,9 @@ class NodeOptions(SettingOverrides, total=False):
     wall: Callable[[], float]
 
 class NodeHandles:
+    @property
+    def problems(self) -> ProblemReader:
+        """The list of problems that the overview, `fdn doctor` and the alerts show."""
     def replay(
         self,
         pattern: str = ...,
@@ -127,6 +134,9 @@ class NodeHandles:
 class ClientHandles:
     def config(self, section: type[_C]) -> ClusterConfig[_C]:
         """Return a section of the live configuration: `client.config(Shop).now.timeout_s`."""
+    @property
+    def problems(self) -> ProblemReader:
+        """The list of problems that the overview, `fdn doctor` and the alerts show."""
     def replay(
         self,
         pattern: str = ...,
@@ -203,7 +213,7 @@ class BlockingNodeVerbs:
     @property
     def eventual(self) -> BlockingEventual:
         """CRDT counters, sets and maps, which stay writable during a partition."""
-    def facts(self) -> Generator[Fact]:
+    def facts(self) -> Generator[Fact, None, None]:
         """Iterate over changes of members and links until the node stops. A slow reader gets `FactsMissed`."""
     def flush(self, timeout: Duration | None = ...) -> int:
         """Wait until every message sent with `delivery=` is acknowledged or abandoned."""
@@ -246,6 +256,9 @@ class BlockingNodeVerbs:
         """Return the services of each living member, by node id."""
     def ping(self, node: str, channel: str = ..., timeout: Duration = ...) -> float:
         """Return the round-trip time to a member on one channel, in seconds."""
+    @property
+    def problems(self) -> BlockingProblemReader:
+        """The list of problems that the overview, `fdn doctor` and the alerts show."""
     @overload
     def publish(self, subject: str, payload: Any = ...) -> int:
         """Publish an event to all subscribers of `subject`. The default delivery is at most once."""
@@ -327,7 +340,7 @@ class BlockingNodeVerbs:
         speed: float | None = ...,
         follow: bool = ...,
         payload: TypeForm[Decoded] | None = ...,
-    ) -> Generator[DurableEvent[Decoded]]:
+    ) -> Generator[DurableEvent[Decoded], None, None]:
         """Iterate over stored events, up to the end that each stream has when the iteration starts."""
     def retire(
         self, *, timeout: Duration | None = ..., progress: Callable[[Sequence[PendingMove]], object] | None = ...
@@ -401,6 +414,9 @@ class BlockingClientVerbs:
         timeout: Duration = ...,
     ) -> bytes:
         """Run `work` once in the cluster, and return its stored result. See `fdn.Node.once`."""
+    @property
+    def problems(self) -> BlockingProblemReader:
+        """The list of problems that the overview, `fdn doctor` and the alerts show."""
     def queue(
         self, name: str, *, ttl: Duration | None = ..., timeout: Duration | None = ..., tries: int = ...
     ) -> BlockingQueue:
@@ -422,7 +438,7 @@ class BlockingClientVerbs:
         speed: float | None = ...,
         follow: bool = ...,
         payload: TypeForm[Decoded] | None = ...,
-    ) -> Generator[DurableEvent[Decoded]]:
+    ) -> Generator[DurableEvent[Decoded], None, None]:
         """Iterate over stored events, up to the end that each stream has when the iteration starts."""
     def rwlock(
         self,
@@ -481,7 +497,7 @@ class BlockingElection:
         """Release `hold` as the end of an `async with` block does. Pass the block's exception as `error`."""
     def leader(self) -> Leader | None:
         """Return the current leader from a linearizable read, or None."""
-    def observe(self) -> Generator[Leader | None]:
+    def observe(self) -> Generator[Leader | None, None, None]:
         """Yield the current leader or None, and each change. A short leadership may be skipped."""
 
 class BlockingEventual:
@@ -615,7 +631,7 @@ class BlockingKv:
         timeout: Duration | None = ...,
     ) -> TxnResult:
         """Run an atomic transaction. Conditions and operations may also be dicts, as `fdn kv txn` takes them."""
-    def watch(self, key: str = ..., *, prefix: bool = ..., since: int = ...) -> Generator[KeyChange]:
+    def watch(self, key: str = ..., *, prefix: bool = ..., since: int = ...) -> Generator[KeyChange, None, None]:
         """Iterate over the changes of a key or prefix."""
     def wait(
         self, key: str, wanted: Callable[[KeyValue | None], bool], *, timeout: Duration | None = ...
@@ -685,6 +701,12 @@ class BlockingMetrics:
     ) -> MetricsResult:
         """Read metrics from every member, and merge them exactly. The result names the members that are missing."""
 
+class BlockingProblemReader:
+    def ls(self, *, timeout: Duration | None = ...) -> ProblemList:
+        """Return what is wrong now, the worst first. The result is false while all is well."""
+    def watch(self, *, interval: Duration = ...) -> Generator[ProblemList, None, None]:
+        """Yield the list now, and again whenever a problem begins, ends, or changes its level, cause or alert."""
+
 class BlockingQueue:
     def acquire(self, *, timeout: Duration | None = ...) -> BlockingHold:
         """Wait for the next item that has tries left; `timeout` starts again after an item is set aside."""
@@ -725,7 +747,7 @@ class BlockingRegistry:
         """Return the instances of `service` in any health, sorted by node id. An unknown service has none."""
     def find(self, match: str) -> tuple[Instance, ...]:
         """Return the matching instances of all services, ranked by availability, preferences, health and load."""
-    def watch(self, service: str = ...) -> Generator[Change]:
+    def watch(self, service: str = ...) -> Generator[Change, None, None]:
         """Iterate over the current instances of `service`, then over each change. An empty name selects all."""
     def register(
         self,
@@ -818,7 +840,7 @@ class BlockingClusterConfig(Generic[_C_]):
     now: _C_
     def get(self) -> _C_:
         """Return a snapshot of the values that a node runs. A client gets the secrets masked."""
-    def watch(self) -> Generator[_C_]:
+    def watch(self) -> Generator[_C_, None, None]:
         """Yield the current snapshot, then the newest snapshot after each change. The watch survives node failures."""
     def set(
         self,
@@ -972,7 +994,7 @@ class BlockingClientKv:
         timeout: Duration | None = ...,
     ) -> ClientTxnResult:
         """Run a transaction. Its result has `succeeded`, `rows`, `count` and `revision`. See `fdn.Kv.txn`."""
-    def watch(self, key: str = ..., *, prefix: bool = ..., since: int = ...) -> Generator[ClientChange]:
+    def watch(self, key: str = ..., *, prefix: bool = ..., since: int = ...) -> Generator[ClientChange, None, None]:
         """Iterate over the changes of a key or prefix. The watch survives reconnects. See `fdn.Kv.watch`."""
     def wait(
         self, key: str, wanted: Callable[[ClientRow | None], bool], *, timeout: Duration | None = ...
@@ -983,7 +1005,7 @@ class BlockingLiveConfig(Generic[_C_]):
     now: _C_
     def get(self) -> _C_:
         """Return `now`."""
-    def watch(self) -> Generator[_C_]:
+    def watch(self) -> Generator[_C_, None, None]:
         """Yield the current snapshot, then the newest snapshot after each change, until the node stops."""
     def set(
         self,
@@ -1036,7 +1058,7 @@ class BlockingHold:
     @property
     def guard(self) -> Guard:
         """The fencing condition that `kv.put(..., guard=hold)` sends with a write."""
-    def states(self) -> Generator[LeaseState]:
+    def states(self) -> Generator[LeaseState, None, None]:
         """Yield the current state and each change, up to `expired`."""
     def wait_lost(self) -> None:
         """Wait until the hold is lost or released."""

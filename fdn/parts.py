@@ -328,11 +328,13 @@ PARTS: Final = [
         needed=lambda kernel: "alerts" in kernel.settings.parts and kernel.settings.section("alerts").may_notify,
         settings=("fdn.services.alerts.settings:AlertSettings",),
         commands={
-            "alerts": ("fdn.services.alerts.commands", "List, acknowledge, silence and test the cluster's alerts.")
+            "alerts": ("fdn.services.alerts.commands", "List, acknowledge, silence and test the cluster's alerts."),
+            "problems": ("fdn.services.alerts.problem_command", "List what is wrong in the cluster now."),
         },
         validate="fdn.services.alerts.commands:checked_outputs",
         page="fdn.services.alerts.page",
-        requests=_each("fdn.alerts", "ls history ack silence test vitals", ADMIN),
+        requests=_each("fdn.alerts", "ls history ack silence test vitals problems", ADMIN),
+        handle={"problems": "fdn.services.alerts.api:ProblemReader"},
         audited=("fdn.alerts.ack", "fdn.alerts.silence", "fdn.alerts.test"),
         record_bytes_max=5,
         rows="alerts",

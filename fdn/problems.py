@@ -3,14 +3,15 @@
 `docs/reference/problems.md` lists the kinds.
 """
 
+from collections.abc import Iterator
 from typing import Literal
 
 import msgspec
 
-__all__ = ("Problem",)
+__all__ = ("Problem", "ProblemList")
 
 
-class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class Problem(msgspec.Struct, frozen=True, kw_only=True):
     """One entry of the list of problems. It stays in the list only while its condition holds.
 
     Attributes:
@@ -26,10 +27,14 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         node: The name of the member that the problem is about, if there is one.
         service: The name of the service that the problem is about, if there is one.
         causes: The ids of problems that would explain this one, the best first.
-        hold_s: Seconds that the condition must last before its alert fires.
+        hold_s: Seconds that the condition must last before its alert fires. None means `alerts.worse_s`.
         unready: Whether the reporting node cannot do its own work. Only such a problem fails `/readyz`.
         sources: The names of the members that show the condition. The cluster's list fills it in.
         under: The id of the present problem that explains this one. The cluster's list fills it in.
+        of_rule: Whether a rule or a pattern of the settings has found the condition. `kind` is then its name.
+        alert: The state of the problem's alert: `pending`, `firing`, `unknown`, or empty without an open alert.
+        acked_by: The operator who has acknowledged the alert.
+        silenced: Whether a silence selects the problem.
     """
 
     kind: str
@@ -43,12 +48,40 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     node: str = ""
     service: str = ""
     causes: tuple[str, ...] = ()
-    hold_s: float = 0.0
+    hold_s: float | None = 0.0
     unready: bool = False
     sources: tuple[str, ...] = ()
     under: str = ""
+    of_rule: bool = False
+    alert: str = ""
+    acked_by: str = ""
+    silenced: bool = False
+
+    _columns = ("level", "id", "sentence", "look")
 
     @property
     def id(self) -> str:
         """`kind:subject`, which is also the id of the problem's alert."""
         return f"{self.kind}:{self.subject}" if self.subject else self.kind
+
+
+class ProblemList(msgspec.Struct, frozen=True):
+    """The cluster's problems at one moment. It iterates like a list, and is false while nothing is wrong.
+
+    Attributes:
+        problems: The worst first. Each problem is followed by the problems that it explains.
+        omitted: The number of further problems, which the list has no room for.
+        missing: The members whose own problems are unknown, each with a reason as in `fdn.MissingAnswer`.
+        collected_at: When the members last answered, in seconds since 1970; 0 before their first answer.
+    """
+
+    problems: list[Problem] = []
+    omitted: int = 0
+    missing: dict[str, str] = {}
+    collected_at: float = 0.0
+
+    def __iter__(self) -> Iterator[Problem]:
+        return iter(self.problems)
+
+    def __len__(self) -> int:
+        return len(self.problems)

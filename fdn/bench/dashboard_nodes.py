@@ -16,6 +16,7 @@ import msgspec
 from fdn import __version__
 from fdn.errors import NotFound
 from fdn.messages.offers import Offer, Offers, encode_offers
+from fdn.problems import Problem, ProblemList
 from fdn.runtime.ask_all import AskAll, ClusterAnswers
 from fdn.runtime.journal import Journal
 from fdn.runtime.plane_thread import InlinePlane
@@ -95,9 +96,11 @@ class SimulatedMembers:
         host = InlinePlane(asyncio.get_running_loop())
         return await AskAll(control, host, CallSettings(), "fdn.dashboard.sample", query, members=nodes).run()
 
-    async def alerts(self) -> list[dict[str, Any]]:
-        """Return no alerts."""
-        return []
+    async def problem_list(self, wait_s: float) -> ProblemList:
+        """Return the dead member as the only problem."""
+        name = self._dead
+        dead = Problem(kind="node_gone", subject=name, level="critical", sentence=f"node {name} is dead", node=name)
+        return ProblemList([dead] if name else [], collected_at=time.time())
 
     async def compute(self, work: Callable[[], _T]) -> _T:
         """Run `work` on this thread, whose processor time the benchmark reads."""

@@ -1,6 +1,7 @@
 """`fdn members`: who is in the cluster, as one node sees it."""
 
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 import click
@@ -9,16 +10,18 @@ from fdn.cli.completing import complete_members
 from fdn.cli.connection import connected, find_member, members_of
 from fdn.cli.examples import examples
 from fdn.cli.guesses import advice_for
-from fdn.cli.member_checks import problems_of
+from fdn.cli.member_checks import cluster_problems, problems_of
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, Output, note
 from fdn.cli.versions import versioned_members
 from fdn.cli.watching import watch_option, watch_rows
-from fdn.errors import NotFound
+from fdn.errors import Error, NotFound
+from fdn.problems import Problem
 
 __all__ = ("command",)
 
 _SHOWN_FOR_S: Final = {"dead": 300.0, "left": 60.0}
+_PROBLEMS_S: Final = 1.0
 _COLUMNS: Final = (
     Column("name"),
     Column("status"),
@@ -53,7 +56,7 @@ def command(invocation: Invocation, /, status: str | None, show_all: bool, watch
 
     The table hides a member 5 minutes after its death, or 1 minute after it left. --all, --status and --json list
     every remembered member. NAME shows one member, by name or id.
-    REASON shows the problems that a living member reports, such as failed storage.
+    REASON shows a member's entries in the list of problems, such as failed storage or a crash loop.
     """
     hidden = 0
 
@@ -69,9 +72,12 @@ def command(invocation: Invocation, /, status: str | None, show_all: bool, watch
         elif not (show_all or status or invocation.is_json):
             chosen = [row for row in rows if row.get("gone_s", 0) <= _SHOWN_FOR_S.get(row["status"], 0)]
             hidden = len(rows) - len(chosen)
+        found: Iterable[Problem] = ()
+        with contextlib.suppress(Error):  # the members matter more than their problems
+            found = cluster_problems(client, _PROBLEMS_S)
         return [
             row
-            | {"reason": "; ".join(problems_of(row)) or row["reason"]}
+            | {"reason": _reason_of(row, found)}
             | ({"state": None, "pid": None} if row["status"] in _SHOWN_FOR_S and not invocation.is_json else {})
             | ({"state": "retiring"} if _is_retiring(row) and not invocation.is_json else {})
             for row in chosen
@@ -97,3 +103,9 @@ def command(invocation: Invocation, /, status: str | None, show_all: bool, watch
 
 def _is_retiring(row: dict[str, Any]) -> bool:
     return row["status"] == "alive" and bool((row.get("standing") or {}).get("retiring"))
+
+
+def _reason_of(row: dict[str, Any], found: Iterable[Problem]) -> str:
+    problems = problems_of(row, found)
+    evidence = [row["reason"]] if row["status"] != "alive" or not problems else []
+    return "; ".join(filter(None, [*evidence, *problems]))

@@ -25,12 +25,17 @@ def draw(overview: Mapping[str, Any], width: int, height: int | None, only: str 
     sentence = textwrap.wrap(f"{_LEVELS[status['level']][0]} {status['sentence']}", width)[:3]
     head = [[(line, status["level"])] for line in sentence]
     head.append([(f"{status['coverage']}; cluster {overview['cluster']}, seen from {overview['served_by']}", "")])
-    drawn = _changes(overview, width, bars), _services(overview, bars), _nodes(overview, width), _needs(overview)
-    blocks = [block for name, block in zip(BLOCKS, drawn, strict=True) if only in ("", name)]
+    drawn = {
+        "needs": _needs(overview, width),
+        "changes": _changes(overview, width, bars),
+        "services": _services(overview, bars),
+        "nodes": _nodes(overview, width),
+    }
+    blocks = [block for name, block in drawn.items() if only in ("", name)]
     sizes = [len(block) for block in blocks]
     while height is not None and len(head) + len(blocks) + sum(sizes) > height and max(sizes) > 2:
-        # The first block begins with three charts, and keeps three more lines than the other blocks.
-        sizes[max(range(len(sizes)), key=lambda index: (sizes[index] > 2, sizes[index] - 3 * (index == 0)))] -= 1
+        # The second block begins with three charts, and keeps three more lines than the other blocks.
+        sizes[max(range(len(sizes)), key=lambda index: (sizes[index] > 2, sizes[index] - 3 * (index == 1)))] -= 1
     for block, size in zip(blocks, sizes, strict=True):
         head += [
             [],
@@ -118,14 +123,20 @@ def _nodes(overview: Mapping[str, Any], width: int) -> list[_Line]:
 def _state(node: Mapping[str, Any]) -> str:
     if node["status"] != "alive" or not node.get("memory"):
         return str(node["status"])
-    return f"cpu {node['cpu'] or 0:.0%} {node['memory'] / 1e6:,.0f} MB{' leader' * (node['role'] == 'leader')}"
+    return f"cpu {node['cpu'] or 0:.0%} {node['memory'] / 2**20:,.0f} MiB{' leader' * (node['role'] == 'leader')}"
 
 
-def _needs(overview: Mapping[str, Any]) -> list[_Line]:
+def _needs(overview: Mapping[str, Any], width: int) -> list[_Line]:
+    def wrapped(text: str, indent: str) -> list[str]:
+        return textwrap.wrap(printable(text), max(20, width), initial_indent=indent, subsequent_indent="    ")
+
     lines = [[("NEEDS YOU", "bold")]]
     for need in overview["needs"].values():
-        lines.append(_signed(need["level"], f"{need['title']}  [{need['look']}]  {need['reason']}"))
-        lines += [[(f"    {text}", "")] for text in need.get("below", ())]
+        first, *more = wrapped(need["title"], "  ") or [""]
+        lines.append(_signed(need["level"], first[2:]))
+        for text in (need["reason"], *(f"also: {it}" for it in need.get("below", ())), f"look: {need['look']}"):
+            more += wrapped(text, "    ")
+        lines += [[(text, "")] for text in more]
     return lines if overview["needs"] else [*lines, [("  Nothing.", "")]]
 
 

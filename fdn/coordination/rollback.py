@@ -9,6 +9,7 @@ A rolled-back member votes again after a linearizable read, which proves that it
 
 import asyncio
 import contextlib
+import errno
 import logging
 import math
 from collections.abc import Callable
@@ -272,7 +273,10 @@ class RollbackGuard:
             try:
                 await offload(replace_file, self._file, with_checksum(msgspec.json.encode(saved)))
             except OSError as error:  # the next tick tries again
-                why = f"{self._file} cannot be written: {error.strerror}; check that data_dir exists and has room"
+                remedy = "check that data_dir exists and has room"
+                if error.errno in (errno.EMFILE, errno.ENFILE):
+                    remedy = "close descriptors, or raise their limit"
+                why = f"{self._file} cannot be written: {error.strerror}; {remedy}"
                 self._consensus.report("acknowledged", why)
                 return
             self._consensus.report("acknowledged", "")

@@ -11,7 +11,11 @@ import msgspec
 from fdn.runtime.hybrid_clock import HybridClock
 from fdn.runtime.redaction import redacted
 
-__all__ = ("Journal", "JournalEntry")
+__all__ = ("AFTER_CRASH", "AFTER_SILENCE", "Journal", "JournalEntry")
+
+# The causes of a member's return. The list of problems counts them.
+AFTER_CRASH: Final = "it restarted without having left"
+AFTER_SILENCE: Final = "it had been declared dead"
 
 _TEXT_MAX: Final = 300
 
@@ -89,6 +93,12 @@ class Journal:
         with self._lock:
             for ring in self._rings.values():
                 found += itertools.takewhile(lambda entry: entry.hlc > after_hlc, reversed(ring))
+        return sorted(found, key=lambda entry: entry.hlc)
+
+    def recent(self, kinds: Iterable[str], since: float) -> list[JournalEntry]:
+        """Return the entries of some kinds from a wall time on, oldest first."""
+        with self._lock:
+            found = [entry for kind in kinds for entry in self._rings.get(kind, ()) if entry.at >= since]
         return sorted(found, key=lambda entry: entry.hlc)
 
     def restore(self, stored: Iterable[JournalEntry]) -> None:

@@ -397,7 +397,8 @@ class Swim:
             case EvidenceKind.UNREACHABLE:
                 self._carry_out(self._prober.direct_failed(peer, now), now)
             case EvidenceKind.REFUSED:
-                self._suspect(peer, f"connection refused{': ' if evidence.detail else ''}{evidence.detail}", now)
+                detail = "" if evidence.detail.lower() in ("", "connection refused") else f": {evidence.detail}"
+                self._suspect(peer, f"connection refused{detail}", now)
                 self._suspicions.hasten(peer, now + self._settings.probe_interval_s)
             case _:
                 assert_never(evidence.kind)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from fdn import __version__
 from fdn.registry.index import Change
 from fdn.runtime import facts
-from fdn.runtime.journal import Journal
+from fdn.runtime.journal import AFTER_CRASH, AFTER_SILENCE, Journal
 from fdn.runtime.view import View
 from fdn.settings import Settings
 
@@ -23,7 +23,9 @@ __all__ = ("ChangeRecorder",)
 _REQUESTS: Final = {"fdn.topology.set": "topology", "fdn.keys.put": "keys", "fdn.raft.transfer": "leader"}
 _REQUEST_EFFECT_S: Final = 10.0
 _PER_NODE: Final = ("name", "bind", "advertise", "join", "data_dir", "key_file", "audit_file", "http", "dns")
+_GONE: Final = {"dead": "its node is dead", "left": "its node has left"}
 _FILES_MAX: Final = 2000
+_RUNS_MAX: Final = 10_000
 
 
 class ChangeRecorder:
@@ -34,6 +36,7 @@ class ChangeRecorder:
         self._now = now
         self._callers: dict[str, tuple[str, float]] = {}
         self._has_joined = False  # the members and services that a node finds when it joins are no changes
+        self._runs: dict[str, tuple[str, int]] = {}  # id and boot generation of each member that has not left, by name
 
     def request_hooks(self) -> dict[str, Callable[[str], None]]:
         """Return the callbacks that learn which caller asked for a change, by system request."""
@@ -65,12 +68,18 @@ class ChangeRecorder:
             self._journal.write(kind, subject, text, cause=cause, actor=actor, key=text, level=level, age_s=age_s)
 
         match fact:
-            case facts.MemberAlive(name=name) if self._has_joined and fact.before != "suspect":
-                write("member", name, f"{name} joined", fact.before and f"it was {fact.before}", name)
+            case facts.MemberAlive(name=name):
+                cause = self._return_of(fact)
+                if self._has_joined and fact.before != "suspect":
+                    write("member", name, f"{name} joined", cause, name)
+                elif self._has_joined and cause == AFTER_CRASH:  # before any member declared it dead
+                    write("member", name, f"{name} began its run {fact.incarnation[0]}", cause, name, "error")
             case facts.MemberDead(name=name) if self._has_joined:
                 write("member", name, f"{name} died", fact.reason, _name(fact.by), "error")
-            case facts.MemberLeft(name=name) if self._has_joined:
-                write("member", name, f"{name} left", fact.reason, name)
+            case facts.MemberLeft(name=name):
+                self._runs.pop(name, None)
+                if self._has_joined:
+                    write("member", name, f"{name} left", fact.reason, name)
             case facts.LeaderChanged(name=name) if name:
                 write("leader", name, f"{name} leads consensus in term {fact.term}", fact.cause, self._caller("leader"))
             case facts.TopologyChanged() if self._has_joined:
@@ -104,11 +113,21 @@ class ChangeRecorder:
             name, node = f"{instance.service} {instance.version}".strip(), instance.node_name
             if after is None:
                 member = view.members.get(instance.node)
-                cause = f"its node is {member.status}" if member and member.status in ("dead", "left") else "withdrawn"
+                cause = _GONE.get(member.status if member else "", "withdrawn")
             elif before is not None:
                 cause = f"replaces version {before.version or 'none'}"
             text = f"{name} is up on {node}" if after else f"{name} is gone from {node}"
             self._journal.write("service", instance.service, text, cause=cause, actor=node, key=text)
+
+    def _return_of(self, fact: facts.MemberAlive) -> str:
+        """Note a member's run, and say why the member was away."""
+        known, run = self._runs.pop(fact.name, None), (fact.node, fact.incarnation[0])
+        self._runs[fact.name] = run
+        if len(self._runs) > _RUNS_MAX:
+            del self._runs[next(iter(self._runs))]
+        if known not in (None, run):
+            return AFTER_CRASH
+        return {"dead": AFTER_SILENCE, "left": "it had left"}.get(fact.before, "")
 
     def _on_request(self, kind: str, caller: str) -> None:
         self._callers[kind] = _name(caller), self._now()

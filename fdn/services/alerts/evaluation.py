@@ -1,10 +1,9 @@
-"""One evaluation: asks the members, and applies the built-in alerts, the rules and the patterns to their answers."""
+"""One evaluation: turns the list of problems, the rules and the patterns into the findings of the ledger."""
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final, cast
 
 import msgspec
 
@@ -13,18 +12,21 @@ from fdn.events.patterns.sentences import AmbiguousSentence
 from fdn.runtime.loop_call import run_on
 from fdn.runtime.part import Part
 from fdn.services.alerts import outages
-from fdn.services.alerts.ledger import Alert, AlertFinding, AlertLedger
+from fdn.services.alerts.board import ProblemBoard
+from fdn.services.alerts.ledger import Alert, AlertFinding, AlertLedger, finding_of
 from fdn.services.alerts.matches import PatternAlerts
 from fdn.services.alerts.rules import MetricRule, load_rules
-from fdn.services.alerts.settings import BUILTIN, AlertSettings
-from fdn.services.alerts.symptoms import symptoms
-from fdn.services.alerts.vitals import Vitals
+from fdn.services.alerts.settings import AlertSettings
+
+if TYPE_CHECKING:
+    from fdn.services.alerts.part import AlertsPart
 
 __all__ = ("AlertEvaluator",)
 
 _log = logging.getLogger(__name__)
 _TIMEOUT_S: Final = 2.0
 _QUERIES_MAX: Final = 8  # under way at once
+_MEASURED: Final = ("error_budget", "service_slow")  # only the members that showed them can show their end
 _Judgement = tuple[list[AlertFinding], Callable[[Alert], bool]]
 
 
@@ -32,7 +34,6 @@ class AlertEvaluator:
     """Evaluates for the cluster, on the control plane's loop.
 
     Attributes:
-        missing: The members without vitals in the last evaluation, each with the reason.
         problems: The rules and patterns that the last evaluation could not apply, each with the reason.
 
     Raises:
@@ -40,66 +41,57 @@ class AlertEvaluator:
     """
 
     def __init__(self, part: Part, settings: AlertSettings) -> None:
-        self._part = part
+        self.board: ProblemBoard = cast("AlertsPart", part).board
         self._kernel = part.kernel
         self._settings = settings
         self.problems: dict[str, str] = {}
         self._rules, patterns = load_rules(settings, self._on_ambiguous)
         self.patterns = [PatternAlerts(entry, pattern, settings) for entry, pattern in patterns]
         self._queries = asyncio.Semaphore(_QUERIES_MAX)
-        self._vitals: dict[str, Vitals] = {}
         self._judged: dict[str, _Judgement] = {}
-        self.missing: dict[str, str] = {}
 
     async def collect(self, ledger: AlertLedger) -> None:
         """Read the vitals, the rules' metrics and the patterns' matches."""
-        instances = outages.instances_in(self._kernel.control.last_view)
-        outages.remember_services(ledger, instances)
-        vitals = self._read_vitals(sorted({*instances, *ledger.services}))
+        if not ledger.services and not self._settings.may_notify:  # this node has not watched until now
+            ledger.services = self.board.recalled_services()
+        outages.remember_services(ledger.services, self.board.instances(), _gone_services(ledger))
+        vitals = self.board.read_vitals(list(ledger.services))
         await asyncio.gather(vitals, *map(self._read_rule, self._rules), *map(self._read_pattern, self.patterns))
 
     def apply(self, ledger: AlertLedger) -> float:
         """Update the ledger from what was collected. Return the seconds until the next evaluation is due."""
         settings, view, now = self._settings, self._kernel.control.last_view, self._kernel.wall()
-        members, consensus = outages.members_by_name(view), self._kernel.consensus.awake
-        instances = outages.instances_in(view)
+        members = outages.members_by_name(view)
         gone_s = settings.gone_s if settings.may_notify else 0.0  # an operator who is looking wants to know at once
-        builtin = (
-            *outages.consensus_dangers(view, consensus.why_not() if consensus else "", settings.gone_s),
-            *outages.gone_services(ledger, members, instances, self._vitals, gone_s),
-            *symptoms(self._vitals, settings),
-            *outages.gone_nodes(members, gone_s),
-        )
-        found = [each for each in builtin if each.alert.name in settings.builtin]
+        problems = self.board.judge(ledger.services, _gone_services(ledger), gone_s)
+        found = [
+            finding_of(each, settings.worse_s if each.hold_s is None else each.hold_s)
+            for each in problems
+            if each.kind != "partition" and settings.alerts_for(each.kind, each.level)  # its nodes raise the alerts
+        ]
         found += [each for findings, _ in self._judged.values() for each in findings]
-        ids = {each.alert.id for each in builtin}
+        ids = {each.id for each in problems}
 
         def is_unknown(alert: Alert) -> bool:
             sources = tuple(name for name in alert.sources if name not in members or members[name].status != "left")
             if alert.sources and not sources:
                 return f"service_gone:{alert.service}" in ids
-            if alert.name in self._judged:
-                return self._judged[alert.name][1](msgspec.structs.replace(alert, sources=sources))
-            if alert.name not in BUILTIN:  # this node has no such rule, and the next notifier may have it
-                return alert.name != "overflow"
+            if alert.is_rule:  # if this node has no such rule, the next notifier may have it
+                judgement = self._judged.get(alert.name)
+                return judgement is None or judgement[1](msgspec.structs.replace(alert, sources=sources))
             if alert.name == "node_gone":
                 return alert.node not in members
             if alert.id == "consensus:margin":
                 return "consensus:majority" in ids
-            return f"service_gone:{alert.service}" in ids or not self._vitals.keys() >= set(sources)
+            if alert.name not in _MEASURED:  # another member takes over the reports of a dead leader or witness
+                sources = tuple(
+                    it for it in sources if it == alert.node or self.board.missing.get(it, "dead") != "dead"
+                )
+            return f"service_gone:{alert.service}" in ids or not self.board.vitals.keys() >= set(sources)
 
         ledger.update(found, is_unknown, now, settings)
         waits = (ledger.alerts[it.alert.id].since + it.hold_s - now for it in found if it.alert.id in ledger.alerts)
         return min([settings.interval_s, *(wait_s + 0.01 for wait_s in waits if wait_s > 0)])
-
-    async def _read_vitals(self, services: list[str]) -> None:
-        asked = await self._part.ask_all("fdn.alerts.vitals", {"services": services}, timeout_s=_TIMEOUT_S)
-        self._vitals = {}
-        for name, answer in asked.answers.items():
-            with contextlib.suppress(msgspec.ValidationError):
-                self._vitals[name] = msgspec.convert(answer, Vitals)
-        self.missing = {name: why.reason for name, why in asked.missing.items() if why.reason != "left"}
-        self.missing |= {name: "failed" for name in asked.answers if name not in self._vitals}
 
     async def _read_rule(self, rule: MetricRule) -> None:
         try:
@@ -136,3 +128,7 @@ class AlertEvaluator:
             _log.warning("the alert %s cannot fire: %s", name, problem, extra={"alert": name})
         if problem:
             self.problems[name] = problem
+
+
+def _gone_services(ledger: AlertLedger) -> dict[str, str]:
+    return {each.service: each.reason for each in ledger.alerts.values() if each.name == "service_gone"}

@@ -6,6 +6,7 @@ the members that showed the condition do not answer, it is `unknown`.
 
 import fnmatch
 import hashlib
+import math
 from collections.abc import Callable, Iterable
 from typing import Annotated, Final, Literal, NamedTuple
 
@@ -13,14 +14,23 @@ import msgspec
 from msgspec.structs import replace
 
 from fdn.errors import NotFound, Overloaded
+from fdn.problems import Problem
 from fdn.services.alerts.settings import BUILTIN, AlertSettings
 
-__all__ = ("Alert", "AlertEvent", "AlertFinding", "AlertLedger", "AlertSilence", "finding")
+__all__ = ("Alert", "AlertEvent", "AlertFinding", "AlertLedger", "AlertSilence", "finding", "finding_of")
 
 _Time = Annotated[float, msgspec.Meta(ge=0, le=1e11)]
 _TEXT_BYTES_MAX: Final = 300
 _LINES_MAX: Final = 10
 _ROW_BYTES_MAX: Final = 900_000  # the key-value store takes 1 MiB
+_NUMBERS_MAX: Final = 12
+_CAUSE_WAIT_S: Final = 20.0  # for a pending cause to fire, and for a dependant to recover after its cause
+_PRESENT: Final = ("severity", "text", "reason", "look", "numbers", "sources", "builtin")
+_OVER: Final = {
+    "node_gone": "node {} is no longer gone",
+    "service_gone": "service {} has a working instance again",
+    "error_budget": "the errors of {} are over",
+}
 
 
 class Alert(msgspec.Struct, frozen=True):
@@ -44,6 +54,13 @@ class Alert(msgspec.Struct, frozen=True):
     told_by: str = ""
     perhaps_twice: bool = False
     acked_by: str = ""
+    numbers: dict[str, float] = {}
+    builtin: bool = False
+
+    @property
+    def is_rule(self) -> bool:
+        """Whether a rule or a pattern has raised this alert. An earlier release does not store `builtin`."""
+        return not (self.builtin or self.name in (*BUILTIN, "overflow"))
 
     def matches(self, pattern: str) -> bool:
         """Whether a pattern with `*` selects this alert by its id, name, subject, node or service."""
@@ -79,6 +96,21 @@ def finding(
     shown_by = tuple(sorted(sources)[:_LINES_MAX])
     alert = Alert(f"{name}:{subject}" if subject else name, name, subject, severity, "pending", *texts, shown_by)
     return AlertFinding(alert, hold_s, tuple(causes))
+
+
+def finding_of(problem: Problem, hold_s: float) -> AlertFinding:
+    """Describe a problem of the list as the condition of an alert."""
+    found = finding(
+        *(problem.kind, problem.subject, problem.sentence, problem.reason, problem.look),
+        severity="critical" if problem.level == "critical" else "warning",
+        node=problem.node,
+        service=problem.service,
+        sources=problem.sources,
+        hold_s=hold_s,
+        causes=problem.causes,
+    )
+    finite = [(_plain(name), value) for name, value in problem.numbers.items() if math.isfinite(value)]
+    return found._replace(alert=replace(found.alert, numbers=dict(finite[:_NUMBERS_MAX]), builtin=True))
 
 
 class AlertSilence(msgspec.Struct, frozen=True):
@@ -127,7 +159,7 @@ class AlertLedger(msgspec.Struct):
     def differs_from(self, other: "AlertLedger") -> bool:
         """Whether more has changed than the figures in the alerts' texts, which are not worth a write."""
         ours, theirs = (
-            replace(it, alerts={key: replace(each, text="", reason="") for key, each in it.alerts.items()})
+            replace(it, alerts={key: replace(each, text="", reason="", numbers={}) for key, each in it.alerts.items()})
             for it in (self, other)
         )
         return ours != theirs
@@ -160,7 +192,8 @@ class AlertLedger(msgspec.Struct):
 
         def order(alert: Alert) -> tuple[object, ...]:
             root = self.alerts.get(alert.under, alert)
-            return root.state == "pending", root.severity, root.since, root.id, root is not alert, alert.id
+            is_over = root.state == "firing" and root.absent_since > 0
+            return is_over, root.state == "pending", root.severity, root.since, root.id, root is not alert, alert.id
 
         return sorted((each for each in self.alerts.values() if each.state != "closed"), key=order)
 
@@ -181,10 +214,11 @@ class AlertLedger(msgspec.Struct):
         for key, (new, hold_s, _) in found.items():
             alert = self.alerts.get(key) or replace(new, since=now)
             since = min(alert.since, now)  # the clock may have been set back
-            alert = replace(alert, text=new.text, reason=new.reason, sources=new.sources, since=since, absent_since=0.0)
+            present = {field: getattr(new, field) for field in _PRESENT}
+            alert = replace(alert, **present, since=since, absent_since=0.0)
             fires = alert.state == "unknown" or (alert.state == "pending" and now - since >= hold_s)
             self.alerts[key] = replace(alert, state="firing") if fires else alert
-        self._group(found)
+        self._group(found, now)
         for alert in self.listed():
             if alert.state == "firing" and alert.id in found and not alert.told_at:
                 self._fire(alert, now)
@@ -192,10 +226,10 @@ class AlertLedger(msgspec.Struct):
     def _admitted(self, findings: Iterable[AlertFinding], alerts_max: int) -> dict[str, AlertFinding]:
         found, refused = {}, []
         room = alerts_max - len(self.alerts.keys() - {"overflow"})
-        room_of_rules = alerts_max // 2 - sum(each.name not in (*BUILTIN, "overflow") for each in self.alerts.values())
+        room_of_rules = alerts_max // 2 - sum(each.is_rule for each in self.alerts.values())
         for each in findings:
             if each.alert.id not in self.alerts:
-                is_rule = each.alert.name not in BUILTIN
+                is_rule = each.alert.is_rule
                 if room <= 0 or (is_rule and room_of_rules <= 0):
                     refused.append(each.alert.name)
                     continue
@@ -214,6 +248,9 @@ class AlertLedger(msgspec.Struct):
             return
         if not 0 < alert.absent_since <= now or is_unknown != (alert.state == "unknown"):
             alert = replace(alert, state="unknown" if is_unknown else "firing", absent_since=now)
+            if not is_unknown:
+                text = _OVER[alert.name].format(alert.subject) if alert.name in _OVER else f"{alert.id} is over"
+                alert = replace(alert, text=_plain(text), reason="", numbers={})
             self.alerts[alert.id] = alert
             if is_unknown:
                 self._record("unknown", alert, now)
@@ -222,7 +259,7 @@ class AlertLedger(msgspec.Struct):
             ended = replace(alert, state="closed" if is_unknown else "resolved")
             self._record("expired" if is_unknown else "resolved", ended, now, due=bool(alert.told_at))
 
-    def _group(self, found: dict[str, AlertFinding]) -> None:
+    def _group(self, found: dict[str, AlertFinding], now: float) -> None:
         parents: dict[str, str] = {}
 
         def root_of(key: str) -> str:
@@ -230,10 +267,20 @@ class AlertLedger(msgspec.Struct):
                 key = parents[key]
             return key
 
+        def explains(cause: Alert, alert: Alert) -> bool:
+            """A cause holds back a notification only while it is present, and reaches an operator itself."""
+            is_known = alert.under in (cause.id, cause.under or None)
+            if cause.id not in found:
+                return is_known and cause.state == "firing" and now - cause.absent_since < _CAUSE_WAIT_S
+            if cause.acked_by or self.is_silenced(cause, now):
+                return is_known and bool(cause.told_at)
+            is_near = cause.since + found[cause.id].hold_s - now <= _CAUSE_WAIT_S
+            return cause.state == "firing" or (cause.state == "pending" and is_near)
+
         # In a circle of dependencies, the oldest alert is visited last and stays on top.
         for alert in sorted(self.alerts.values(), key=lambda it: (it.since, it.id), reverse=True):
-            for key in found[alert.id].causes if alert.id in found else (alert.under,):
-                if key in self.alerts and self.alerts[key].state in ("pending", "firing") and root_of(key) != alert.id:
+            for key in found[alert.id].causes if alert.id in found else ():
+                if key in self.alerts and explains(self.alerts[key], alert) and root_of(key) != alert.id:
                     parents[alert.id] = key
                     break
         self.alerts = {

@@ -1,21 +1,32 @@
-"""The built-in alerts that read membership: a node or a service is gone, and consensus is in danger. Pure."""
+"""The problems that membership shows: a node or a service is gone or unwell, and consensus is in danger. Pure."""
 
 import collections
-from collections.abc import Iterator, Mapping
+import shlex
+from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from typing import Final
 
 from fdn.messages.offers import decode_offers
-from fdn.registry.instance import Instance, instance_of, why_not
-from fdn.runtime.view import Member, View
-from fdn.services.alerts.ledger import AlertFinding, AlertLedger, finding
+from fdn.problems import Problem
+from fdn.registry.instance import Health, Instance, instance_of, why_not
+from fdn.runtime.view import Member, NodeState, View
 from fdn.services.alerts.symptoms import broken_callees
 from fdn.services.alerts.vitals import Vitals
 
-__all__ = ("consensus_dangers", "gone_nodes", "gone_services", "instances_in", "members_by_name", "remember_services")
+__all__ = (
+    "consensus_dangers",
+    "gone_nodes",
+    "gone_services",
+    "impaired_services",
+    "instances_in",
+    "members_by_name",
+    "remember_services",
+    "unwell_nodes",
+)
 
 _STATUSES: Final = ("dead", "left", "suspect", "alive")  # of members with one name, the last status counts
 _HOSTS_MAX: Final = 3
 _SERVICES_MAX: Final = 1000
+_Instances = Mapping[str, list[Instance]]
 
 
 def members_by_name(view: View) -> dict[str, Member]:
@@ -33,19 +44,21 @@ def instances_in(view: View) -> dict[str, list[Instance]]:
     return dict(found)
 
 
-def remember_services(ledger: AlertLedger, instances: Mapping[str, list[Instance]]) -> None:
-    """Record the hosts of each service that has worked. When the table is full, absent services make room."""
-    spare = [name for name in ledger.services if name not in instances and f"service_gone:{name}" not in ledger.alerts]
+def remember_services(
+    services: MutableMapping[str, tuple[str, ...]], instances: _Instances, alerting: Mapping[str, str]
+) -> None:
+    """Record the hosts of each service that has worked. In a full table, absent services without an alert make room."""
+    spare = [name for name in services if name not in instances and name not in alerting]
     for name, found in instances.items():
         if hosts := sorted(each.node_name for each in found if each.is_well):
-            if name not in ledger.services and len(ledger.services) >= _SERVICES_MAX:
+            if name not in services and len(services) >= _SERVICES_MAX:
                 if not spare:
                     continue
-                del ledger.services[spare.pop(0)]
-            ledger.services[name] = tuple(hosts[:_HOSTS_MAX])
+                del services[spare.pop(0)]
+            services[name] = tuple(hosts[:_HOSTS_MAX])
 
 
-def gone_nodes(members: Mapping[str, Member], hold_s: float) -> Iterator[AlertFinding]:
+def gone_nodes(members: Mapping[str, Member], hold_s: float) -> Iterator[Problem]:
     """Find the members that died or are wedged. A member that left is not gone."""
     for name, member in members.items():
         if member.status == "dead":
@@ -54,24 +67,79 @@ def gone_nodes(members: Mapping[str, Member], hold_s: float) -> Iterator[AlertFi
             text, reason = f"node {name} is wedged", "its event loop is blocked for longer than data.stall_max_s"
         else:
             continue
-        yield finding("node_gone", name, text, reason, f"fdn why {name}", node=name, hold_s=hold_s)
+        yield Problem(
+            kind="node_gone",
+            subject=name,
+            level="critical",
+            sentence=text,
+            reason=reason,
+            look=f"fdn why {name}",
+            node=name,
+            hold_s=hold_s,
+            causes=("partition",) * _is_cut_off(member) + (f"crash_loop:{name}",),
+        )
+
+
+def unwell_nodes(members: Mapping[str, Member], silent: Mapping[str, str]) -> Iterator[Problem]:
+    """Find the members that may be about to go, and a partition. `silent` has the evidence for each silent member."""
+    cut_off = sorted((name for name, it in members.items() if _is_cut_off(it)), key=lambda it: (len(it), it))
+    if len(cut_off) > 1:
+        me = next(name for name, member in members.items() if member.me)
+        yield Problem(
+            kind="partition",
+            level="critical" if any(members[name].status == "dead" for name in cut_off) else "notice",
+            sentence=f"{me} cannot reach {_listed(cut_off)}: a partition, or their hosts stand still",
+            reason="these nodes neither answer nor refuse connections",
+            look=f"fdn why {cut_off[0]}",
+            numbers={"unreachable_nodes": len(cut_off)},
+        )
+    for name, member in members.items():
+        if member.status in ("dead", "left") or member.state in (NodeState.WEDGED, NodeState.DRAINING):
+            continue
+        if member.status == "suspect":
+            text, reason = f"{name} is suspect", member.reason
+        elif member.state is NodeState.STALLED:
+            text, reason = f"the event loop of {name} is blocked", "its log names the blocking line"
+        elif not member.reachable:
+            text, reason = f"{name} is unreachable", "the link to it is closed"
+        elif name in silent:
+            text, reason = f"{name} is silent", silent[name]
+        else:
+            continue
+        yield Problem(
+            kind="node_unwell",
+            subject=name,
+            level="notice",
+            sentence=text,
+            reason=reason,
+            look=f"fdn {'logs' if member.state is NodeState.STALLED else 'why'} {name}",
+            node=name,
+            hold_s=None,
+            causes=("partition",) * _is_cut_off(member) + (f"crash_loop:{name}", f"loop_stalls:{name}"),
+        )
 
 
 def gone_services(
-    ledger: AlertLedger,
+    services: Mapping[str, Sequence[str]],
+    alerting: Mapping[str, str],
     members: Mapping[str, Member],
-    instances: Mapping[str, list[Instance]],
+    instances: _Instances,
     vitals: Mapping[str, Vitals],
     hold_s: float,
-) -> Iterator[AlertFinding]:
-    """Find the services without a working instance. One that was stopped in order counts only if it is still needed."""
+) -> Iterator[Problem]:
+    """Find the services without a working instance. One that was stopped in order counts only if it is still needed.
+
+    Args:
+        services: The last hosts of each service that has worked.
+        alerting: The reason of each service whose alert is open.
+    """
     needed = {name for each in vitals.values() for names in (each.wanted, *each.callees.values()) for name in names}
-    first_on: dict[tuple[str, ...], str] = {}  # the services of one dead node share a notification
-    for name, hosts in sorted(ledger.services.items(), key=lambda it: (it[0] not in needed, it[0])):
-        found, known = instances.get(name, ()), ledger.alerts.get(f"service_gone:{name}")
-        if any(each.is_well or (each.status == "suspect" and known is None) for each in found):
+    first_on: dict[Sequence[str], str] = {}  # the services of one dead node share a notification
+    for name, hosts in sorted(services.items(), key=lambda it: (it[0] not in needed, it[0])):
+        found = instances.get(name, ())
+        if any(_works(each, members) or (each.status == "suspect" and name not in alerting) for each in found):
             continue
-        causes = broken_callees(name, vitals)
+        causes = [*broken_callees(name, vitals), *(f"crash_loop:{host}" for host in hosts)]
         if broken := [each for each in found if each.health == "critical"]:
             reason = f"on {broken[0].node_name}: {why_not(broken[0])}"
         elif dead := [host for host in hosts if host in members and members[host].status == "dead"]:
@@ -80,43 +148,112 @@ def gone_services(
             causes += [] if name in needed else [f"service_gone:{first}"]
         elif name in needed:
             reason = f"it stopped on {', '.join(hosts)}, and still has callers"
-        elif known is not None:
-            reason = known.reason
+        elif name in alerting:
+            reason = alerting[name] or f"it stopped on {', '.join(hosts)}"
         else:
             continue
-        text, look = f"service {name} has no working instance", f"fdn journal {name}"
-        yield finding("service_gone", name, text, reason, look, service=name, hold_s=hold_s, causes=causes)
+        yield Problem(
+            kind="service_gone",
+            subject=name,
+            level="critical",
+            sentence=f"service {name} has no working instance",
+            reason=reason,
+            look=shlex.join(["fdn", "journal", name]),
+            service=name,
+            hold_s=hold_s,
+            causes=tuple(causes),
+        )
+    for target in sorted({target for each in vitals.values() for target in each.unknown}):
+        if (name := target.rpartition(".")[0] or target) not in instances and target not in instances:
+            yield Problem(
+                kind="service_missing",
+                subject=name,
+                level="notice",
+                sentence=f"{name} is called, and has no instance",
+                reason=f"a call to {target} failed within the last minute, and no member offers it",
+                look="fdn service ls",
+                service=name,
+                sources=tuple(node for node, each in vitals.items() if target in each.unknown),
+                hold_s=None,
+            )
 
 
-def consensus_dangers(view: View, why_no_leader: str, hold_s: float) -> Iterator[AlertFinding]:
-    """Find a lost majority, a majority without a spare voter, and the problems that members report."""
+def impaired_services(members: Mapping[str, Member], instances: _Instances) -> Iterator[Problem]:
+    """Find the services with an instance whose checks do not pass."""
+    for name, found in instances.items():
+        serving = (it for it in found if it.status == "alive" and members[it.node_name].state is NodeState.SERVING)
+        if ill := [each for each in serving if each.health is not Health.PASSING]:
+            what = (
+                f"is impaired on {ill[0].node_name}" if any(it.is_well for it in found) else "has no healthy instance"
+            )
+            yield Problem(
+                kind="service_impaired",
+                subject=name,
+                level="notice",
+                sentence=f"{name} {what}: {ill[0].note or why_not(ill[0]) or 'a check warns'}",
+                reason=f"{len(found) - len(ill)} of {len(found)} instances pass their checks",
+                look=shlex.join(["fdn", "why", name]),
+                numbers={"impaired_instances": len(ill), "total_instances": len(found)},
+                service=name,
+                hold_s=None,
+                causes=(f"service_gone:{name}",),
+            )
+
+
+def consensus_dangers(view: View, why_no_leader: str, hold_s: float) -> Iterator[Problem]:
+    """Find a lost majority, a majority without a spare voter, and the problems that members gossip."""
     living = {node: each for node, each in view.members.items() if each.status in ("alive", "suspect")}
     standings = {each.name: each.standing for each in living.values() if each.standing is not None}
     for name, standing in standings.items():
         for kind, problem in standing.problems.items():
-            text, causes = f"consensus on {name} reports the problem {kind}", [f"resource_full:disk@{name}"]
-            subject = f"{kind}@{name}"
-            yield finding(
-                "consensus",
-                subject,
-                text,
-                problem,
-                "fdn doctor",
+            yield Problem(
+                kind="consensus",
+                subject=f"{kind}@{name}",
+                level="critical",
+                sentence=f"consensus on {name} is impaired: {problem.partition('; ')[0]}",
+                reason=problem,
+                look="fdn doctor",
                 node=name,
-                sources=[name],
+                sources=(name,),
                 hold_s=hold_s,
-                causes=causes,
+                causes=(f"resource_full:disk@{name}", f"resource_full:descriptors@{name}"),
             )
     if not any(each.cluster_id for each in standings.values()):
         return
     voters = max(standings.values(), key=lambda it: (bool(it.voters), it.term)).voters
     lost = sorted(view.members[node].name if node in view.members else node for node in voters if node not in living)
     spare = len(voters) - len(lost) - (len(voters) // 2 + 1)
-    reason, look = f"of {len(voters)} voters, these are gone: {', '.join(lost)}", "fdn raft status"
-    if spare < 0:
-        text = "consensus has no majority: writes, locks and elections fail"
-        reason = reason if lost else why_no_leader or "no living member leads"
-        yield finding("consensus", "majority", text, reason, look, hold_s=hold_s)
-    elif lost and not spare:
-        text, causes = "consensus fails if one more voter does", [f"node_gone:{name}" for name in lost]
-        yield finding("consensus", "margin", text, reason, look, severity="warning", hold_s=hold_s, causes=causes)
+    if spare > 0 or (spare == 0 and not lost):
+        return
+    reason = f"of {len(voters)} voters, these are gone: {', '.join(lost)}" if lost else why_no_leader
+    has_left = all(view.members[node].status == "left" for node in voters if node in view.members.keys() - living)
+    yield Problem(
+        kind="consensus",
+        subject="majority" if spare < 0 else "margin",
+        level="critical" if spare < 0 else "warning",
+        sentence="consensus has no majority: writes, locks and elections fail"
+        if spare < 0
+        else "consensus fails if one more voter does",
+        reason=reason or "no living member leads",
+        look="fdn raft status",
+        numbers={"voters": len(voters), "lost_voters": len(lost)} if voters else {},
+        hold_s=hold_s * (6 if spare == 0 and has_left else 1),  # a voter that restarts in order is soon back
+        causes=tuple(f"node_gone:{name}" for name in lost if spare == 0),
+    )
+
+
+def _works(instance: Instance, members: Mapping[str, Member]) -> bool:
+    """An instance whose loop is blocked for a moment still gets calls, if the service has no better instance."""
+    is_stalled = instance.status == "alive" and members[instance.node_name].state is NodeState.STALLED
+    return instance.is_well or (is_stalled and instance.ready)
+
+
+def _is_cut_off(member: Member) -> bool:
+    """The host of a process that has ended refuses connections. A partition answers nothing."""
+    is_lost = member.status in ("suspect", "dead")
+    return is_lost and "refused" not in member.reason and "closed" not in member.reason
+
+
+def _listed(names: Sequence[str]) -> str:
+    last = names[-1] if len(names) <= 4 else f"{len(names) - 3} more nodes"
+    return f"{', '.join(names[:-1][:3])} and {last}"

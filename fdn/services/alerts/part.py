@@ -1,11 +1,10 @@
-"""Alerts as a part of a node. Most members only report their vitals, and pass operators' requests to the notifier.
+"""The list of problems and the alerts as a part of a node. Most members only report their vitals.
 
-The part runs on the control plane, so alerts work while user code blocks the user's loop.
+The part runs on the control plane, so it works while user code blocks the user's loop.
 """
 
 import asyncio
 import contextlib
-import functools
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
@@ -15,11 +14,13 @@ from fdn.errors import DeadlineExceeded, Unreachable
 from fdn.runtime.part import Part
 from fdn.runtime.request_fields import read
 from fdn.runtime.view import View
+from fdn.services.alerts.api import ListProblems
+from fdn.services.alerts.reporter import VitalsReporter
 from fdn.services.alerts.roles import succession
-from fdn.services.alerts.vitals import Vitals, VitalsTracker, read_resources
 from fdn.transports.offload import offload
 
 if TYPE_CHECKING:
+    from fdn.services.alerts.board import ProblemBoard
     from fdn.services.alerts.notifier import Notifier
 
 __all__ = ("AlertsPart",)
@@ -34,21 +35,28 @@ class _Asked(msgspec.Struct):
     local: bool = False
     by: Annotated[str, msgspec.Meta(max_length=_BY_MAX)] = ""
     services: frozenset[str] = frozenset()
+    witnesses: frozenset[str] = frozenset()
 
 
 class AlertsPart(Part):
     """Answers `fdn.alerts.*`, and runs a `Notifier` if the settings or an operator call for one."""
 
     _notifier: "Notifier | None" = None
-    _sampling: "asyncio.Task[Vitals] | None" = None
+    _board: "ProblemBoard | None" = None
 
     async def start(self) -> None:
         self._settings = self.kernel.settings.section("alerts")
-        self._tracker = VitalsTracker(self.kernel.started_at)
+        self._reporter = VitalsReporter(self.kernel, self._settings, self._compute)
         self._loading = asyncio.Lock()
         self._is_closed = False
         if self._settings.may_notify:
             await self._load_notifier()
+
+    @property
+    def board(self) -> "ProblemBoard":
+        """The list of problems, for the notifier."""
+        assert self._board is not None
+        return self._board
 
     def on_ready(self) -> None:
         if self._notifier is not None:
@@ -64,17 +72,21 @@ class AlertsPart(Part):
 
     async def close(self) -> None:
         self._is_closed = True
-        if self._sampling is not None:
-            self._sampling.cancel()
+        self._reporter.close()
+        if self._board is not None:
+            await self._board.close()
         if self._notifier is not None:
             await self._notifier.close()
 
     async def answer(self, name: str, payload: Any) -> Any:
         kernel, verb, asked = self.kernel, name.rpartition(".")[2], read(payload, _Asked)
         if verb == "vitals":
-            if self._sampling is None or self._sampling.done():  # a disk that hangs holds one thread at most
-                self._sampling = asyncio.create_task(self._compute(functools.partial(self._sample, asked.services)))
-            return await asyncio.shield(self._sampling)
+            return await self._reporter.report(asked.services, as_witness=kernel.identity.node in asked.witnesses)
+        if verb == "problems":
+            query, board = ListProblems.from_payload(payload), await self._load_board()
+            if self._is_closed:
+                raise Unreachable("this node stops", hint="ask another node")
+            return await board.ls(query.wait_s, evaluates=query.evaluate)
         if verb in ("ack", "silence"):
             payload = {**(payload or {}), "by": self.signed(asked.by, is_forwarded=asked.local)[:_BY_MAX]}
         nodes = [] if asked.local else succession(self.records(kernel.control.last_view))[:2]
@@ -90,14 +102,21 @@ class AlertsPart(Part):
             notifier.begin()
         return await self._answer_operator(notifier, verb, payload, kernel.identity.name, kernel.wall())
 
-    def _sample(self, services: frozenset[str]) -> Vitals:
-        kernel = self.kernel
-        resources = read_resources(kernel.settings.data_dir, self._settings.memory_bytes_max)
-        meters, callees = kernel.recorder.meters(), kernel.dispatcher.callees()
-        return self._tracker.sample(kernel.loop.time(), meters, resources, services, callees)
+    async def _load_board(self) -> "ProblemBoard":
+        def load() -> "ProblemBoard":  # most members never import these modules
+            from fdn.services.alerts.board import ProblemBoard
+
+            return ProblemBoard(self, self._settings, self._compute)
+
+        if self._board is None:
+            async with self._loading:
+                self._board = self._board or await self._compute(load)
+        return self._board
 
     async def _load_notifier(self) -> "Notifier":
-        def load() -> "Notifier":  # most members never import these modules
+        await self._load_board()
+
+        def load() -> "Notifier":
             from fdn.services.alerts.notifier import Notifier
             from fdn.services.alerts.requests import answer_operator
 

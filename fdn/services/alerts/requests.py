@@ -24,6 +24,10 @@ class _History(msgspec.Struct):
     limit: Annotated[int, msgspec.Meta(ge=1)] = 100
 
 
+class _Listing(msgspec.Struct):
+    with_services: bool = False
+
+
 class _Change(msgspec.Struct):
     match: _Match
     by: Annotated[str, msgspec.Meta(max_length=100)] = ""
@@ -53,7 +57,9 @@ async def answer_operator(notifier: Notifier, verb: str, payload: Any, node: str
         )
         return answer | {"history": msgspec.to_builtins(sorted(events, key=lambda it: it.at)[-query.limit :])}
     alerts = ledger.listed()
-    if verb != "ls":
+    if verb == "ls" and read(payload, _Listing).with_services:
+        answer["services"] = dict(ledger.services)
+    elif verb != "ls":
         change, known = read(payload, _Change), set(ledger.history)
         by = change.by or "operator"
         if verb == "ack":
@@ -71,5 +77,6 @@ async def answer_operator(notifier: Notifier, verb: str, payload: Any, node: str
         "outputs": dict(notifier.delivery.errors),
         "problems": dict(notifier.evaluator.problems),
         "evaluated_at": notifier.evaluated_at,
-        "missing": notifier.evaluator.missing,
+        "missing": notifier.evaluator.board.missing,
+        "closed": [each.id for each in ledger.alerts.values() if each.state == "closed"],
     }

@@ -6,9 +6,21 @@ from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
 from fdn.settings.fields import Seconds, duration, one_of, within
 
-__all__ = ("BUILTIN", "AlertSettings")
+__all__ = ("BUILTIN", "KINDS", "AlertSettings")
 
+# No rule may have one of these names.
 BUILTIN: Final = ("error_budget", "instance_worse", "node_gone", "service_gone", "resource_full", "consensus")
+
+# The kinds of problems that `docs/reference/problems.md` lists.
+KINDS: Final = (
+    *BUILTIN,
+    *("service_slow", "service_impaired", "service_missing", "retry_storm", "traffic_stopped"),
+    *("node_unwell", "crash_loop", "node_flapping", "loop_stalls", "leader_changes"),
+    *("group_behind", "group_without_consumer", "dead_letters"),
+    *("subscription_stopped", "subscription_waiting", "subscription_starting"),
+    *("stream_copies", "stream_majority", "store_damaged"),
+    *("queue_backlog", "queue_failed_items", "lock_held", "timer_failing", "events_dropped", "subscription_failing"),
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,8 +44,11 @@ class AlertSettings:
     # Command that receives each notification as JSON on standard input. It runs without a shell.
     command: str = ""
 
-    # Built-in alerts that are evaluated.
-    builtin: tuple[str, ...] = BUILTIN
+    # Kinds of problems that raise an alert. The list of problems always has all kinds.
+    builtin: tuple[str, ...] = KINDS
+
+    # Kinds of problems that raise an alert also at the level `notice`, such as "traffic_stopped".
+    notices: tuple[str, ...] = ()
 
     # Rules over metrics, each written as "name: METRIC > VALUE for DURATION".
     rules: tuple[str, ...] = ()
@@ -56,7 +71,7 @@ class AlertSettings:
     # Seconds that a node, a service or the majority must be gone before the alert fires.
     gone_s: Seconds = duration(10.0, 0.0, 86400.0)
 
-    # Seconds that an instance must be worse than its siblings before the alert fires.
+    # Seconds that a service or an instance must be slow, or a backlog must grow, before the alert fires.
     worse_s: Seconds = duration(60.0, 0.0, 86400.0)
 
     # Seconds that a condition must be absent before its alert resolves. Higher merges a flapping fault into one alert.
@@ -87,10 +102,17 @@ class AlertSettings:
     pattern_state_max: int = within(100_000, 1, 10_000_000)
 
     def __post_init__(self) -> None:
-        names: object = self.builtin  # the types are checked later
-        if isinstance(names, list | tuple) and (unknown := [it for it in names if it not in BUILTIN]):
-            hint = f"there are {', '.join(BUILTIN)}"
-            raise ConfigError(f"alerts.builtin names the unknown alert {unknown[0]!r}", hint=hint, key="alerts.builtin")
+        for field in ("builtin", "notices"):
+            names, key = getattr(self, field), f"alerts.{field}"  # the types are checked later
+            if isinstance(names, list | tuple) and (unknown := [it for it in names if it not in KINDS]):
+                hint = f"there are {', '.join(KINDS)}"
+                raise ConfigError(f"{key} names the unknown alert {unknown[0]!r}", hint=hint, key=key)
+
+    def alerts_for(self, kind: str, level: str) -> bool:
+        """Whether a problem raises an alert. A kind that a later release reports does, unless `builtin` is narrowed."""
+        if level == "notice":
+            return kind in self.notices
+        return kind in (*self.builtin, *self.notices) or (kind not in KINDS and set(KINDS) <= set(self.builtin))
 
     @property
     def may_notify(self) -> bool:

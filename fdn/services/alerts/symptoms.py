@@ -1,80 +1,271 @@
-"""The built-in alerts that read the members' vitals: error budget, an instance beside its siblings, resources. Pure.
+"""The problems that the members' vitals show together: errors, slowness, retries, stopped traffic, resources. Pure.
 
 The burn rates 14.4 and 6 and their windows are the usual ones for a budget of 30 days: they spend 2 % and 5 % of it.
 """
 
 import collections
 import math
+import shlex
 import statistics
-from collections.abc import Iterator, Mapping
-from typing import Final
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Final, NamedTuple
 
-from fdn.services.alerts.ledger import AlertFinding, finding
+from fdn.metrics.error_share import error_share
+from fdn.problems import Problem
+from fdn.runtime.trends import counted, rough_duration
 from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.trends import BURN_WINDOWS_S
-from fdn.services.alerts.vitals import CallBatch, Vitals
+from fdn.services.alerts.vitals import CallBatch, ServiceErrors, Vitals
 from fdn.units import format_duration, format_size
 
 __all__ = ("broken_callees", "symptoms")
 
 _BURNS: Final = ((300, 30, 20.0), (3600, 300, 14.4), (21_600, 1800, 6.0))  # long window, short window, burn rate
 _ERRORS_MIN: Final = 10  # in the long window
+_PRESENT_ERRORS_MIN: Final = 3
 _RATIO_MAX: Final = 0.9  # with a low objective, a burn rate would ask for more errors than calls
+_CRITICAL_BURN: Final = 5.0
+_SETTLE_S: Final = 5.0  # before an alert fires, so that the present window lies within the fault
+_FAST_BURN_S: Final = 20.0  # for which the fastest burn rate must last in the present window alone
+_SLOW_BURN_S: Final = 1800.0
 _WORSE_FACTOR: Final = 3.0
 _SLOWER_MIN_S: Final = 0.02
 _MORE_ERRORS_MIN: Final = 0.05
-_METRICS: Final = {"disk": "disk_free_bytes", "descriptors": "process_open_fds"}
+_FRESH_S: Final = 60.0  # of a batch that speaks for its instance's present speed
+_RETRIES_MIN: Final = 20
+_RETRY_SHARE_MIN: Final = 0.15  # of first tries
+_RETRY_HOLD_S: Final = 20.0
+_STOPPED_MIN_S: Final = 15.0
+_STOPPED_MAX_S: Final = 900.0
+_METRICS: Final = {"disk": "disk_free_bytes", "descriptors": "process_open_fds", "memory": "process_rss_bytes"}
+_Reports = list[tuple[str, ServiceErrors]]  # each with the name of its member
 
 
-def symptoms(vitals: Mapping[str, Vitals], settings: AlertSettings) -> list[AlertFinding]:
-    """Return the conditions that the vitals of the members, by name, show."""
-    return [*_burning(vitals, settings.objective), *_worse(vitals, settings.worse_s), *_exhausted(vitals)]
+class _Window(NamedTuple):
+    """The calls and errors of a service in one window, summed over the members."""
+
+    span_s: float
+    calls: float
+    errors: float
+    share: float
+    at_callers: bool  # whether only the callers see most of the errors
+
+    @classmethod
+    def of(cls, counts: Iterable[tuple[str, float, float, float]]) -> "_Window":
+        span_s, sums = 0.0, {"in": [0.0, 0.0], "out": [0.0, 0.0]}
+        for direction, seconds, calls, errors in counts:
+            side = sums["out" if direction == "out" else "in"]
+            side[:] = side[0] + calls, side[1] + errors
+            span_s = max(span_s, seconds if calls else 0.0)
+        (handled, handled_failed), (sent, sent_failed) = sums.values()
+        share, errors = error_share(handled, handled_failed, sent, sent_failed), max(handled_failed, sent_failed)
+        return cls(span_s, max(handled, sent), errors, share, sent_failed > 2 * handled_failed)
 
 
-def broken_callees(service: str, vitals: Mapping[str, Vitals]) -> list[str]:
-    """Return the ids that alerts about the direct and indirect callees of a service would have."""
+class _Failures:
+    """The windows of one service or subject.
+
+    Attributes:
+        present: The window that describes the present errors; None if there are too few, or if they are over.
+    """
+
+    def __init__(self, reports: _Reports, budget: float) -> None:
+        self._budget = budget
+        self.sources = tuple(sorted({node for node, it in reports if it.windows[1][1] > 0}))
+        self.error = max((it for _, it in reports), key=lambda it: (it.direction != "out", it.windows[0][1])).error
+        self.failing_s = max(it.failing_s for _, it in reports)
+        self.windows = {
+            span_s: _Window.of((it.direction, min(span_s, it.covered_s), *it.windows[index]) for _, it in reports)
+            for index, span_s in enumerate(BURN_WINDOWS_S)
+        }
+        self.burn = next((long_s for long_s, short_s, rate in _BURNS if self._burns(long_s, short_s, rate)), 0)
+        counts = [(it.direction, *(it.present or (BURN_WINDOWS_S[0], *it.windows[0]))) for _, it in reports]
+        shortest = _Window.of(counts)._replace(span_s=max(count[1] for count in counts))
+        longer = [self.windows[span_s] for span_s in BURN_WINDOWS_S[: 3 if self.burn else 2]]
+        self.present = _present([shortest, *longer], [shortest.span_s, *BURN_WINDOWS_S])
+
+    def threshold(self, burn_rate: float) -> float:
+        return min(_RATIO_MAX, burn_rate * self._budget)
+
+    def _burns(self, long_s: int, short_s: int, rate: float) -> bool:
+        long, short = self.windows[long_s], self.windows[short_s]
+        return long.errors >= _ERRORS_MIN and min(long.share, short.share) >= self.threshold(rate)
+
+
+def _present(windows: list[_Window], spans_s: list[float]) -> _Window | None:
+    """Choose the shortest window with enough errors, or the next one if it gives the same share with less noise."""
+    index = next((index for index, it in enumerate(windows) if it.errors >= _PRESENT_ERRORS_MIN), None)
+    if index is None:
+        return None
+    chosen = windows[index]
+    for shorter, span_s in zip(windows[:index], spans_s, strict=False):
+        expected = max(chosen.share * shorter.calls, chosen.errors * min(1.0, span_s / max(1.0, chosen.span_s)))
+        if expected >= _PRESENT_ERRORS_MIN * (shorter.errors + 1):
+            return None
+    if index == 0 and windows[1].span_s > chosen.span_s:
+        noise = math.sqrt(chosen.share * (1 - chosen.share) / max(1.0, chosen.calls))
+        return windows[1] if abs(windows[1].share - chosen.share) <= 2 * noise else chosen
+    return chosen
+
+
+def symptoms(
+    vitals: Mapping[str, Vitals], settings: AlertSettings, now: float = 0.0, just_lost: Collection[str] = ()
+) -> list[Problem]:
+    """Return the problems that the vitals of the members, by name, show. `just_lost` names members that just died."""
+    services: dict[str, _Reports] = collections.defaultdict(list)
+    subjects: dict[str, _Reports] = collections.defaultdict(list)
+    methods: dict[str, dict[str, CallBatch]] = collections.defaultdict(dict)
+    for node, each in vitals.items():
+        for table, reports in ((services, each.errors), (subjects, each.subjects)):
+            for report in reports:
+                table[report.service].append((node, report))
+        for method, batch in each.batches.items():
+            methods[method][node] = batch
+    return [
+        *_failing_services(services, vitals, settings, now, just_lost),
+        *_failing_subjects(subjects, settings),
+        *_retry_storms(services, just_lost),
+        *_slow(methods, vitals),
+        *_worse(methods, vitals),
+        *_exhausted(vitals),
+        *_stopped(services, vitals, now),
+    ]
+
+
+def broken_callees(
+    service: str, vitals: Mapping[str, Vitals], kinds: Iterable[str] = ("service_gone", "error_budget")
+) -> list[str]:
+    """Return the ids that problems of the direct and indirect callees of a service would have."""
     reached = [service]
     for name in reached:
         reached += sorted({it for each in vitals.values() for it in each.callees.get(name, ())}.difference(reached))
-    return [f"{kind}:{name}" for name in reached[1:] for kind in ("service_gone", "error_budget")]
+    return [f"{kind}:{name}" for name in reached[1:] for kind in kinds]
 
 
-def _burning(vitals: Mapping[str, Vitals], objective: float) -> Iterator[AlertFinding]:
-    reports: dict[tuple[str, str], dict[str, list[tuple[float, float]]]] = collections.defaultdict(dict)
-    for node, each in vitals.items():
-        for errors in each.errors:
-            reports[errors.service, errors.direction][node] = errors.windows
-    burning = set()
-    for (service, direction), nodes in sorted(reports.items()):
-        for long_s, short_s, rate in _BURNS:
-            long, short = BURN_WINDOWS_S.index(long_s), BURN_WINDOWS_S.index(short_s)
-            calls, failed = map(sum, zip(*(it[long] for it in nodes.values()), strict=True))
-            threshold = min(_RATIO_MAX, rate * (1 - objective))
-            if service in burning or failed < max(_ERRORS_MIN, threshold * calls):
-                continue
-            recent, recently_failed = map(sum, zip(*(it[short] for it in nodes.values()), strict=True))
-            if (ratio := recently_failed / max(1, recent)) < threshold:
-                continue
-            burning.add(service)
-            yield finding(
-                "error_budget",
-                service,
-                f"{service} fails {ratio:.1%} of its calls",
-                f"its {'handlers' if direction == 'in' else 'callers'} saw {failed:.0f} of {calls:.0f} calls fail in "
-                f"{format_duration(long_s)}, and {recently_failed:.0f} of {recent:.0f} in {format_duration(short_s)}; "
-                f"the objective allows {100 * (1 - objective):.3g}%",
-                f"fdn errors {service}",
+def _failing(reports: Mapping[str, _Reports], settings: AlertSettings) -> dict[str, tuple[_Failures, _Window]]:
+    budget = 1 - settings.objective
+    found = {name: _Failures(it, budget) for name, it in sorted(reports.items()) if any(r.windows[2][1] for _, r in it)}
+    return {name: (it, it.present) for name, it in found.items() if it.present and it.present.share >= budget}
+
+
+def _failing_services(
+    services: Mapping[str, _Reports],
+    vitals: Mapping[str, Vitals],
+    settings: AlertSettings,
+    now: float,
+    just_lost: Collection[str],
+) -> Iterator[Problem]:
+    failing = _failing(services, settings)
+    recent_errors = {f"error_budget:{name}": failures.windows[30].errors for name, (failures, _) in failing.items()}
+    for service, (failures, present) in failing.items():
+        short, long = failures.windows[30], failures.windows[failures.burn or 300]
+        is_critical = failures.burn or present.share >= failures.threshold(_CRITICAL_BURN)
+        if failures.burn:  # errors that come in short bursts never last, and their second burst fires at once
+            is_repeat = failures.windows[300].errors >= short.errors + _ERRORS_MIN
+            hold_s = 0.0 if is_repeat else min(_SETTLE_S, settings.gone_s)
+        else:
+            is_fast = present.share >= failures.threshold(_BURNS[0][2]) and short.errors >= _ERRORS_MIN
+            hold_s = _FAST_BURN_S if is_fast else _SLOW_BURN_S
+        # A callee with far fewer errors does not explain these.
+        callees = [it for it in broken_callees(service, vitals) if 3 * recent_errors.get(it, math.inf) >= short.errors]
+        reason = f"its {'callers' if present.at_callers else 'handlers'} saw {_fraction(present)} calls fail"
+        reason += f", mostly with {failures.error}" if failures.error else ""
+        reason += f", and {_fraction(long)} in {rough_duration(long.span_s)}" if long.span_s > present.span_s else ""
+        yield Problem(
+            kind="error_budget",
+            subject=service,
+            level="critical" if is_critical else "notice",
+            sentence=f"{service} fails {present.share:.1%} of its calls in the last {rough_duration(present.span_s)}",
+            reason=f"{reason}; the objective allows {100 * (1 - settings.objective):.3g}%",
+            look=shlex.join(["fdn", "errors", service]),
+            numbers=_numbers(present, "calls"),
+            since=now - failures.failing_s,
+            service=service,
+            sources=failures.sources,
+            hold_s=hold_s,
+            causes=(
+                f"service_gone:{service}",
+                *callees,
+                *(f"node_gone:{name}" for name in just_lost if present.at_callers),
+            ),
+        )
+
+
+def _failing_subjects(subjects: Mapping[str, _Reports], settings: AlertSettings) -> Iterator[Problem]:
+    for subject, (failures, present) in _failing(subjects, settings).items():
+        window = rough_duration(present.span_s)
+        yield Problem(
+            kind="subscription_failing",
+            subject=subject,
+            level="warning" if present.share >= failures.threshold(_BURNS[0][2]) else "notice",
+            sentence=f"the handlers of {subject} fail {present.share:.1%} of their events in the last {window}",
+            reason=f"{_fraction(present)} events failed, mostly with {failures.error}",
+            look="fdn errors",
+            numbers=_numbers(present, "events"),
+            sources=failures.sources,
+            hold_s=None,
+        )
+
+
+def _fraction(window: _Window) -> str:
+    return f"{window.errors:,.0f} of {window.calls:,.0f}"
+
+
+def _numbers(window: _Window, unit: str) -> dict[str, float]:
+    counts = {f"failed_{unit}": round(window.errors), f"total_{unit}": round(window.calls)}
+    return {"error_share": round(window.share, 4), **counts, "window_s": round(window.span_s, 1)}
+
+
+def _retry_storms(services: Mapping[str, _Reports], just_lost: Collection[str]) -> Iterator[Problem]:
+    for service, reports in services.items():
+        callers = [(node, it) for node, it in reports if it.direction == "out"]
+        retries = sum(it.retries[2] for _, it in callers)
+        if retries < _RETRIES_MIN:
+            continue
+        span_s = max(it.retries[0] for _, it in callers)
+        tries = sum(it.retries[1] or it.windows[0][0] * span_s / BURN_WINDOWS_S[0] for _, it in callers)
+        if (share := retries / max(1.0, tries - retries)) >= _RETRY_SHARE_MIN:
+            yield Problem(
+                kind="retry_storm",
+                subject=service,
+                sentence=f"retries add {share:.0%} to the calls of {service} in the last {rough_duration(span_s)}",
+                reason=f"{retries:,.0f} of {tries:,.0f} tries were retries; lower `retries`, or mend the service",
+                look=shlex.join(["fdn", "trace", "errors", service]),
+                numbers={"retry_share": round(share, 4), "retries": retries, "window_s": round(span_s, 1)},
                 service=service,
-                sources=(node for node, windows in nodes.items() if windows[short][1] > 0),
-                causes=(f"service_gone:{service}", *broken_callees(service, vitals)),
+                sources=tuple(node for node, it in callers if it.retries[2]),
+                hold_s=_RETRY_HOLD_S,
+                causes=(f"service_gone:{service}", *(f"node_gone:{name}" for name in just_lost)),
             )
 
 
-def _worse(vitals: Mapping[str, Vitals], hold_s: float) -> Iterator[AlertFinding]:
-    methods: dict[str, dict[str, CallBatch]] = collections.defaultdict(dict)
-    for node, each in vitals.items():
-        for method, batch in each.batches.items():
-            methods[method][node] = batch
+def _slow(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mapping[str, Vitals]) -> Iterator[Problem]:
+    for method, batches in methods.items():
+        fresh = {node: it for node, it in batches.items() if it.age_s < _FRESH_S}
+        usual = [it.usual_s for it in fresh.values() if it.usual_s > 0]
+        if not usual:
+            continue
+        # An instance that is new has no usual speed of its own, and is compared with its siblings' usual speed.
+        usual_s, medians = statistics.median(usual), [it.median_s for it in fresh.values()]
+        if all(it.usual_s or it.median_s > max(_WORSE_FACTOR * usual_s, min(medians) / 2) for it in fresh.values()):
+            median_s, service = statistics.median(medians), next(iter(fresh.values())).service
+            span_s = max(it.age_s + it.span_s for it in fresh.values())
+            yield Problem(
+                kind="service_slow",
+                subject=service,
+                sentence=f"{service} is {median_s / usual_s:,.0f} times slower than usual on all instances "
+                f"in the last {rough_duration(span_s)}",
+                reason=f"{method} has a median of {format_duration(median_s)}, and usually {format_duration(usual_s)}",
+                look=shlex.join(["fdn", "trace", "slow", service]),
+                numbers={"median_s": median_s, "usual_s": usual_s, "window_s": round(span_s, 1)},
+                service=service,
+                sources=tuple(fresh),
+                hold_s=None,
+                causes=tuple(broken_callees(service, vitals, ("service_gone", "service_slow"))),
+            )
+
+
+def _worse(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mapping[str, Vitals]) -> Iterator[Problem]:
     for method, batches in methods.items():
         if len(batches) < 2:
             continue
@@ -84,48 +275,91 @@ def _worse(vitals: Mapping[str, Vitals], hold_s: float) -> Iterator[AlertFinding
         for node, batch in batches.items():
             service, tolerated = batch.service, batch.calls * max(_WORSE_FACTOR * usual_ratio, _MORE_ERRORS_MIN)
             if batch.errors > tolerated + 4 * math.sqrt(tolerated):  # four standard deviations
-                how, look = "fails more often", f"fdn errors {service}"
+                how, look, kinds = "fails more often", ["errors", service], ("service_gone", "error_budget")
                 reason = f"fails {batch.errors / batch.calls:.1%} there, and {usual_ratio:.1%} elsewhere"
+                numbers = {"error_share": batch.errors / batch.calls, "siblings_error_share": usual_ratio}
             elif batch.median_s > max(_WORSE_FACTOR * usual_s, usual_s + _SLOWER_MIN_S):
-                how, look = "is slower", f"fdn service stats {service} --by node --last 5m"
+                how, kinds = "is slower", ("error_budget", "service_slow")
+                look = ["service", "stats", service, "--by", "node", "--last", "5m"]
                 reason = (
                     f"has a median of {format_duration(batch.median_s)} there, {format_duration(usual_s)} elsewhere"
                 )
+                numbers = {"median_s": batch.median_s, "siblings_median_s": usual_s}
             else:
                 continue
-            yield finding(
-                "instance_worse",
-                f"{service}@{node}",
-                f"{service} on {node} {how} than its siblings",
-                f"{method} {reason}",
-                look,
-                severity="warning",
+            yield Problem(
+                kind="instance_worse",
+                subject=f"{service}@{node}",
+                sentence=f"{service} on {node} {how} than its siblings in its last {counted(batch.calls, 'call')}",
+                reason=f"{method} {reason}",
+                look=shlex.join(["fdn", *look]),
+                numbers=numbers | {"total_calls": batch.calls},
                 node=node,
                 service=service,
                 sources=(node,),
-                hold_s=hold_s,
-                causes=(f"error_budget:{service}", *broken_callees(service, vitals)),
+                hold_s=None,
+                causes=(
+                    *(f"{kind}:{service}" for kind in kinds),
+                    f"loop_stalls:{node}",
+                    *broken_callees(service, vitals, kinds),
+                ),
             )
 
 
-def _exhausted(vitals: Mapping[str, Vitals]) -> Iterator[AlertFinding]:
+def _stopped(services: Mapping[str, _Reports], vitals: Mapping[str, Vitals], now: float) -> Iterator[Problem]:
+    for service, reports in services.items():
+        steady = [it for _, it in reports if it.stopped[1]]
+        if not steady or any((it.present[1] if it.present else it.windows[0][0]) for _, it in reports):
+            continue
+        silent_s = min(it.stopped[0] for it in steady)
+        if _STOPPED_MIN_S <= silent_s < _STOPPED_MAX_S and (
+            silent_s < 30 or not any(r.windows[0][0] for _, r in reports)
+        ):
+            rate = max(sum(it.stopped[1] for it in steady if it.direction == side) for side in ("in", "out"))
+            callers = sorted(
+                {name for it in vitals.values() for name, called in it.callees.items() if service in called}
+            )
+            yield Problem(
+                kind="traffic_stopped",
+                subject=service,
+                level="notice",
+                sentence=f"{service} has had no calls in the last {rough_duration(silent_s)}",
+                reason=f"until then it had a steady {rate:,.3g} calls a second",
+                look=shlex.join(["fdn", "journal", "--since", "15m"]),
+                numbers={"silent_s": round(silent_s, 1), "usual_calls_per_s": round(rate, 2)},
+                since=now - silent_s,
+                service=service,
+                hold_s=None,
+                causes=(
+                    f"service_gone:{service}",
+                    *(f"{kind}:{name}" for name in callers for kind in ("service_gone", "traffic_stopped")),
+                ),
+            )
+
+
+def _exhausted(vitals: Mapping[str, Vitals]) -> Iterator[Problem]:
     sharing = collections.defaultdict(list)
     for node, each in vitals.items():
         for name, it in each.resources.items():
             sharing[it.device].append(f"resource_full:{name}@{node}")
     for node, each in vitals.items():
         for name, it in each.resources.items():
-            show = str if name == "descriptors" else format_size
-            when = f"will run out of {name} in about {format_duration(math.ceil(it.left_s / 60) * 60)}"
+            show, unit = (str, "descriptors") if name == "descriptors" else (format_size, "bytes")
+            is_container = name == "memory" and bool(it.device)
+            user = f"the container of {node}" if is_container else node
+            metric = "container_memory_working_bytes" if is_container else _METRICS.get(name, name)
+            left_s = math.ceil(it.left_s / 10) * 10 if it.left_s < 110 else math.ceil(it.left_s / 60) * 60
+            forecast = f"{user} will run out of {name} in about {format_duration(left_s)}"
             witnesses = "; usage rises steadily, and is above its earlier peaks" if it.left_s else ""
-            yield finding(
-                "resource_full",
-                f"{name}@{node}",
-                f"{node} {when}" if it.left_s else f"{node} has used {it.used / it.limit:.0%} of its {name}",
-                f"{show(int(it.used))} of {show(int(it.limit))} are in use{witnesses}",
-                f"fdn metrics query fdn_{_METRICS.get(name, 'process_rss_bytes')} --where node={node} "
-                "--last 1h --step 5m",
+            yield Problem(
+                kind="resource_full",
+                subject=f"{name}@{node}",
+                level="critical",
+                sentence=forecast if it.left_s else f"{user} has used {it.used / it.limit:.0%} of its {name}",
+                reason=f"{show(int(it.used))} of {show(int(it.limit))} are in use{witnesses}",
+                look=f"fdn metrics query fdn_{metric} --where node={node} --last 10m --step 30s",
+                numbers={f"used_{unit}": it.used, f"limit_{unit}": it.limit, "left_s": round(it.left_s, 1)},
                 node=node,
                 sources=(node,),
-                causes=sharing[it.device] if it.device else (),
+                causes=tuple(sharing[it.device] if it.device else ()),
             )

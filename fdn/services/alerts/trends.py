@@ -1,16 +1,18 @@
-"""The recent past of one node, as the built-in alerts need it: error ratios and the growth of resources. Pure."""
+"""The recent past of one node: the calls of a service, the speed of a method, and the growth of a resource. Pure."""
 
 import bisect
-import itertools
+import collections
 import math
-import operator
-from array import array
+from collections.abc import Sequence
 from typing import Final
 
-__all__ = ("BURN_WINDOWS_S", "FULL", "ErrorWindows", "ResourceTrend")
+from fdn.runtime.trends import Samples
+
+__all__ = ("BURN_WINDOWS_S", "FULL", "GAP_MAX_S", "ErrorWindows", "ResourceTrend", "UsualSpeed")
 
 BURN_WINDOWS_S: Final = (30, 300, 1800, 3600, 21_600)
 FULL: Final = 0.98  # share of a limit that needs no forecast
+GAP_MAX_S: Final = 90  # between two samples; the errors of a longer gap may be long past, and are left out
 
 # The span of a trend, and how far it looks ahead.
 _FORECASTS_S: Final = ((60, 120), (600, 300), (1800, 900), (5400, 2700), (86_400, 21_600))
@@ -18,38 +20,17 @@ _LEVEL_MIN: Final = 0.8
 _FALL: Final = 0.03  # a level from which usage falls by this share of the limit was a peak
 _PEAK_MEMORY_S: Final = 8 * 86_400
 _STILL_S: Final = 3600  # without a new high, after which a forecast is withdrawn
-_RESOLUTION: Final = 16  # samples of age `a` are kept about `a / 16` apart
-_GAP_MAX_S: Final = 300  # between two samples; the errors of a longer gap may be long past, and are left out
-_THIN_EVERY: Final = 64
-
-
-class _Samples:
-    """Values over time. Older samples are kept further apart, so that a day takes about 200 of them."""
-
-    def __init__(self, span_s: float) -> None:
-        self._span_s = span_s
-        self._added = 0
-        self.times, self.values = array("d"), array("d")
-
-    def add(self, now: float, value: float) -> None:
-        self.times.append(now)
-        self.values.append(value)
-        self._added += 1
-        if self._added % _THIN_EVERY == 0:
-            times, kept = self.times, [max(0, bisect.bisect_right(self.times, now - self._span_s) - 1)]
-            for index in range(kept[0] + 1, len(times) - 1):
-                if times[index + 1] - times[kept[-1]] > (now - times[index]) / _RESOLUTION:
-                    kept.append(index)
-            pick = operator.itemgetter(*kept, -1)
-            self.times, self.values = array("d", pick(times)), array("d", pick(self.values))
-
-    def at(self, time: float) -> float:
-        times, values = self.times, self.values
-        after = bisect.bisect_right(times, time)
-        if after in (0, len(times)):
-            return values[-1 if after else 0]
-        share = (time - times[after - 1]) / (times[after] - times[after - 1])
-        return values[after - 1] + share * (values[after] - values[after - 1])
+_PRESENT_S: Final = 5.0
+_STEADY_SLICE_S: Final = 15.0
+_STEADY_SLICES: Final = 3
+_STEADY_CALLS_MIN: Final = 10  # in each slice
+_STEADY_SPREAD_MAX: Final = 3.0  # between the busiest and the quietest slice
+_SLOW_FACTOR: Final = 5.0
+_SLOWER_MIN_S: Final = 0.05
+_USUAL_EVERY_S: Final = 9.0
+_USUAL_COUNT_MIN: Final = 3
+_USUAL_COUNT_MAX: Final = 180
+_SLOW_BECOMES_USUAL_S: Final = 6 * 3600
 
 
 class ErrorWindows:
@@ -59,14 +40,90 @@ class ErrorWindows:
         self._sampled_at = -math.inf
         self.add(began, 0, 0)
 
-    def add(self, now: float, calls: int, errors: int) -> list[tuple[float, float]]:
+    def add(self, now: float, calls: float, errors: float) -> list[tuple[float, float]]:
         """Take the totals, and return the calls and errors in each window."""
-        if now - self._sampled_at > _GAP_MAX_S:
-            self._calls, self._errors = _Samples(BURN_WINDOWS_S[-1]), _Samples(BURN_WINDOWS_S[-1])
+        if now - self._sampled_at > GAP_MAX_S:
+            self._restart(now)
+        elif calls > self._calls.values[-1]:
+            self._called_at = now
         self._sampled_at = now
         self._calls.add(now, calls)
         self._errors.add(now, errors)
         return [(calls - self._calls.at(now - span), errors - self._errors.at(now - span)) for span in BURN_WINDOWS_S]
+
+    def restore(self, past: Sequence[tuple[float, float, float]], now: float, calls: float, errors: float) -> None:
+        """Replace the samples by steps of the history, which end at the present totals.
+
+        Args:
+            past: The start, the calls and the errors of each step, oldest first.
+        """
+        calls, errors = calls - sum(step[1] for step in past), errors - sum(step[2] for step in past)
+        self._restart(past[0][0])
+        for index, (start, more_calls, more_errors) in enumerate(past):
+            self._calls.add(start, calls)
+            self._errors.add(start, errors)
+            calls, errors = calls + more_calls, errors + more_errors
+            if more_calls:
+                self._called_at = past[index + 1][0] if index + 1 < len(past) else now
+        self._sampled_at = now
+
+    @property
+    def covered_s(self) -> float:
+        """The age of the oldest sample."""
+        return self._sampled_at - self._calls.times[0]
+
+    def present(self) -> tuple[float, float, float]:
+        """Return the seconds, the calls and the errors of the shortest window that lies between real samples."""
+        calls, span_s = self._calls.rise(_PRESENT_S)
+        return span_s, calls, self._errors.rise(_PRESENT_S)[0]
+
+    def failing_s(self) -> float:
+        """Return for how long the error ratio has been at least a third of its present value."""
+        (_, calls, errors), times = self.present(), self._calls.times
+        began = self._sampled_at
+        while errors and began > times[0]:
+            earlier = times[max(0, bisect.bisect_right(times, began - _PRESENT_S) - 1)]
+            called, failed = (each.at(began) - each.at(earlier) for each in (self._calls, self._errors))
+            if 3 * failed * calls <= called * errors:
+                break
+            began = earlier
+        return self._sampled_at - began
+
+    def stopped(self) -> tuple[float, float]:
+        """Return the seconds since steady traffic has stopped, and its calls per second; otherwise zeros."""
+        times, end = self._calls.times, self._called_at - _STEADY_SLICE_S / 2  # the last samples hold the stop itself
+        edges = [end - index * _STEADY_SLICE_S for index in range(_STEADY_SLICES + 1)]
+        if self._called_at == self._sampled_at or len({bisect.bisect_right(times, it) for it in edges}) < len(edges):
+            return 0.0, 0.0
+        slices = [self._calls.at(edge) - self._calls.at(edge - _STEADY_SLICE_S) for edge in edges[:-1]]
+        if min(slices) < max(_STEADY_CALLS_MIN, max(slices) / _STEADY_SPREAD_MAX):
+            return 0.0, 0.0
+        return self._sampled_at - self._called_at, sorted(slices)[_STEADY_SLICES // 2] / _STEADY_SLICE_S
+
+    def _restart(self, now: float) -> None:
+        self._calls, self._errors = Samples(BURN_WINDOWS_S[-1]), Samples(BURN_WINDOWS_S[-1])
+        self._called_at = now
+
+
+class UsualSpeed:
+    """The medians of one method over about half an hour. Slow medians stay out, until they have lasted for hours."""
+
+    def __init__(self) -> None:
+        self._medians: collections.deque[float] = collections.deque(maxlen=_USUAL_COUNT_MAX)
+        self._added_at = -math.inf
+
+    def add(self, now: float, median_s: float) -> float:
+        """Take the latest median. Return the usual median if the latest is far above it, and otherwise 0."""
+        if now - self._added_at > _SLOW_BECOMES_USUAL_S:
+            self._medians.clear()
+        if len(ordered := sorted(self._medians)) >= _USUAL_COUNT_MIN:
+            high_s = ordered[(len(ordered) - 1) * 3 // 4]
+            if median_s > max(_SLOW_FACTOR * high_s, high_s + _SLOWER_MIN_S):
+                return max(1e-6, ordered[len(ordered) // 2])
+        if now - self._added_at >= _USUAL_EVERY_S:
+            self._medians.append(median_s)
+            self._added_at = now
+        return 0.0
 
 
 class ResourceTrend:
@@ -77,7 +134,7 @@ class ResourceTrend:
     """
 
     def __init__(self) -> None:
-        self._levels = _Samples(_FORECASTS_S[-1][0])
+        self._levels = Samples(_FORECASTS_S[-1][0])
         self._high = self._high_at = self._peak = self._peak_at = 0.0
         self._slope = 0.0  # of the forecast in force, in shares of the limit a second
 
@@ -98,14 +155,7 @@ class ResourceTrend:
             self._slope = 0.0
         elif level > max(_LEVEL_MIN, self._peak + _FALL):
             for span_s, ahead_s in _FORECASTS_S:
-                if level + (slope := self._slowest_rise(now, span_s)) * ahead_s >= 1:
+                if level + (slope := self._levels.slowest_rise(span_s)) * ahead_s >= 1:
                     self._slope = slope
                     break
         return (1 - level) / self._slope if self._slope else None
-
-    def _slowest_rise(self, now: float, span_s: float) -> float:
-        times, third_s = self._levels.times, span_s / 3
-        edges = [now - thirds * third_s for thirds in (3, 2, 1, 0)]
-        if len({bisect.bisect_right(times, edge) for edge in edges}) < len(edges):  # one jump is no trend
-            return -math.inf
-        return min(after - before for before, after in itertools.pairwise(map(self._levels.at, edges))) / third_s

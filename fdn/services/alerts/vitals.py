@@ -1,8 +1,10 @@
-"""What a member reports to the notifier.
+"""What a member reports to a node that makes the list of problems.
 
-Each member keeps its own windows and trends, so a new notifier loses no history. A member samples only when asked.
+Each member keeps its own windows and trends, so every asking node gets the same evidence. A member samples only when
+asked, and fills a gap in its samples from its history of metrics.
 """
 
+import collections
 import contextlib
 import os
 from collections.abc import Collection, Iterable, Mapping
@@ -12,37 +14,87 @@ import msgspec
 
 from fdn.messages.meters import OTHER, Meter
 from fdn.metrics.distribution import Distribution
-from fdn.services.alerts.trends import BURN_WINDOWS_S, ErrorWindows, ResourceTrend
+from fdn.metrics.error_share import CALLERS_FAULT
+from fdn.metrics.query import MetricSeries
+from fdn.problems import Problem
+from fdn.runtime.trends import Samples
+from fdn.services.alerts.trends import BURN_WINDOWS_S, GAP_MAX_S, ErrorWindows, ResourceTrend, UsualSpeed
 from fdn.services.metrics.process import process_readings
 
-__all__ = ("CallBatch", "Exhaustion", "ServiceErrors", "Vitals", "VitalsTracker", "read_resources")
+__all__ = (
+    "HISTORY",
+    "CallBatch",
+    "Exhaustion",
+    "ServiceErrors",
+    "Vitals",
+    "VitalsTracker",
+    "read_resources",
+)
+
+# The metrics from which a member restores its windows.
+HISTORY: Final = (
+    "fdn_messages_total",
+    "fdn_message_errors_total",
+    "fdn_message_duration_seconds",
+    "fdn_disk_free_bytes",
+    "fdn_process_open_fds",
+    "fdn_process_rss_bytes",
+)
 
 _Amount = Annotated[float, msgspec.Meta(ge=-1, le=1e20)]
-_CALLERS_FAULT: Final = ("BadRequest", "Conflict", "Denied", "NotFound")
+_Resources = Mapping[str, tuple[float, float, str]]
 _BATCH_CALLS: Final = 20
 _BATCH_STALE_S: Final = 600.0
 _RECENT_S: Final = 60.0
+_SHORT_S: Final = 10.0
+_UNKNOWN_MAX: Final = 20
 
 
-class ServiceErrors(msgspec.Struct):
-    """Calls and errors of a service in each of `BURN_WINDOWS_S`, as its handlers (`in`) or callers (`out`) saw them."""
+class ServiceErrors(msgspec.Struct, omit_defaults=True):
+    """The calls and casts of a service, or the events of a subject, as one member saw them.
+
+    Attributes:
+        direction: `in` at the handlers, or `out` at the callers.
+        windows: Calls and errors in each of `BURN_WINDOWS_S`.
+        present: Seconds, calls and errors of the shortest window. None from an earlier release.
+        covered_s: The age of the member's oldest sample, which may be shorter than a window.
+        failing_s: For how long the present errors have lasted.
+        retries: Seconds, tries and retries of the callers' last 10 s or more.
+        stopped: Seconds since steady traffic has stopped, and its calls per second.
+        error: The name of the latest frequent error.
+    """
 
     service: str
     direction: str
     windows: Annotated[list[tuple[_Amount, _Amount]], msgspec.Meta(min_length=len(BURN_WINDOWS_S))]
+    present: tuple[_Amount, _Amount, _Amount] | None = None
+    covered_s: _Amount = BURN_WINDOWS_S[-1]
+    failing_s: _Amount = 0.0
+    retries: tuple[_Amount, _Amount, _Amount] = (0.0, 0.0, 0.0)
+    stopped: tuple[_Amount, _Amount] = (0.0, 0.0)
+    error: str = ""
 
 
 class CallBatch(msgspec.Struct):
-    """The latest calls that one instance handled for one method."""
+    """The latest calls that one instance handled for one method.
+
+    Attributes:
+        usual_s: The method's earlier median, if `median_s` is far above it; otherwise 0.
+        age_s: Seconds since the batch ended.
+        span_s: Seconds that the batch took.
+    """
 
     service: str
     calls: Annotated[int, msgspec.Meta(ge=1)]
     errors: _Amount
     median_s: _Amount
+    usual_s: _Amount = 0.0
+    age_s: _Amount = 0.0
+    span_s: _Amount = 0.0
 
 
 class Exhaustion(msgspec.Struct):
-    """A resource that is full, or will be in `left_s` seconds. Nodes on one file system report the same `device`."""
+    """A resource that is full, or will be in `left_s` seconds. Nodes that share it report the same `device`."""
 
     used: _Amount
     limit: Annotated[float, msgspec.Meta(ge=1, le=1e20)]
@@ -59,6 +111,10 @@ class Vitals(msgspec.Struct, omit_defaults=True):
         resources: By `memory`, `disk` or `descriptors`; only those in danger.
         callees: For each service of the member, the services that it has called.
         wanted: Services to which a call failed within the last minute.
+        unknown: Targets that no known service has, and to which a call failed within the last minute.
+        subjects: Subjects whose handlers have recently failed.
+        problems: What the member's parts and its own records report.
+        is_cold: Whether the member has just begun to sample, and so cannot date its errors yet.
     """
 
     errors: list[ServiceErrors] = []
@@ -66,21 +122,63 @@ class Vitals(msgspec.Struct, omit_defaults=True):
     resources: dict[str, Exhaustion] = {}
     callees: dict[str, list[str]] = {}
     wanted: list[str] = []
+    unknown: list[str] = []
+    subjects: list[ServiceErrors] = []
+    problems: list[Problem] = []
+    is_cold: bool = False
 
 
 class _Method:
-    def __init__(self) -> None:
+    def __init__(self, began: float) -> None:
         self.durations, self.errors = Distribution(), 0  # the totals at the end of the last batch
         self.batch: CallBatch | None = None
-        self.batch_at = 0.0
+        self.batch_at = began
+        self.speed = UsualSpeed()
+
+
+class _Totals(msgspec.Struct):
+    calls: int = 0
+    retries: int = 0
+    errors: collections.Counter[str] = msgspec.field(default_factory=collections.Counter)
+
+
+class _Traffic:
+    def __init__(self, began: float) -> None:
+        self.windows = ErrorWindows(began)
+        self.errors: collections.Counter[str] = collections.Counter()
+        self.error = ""
+        self.tries, self.retries = Samples(_RECENT_S), Samples(_RECENT_S)
+        self.tries.add(began, 0)
+        self.retries.add(began, 0)
+
+    def report(self, name: str, direction: str, totals: _Totals, now: float) -> ServiceErrors:
+        self.error = next((kind for kind, _ in (totals.errors - self.errors).most_common(1)), self.error)
+        self.errors, windows = totals.errors, self.windows
+        counts = windows.add(now, totals.calls, totals.errors.total())
+        self.tries.add(now, totals.calls)
+        self.retries.add(now, totals.retries)
+        (tries, span_s), (retries, _) = self.tries.rise(_SHORT_S), self.retries.rise(_SHORT_S)
+        retried = (span_s, tries, retries) if retries and span_s <= GAP_MAX_S else (0.0, 0.0, 0.0)
+        present, failing_s, stopped = windows.present(), windows.failing_s(), windows.stopped()
+        return ServiceErrors(
+            name, direction, counts, present, windows.covered_s, failing_s, retried, stopped, self.error
+        )
 
 
 class VitalsTracker:
-    """Turns the totals of a node that started at `began` into `Vitals`. `metrics.targets_max` bounds its size."""
+    """Turns the totals of a node that started at `began` into `Vitals`. `metrics.targets_max` bounds its size.
 
-    def __init__(self, began: float) -> None:
-        self._sampled_at = began
-        self._windows: dict[tuple[str, str], ErrorWindows] = {}
+    Args:
+        batch_min_s: The shortest batch. The median of a moment says little about an instance.
+
+    Attributes:
+        sampled_at: The time of the last sample.
+    """
+
+    def __init__(self, began: float, batch_min_s: float = 0.0) -> None:
+        self.sampled_at = self._began = began
+        self._batch_min_s = batch_min_s
+        self._traffic: dict[tuple[str, str], _Traffic] = {}
         self._methods: dict[str, _Method] = {}
         self._failures: dict[str, tuple[int, float]] = {}
         self._services: dict[str, str] = {}  # by target; it never changes, so that a service's totals only grow
@@ -91,35 +189,34 @@ class VitalsTracker:
         self,
         now: float,
         meters: Iterable[Meter],
-        resources: Mapping[str, tuple[float, float, str]],
+        resources: _Resources,
         services: Collection[str],
         callees: Mapping[str, Iterable[str]],
+        history: Collection[MetricSeries] = (),
     ) -> Vitals:
-        """Take a reading. `services` are those of the cluster; a resource that is left out keeps its last verdict."""
-        vitals = Vitals()
-        totals: dict[tuple[str, str], tuple[int, int]] = {}
-        for meter in meters:
-            target = meter.target
-            if meter.activity not in ("call.in", "call.out") or target == OTHER or target.startswith("fdn."):
-                continue
-            if not (service := self._services.get(target) or _service_of(target, services)):
-                continue
-            self._services[target] = service
-            by_kind, durations = meter.errors.copy(), meter.read()
-            errors = sum(count for kind, count in by_kind.items() if kind not in _CALLERS_FAULT)
-            key = service, meter.activity.removeprefix("call.")
-            calls_before, errors_before = totals.get(key, (0, 0))
-            totals[key] = calls_before + durations.count, errors_before + errors
-            if meter.activity == "call.out":
-                if self._failed_recently(target, sum(by_kind.values()), now):
-                    vitals.wanted.append(service)
-            elif batch := self._batch(target, durations, errors, now):
-                vitals.batches[target] = batch
-        for key, (calls, errors) in totals.items():
-            if key not in self._windows:
-                self._windows[key] = ErrorWindows(self._sampled_at)
-            if (windows := self._windows[key].add(now, calls, errors))[-1][0]:
-                vitals.errors.append(ServiceErrors(*key, windows))
+        """Take a reading.
+
+        Args:
+            resources: The result of `read_resources`. A resource that is left out keeps its last verdict.
+            services: The names of the cluster's services.
+            history: The series of `HISTORY` in steps, with times on the clock of `now`. They replace the samples.
+        """
+        vitals, is_cold = Vitals(), not history and now - self.sampled_at > GAP_MAX_S
+        self._restore_methods(history, services)
+        totals = self._read_meters(now, meters, services, vitals)
+        self._restore_windows(history, services, totals, now)
+        self._restore_trends(history, resources)
+        for key in [key for key in self._traffic if key[1] == "event" and key not in totals]:
+            del self._traffic[key]  # the subject now counts under its shape
+        for key in sorted({*totals, *self._traffic}):
+            if key not in self._traffic:
+                self._traffic[key] = _Traffic(self.sampled_at)
+            report = self._traffic[key].report(*key, totals.get(key, _Totals()), now)
+            vitals.is_cold |= is_cold and bool(report.error)
+            if key[1] != "event" and report.windows[-1][0]:
+                vitals.errors.append(report)
+            elif report.windows[1][1]:
+                vitals.subjects.append(report)
         for name, (used, limit, device) in resources.items():
             if name not in self._trends:
                 self._trends[name] = ResourceTrend()
@@ -130,22 +227,120 @@ class VitalsTracker:
         for name, targets in callees.items():
             if called := {_service_of(target, services) for target in targets} - {"", name}:
                 vitals.callees[name] = sorted(called)
-        self._sampled_at = now
+        self.sampled_at = now
         return vitals
+
+    def _read_meters(
+        self, now: float, meters: Iterable[Meter], services: Collection[str], vitals: Vitals
+    ) -> dict[tuple[str, str], _Totals]:
+        found: dict[tuple[str, str], _Totals] = collections.defaultdict(_Totals)
+        for meter in meters:
+            target, by_kind = meter.target, meter.errors.copy()
+            key = self._key_of(meter.activity, target, services)
+            if key is None or (key[1] == "event" and not by_kind):
+                continue
+            if meter.activity == "call.out" and self._failed_recently(target, sum(by_kind.values()), now):
+                if key[0]:
+                    vitals.wanted.append(key[0])
+                elif "NotFound" in by_kind and len(vitals.unknown) < _UNKNOWN_MAX:
+                    vitals.unknown.append(target)
+            if not key[0]:
+                continue
+            durations, totals = meter.read(), found[key]
+            errors = {kind: count for kind, count in by_kind.items() if _counts(kind, key)}
+            totals.calls += durations.count
+            totals.retries += meter.retries
+            totals.errors.update(errors)
+            if meter.activity == "call.in" and (batch := self._batch(target, durations, sum(errors.values()), now)):
+                vitals.batches[target] = batch
+        return dict(found)
+
+    def _key_of(self, activity: str, target: str, services: Collection[str]) -> tuple[str, str] | None:
+        """Return the service and direction of a meter, or its subject and `event`. An unknown service is empty."""
+        kind, _, direction = activity.partition(".")
+        if target == OTHER or target.startswith("fdn."):
+            return None
+        if kind not in ("call", "cast"):
+            return (target, "event") if activity == "event.in" else None
+        if service := self._services.get(target) or _service_of(target, services):
+            self._services[target] = service
+        return service, direction
 
     def _failed_recently(self, target: str, failures: int, now: float) -> bool:
         if failures > self._failures.get(target, (0, 0.0))[0]:
-            self._failures[target] = failures, now
+            self._failures[target] = failures, now if now - self.sampled_at <= GAP_MAX_S else self.sampled_at
         return target in self._failures and now - self._failures[target][1] < _RECENT_S
 
     def _batch(self, target: str, durations: Distribution, errors: int, now: float) -> CallBatch | None:
         """A batch ends by count, not by time: load balancing sends few calls to exactly the instance that is bad."""
-        method = self._methods.get(target) or self._methods.setdefault(target, _Method())
-        if (calls := durations.count - method.durations.count) >= _BATCH_CALLS:
+        method = self._methods.get(target) or self._methods.setdefault(target, _Method(self.sampled_at))
+        calls, span_s = durations.count - method.durations.count, now - method.batch_at
+        if calls >= _BATCH_CALLS and span_s >= self._batch_min_s:
             median_s = durations.since(method.durations).quantile(0.5) or 0.0
-            method.batch = CallBatch(self._services[target], calls, errors - method.errors, median_s)
+            usual_s, failed = method.speed.add(now, median_s), errors - method.errors
+            method.batch = CallBatch(self._services[target], calls, failed, median_s, usual_s, 0.0, span_s)
+            if now - self.sampled_at > GAP_MAX_S:  # its calls may be long past
+                method.batch = None
             method.durations, method.errors, method.batch_at = durations, errors, now
-        return method.batch if now - method.batch_at < _BATCH_STALE_S else None
+        age_s = now - method.batch_at
+        return method.batch and msgspec.structs.replace(method.batch, age_s=age_s) if age_s < _BATCH_STALE_S else None
+
+    # -- from the history of metrics
+
+    def _key_of_series(self, series: MetricSeries, services: Collection[str]) -> tuple[str, str] | None:
+        labels = series.labels
+        if "target" not in labels:
+            return None
+        key = self._key_of(f"{labels['kind']}.{labels['direction']}", labels["target"], services)
+        return key if key and key[0] else None
+
+    def _restore_methods(self, history: Iterable[MetricSeries], services: Collection[str]) -> None:
+        for series in history:
+            key = self._key_of_series(series, services)
+            if key and series.kind == "histogram" and (series.labels["kind"], key[1]) == ("call", "in"):
+                method = self._methods.setdefault(series.labels["target"], _Method(self.sampled_at))
+                method.speed, batch = UsualSpeed(), Distribution()
+                for point in series.points:
+                    batch.merge(point.distribution or Distribution())
+                    if batch.count >= _BATCH_CALLS:
+                        method.speed.add(point.at, batch.quantile(0.5) or 0.0)
+                        batch = Distribution()
+
+    def _restore_windows(
+        self,
+        history: Iterable[MetricSeries],
+        services: Collection[str],
+        totals: Mapping[tuple[str, str], _Totals],
+        now: float,
+    ) -> None:
+        steps: dict[tuple[str, str], dict[float, list[float]]] = collections.defaultdict(dict)
+        for series in history:
+            key, error = self._key_of_series(series, services), series.labels.get("error")
+            if key is None or series.kind != "counter" or (key[1] == "event" and key not in totals):
+                continue
+            for point in series.points if error is None or _counts(error, key) else ():
+                steps[key].setdefault(min(now, point.at), [0.0, 0.0])[error is not None] += point.value
+        for key, past in steps.items():
+            traffic, present = self._traffic.setdefault(key, _Traffic(self.sampled_at)), totals.get(key, _Totals())
+            rows = [(at, calls, errors) for at, (calls, errors) in sorted(past.items())]
+            traffic.windows.restore(rows, now, present.calls, present.errors.total())
+
+    def _restore_trends(self, history: Iterable[MetricSeries], resources: _Resources) -> None:
+        names = {
+            "fdn_disk_free_bytes": "disk",
+            "fdn_process_open_fds": "descriptors",
+            "fdn_process_rss_bytes": "memory",
+        }
+        for series in history:
+            name = names.get(series.name, "")
+            if name not in resources or name in self._trends or (name == "memory" and resources[name][2]):
+                continue
+            trend, limit = self._trends.setdefault(name, ResourceTrend()), resources[name][1]
+            for point, following in zip(series.points, series.points[1:], strict=False):  # a step keeps its last value
+                if name == "disk":
+                    trend.add(following.at, 1 - point.value / limit)
+                elif point.at >= self._began:  # a restart frees memory and descriptors
+                    trend.add(following.at, point.value / limit)
 
 
 def read_resources(data_dir: str, memory_bytes_max: int) -> dict[str, tuple[float, float, str]]:
@@ -154,8 +349,10 @@ def read_resources(data_dir: str, memory_bytes_max: int) -> dict[str, tuple[floa
     found = {}
     if rss := read.get("fdn_process_rss_bytes"):
         of_host = rss + read.get("fdn_host_memory_available_bytes", 2**60)
-        limit = min(of_host, read.get("fdn_container_memory_limit_bytes", of_host), memory_bytes_max or of_host)
-        found["memory"] = rss, limit, ""
+        of_container = read.get("fdn_container_memory_limit_bytes", of_host)
+        found["memory"] = rss, (limit := min(of_host, of_container, memory_bytes_max or of_host)), ""
+        if (shared := read.get("fdn_container_memory_working_bytes", 0)) / of_container > rss / limit:
+            found["memory"] = shared, of_container, f"{os.uname().nodename}:container:{of_container}"
     if descriptors_max := read.get("fdn_process_max_fds"):
         if "fdn_process_open_fds" in read:
             found["descriptors"] = read["fdn_process_open_fds"], descriptors_max, ""
@@ -175,6 +372,10 @@ def _has_no_descriptor_left() -> bool:
     except OSError:
         return True
     return False
+
+
+def _counts(error: str, key: tuple[str, str]) -> bool:
+    return key[1] == "event" or error not in CALLERS_FAULT  # an event has no caller that could learn of its fault
 
 
 def _service_of(target: str, services: Collection[str]) -> str:

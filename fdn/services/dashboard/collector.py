@@ -13,7 +13,8 @@ from typing import Annotated, Any, Final, Protocol, TypeVar
 
 import msgspec
 
-from fdn.errors import BadRequest, Error, Overloaded
+from fdn.errors import BadRequest, Overloaded
+from fdn.problems import ProblemList
 from fdn.registry.directory import RegistryDirectory
 from fdn.runtime.ask_all import ClusterAnswers, MissingAnswer
 from fdn.runtime.journal import JournalEntry
@@ -21,7 +22,15 @@ from fdn.runtime.view import Member, View
 from fdn.services.dashboard.periods import PeriodFigures, TimeAxis, add_traffic, joined, most_moved
 from fdn.services.dashboard.retention import RetainedSteps
 from fdn.services.dashboard.samples import NodeSample, NodeUsage, SampleQuery, ServiceTraffic
-from fdn.services.dashboard.verdicts import LEVELS, needs_of, node_row, service_row, status_of
+from fdn.services.dashboard.verdicts import (
+    LEVELS,
+    ProblemMarks,
+    lost_instances,
+    needs_of,
+    node_row,
+    service_row,
+    status_of,
+)
 from fdn.services.journal.merging import merge_journals
 from fdn.settings.dashboard import DashboardSettings
 
@@ -52,7 +61,8 @@ class SampledCluster(Protocol):
     async def samples(self, query: SampleQuery, nodes: Sequence[str], timeout_s: float) -> ClusterAnswers:
         """Return the encoded `NodeSample` of each of these node ids."""
 
-    async def alerts(self) -> list[dict[str, Any]]: ...
+    async def problem_list(self, wait_s: float) -> ProblemList:
+        """Return the list of problems, after at most `wait_s`."""
 
     async def compute(self, work: Callable[[], _T]) -> _T:
         """Run arithmetic where it delays no heartbeat."""
@@ -119,7 +129,6 @@ class OverviewCollector:
         self._retained = RetainedSteps(settings.history_bytes_max)
         self._directory = RegistryDirectory()
         self._recent = _Rounds(self._collect_recent, _Recent())
-        self._alerts = _Rounds(self._collect_alerts, [])
         self._periods: dict[Hashable, _Rounds] = {}  # the most recently used last
         self._computing = asyncio.Lock()
 
@@ -133,7 +142,7 @@ class OverviewCollector:
         query = _read_query(payload)
         count = len(self._cluster.view().members)
         interval_s = max(1.0, count / _MEMBERS_PER_S)
-        late = self._recent.refresh(interval_s) + self._alerts.refresh(1.0)
+        late = self._recent.refresh(interval_s)
         empty = TimeAxis(query.last, 180 if query.node or count <= 4 * _SMALL_CLUSTER else 30)
         axis = self._period((query.last, query.node), functools.partial(self._collect_axis, query.node), empty)
         late += axis.refresh(max(2 * interval_s, axis.value.step_s / 5))
@@ -142,15 +151,18 @@ class OverviewCollector:
             collect = functools.partial(self._collect_selection, query.start, query.end)
             selection = self._period((query.start, query.end), collect, _Selection())
             late += selection.refresh(interval_s * (5 if query.end > self._wall() - 20 else 60))
-        if late:
-            await asyncio.wait(late, timeout=query.wait_s)
+        ends_at = asyncio.get_running_loop().time() + query.wait_s
+        problems = await self._cluster.problem_list(query.wait_s)
+        if late := [task for task in late if not task.done()]:
+            await asyncio.wait(late, timeout=ends_at - asyncio.get_running_loop().time())
+            problems = await self._cluster.problem_list(0.0)  # as new as the view that the rows show
         # A caller that is cancelled must not release the lock while a thread still builds.
         selected = None if selection is None else selection.value
-        return await asyncio.shield(self._compute(lambda: self._build(query, axis.value, selected)))
+        return await asyncio.shield(self._compute(lambda: self._build(query, axis.value, selected, problems)))
 
     async def close(self) -> None:
         """End the rounds under way."""
-        tasks = [each.task for each in (self._recent, self._alerts, *self._periods.values()) if each.task]
+        tasks = [each.task for each in (self._recent, *self._periods.values()) if each.task]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -171,12 +183,6 @@ class OverviewCollector:
             return await self._cluster.compute(work)
 
     # -- rounds
-
-    async def _collect_alerts(self, previous: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        try:
-            return await self._cluster.alerts()
-        except Error:
-            return previous  # an alert that cannot be read is not resolved
 
     async def _collect_recent(self, previous: _Recent) -> _Recent:
         members, recent, usage = _by_name(self._cluster.view()), _Recent(), dict[str, NodeUsage]()
@@ -304,22 +310,24 @@ class OverviewCollector:
 
     # -- the answer
 
-    def _build(self, query: _OverviewQuery, axis: TimeAxis, selected: _Selection | None) -> dict[str, Any]:
+    def _build(
+        self, query: _OverviewQuery, axis: TimeAxis, selected: _Selection | None, problems: ProblemList
+    ) -> dict[str, Any]:
         recent: _Recent = self._recent.value
         view, now = self._cluster.view(), self._wall()
         self._directory.on_view(view)
         me = next(member.name for member in view.members.values() if member.me)
         period = recent.figures if selected is None else selected.during
         shown = period.narrowed(query.node)
-        nodes, current = self._nodes(view, recent, period, query.node), self._services(recent.figures, "")
-        services = current if shown is recent.figures else self._services(shown, query.node)
+        marks = ProblemMarks(problems)
+        nodes = self._nodes(view, recent, period, query.node, marks)
+        lost = lost_instances(recent.changes, [name for name, row in nodes.items() if row["status"] == "dead"])
+        current = self._services(recent.figures, "", lost, marks)
+        services = current if shown is recent.figures else self._services(shown, query.node, lost, marks)
         listed = [name for name in services if query.service in ("", name)][:_SERVICES_MAX]
-        needs = needs_of(me, nodes, current, self._alerts.value)
         total = sum(row["status"] != "left" for row in nodes.values())
         answered = sum(row["status"] == "alive" and name in recent.versions for name, row in nodes.items())
-        status = status_of(needs, nodes, current, recent.changes, now)
-        if recent.at is None and not needs:
-            status["sentence"] = "The nodes are being asked for their figures."
+        status = status_of(problems, nodes, current, recent.changes)
         status |= {"coverage": f"{answered} of {total} nodes answered", "answered": answered, "total": total}
         start, before = now - query.last, selected.before if selected else None
         return {
@@ -340,31 +348,39 @@ class OverviewCollector:
             "services": {name: services[name] | {"spark": axis.spark(name)} for name in listed},
             "services_total": len(services),
             "nodes": nodes,
-            "needs": needs,
+            "needs": needs_of(problems),
+            "marks": marks.others(),
             "moved": most_moved(before.narrowed(query.node), shown, query.service) if before else None,
             "range_incomplete": selected.incomplete if selected else {},
         }
 
-    def _nodes(self, view: View, recent: _Recent, period: PeriodFigures, detailed: str) -> dict[str, dict[str, Any]]:
+    def _nodes(
+        self, view: View, recent: _Recent, period: PeriodFigures, detailed: str, marks: ProblemMarks
+    ) -> dict[str, dict[str, Any]]:
         offered = collections.defaultdict(list)
         for instance in self._directory.index.every():
             offered[instance.node].append(instance.service)
         members, rows = _by_name(view), {}
         for name, member in members.items():
-            row = rows[name] = node_row(member, recent.missing.get(name))
+            row = rows[name] = node_row(member, recent.missing.get(name), marks)
             row["version"], row["services"] = recent.versions.get(name), sorted(offered[member.node])[:50]
             if name in period.nodes and (len(members) <= _SMALL_CLUSTER or name == detailed):
                 row |= period.of_node(name)
         return rows
 
-    def _services(self, period: PeriodFigures, node: str) -> dict[str, dict[str, Any]]:
+    def _services(
+        self, period: PeriodFigures, node: str, lost: Mapping[str, int], marks: ProblemMarks
+    ) -> dict[str, dict[str, Any]]:
         """Return the services of the cluster or of one node, the worst first."""
         instances: dict[str, list[Any]] = {name: [] for name in period.services if not node and name[:1] != "("}
         for instance in self._directory.index.every():
             if node in ("", instance.node_name):
                 instances.setdefault(instance.service, []).append(instance)
         idle = ServiceTraffic().figures()
-        rows = {name: service_row(found, period.services.get(name, idle)) for name, found in instances.items()}
+        rows = {
+            name: service_row(name, found, 0 if node else lost.get(name, 0), period.services.get(name, idle), marks)
+            for name, found in instances.items()
+        }
         return dict(sorted(rows.items(), key=lambda it: (LEVELS.index(it[1]["level"]), -it[1]["errors"], it[0])))
 
 

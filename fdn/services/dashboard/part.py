@@ -11,6 +11,7 @@ import msgspec
 
 from fdn import __version__
 from fdn.metrics.query import DEPARTED, MetricsQuery
+from fdn.problems import ProblemList
 from fdn.runtime.ask_all import ClusterAnswers
 from fdn.runtime.part import Part
 from fdn.runtime.request_fields import read
@@ -77,9 +78,11 @@ class DashboardPart(Part):
         """Ask these members for a sample."""
         return await self.ask_all(_SAMPLE, query, members=nodes, timeout_s=timeout_s)
 
-    async def alerts(self) -> list[dict[str, Any]]:
-        """Return the cluster's alerts."""
-        return list((await self.kernel.control.requests.answer_here("fdn.alerts.ls", {}))["alerts"])
+    async def problem_list(self, wait_s: float) -> ProblemList:
+        """Return the cluster's problems. A viewer starts the alerts, so that the page can acknowledge them."""
+        asked = {"wait_s": wait_s, "evaluate": True}
+        found = await self.kernel.control.requests.answer_here("fdn.alerts.problems", asked)
+        return msgspec.convert(found, ProblemList)
 
     async def compute(self, work: Callable[[], _T]) -> _T:
         """Run `work` on a thread, unless both planes share one loop, as in virtual time."""
@@ -90,7 +93,7 @@ class DashboardPart(Part):
         now, cursor = kernel.wall(), query.cursors.get(me, 0)
         asked = MetricsQuery(
             _TRAFFIC + (_ALWAYS_STORED if query.step_s else _RESOURCES),
-            by=["service", "kind", "direction", DEPARTED],
+            by=["service", "kind", "direction", "error", DEPARTED],
             last_s=min(query.last_s, max(1.0, now - cursor)) if query.step_s else query.last_s,
             until=query.until,
             step_s=query.step_s or None,

@@ -6,6 +6,7 @@ from typing import Annotated, Final
 import msgspec
 
 from fdn.metrics.distribution import Distribution
+from fdn.metrics.error_share import CALLERS_FAULT, error_share
 from fdn.metrics.query import MetricSeries
 from fdn.runtime.journal import JournalEntry
 
@@ -69,13 +70,12 @@ class ServiceTraffic(msgspec.Struct, array_like=True):
         return msgspec.structs.replace(self, **rates, durations=self.durations.copy())
 
     def figures(self) -> dict[str, float | None]:
-        """Return rate, error share and quantiles. Only callers see the failures of calls that reach no handler."""
-        attempts, failed = max(self.handled, self.sent), max(self.handled_failed, self.sent_failed)
+        """Return rate, error share and quantiles."""
         durations = Distribution(sum(self.durations.values()), positive=self.durations)
         p50, p99 = durations.quantile(0.5), durations.quantile(0.99)
         return {
             "rate": rounded(self.handled),
-            "errors": rounded(min(1.0, failed / attempts), 2) if attempts else 0.0,
+            "errors": rounded(error_share(self.handled, self.handled_failed, self.sent, self.sent_failed), 2),
             "p50_ms": p50 and rounded(p50 * 1000, 2),
             "p99_ms": p99 and rounded(p99 * 1000, 2),
         }
@@ -108,11 +108,12 @@ class NodeSample(msgspec.Struct):
 
 
 def usage_of(found: Iterable[MetricSeries], *, in_steps: bool) -> dict[int, NodeUsage]:
-    """Reduce one node's series, grouped by `service`, `kind` and `direction`."""
+    """Reduce one node's series, grouped by `service`, `kind`, `direction` and `error`."""
     steps: dict[int, NodeUsage] = {}
     for series in found:
         service, is_in = series.labels.get("service", ""), series.labels.get("direction") == "in"
         counts = series.labels.get("kind") in ("call", "cast") and service.partition(".")[0] != "fdn"
+        counts = counts and series.labels.get("error") not in CALLERS_FAULT
         for point in series.points if in_steps else [series]:
             usage, rate = steps.setdefault(int(point.at) if in_steps else 0, NodeUsage()), point.rate or 0.0
             usage.seconds = max(usage.seconds, point.seconds)

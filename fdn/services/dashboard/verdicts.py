@@ -1,149 +1,193 @@
-"""Judges nodes and services, lists what needs a person, and words the overview's sentence. Pure."""
+"""Shows the list of problems on the overview: the marks of rows, "Needs you", and the headline. Pure."""
 
 import collections
-from collections.abc import Iterable, Mapping, Sequence
+import re
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from fdn.registry.instance import Health, Instance, why_not
+from fdn.problems import Problem, ProblemList
+from fdn.registry.instance import Instance
 from fdn.runtime.ask_all import MissingAnswer
+from fdn.runtime.trends import counted
 from fdn.runtime.view import Member, NodeState
 
-__all__ = ("LEVELS", "needs_of", "node_row", "service_row", "status_of")
+__all__ = ("LEVELS", "ProblemMarks", "lost_instances", "needs_of", "node_row", "service_row", "status_of")
 
 LEVELS: Final = ("bad", "warn", "ok", "gone")  # the worst first
-_ERRORS_WARN: Final = 0.01
-_ERRORS_BAD: Final = 0.05
 _NEEDS_MAX: Final = 50
-_RECENT_S: Final = 300.0
+_BELOW_MAX: Final = 10
+_CAUSE_BEFORE_S: Final = 120.0  # between a change and the start of a problem that it may have caused
+_CAUSE_AFTER_S: Final = 10.0  # the start of a problem is known only to one sample
+_FIRST_START_S: Final = 60.0
+_THINGS: Final = {  # what the subject of a kind of problem names
+    "group": ("group_behind", "group_without_consumer", "dead_letters"),
+    "stream": ("stream_copies", "stream_majority"),
+    "queue": ("queue_backlog", "queue_failed_items"),
+    "lock": ("lock_held",),
+}
 _Rows = Mapping[str, Mapping[str, Any]]
+_Change = Mapping[str, Any]
 
 
-def node_row(member: Member, missing: MissingAnswer | None) -> dict[str, Any]:
-    """Judge a node by membership and by its answer in the last round."""
-    level, status, reason = "ok", member.status, ""
+class ProblemMarks:
+    """The worst problem of each node, service, stream, group, queue and lock."""
+
+    def __init__(self, problems: Iterable[Problem]) -> None:
+        self._worst: dict[tuple[str, str], Problem] = {}
+        for problem in sorted(problems, key=lambda it: it.level != "critical"):
+            things = [(thing, problem.subject) for thing, kinds in _THINGS.items() if problem.kind in kinds]
+            streams = [("stream", name.partition("/")[0]) for thing, name in things if thing == "group"]
+            for key in (("node", problem.node), ("service", problem.service), *things, *streams):
+                self._worst.setdefault(key, problem)
+
+    def of(self, thing: str, name: str) -> dict[str, str]:
+        """Return the level and the reason of a row, or nothing. The reason continues a sentence after the name."""
+        if (problem := self._worst.get((thing, name))) is None:
+            return {}
+        is_evidence = problem.kind in ("node_gone", "node_unwell") and "event loop" not in problem.sentence
+        reason = problem.reason if is_evidence else problem.sentence.removeprefix("service ").removeprefix(f"{name} ")
+        return {"level": "bad" if problem.level == "critical" else "warn", "reason": reason}
+
+    def others(self) -> dict[str, dict[str, str]]:
+        """Return the levels of the things that have pages of their own."""
+        return {it: {name: self.of(it, name)["level"] for thing, name in self._worst if thing == it} for it in _THINGS}
+
+
+def node_row(member: Member, missing: MissingAnswer | None, marks: ProblemMarks) -> dict[str, Any]:
+    """Describe a node by membership, by its answer in the last round, and by its worst problem."""
+    status, reason = member.status, ""
     if status != "alive":
-        level, reason = {"dead": "bad", "left": "gone"}.get(status, "warn"), member.reason
-    elif member.state in (NodeState.STALLED, NodeState.WEDGED):
-        level, reason = "bad" if member.state is NodeState.WEDGED else "warn", "its event loop is blocked"
-    elif not member.reachable:
-        level, status, reason = "warn", "unreachable", "the link to it is closed"
-    elif missing is not None and missing.reason == "silent":
-        level, status, reason = "warn", "silent", missing.detail
-    elif member.standing is not None and member.standing.problems:
-        level, reason = "warn", "; ".join(member.standing.problems.values())
+        reason = member.reason
+    elif not member.reachable and member.state is not NodeState.WEDGED:
+        status = "unreachable"
     elif member.state is NodeState.DRAINING:
         reason = "it drains"
     elif missing is not None:
-        reason = f"it sent no figures: {missing.detail}"
+        status, reason = "silent" if missing.reason == "silent" else status, f"it sent no figures: {missing.detail}"
     address = member.endpoints.get("coordination", "").partition("://")[2]
     role = member.standing.role if member.standing is not None and member.status == "alive" else ""
     return {
-        "level": level,
+        "level": "gone" if status in ("dead", "left") else "ok",
         "status": status,
         "reason": reason,
         "host": address.rpartition(":")[0] or address,
         "zone": member.tags.get("zone"),
         "role": role or None,
+    } | marks.of("node", member.name)
+
+
+def service_row(
+    name: str, instances: Sequence[Instance], lost: int, figures: Mapping[str, Any], marks: ProblemMarks
+) -> dict[str, Any]:
+    """Describe a service by its instances, its figures and its worst problem. `lost` instances ran on dead nodes."""
+    return {
+        "level": "ok" if instances else "gone",
+        "reason": "" if instances else "has no instance",
+        "up": sum(each.is_well for each in instances),
+        "instances": len(instances) + lost,
+        "versions": sorted({each.version for each in instances} - {""}),
+        **figures,
+        **marks.of("service", name),
     }
 
 
-def service_row(instances: Sequence[Instance], figures: Mapping[str, Any]) -> dict[str, Any]:
-    """Judge a service by its instances and its error share. The reason continues a sentence after the name."""
-    up, errors = sum(each.is_well for each in instances), figures["errors"]
-    ill = next((each for each in instances if not each.is_well or each.health is not Health.PASSING), None)
-    level, reason = "ok", ""
-    if not instances:
-        level, reason = ("bad", "is called, and has no instance") if errors else ("gone", "has no instance")
-    elif not up:
-        level, reason = "bad", "has no healthy instance"
-    elif errors >= _ERRORS_WARN:
-        level, reason = "bad" if errors >= _ERRORS_BAD else "warn", f"fails {100 * errors:.3g} % of calls"
-    elif ill is not None:
-        level, reason = "warn", f"is impaired on {ill.node_name}: {ill.note or why_not(ill) or 'a check warns'}"
-    versions = sorted({each.version for each in instances} - {""})
-    return {"level": level, "reason": reason, "up": up, "instances": len(instances), "versions": versions, **figures}
+def lost_instances(changes: Iterable[_Change], dead: Collection[str]) -> collections.Counter[str]:
+    """Count the instances of each service that ended with one of the `dead` nodes, and that no new one has replaced."""
+    lost: dict[str, list[str]] = collections.defaultdict(list)
+    for change in (each for each in changes if each["kind"] == "service"):
+        nodes, node = lost[change["subject"]], change["actor"]
+        if " is gone from " not in change["text"]:
+            if nodes and not change["cause"]:
+                nodes.remove(node if node in nodes else nodes[0])
+        elif change["cause"] == "its node is dead" and node not in nodes:
+            nodes.append(node)
+        elif change["cause"] != "its node is dead":
+            nodes.insert(0, node)  # the same node usually brings it back, which replaces no other instance
+    return collections.Counter({name: sum(node in dead for node in nodes) for name, nodes in lost.items()})
 
 
-def needs_of(me: str, nodes: _Rows, services: _Rows, alerts: Iterable[Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
-    """Return the alerts, and the faults that no alert covers yet, the worst first."""
+def needs_of(problems: Iterable[Problem]) -> dict[str, dict[str, Any]]:
+    """Return the problems that no other one explains and that are not silenced, in the order of the list."""
     needs: dict[str, dict[str, Any]] = {}
-    lost = {name: row for name, row in nodes.items() if row["status"] not in ("alive", "left")}
-    # The host of a process that has ended refuses connections. A partition answers nothing.
-    cut_off = [name for name, row in lost.items() if "refused" not in row["reason"] and "closed" not in row["reason"]]
-    if len(cut_off) > 1:
-        needs["partition"] = {
-            "level": "bad" if any(lost[name]["status"] == "dead" for name in cut_off) else "warn",
-            "title": f"{me} cannot reach {_listed(cut_off)}: a partition, or their hosts stand still",
-            "reason": "These nodes neither answer nor refuse connections.",
-            "look": f"fdn why {cut_off[0]}",
-        }
-    covered = {("node", name) for name in cut_off if needs}
-    for alert in (each for each in alerts if each["state"] != "pending"):
-        covered.add(("service", alert["service"]) if alert["service"] else ("node", alert["node"]))
-        if alert["under"] in needs:
-            needs[alert["under"]]["below"].append(alert["text"])
-        elif not alert["silenced"]:
-            is_critical = alert["severity"] == "critical" or services.get(alert["service"], {}).get("level") == "bad"
-            level = "bad" if is_critical and not alert["acked_by"] else "warn"
-            shared = {key: alert[key] for key in ("reason", "look", "since", "node", "service", "acked_by")}
-            needs[alert["id"]] = {"level": level, "title": alert["text"], "alert": alert["id"], "below": [], **shared}
-    for kind, rows in (("node", nodes), ("service", services)):
-        for name, row in rows.items():
-            if row["level"] in ("bad", "warn") and (kind, name) not in covered:
-                needs[f"{kind} {name}"] = {"level": row["level"], kind: name, **_worded(kind, name, row)}
-
-    def rank(key: str) -> tuple[int, bool, float]:
-        """Within a level, a partition explains the most, and failed calls matter more than a lost node."""
-        errors = services.get(needs[key].get("service", ""), {}).get("errors", 0.0)
-        return LEVELS.index(needs[key]["level"]), key != "partition", -errors
-
-    return {key: needs[key] for key in sorted(needs, key=rank)[:_NEEDS_MAX]}
+    for problem in (each for each in problems if not each.silenced):
+        if problem.under in needs:
+            needs[problem.under]["below"].append(problem.sentence)
+        elif len(needs) < _NEEDS_MAX:
+            shared = ("kind", "subject", "reason", "look", "numbers", "since", "node", "service", "acked_by")
+            needs[problem.id] = {
+                "order": len(needs),
+                "level": "bad" if problem.level == "critical" and not problem.acked_by else "warn",
+                "title": _title(problem),
+                "below": [],
+                **{key: getattr(problem, key) for key in shared},
+                **({"alert": problem.id} if problem.alert else {}),
+            }
+    for below in (need["below"] for need in needs.values() if len(need["below"]) > _BELOW_MAX):
+        below[_BELOW_MAX:] = [f"and {len(below) - _BELOW_MAX} more"]
+    return needs
 
 
-def status_of(
-    needs: _Rows, nodes: _Rows, services: _Rows, changes: Sequence[Mapping[str, Any]], now: float
-) -> dict[str, Any]:
-    """Return the cluster's level, and one sentence with its worst fault and a recent change that may explain it."""
-    if not needs:
-        node_levels, service_levels = (
-            collections.Counter(row["level"] for row in rows.values()) for rows in (nodes, services)
-        )
-        if faults := sum((node_levels + service_levels)[level] for level in ("bad", "warn")):
-            return {"level": "warn", "sentence": f"Silenced alerts cover {_counted(faults, 'fault')}."}
-        counts = f"{_counted(node_levels['ok'], 'node')}, {_counted(service_levels['ok'], 'service')}"
+def status_of(found: ProblemList, nodes: _Rows, services: _Rows, changes: Sequence[_Change]) -> dict[str, Any]:
+    """Return the cluster's level, and one sentence with its worst problem and a change that may have caused it."""
+    roots = [each for each in found if not (each.silenced or each.under)]
+    if not roots:
+        if found:
+            return {"level": "warn", "sentence": f"Silenced alerts cover {counted(len(found), 'fault')}."}
+        if not found.collected_at:
+            return {"level": "ok", "sentence": "The nodes are being asked for their figures."}
+        well_nodes, well_services = (sum(row["level"] == "ok" for row in rows.values()) for rows in (nodes, services))
+        counts = f"{counted(well_nodes, 'node')}, {counted(well_services, 'service')}"
         return {"level": "ok", "sentence": f"All is well: {counts}."}
-    worst = next(iter(needs.values()))
-    clauses = [worst["title"].rstrip(".")]
-    related = [
-        change
-        for change in (changes if worst.get("service") else ())
-        if now - change["at"] < _RECENT_S
-        and (change["kind"] == "config" or (change["kind"], change["subject"]) == ("service", worst["service"]))
-    ]
-    if services.get(worst.get("service", ""), {}).get("up"):  # a rollout ends with the old instance's departure
-        related = [change for change in related if " is gone from " not in change["text"]] or related
-    if related:
-        clauses.append(f"last change: {related[-1]['text']}")
-    if len(needs) > 1:
-        clauses.append(f"{'at least ' * (len(needs) == _NEEDS_MAX)}{_counted(len(needs) - 1, 'more problem')}")
-    return {"level": worst["level"], "sentence": "; ".join(clauses) + "."}
+    worst, *others = roots
+    told = [worst, *(each for each in others if each.kind == "retry_storm" and each.service == worst.service)]
+    clauses = [_title(each).rstrip(".") for each in told]
+    if change := _possible_cause(worst, changes, services):
+        clauses.append(f"last change: {change['text']}")
+    if more := len(roots) - len(told):
+        clauses.append(f"{'at least ' * bool(found.omitted)}{counted(more, 'more problem')}")
+    level = "bad" if worst.level == "critical" and not worst.acked_by else "warn"
+    return {"level": level, "sentence": "; ".join(clauses) + "."}
 
 
-def _worded(kind: str, name: str, row: Mapping[str, Any]) -> dict[str, str]:
-    if kind == "service":
-        return {
-            "title": f"{name} {row['reason']}",
-            "reason": f"{row['up']} of {row['instances']} instances pass their checks.",
-            "look": f"fdn {'errors' if row['errors'] else 'why'} {name}",
-        }
-    title = f"{name}: {row['reason']}" if row["status"] == "alive" else f"{name} is {row['status']}"
-    return {"title": title, "reason": row["reason"], "look": f"fdn why {name}"}
+def _title(problem: Problem) -> str:
+    """Return a notified problem in the words of its notification. Otherwise a node's name comes first."""
+    return problem.sentence if problem.alert == "firing" else problem.sentence.removeprefix("node ")
 
 
-def _listed(names: Sequence[str]) -> str:
-    last = names[-1] if len(names) <= 4 else f"{len(names) - 3} more nodes"
-    return f"{', '.join(names[:-1][:3])} and {last}"
+def _possible_cause(problem: Problem, changes: Sequence[_Change], services: Collection[str]) -> _Change | None:
+    """Return the last change that came shortly before a service's problem, and that changed what the service runs."""
+    service, found = problem.service, None
+    versions: set[str] = set()
+    builds: dict[str, str] = {}  # the checksums of each node's code and settings
+    rebuilt: set[str] = set()
+    for change in changes if service else ():
+        text, age_s, is_cause = change["text"], problem.since - change["at"], False
+        if change["kind"] == "deployment" and " started: " in text:
+            build, node = text.partition(" started: ")[2], change["subject"]
+            (rebuilt.add if builds.get(node, build) != build else rebuilt.discard)(node)
+            builds[node] = build
+        elif change["kind"] == "config":
+            is_cause = _may_affect(change, service, services)
+        elif (change["kind"], change["subject"]) == ("service", service) and problem.node in ("", change["actor"]):
+            if " is gone from " in text:
+                is_cause = problem.kind == "service_gone"
+            else:
+                version = text.partition(" is up on ")[0].removeprefix(service)
+                is_new = version not in versions and (bool(versions) or (bool(version) and age_s < _FIRST_START_S))
+                is_cause = problem.kind != "service_gone" and (is_new or change["actor"] in rebuilt)
+                versions.add(version)
+        if is_cause and -_CAUSE_AFTER_S <= age_s <= _CAUSE_BEFORE_S:
+            found = change
+        elif found is not None and found["kind"] == change["kind"] == "config" and _is_undoing(change) and age_s > 0:
+            found = None
+    return found
 
 
-def _counted(count: int, noun: str) -> str:
-    return f"{count:,} {noun}{'s' * (count != 1)}"
+def _may_affect(change: _Change, service: str, services: Collection[str]) -> bool:
+    """Whether a change of the configuration sets a value that is not another service's alone."""
+    paths = [set(path.split(".")) for path in re.findall(r"([\w.-]+) = ", change["text"])]
+    return not _is_undoing(change) and any(service in path or not path.intersection(services) for path in paths)
+
+
+def _is_undoing(change: _Change) -> bool:
+    return " is reverted: " in change["text"] or change["cause"].startswith("rollback to release")

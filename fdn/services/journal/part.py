@@ -53,6 +53,11 @@ class JournalPart(Part):
             self._file = file
             kernel.journal.on_written = self._on_written
 
+    async def leave(self) -> None:
+        if self._file is not None:  # the next run then knows that this one did not crash
+            name = self.kernel.identity.name
+            self.kernel.journal.write("member", name, f"{name} left", actor=name, key=f"{name} left")
+
     async def close(self) -> None:
         file, self._file = self._file, None
         if self._saving is not None:

@@ -214,13 +214,15 @@ class MetricsPart(Part):
             handed = newest_within([*self._departed.held, own], _HANDED_BYTES_MAX, since)
             await self.ask_all(ADOPT, handed, members=[heir.node], timeout_s=_HAND_OVER_S)
 
-    async def _ask_data_plane(self) -> None:
+    async def _ask_data_plane(self, *, samples_problems: bool = False) -> None:
         async def there() -> None:
             stats = await self.kernel.node.stats()
             parts = [await self.kernel.load(it.name) for it in PARTS if it.readings and it.name in stats.parts]
             if measuring := [part.measure() for part in parts if hasattr(part, "measure")]:
                 await asyncio.wait([asyncio.gather(*measuring, return_exceptions=True)], timeout=_PATIENCE_S / 2)
                 stats = await self.kernel.node.stats()
+            if samples_problems:
+                await self.kernel.problems("data")
             services = self.kernel.node.registry.services()
             self._data, self._data_plane = data_readings(stats, services), stats.data
             self._services = {*services, *(self._services if len(self._services) < _SERVICES_REMEMBERED_MAX else ())}
@@ -260,7 +262,8 @@ class MetricsPart(Part):
     async def _store(self) -> None:
         history = self._history
         assert history is not None
-        await self._ask_data_plane()
+        await self._ask_data_plane(samples_problems=True)
+        await self.kernel.problems("control")  # parts sample their backlogs here, so a first look finds a trend
         async with self._storing:  # queries do not wait for the disk
             async with self._collecting:
                 totals = await self._collect(MetricsQuery(), ends_interval=True)

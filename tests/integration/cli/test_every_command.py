@@ -91,6 +91,7 @@ PLANS = {
     "alerts silence": Plan(("n2", "--for", "1m"), missing=("nobody", "--end")),
     "alerts test": Plan(),
     "alerts history": Plan(),
+    "problems": Plan(),
     "metrics ls": Plan(missing=("nobody",)),
     "metrics query": Plan(("fdn_swim_members",), missing=("nobody",)),
     "metrics export": Plan(missing=("nobody",)),

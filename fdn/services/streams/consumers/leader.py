@@ -1,13 +1,17 @@
 """Answers the requests of readers and operators on the leader of one stream."""
 
 import asyncio
+import functools
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from fdn.errors import BadRequest, Conflict, NotFound, Overloaded
 from fdn.messages.subjects import valid_pattern, valid_queue
+from fdn.problems import Problem
 from fdn.runtime.request_fields import read
+from fdn.services.streams.consumers.backlogs import GroupWatch
 from fdn.services.streams.consumers.event import mentions
 from fdn.services.streams.consumers.group import DurableGroup, GroupPosition
 from fdn.services.streams.consumers.host import GroupHost, answer_bytes_max
@@ -39,12 +43,22 @@ class LedGroups:
         self._store = store = GroupStore(led, self._settings.dead_bytes_max)
         groups = store.restore(kernel.loop.time())
         self.hosts = {name: GroupHost(name, group, led, store, kernel) for name, group in groups.items()}
+        self._began = kernel.loop.time()
+        self._watches: dict[GroupHost, GroupWatch] = {}
         led.on_commit.append(self._on_commit)
 
     def close(self) -> None:
         """End the groups' activity."""
         for host in self.hosts.values():
             host.close()
+
+    def problems(self) -> Iterator[Problem]:
+        """Take a sample of each group, and judge it."""
+        now, wall = self._kernel.loop.time(), self._kernel.wall()
+        self._watches = {host: self._watches.get(host) or GroupWatch(self._began) for host in self.hosts.values()}
+        for host, watch in self._watches.items():
+            letter = functools.partial(self._store.letter, host.name)
+            yield from watch.problems(host.describe(), host.dead_sequences(), letter, now, wall)
 
     async def answer(self, verb: str, payload: Any) -> Any:
         """Answer the request `fdn.stream.VERB` with plain values."""

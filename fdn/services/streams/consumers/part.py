@@ -119,7 +119,7 @@ class ConsumersPart(Part):
     def problems(self) -> Iterable[Problem]:
         failed = (each for each in self._failed.values() if each._is_declared or not each._is_noticed)
         found = (_problem_of(each, self.kernel.identity.name) for each in (*failed, *self._subscriptions))
-        return list(filter(None, found))
+        return [*filter(None, found), *(each for groups in self._led.values() for each in groups.problems())]
 
     async def answer(self, name: str, payload: Any) -> Any:
         work = self._ask(name, payload, 2 * POLL_S)

@@ -30,7 +30,7 @@ async def test_real_calls_raise_one_alert_for_the_cause_and_one_for_a_slow_insta
             cluster[1].serve(name, lambda: None)
         await cluster.advance(5)
         assert hook.told() == ["error_budget:stock", "instance_worse:search@n2"]
-        assert hook.requests[0][2]["dependants"] == ["orders fails 100.0% of its calls"]
+        assert hook.requests[0][2]["dependants"][0].startswith("orders fails 100.0% of its calls in the last ")
         cluster.kill("n2")
         await cluster.advance(15)
         assert (await states(cluster[0]))["instance_worse:search@n2"] == "unknown"

@@ -35,10 +35,28 @@ def test_an_alert_that_outlasts_its_silence_or_its_cause_is_told_then():
     ledger.silence(AlertSilence("*:a", 200), 90, 1)
     with pytest.raises(Overloaded):
         ledger.silence(AlertSilence("other", 200), 90, 1)
-    assert due(update(ledger, 100, below, found("a"))) == []
-    assert [each.subject for each in ledger.listed()] == ["a", "b"]
+    assert due(update(ledger, 100, found("a"))) == []
     assert due(update(ledger, 200, below, found("a"))) == ["firing a"]
-    assert due(update(update(ledger, 210, below), 270, below)) == ["firing a", "resolved a", "firing b"]
+    assert [each.subject for each in ledger.listed()] == ["a", "b"]
+    assert due(update(ledger, 210, below)) == ["firing a"]  # a dependant recovers a moment after its cause
+    assert due(update(ledger, 270, below)) == ["firing a", "resolved a", "firing b"]
+
+
+@pytest.mark.parametrize("state", ["silenced", "acknowledged", "over", "far from firing"])
+def test_a_cause_that_reaches_nobody_hides_no_new_outage(state):
+    cause = found("a", hold_s=1800 * (state == "far from firing"))
+    ledger = firing(cause)
+    if state == "silenced":
+        ledger.silence(AlertSilence("a", 900), 101, 1)
+    elif state == "acknowledged":
+        ledger.acknowledge("a", "ann", "", 101, close=False)
+    update(ledger, 110, *[cause] * (state != "over"), found("b", causes=["node_gone:a"]))
+    assert "firing b" in due(ledger)
+
+
+def test_an_alert_that_is_over_says_so_at_once_and_ranks_last():
+    ledger = update(firing(found("a"), found("b")), 110, found("b"))
+    assert [each.text for each in ledger.listed()] == ["b is broken", "node a is no longer gone"]
 
 
 def test_a_circle_of_causes_is_told_once():

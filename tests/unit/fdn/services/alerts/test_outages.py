@@ -20,19 +20,19 @@ def view_of(statuses, **leader):
 )
 def test_consensus_is_in_danger_without_a_spare_voter(alive, dead, subjects):
     view = view_of(["alive"] * alive + ["dead"] * dead, voters=tuple(map(str, range(alive + dead))))
-    assert [each.alert.subject for each in consensus_dangers(view, "", 0)] == subjects
+    assert [each.subject for each in consensus_dangers(view, "", 0)] == subjects
 
 
 def test_a_reported_problem_is_an_alert():
     [found] = consensus_dangers(view_of(["alive"], voters=("0",), problems={"storage": "the disk failed"}), "", 0)
-    assert (found.alert.id, found.alert.reason) == ("consensus:storage@n0", "the disk failed")
+    assert (found.id, found.reason) == ("consensus:storage@n0", "the disk failed")
 
 
 def test_a_node_that_left_or_was_replaced_is_not_gone():
     view = view_of(["alive", "left", "dead", "suspect"])
     view.members["old"] = Member("old", "n0", "dead", (1, 0), {}, {})
     view.members["9"] = Member("9", "n9", "alive", (1, 0), {}, {}, state="wedged")
-    assert [each.alert.subject for each in gone_nodes(members_by_name(view), 0)] == ["n2", "n9"]
+    assert [each.subject for each in gone_nodes(members_by_name(view), 0)] == ["n2", "n9"]
 
 
 @virtual

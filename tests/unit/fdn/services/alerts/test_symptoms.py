@@ -1,5 +1,6 @@
 import pytest
 
+from fdn.services.alerts.ledger import finding_of
 from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.symptoms import symptoms
 from fdn.services.alerts.vitals import CallBatch, Exhaustion, ServiceErrors, Vitals
@@ -24,7 +25,7 @@ def judge(vitals):
 )
 def test_the_budget_burns_over_two_windows(calls, errors, burns):
     both = [ServiceErrors("shop", side, [(calls, each) for each in errors]) for side in ("in", "out")]
-    assert len(judge([Vitals(both)])) == burns
+    assert any(each.level == "critical" and each.hold_s <= 5 for each in judge([Vitals(both)])) == burns
 
 
 @pytest.mark.parametrize(
@@ -41,10 +42,11 @@ def test_the_budget_burns_over_two_windows(calls, errors, burns):
 )
 def test_an_instance_beside_its_siblings(batches, worse):
     found = judge(Vitals(batches={"shop.buy": CallBatch("shop", 100, *each)}) for each in batches)
-    assert [each.alert.node for each in found] == worse
+    assert [each.node for each in found] == worse
 
 
 def test_nodes_on_one_disk_share_one_notification():
-    ledger = firing(*judge([Vitals(resources={"disk": Exhaustion(90, 100, 590, "host:1")})] * 3))
+    problems = judge([Vitals(resources={"disk": Exhaustion(90, 100, 590, "host:1")})] * 3)
+    ledger = firing(*(finding_of(each, 0) for each in problems))
     [told] = [each for each in ledger.history.values() if each.due]
     assert (told.alert.text, len(told.dependants)) == ("n0 will run out of disk in about 10m", 2)

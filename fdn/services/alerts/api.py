@@ -1,0 +1,65 @@
+"""`node.problems` and `client.problems`: read and follow the cluster's list of problems."""
+
+from collections.abc import AsyncIterator
+from typing import Annotated, Final
+
+import msgspec
+
+from fdn.durations import Duration, to_seconds
+from fdn.errors import DeadlineExceeded, Unreachable
+from fdn.handle import Handle
+from fdn.parts import ADMIN
+from fdn.port import Port, Request, request
+from fdn.problems import ProblemList
+
+__all__ = ("ListProblems", "ProblemReader")
+
+_WAIT_MAX_S: Final = 10.0
+_FAILURES_MAX: Final = 5
+
+
+@request("fdn.alerts.problems", ADMIN)
+class ListProblems(Request[ProblemList]):
+    """Asks for the list of problems.
+
+    Attributes:
+        wait_s: How long to wait for new evidence if the node's evidence is old.
+        evaluate: Whether to start the evaluation of alerts in a cluster without a notifier.
+    """
+
+    wait_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] = 4.0
+    evaluate: bool = False
+
+
+class ProblemReader(Handle):
+    """The list of problems that the overview, `fdn doctor` and the alerts show."""
+
+    def __init__(self, port: Port) -> None:
+        self._port = port
+
+    async def ls(self, *, timeout: Duration | None = None) -> ProblemList:
+        """Return what is wrong now, the worst first. The result is false while all is well."""
+        wait_s = min(_WAIT_MAX_S, 0.8 * self._port.node_timeout_s(to_seconds("timeout", timeout)))
+        return await self._port.ask(ListProblems(wait_s), timeout)
+
+    async def watch(self, *, interval: Duration = 1.0) -> AsyncIterator[ProblemList]:
+        """Yield the list now, and again whenever a problem begins, ends, or changes its level, cause or alert.
+
+        New figures alone yield nothing. A slow reader gets the latest list, and misses the lists in between.
+
+        Raises:
+            Unreachable: The node has stopped, or five requests in a row have failed.
+        """
+        interval_s, known, failures = to_seconds("interval", interval, required=True), None, 0
+        while True:
+            try:
+                found, failures = await self.ls(), 0
+            except (Unreachable, DeadlineExceeded):
+                if (failures := failures + 1) == _FAILURES_MAX or known is None:
+                    raise
+            else:
+                shape = {(it.id, it.level, it.under, it.alert, it.acked_by, it.silenced) for it in found}
+                if shape != known:
+                    known = shape
+                    yield found
+            await self._port.sleep(interval_s)

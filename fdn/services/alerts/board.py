@@ -1,0 +1,189 @@
+"""The cluster's list of problems, as this node makes it from its view and from the members' vitals.
+
+The members hold all evidence, so any node makes the same list, also while the notifier is away. A request starts a
+round of questions if the last round is old; nothing runs without a reader.
+"""
+
+import asyncio
+import contextlib
+import contextvars
+import math
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from fdn.errors import Error
+from fdn.problems import Problem, ProblemList
+from fdn.runtime.part import Part
+from fdn.runtime.view import View
+from fdn.services.alerts import outages
+from fdn.services.alerts.listing import AlertStanding, listed, merged
+from fdn.services.alerts.roles import succession
+from fdn.services.alerts.settings import AlertSettings
+from fdn.services.alerts.symptoms import symptoms
+from fdn.services.alerts.vitals import Vitals
+
+__all__ = ("ProblemBoard",)
+
+_TIMEOUT_S: Final = 2.0
+_INTERVAL_S: Final = 1.0
+_MEMBERS_PER_S: Final = 100
+_STALE_S: Final = 3.0  # beyond the interval, after which a reader waits for the next round
+_WITNESSES: Final = 5
+_JUST_LOST_S: Final = 45.0  # for which calls that were sent to a dead member still fail
+_ELECTION_S: Final = 1.5  # for which a missing leader is no problem yet
+_RESTART_S: Final = 30.0  # for which a voter that has left in order is not missed
+_PROBLEMS_MAX: Final = 500
+
+
+class ProblemBoard:
+    """Makes the list for readers and for the notifier, on the control plane's loop.
+
+    Attributes:
+        vitals: The answers of the last round, by member name.
+        missing: The members without an answer in the last round, each with the reason.
+    """
+
+    def __init__(
+        self, part: Part, settings: AlertSettings, compute: Callable[[Callable[[], Any]], Coroutine[Any, Any, Any]]
+    ) -> None:
+        self._part = part
+        self._kernel = part.kernel
+        self._settings = settings
+        self._compute = compute
+        self._now = part.kernel.host.loop.time
+        self._standing = AlertStanding()
+        self._services: dict[str, tuple[str, ...]] = {}  # in a cluster where no node evaluates alerts
+        self._rounds: dict[str, asyncio.Task[None]] = {}
+        self._ended_at = {"vitals": -math.inf, "alerts": -math.inf}
+        self._reported: list[Problem] = []
+        self._silent: dict[str, str] = {}
+        self._instances: tuple[View | None, dict[str, list[Any]]] = None, {}
+        self._since: dict[str, float] = {}
+        self._judged_at = -math.inf
+        self._collected_at = 0.0
+        self.vitals: dict[str, Vitals] = {}
+        self.missing: dict[str, str] = {}
+
+    async def ls(self, wait_s: float, *, evaluates: bool) -> ProblemList:
+        """Return the list. If the evidence is old, wait up to `wait_s` for new evidence.
+
+        Args:
+            evaluates: Whether to start the evaluation of alerts in a cluster without a notifier.
+        """
+        ends_at = self._now() + wait_s
+        await self._refresh(ends_at, evaluates=evaluates)
+        found, is_open = self._list()
+        if is_open and ends_at - self._now() > _ELECTION_S + _INTERVAL_S:  # a second look dates what the first found
+            await asyncio.sleep(_ELECTION_S)
+            self._ended_at["vitals"] = -math.inf
+            await self._refresh(ends_at, evaluates=evaluates)
+            found, _ = self._list()
+        return ProblemList(found[:_PROBLEMS_MAX], len(found[_PROBLEMS_MAX:]), self.missing, self._collected_at)
+
+    async def close(self) -> None:
+        """End the rounds under way."""
+        for task in self._rounds.values():
+            task.cancel()
+        await asyncio.gather(*self._rounds.values(), return_exceptions=True)
+
+    def instances(self) -> dict[str, list[Any]]:
+        """Return the instances in this node's view, by service."""
+        if (view := self._kernel.control.last_view) is not self._instances[0]:
+            self._instances = view, outages.instances_in(view)
+        return self._instances[1]
+
+    def recalled_services(self) -> dict[str, tuple[str, ...]]:
+        """Return the last host of each service that this node's journal knows."""
+        return {it.subject: (it.actor,) for it in self._kernel.journal.recent(("service",), 0.0)}
+
+    async def read_vitals(self, services: Sequence[str]) -> None:
+        """Ask the living members for their vitals, and judge the answers."""
+        kernel, members = self._kernel, outages.members_by_name(self._kernel.control.last_view)
+        living = sorted(it.node for it in members.values() if it.status == "alive")
+        query = {"services": sorted({*services, *self.instances()}), "witnesses": living[:_WITNESSES]}
+        asked = await self._part.ask_all("fdn.alerts.vitals", query, members=living, timeout_s=_TIMEOUT_S)
+        dead = {it.node: name for name, it in members.items() if it.status == "dead"}
+        just_lost = [
+            dead[node] for node, age_s in kernel.control.gone_s().items() if node in dead and age_s < _JUST_LOST_S
+        ]
+
+        def judge() -> tuple[dict[str, Vitals], list[Problem]]:
+            vitals = {}
+            for name, answer in asked.answers.items():
+                with contextlib.suppress(msgspec.ValidationError):
+                    vitals[name] = msgspec.convert(answer, Vitals)
+            reported = [replace(it, sources=(name,)) for name, each in vitals.items() for it in each.problems]
+            return vitals, merged([*symptoms(vitals, self._settings, kernel.wall(), just_lost), *reported])
+
+        self.vitals, self._reported = await self._compute(judge)
+        self._silent = {name: why.detail for name, why in asked.missing.items() if why.reason == "silent"}
+        absent = {
+            name: "dead" if it.status == "dead" else "silent" for name, it in members.items() if it.status != "left"
+        }
+        absent |= dict.fromkeys(asked.answers, "failed") | {name: why.reason for name, why in asked.missing.items()}
+        self.missing = {name: why for name, why in absent.items() if name not in self.vitals and why != "left"}
+        self._collected_at, self._ended_at["vitals"] = kernel.wall(), self._now()
+
+    def judge(self, services: Mapping[str, Sequence[str]], alerting: Mapping[str, str], gone_s: float) -> list[Problem]:
+        """Return the problems of the present view and of the last vitals. See `outages.gone_services`."""
+        kernel, view, now = self._kernel, self._kernel.control.last_view, self._kernel.wall()
+        members, instances, consensus = outages.members_by_name(view), self.instances(), kernel.consensus.awake
+        here = {name for name, member in members.items() if member.status in ("alive", "suspect")}
+        found = merged(
+            [
+                *outages.consensus_dangers(view, consensus.why_not() if consensus else "", self._settings.gone_s),
+                *outages.gone_services(services, alerting, members, instances, self.vitals, gone_s),
+                *(each for each in self._reported if not each.sources or here.intersection(each.sources)),
+                *outages.gone_nodes(members, gone_s),
+                *outages.unwell_nodes(members, self._silent),
+                *outages.impaired_services(members, instances),
+            ]
+        )
+        # After a pause without readers, a problem with a known id may be a new one.
+        known = self._since if self._now() - self._judged_at < 2 * self._settings.interval_s + _STALE_S else {}
+        ages_s = kernel.control.gone_s()
+        died = {f"node_gone:{name}": now - ages_s[it.node] for name, it in members.items() if it.node in ages_s}
+        self._since = {it.id: known.get(it.id) or it.since or died.get(it.id, now) for it in found}
+        self._judged_at = self._now()
+        return [replace(each, since=self._since[each.id]) for each in found]
+
+    def _list(self) -> tuple[list[Problem], bool]:
+        """Return the list, and whether a second look a moment later could add to it."""
+        standing, now = self._standing, self._kernel.wall()
+        if (services := standing.services) is None:
+            services = self._services = self._services or self.recalled_services()
+            outages.remember_services(services, self.instances(), standing.gone_services)
+        found = self.judge(services, standing.gone_services, self._settings.gone_s)
+        has_dead = any(each.kind == "node_gone" for each in found)
+        settle_s = {"consensus:majority": _ELECTION_S, "consensus:margin": 0.0 if has_dead else _RESTART_S}
+        shown = [each for each in found if now - each.since >= settle_s.get(each.id, -math.inf)]
+        is_electing = any(each.id == "consensus:majority" and each not in shown for each in found)
+        return listed(shown, standing), is_electing or any(each.is_cold for each in self.vitals.values())
+
+    async def _refresh(self, ends_at: float, *, evaluates: bool) -> None:
+        interval_s = max(_INTERVAL_S, len(self._kernel.control.last_view.members) / _MEMBERS_PER_S)
+        late = []
+        for name in ("alerts", "vitals"):
+            age_s = self._now() - self._ended_at[name]
+            if age_s >= interval_s and (name not in self._rounds or self._rounds[name].done()):
+                services = self._standing.services or self._services or self.recalled_services()
+                work = self._read_alerts(evaluates=evaluates) if name == "alerts" else self.read_vitals(list(services))
+                self._rounds[name] = asyncio.create_task(work, name="fdn-problems", context=contextvars.Context())
+            late += [self._rounds[name]] if age_s > interval_s + _STALE_S else []
+        # A young round is worth a moment, so that a reader who asks once a second is not a second behind.
+        under_way = late or [task for task in self._rounds.values() if not task.done()]
+        if under_way:
+            await asyncio.wait(under_way, timeout=min(ends_at - self._now(), math.inf if late else 0.2))
+
+    async def _read_alerts(self, *, evaluates: bool) -> None:
+        control = self._kernel.control
+        if not evaluates and not succession(self._part.records(control.last_view)):
+            self._standing = AlertStanding()
+        else:
+            with contextlib.suppress(Error, msgspec.ValidationError):  # an alert that cannot be read is not resolved
+                answer = await control.requests.answer_here("fdn.alerts.ls", {"with_services": True})
+                self._standing = msgspec.convert(answer, AlertStanding)
+        self._ended_at["alerts"] = self._now()

@@ -1,0 +1,110 @@
+"""Makes one list out of the reported problems and the alerts: merged, grouped by cause, the worst first. Pure."""
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from fdn.problems import Problem
+from fdn.services.alerts.ledger import Alert, AlertSilence
+
+__all__ = ("AlertStanding", "listed", "merged")
+
+_LEVELS: Final = ("critical", "warning", "notice")
+_FIRST: Final = ("partition", "crash_loop", "error_budget", "node_gone", "service_gone")  # within one level
+_SOURCES_MAX: Final = 10
+
+
+class AlertStanding(msgspec.Struct):
+    """What the list takes from the answer to `fdn.alerts.ls`. An earlier release sends no `services`."""
+
+    alerts: list[Alert] = []
+    silences: list[AlertSilence] = []
+    closed: list[str] = []
+    services: dict[str, tuple[str, ...]] | None = None
+
+    @property
+    def gone_services(self) -> dict[str, str]:
+        """The reason of each service whose alert `service_gone` is open."""
+        return {each.service: each.reason for each in self.alerts if each.name == "service_gone"}
+
+
+def merged(reports: Iterable[Problem]) -> list[Problem]:
+    """Return one problem for each id: the worst report, with the earliest start and with all sources."""
+    found: dict[str, Problem] = {}
+    for report in reports:
+        if (known := found.setdefault(report.id, report)) is not report:
+            worst = min(known, report, key=lambda it: (_LEVELS.index(it.level), -next(iter(it.numbers.values()), 0)))
+            since = min(filter(None, (known.since, report.since)), default=0.0)
+            sources = tuple(sorted({*known.sources, *report.sources})[:_SOURCES_MAX])
+            found[report.id] = replace(worst, since=since, sources=sources)
+    return list(found.values())
+
+
+def listed(problems: Iterable[Problem], standing: AlertStanding) -> list[Problem]:
+    """Add the alerts of rules and the operators' marks. Each problem is followed by the problems that it explains."""
+    alerts = {each.id: each for each in standing.alerts}
+    of_rules = [_of_rule(it) for it in standing.alerts if (it.is_rule or it.id == "overflow") and _is_shown(it)]
+    found = {}
+    for problem in (*of_rules, *problems):
+        if problem.id not in standing.closed:
+            alert = alerts.get(problem.id)
+            named = Alert(problem.id, problem.kind, problem.subject, node=problem.node, service=problem.service)
+            marks = {"alert": alert.state, "acked_by": alert.acked_by} if alert else {}
+            since = min(problem.since, alert.since) if alert and not alert.absent_since else problem.since
+            silenced = any(named.matches(each.match) for each in standing.silences)
+            found[problem.id] = replace(problem, since=since, silenced=silenced, **marks)
+    roots = _roots(found)
+
+    def order(problem: Problem) -> tuple[object, ...]:
+        root = found[roots[problem.id]]
+        level = max(_LEVELS.index(root.level), bool(root.acked_by))
+        rank = _FIRST.index(root.kind) if root.kind in _FIRST else len(_FIRST)
+        share = root.numbers.get("error_share", 0.0) if root.kind == "error_budget" else 0.0
+        return root.silenced, level, rank, -round(share, 1), root.since, root.id, root is not problem, problem.id
+
+    ordered = sorted(found.values(), key=order)
+    return [each if roots[each.id] == each.id else replace(each, under=roots[each.id]) for each in ordered]
+
+
+def _roots(found: dict[str, Problem]) -> dict[str, str]:
+    parents: dict[str, str] = {}
+
+    def root_of(key: str) -> str:
+        while key in parents:
+            key = parents[key]
+        return key
+
+    # In a circle of dependencies, the oldest problem is visited last and stays on top.
+    for problem in sorted(found.values(), key=lambda it: (it.since, it.id), reverse=True):
+        for cause in filter(None, map(found.get, problem.causes)):
+            hides = (cause.silenced and not problem.silenced) or _LEVELS.index(cause.level) > _LEVELS.index(
+                problem.level
+            )
+            if not hides and root_of(cause.id) != problem.id:
+                parents[problem.id] = cause.id
+                break
+    return {key: root_of(key) for key in found}
+
+
+def _is_shown(alert: Alert) -> bool:
+    return alert.state == "unknown" or (alert.state == "firing" and not alert.absent_since)
+
+
+def _of_rule(alert: Alert) -> Problem:
+    is_unknown = alert.state == "unknown"
+    return Problem(
+        kind=alert.name,
+        subject=alert.subject,
+        level="critical" if alert.severity == "critical" and not is_unknown else "warning",
+        sentence=f"the evidence for {alert.id} is gone" if is_unknown else alert.text,
+        reason=f"its last report was: {alert.text}" if is_unknown else alert.reason,
+        look=alert.look,
+        numbers={} if is_unknown else alert.numbers,
+        since=alert.since,
+        node=alert.node,
+        service=alert.service,
+        sources=alert.sources,
+        of_rule=True,
+    )

@@ -1,0 +1,133 @@
+"""Faults that come and go, counted from a member's own records: crashes, stalls, elections, dropped events. Pure."""
+
+import collections
+import itertools
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
+
+from fdn.problems import Problem
+from fdn.runtime.journal import AFTER_CRASH, AFTER_SILENCE, JournalEntry
+from fdn.runtime.stall_watch import Stall
+from fdn.runtime.trends import Samples, counted, is_recurring, rough_duration
+from fdn.services.alerts.trends import GAP_MAX_S
+from fdn.units import format_duration
+
+__all__ = ("MEMORY_S", "DroppedEvents", "crash_loops", "leader_changes", "loop_stalls")
+
+MEMORY_S: Final = 900.0  # of crashes; Kubernetes waits up to five minutes before a restart
+
+_CRASHES_MIN: Final = 3
+_QUIET_S: Final = 30.0
+_ELECTIONS_MIN: Final = 4
+_ELECTIONS_S: Final = 300.0
+_HANDOVER_S: Final = 15.0  # between a change of the leader and the departure or start that explains it
+_STALLS_MIN: Final = 4
+_STALLS_S: Final = 120.0
+_LONG_STALLS_S: Final = 10.0  # in all, for stalls that are further apart
+_DROPS_S: Final = 30.0
+
+
+def crash_loops(me: str, entries: Sequence[JournalEntry], members: int, now: float) -> Iterator[Problem]:
+    """Find the members that crash again and again, or that are declared dead and return without a restart."""
+    crashes, silences = collections.defaultdict(list), collections.defaultdict(list)
+    for entry in entries:
+        if entry.kind == "member" and entry.cause in (AFTER_CRASH, AFTER_SILENCE):
+            (crashes if entry.cause == AFTER_CRASH else silences)[entry.subject].append(entry.at)
+    own = [it for it in entries if it.subject == me and it.kind in ("deployment", "member") and it.actor == me]
+    crashes[me] = [after.at for before, after in itertools.pairwise(own) if before.kind == after.kind == "deployment"]
+    flapping = {name: times for name, times in silences.items() if is_recurring(times, now, _CRASHES_MIN, _QUIET_S)}
+    for name, times in crashes.items():
+        if is_recurring(times, now, _CRASHES_MIN, _QUIET_S):
+            what, reason = "crashed and restarted", "its process ends without leaving, as when it is killed for memory"
+            yield _repeated("crash_loop", name, what, reason, times, now, "crashes")
+    for name, times in flapping.items() if 2 * len(flapping) <= members else ():  # otherwise this member is cut off
+        what, reason = "was declared dead and returned", "its process runs on, so its host or its network pauses"
+        yield _repeated("node_flapping", name, what, reason, times, now, "deaths")
+
+
+def _repeated(kind: str, name: str, what: str, reason: str, times: list[float], now: float, unit: str) -> Problem:
+    span_s = now - times[0]
+    return Problem(
+        kind=kind,
+        subject=name,
+        level="critical" if kind == "crash_loop" else "warning",
+        sentence=f"{name} {what} {len(times)} times in the last {rough_duration(span_s)}",
+        reason=reason,
+        look=f"fdn {'why' if kind == 'node_flapping' else 'journal'} {name}",
+        numbers={unit: len(times), "window_s": round(span_s, 1)},
+        since=times[0],
+        node=name,
+    )
+
+
+def leader_changes(entries: Sequence[JournalEntry], now: float) -> Iterator[Problem]:
+    """Find repeated changes of the leader. A change around an orderly departure or this node's start does not count."""
+    planned = [it.at for it in entries if it.kind == "deployment" or it.text == f"{it.subject} left"]
+    terms = {it.text: it for it in entries if it.kind == "leader" and now - it.at < _ELECTIONS_S}
+    changes = [it for it in terms.values() if all(abs(it.at - at) > _HANDOVER_S for at in planned)]
+    if is_recurring(sorted(it.at for it in changes), now, _ELECTIONS_MIN, _QUIET_S):
+        span_s, leaders = now - changes[0].at, sorted({it.subject for it in changes})
+        yield Problem(
+            kind="leader_changes",
+            sentence=f"the leader of consensus changed {len(changes)} times in the last {rough_duration(span_s)}",
+            reason=f"writes and locks pause at each change; the leaders were {', '.join(leaders)}",
+            look="fdn journal --kind leader",
+            numbers={"changes": len(changes), "window_s": round(span_s, 1)},
+            since=changes[0].at,
+            causes=tuple(f"{kind}:{name}" for name in leaders for kind in ("crash_loop", "node_flapping")),
+        )
+
+
+def loop_stalls(me: str, stalls: Sequence[Stall], now: float) -> Iterator[Problem]:
+    """Find repeated stalls of this member's event loop. `now` is on the clock of the stalls."""
+    counted_stalls = [it for it in stalls if now - it.at < _STALLS_S]
+    if len(counted_stalls) < _STALLS_MIN:
+        counted_stalls = [it for it in stalls if now - it.at < MEMORY_S]
+        if sum(it.lag_s for it in counted_stalls) < _LONG_STALLS_S:
+            return
+    if is_recurring([it.at for it in counted_stalls], now, _STALLS_MIN, _QUIET_S / 2):
+        span_s, longest_s = now - counted_stalls[0].at, max(it.lag_s for it in counted_stalls)
+        where = collections.Counter(it.where for it in counted_stalls).most_common(1)[0][0]
+        yield Problem(
+            kind="loop_stalls",
+            subject=me,
+            sentence=f"the event loop of {me} was blocked {len(counted_stalls)} times "
+            f"in the last {rough_duration(span_s)}",
+            reason=f"for up to {format_duration(longest_s)}, mostly at {where or 'an unknown place'}",
+            look=f"fdn logs {me}",
+            numbers={"stalls": len(counted_stalls), "longest_s": longest_s, "window_s": round(span_s, 1)},
+            node=me,
+        )
+
+
+class DroppedEvents:
+    """The events that a member's full subscriptions have dropped, by pattern."""
+
+    def __init__(self, me: str, began: float) -> None:
+        self._me = me
+        self._sampled_at = began
+        self._samples: dict[str, Samples] = {}
+
+    def judge(self, totals: Mapping[str, int], now: float) -> Iterator[Problem]:
+        """Take the totals of the subscriptions that have dropped any event, and report the recent drops."""
+        known = self._samples if now - self._sampled_at <= GAP_MAX_S else None
+        self._samples = {pattern: (known or {}).get(pattern) or Samples(_DROPS_S) for pattern in totals}
+        before, self._sampled_at = self._sampled_at, now
+        for pattern, samples in self._samples.items():
+            if known is not None and not samples.times:
+                samples.add(before, 0)
+            samples.add(now, totals[pattern])
+            dropped, span_s = samples.rise(_DROPS_S)
+            if dropped > 0:
+                yield Problem(
+                    kind="events_dropped",
+                    subject=f"{pattern}@{self._me}",
+                    sentence=f"the subscription to {pattern} on {self._me} dropped {counted(dropped, 'event')} "
+                    f"in the last {rough_duration(span_s)}",
+                    reason="its reader is too slow; speed it up, raise `queue_max`, or choose the policy `block`",
+                    look=f"fdn metrics query fdn_events_dropped_total --where node={self._me} --last 10m --step 30s",
+                    numbers={"dropped_events": dropped, "window_s": round(span_s, 1)},
+                    node=self._me,
+                    hold_s=_DROPS_S / 2,
+                    causes=(f"loop_stalls:{self._me}",),
+                )

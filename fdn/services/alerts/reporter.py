@@ -1,0 +1,125 @@
+"""Answers `fdn.alerts.vitals` for this member, on the control plane's loop."""
+
+import asyncio
+import collections
+import contextlib
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from fdn.errors import Error
+from fdn.metrics.query import MetricSeries, MetricsQuery
+from fdn.problems import Problem
+from fdn.runtime.loop_call import run_on
+from fdn.services.alerts.recurrences import MEMORY_S, DroppedEvents, crash_loops, leader_changes, loop_stalls
+from fdn.services.alerts.settings import AlertSettings
+from fdn.services.alerts.trends import BURN_WINDOWS_S, GAP_MAX_S
+from fdn.services.alerts.vitals import HISTORY, Vitals, VitalsTracker, read_resources
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("VitalsReporter",)
+
+_PATIENCE_S: Final = 0.25  # for the user's loop; afterwards its parts report their last known problems
+_REUSE_S: Final = 0.5
+_BATCH_MIN_S: Final = 5.0
+_STEP_S: Final = 10.0
+_PROBLEMS_MAX: Final = 100
+_LEVELS: Final = ("critical", "warning", "notice")
+
+
+class VitalsReporter:
+    """Samples on request. Requests that arrive together share one sample.
+
+    Args:
+        compute: Runs blocking work where it delays no heartbeat.
+    """
+
+    def __init__(
+        self,
+        kernel: "Kernel",
+        settings: AlertSettings,
+        compute: Callable[[Callable[[], Any]], Coroutine[Any, Any, Any]],
+    ) -> None:
+        self._kernel = kernel
+        self._settings = settings
+        self._compute = compute
+        self._tracker = VitalsTracker(kernel.started_at, min(_BATCH_MIN_S, settings.worse_s / 4))
+        self._drops = DroppedEvents(kernel.identity.name, kernel.started_at)
+        self._of_data_plane: list[Problem] = []
+        self._sampling: asyncio.Task[Vitals] | None = None
+        self._services: frozenset[str] = frozenset()
+
+    async def report(self, services: frozenset[str], *, as_witness: bool) -> Vitals:
+        """Return this member's vitals. A witness adds what it has recorded about the other members."""
+        kernel, last = self._kernel, self._sampling
+        is_old = kernel.loop.time() - self._tracker.sampled_at >= min(_REUSE_S, self._settings.interval_s / 2)
+        if last is None or (last.done() and (is_old or not services <= self._services)):
+            self._services = services  # a disk that hangs holds one thread at most
+            last = self._sampling = asyncio.create_task(self._sample(services, is_first=last is None))
+        vitals = await asyncio.shield(last)
+        me, now = kernel.identity.name, kernel.wall()
+        entries = kernel.journal.recent(("member", "deployment", "leader"), now - MEMORY_S)
+        repeats = [*crash_loops(me, entries, len(kernel.control.last_view.offers), now), *leader_changes(entries, now)]
+        found = vitals.problems + [each for each in repeats if as_witness or each.node == me]
+        return msgspec.structs.replace(vitals, problems=self._bounded(found))
+
+    def close(self) -> None:
+        """End the sample under way."""
+        if self._sampling is not None:
+            self._sampling.cancel()
+
+    async def _sample(self, services: frozenset[str], *, is_first: bool) -> Vitals:
+        kernel = self._kernel
+        with contextlib.suppress(TimeoutError, RuntimeError):  # the loop is blocked, or has ended
+            self._of_data_plane = await run_on(kernel.loop, self._read_data_plane, _PATIENCE_S)
+        has_gap = is_first or kernel.loop.time() - self._tracker.sampled_at > GAP_MAX_S
+        history = await self._read_history() if has_gap else []
+
+        def sample() -> Vitals:
+            resources = read_resources(kernel.settings.data_dir, self._settings.memory_bytes_max)
+            meters, callees = kernel.recorder.meters(), kernel.dispatcher.callees()
+            return self._tracker.sample(kernel.loop.time(), meters, resources, services, callees, history)
+
+        vitals: Vitals = await self._compute(sample)
+        stalls = loop_stalls(kernel.identity.name, kernel.control.stalls, kernel.host.loop.time())
+        vitals.problems = [*self._of_data_plane, *await kernel.problems("control"), *stalls]
+        return vitals
+
+    async def _read_data_plane(self) -> list[Problem]:
+        kernel, dropped = self._kernel, collections.Counter[str]()
+        if (consumers := kernel.started("consumers")) is not None:
+            with contextlib.suppress(Error, TimeoutError):  # the last lag counts while a stream waits for its disk
+                await asyncio.wait_for(consumers.measure(), _PATIENCE_S / 2)
+        for subscription in kernel.events.subscriptions():
+            if subscription.dropped:
+                dropped[subscription.pattern] += subscription.dropped
+        return [*await kernel.problems("data"), *self._drops.judge(dropped, kernel.loop.time())]
+
+    async def _read_history(self) -> list[MetricSeries]:
+        """Read the longest window from the history of metrics, if there is one. Times are on the loop's clock."""
+        kernel = self._kernel
+        if (metrics := kernel.started("metrics")) is None:
+            return []
+        try:
+            found: list[MetricSeries] = await metrics.read(
+                MetricsQuery(list(HISTORY), last_s=BURN_WINDOWS_S[-1], step_s=_STEP_S, members=[kernel.identity.node])
+            )
+        except Error:  # too many series; the windows then begin now
+            return []
+        offset_s = kernel.loop.time() - kernel.wall()
+        for series in found:
+            for point in series.points:
+                point.at += offset_s
+        return found if any(len(series.points) > 1 for series in found) else []
+
+    def _bounded(self, problems: list[Problem]) -> list[Problem]:
+        if len(problems) <= _PROBLEMS_MAX:
+            return problems
+        me, ordered = self._kernel.identity.name, sorted(problems, key=lambda it: _LEVELS.index(it.level))
+        cut = ordered[_PROBLEMS_MAX:]
+        text = f"{me} has {len(cut):,} more problems: {', '.join(sorted({it.kind for it in cut}))}"
+        more = Problem(kind="more", subject=me, level="notice", sentence=text, numbers={"problems": len(cut)})
+        return [*ordered[:_PROBLEMS_MAX], more]

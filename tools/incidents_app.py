@@ -1,0 +1,177 @@
+"""The apps of `soak incidents`: a shop with faults to plant, and an edge that loads it and keeps the truth."""
+
+import asyncio
+import collections
+import contextlib
+import itertools
+import os
+import resource
+import time
+from collections.abc import AsyncIterator
+from typing import Final
+
+import fdn
+
+__all__ = ("edge", "shop")
+
+_ORDERS_PER_S: Final = 20
+_EVENT_EVERY: Final = 4  # orders
+_JOB_EVERY: Final = 10  # orders
+_LEAK_BYTES: Final = 2 * 2**20  # a second
+_LEAK_BYTES_MAX: Final = 300 * 2**20
+_LEAK_DESCRIPTORS: Final = 6  # a second
+_SPARE_DESCRIPTORS: Final = 600
+
+shop = fdn.App("shop")
+edge = fdn.App("edge")
+_planted: set[str] = set()
+_counts: collections.Counter[str] = collections.Counter()
+_orders: collections.deque[tuple[float, bool]] = collections.deque(maxlen=600 * _ORDERS_PER_S)
+_leaked: list[bytes] = []
+_opened: list[int] = []
+
+
+class Payments(fdn.Config):
+    """The bad release points `bank` at a host that fails seven calls in ten."""
+
+    bank: str = "primary"
+
+
+def plant(faults: list[str]) -> None:
+    """Replace this node's faults."""
+    if "descriptor_leak" in set(faults) - _planted:
+        limit = len(os.listdir("/proc/self/fd")) + _SPARE_DESCRIPTORS
+        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+    _planted.clear()
+    _planted.update(faults)
+    _leaked.clear()
+    while _opened:
+        os.close(_opened.pop())
+
+
+def counts() -> dict[str, int]:
+    """Return this node's own count of events and jobs."""
+    return dict(_counts)
+
+
+for _app in (shop, edge):
+    _app.service("plant")(plant)
+    _app.service("counts")(counts)
+
+
+@shop.service("orders")
+async def orders(number: int, node: fdn.Node) -> None:
+    """Reserve and pay."""
+    await node.call("stock", number)
+    await node.call("payments", number, retry=2 if "retry_storm" in _planted else None)
+
+
+@shop.service("stock")
+def stock(number: int) -> None:
+    """Fail every second order while the database is away."""
+    if "dependency_raises" in _planted and number % 2:
+        raise ConnectionError("the database does not answer")
+
+
+@shop.service("payments")
+async def payments(number: int, node: fdn.Node) -> None:
+    """Take 20 ms, or 400 ms on a slow instance."""
+    await asyncio.sleep(0.4 if "slow" in _planted else 0.02)
+    if node.config(Payments).now.bank != "primary" and number % 10 < 7:
+        raise ConnectionError("the bank does not answer")
+    if "retry_storm" in _planted and number % 20 in (0, 2, 4, 7, 9, 11, 13, 15, 18):
+        raise fdn.Overloaded("the bank is busy")
+
+
+@shop.subscribe("orders.placed", durable="billing", concurrency=1)
+async def bill(number: int) -> None:
+    """Take 3 s an event while the consumer is slow."""
+    if "consumer_behind" in _planted:
+        await asyncio.sleep(3)
+    _counts["billed"] += 1
+
+
+@shop.subscribe("orders.placed", durable="mail", retries=0)
+def mail(number: int) -> None:
+    """Fail every event while the template is missing."""
+    if "dead_letters" in _planted:
+        raise KeyError("template")
+
+
+@shop.every(1.0)
+def leak() -> None:
+    """Leak memory or descriptors, and stop just short of the limit."""
+    if "memory_leak" in _planted and len(_leaked) * _LEAK_BYTES < _LEAK_BYTES_MAX:
+        _leaked.append(b"x" * _LEAK_BYTES)
+    if "descriptor_leak" in _planted and len(_opened) < 0.95 * _SPARE_DESCRIPTORS:
+        _opened.extend(os.open(os.devnull, os.O_RDONLY) for _ in range(_LEAK_DESCRIPTORS))
+
+
+@shop.every(3.0)
+def block() -> None:
+    """Block the event loop for a second."""
+    if "blocked_loop" in _planted:
+        time.sleep(1)
+
+
+@shop.lifespan
+async def work(node: fdn.Node) -> AsyncIterator[None]:
+    """Take jobs from the queue."""
+
+    async def take_jobs() -> None:
+        while await asyncio.sleep(0.2 if "queue_grows" in _planted else 0, True):
+            if "queue_grows" not in _planted:
+                with contextlib.suppress(fdn.Error):
+                    async with node.queue("invoices"):
+                        _counts["invoiced"] += 1
+
+    node.config(Payments)
+    task = asyncio.create_task(take_jobs())
+    yield
+    task.cancel()
+
+
+@edge.service("truth")
+def truth(start: float, end: float) -> float | None:
+    """Return the failed share of the orders that ended in a period."""
+    outcomes = [failed for at, failed in _orders if start <= at <= end]
+    return sum(outcomes) / len(outcomes) if outcomes else None
+
+
+@edge.lifespan
+async def load(node: fdn.Node) -> AsyncIterator[None]:
+    """Send orders at a constant rate once `load` is planted, with events and jobs, and use a lock."""
+
+    async def order(number: int) -> None:
+        failed = True
+        with contextlib.suppress(fdn.Error):
+            await node.call("orders", number)
+            failed = False
+        _orders.append((time.time(), failed))
+        with contextlib.suppress(fdn.Error):
+            if number % _EVENT_EVERY == 0:
+                await node.publish("orders.placed", number)
+                _counts["published"] += 1
+            if number % _JOB_EVERY == 0:
+                await node.queue("invoices").put(str(number))
+                _counts["queued"] += 1
+
+    async def send() -> None:
+        began, running = time.monotonic(), set[asyncio.Task[None]]()
+        for number in itertools.count():
+            await asyncio.sleep(began + number / _ORDERS_PER_S - time.monotonic())
+            if "load" in _planted and "traffic_stops" not in _planted:
+                running.add(task := asyncio.create_task(order(number)))
+                task.add_done_callback(running.discard)
+
+    async def close_books() -> None:
+        while await asyncio.sleep(2, True):
+            with contextlib.suppress(fdn.Error):
+                async with node.lock("books"):
+                    while "lock_held" in _planted:  # noqa: ASYNC110
+                        await asyncio.sleep(0.5)
+
+    tasks = [asyncio.create_task(send()), asyncio.create_task(close_books())]
+    yield
+    for task in tasks:
+        task.cancel()
