@@ -3,11 +3,13 @@
 import contextlib
 import inspect
 import math
+import sys
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fdn.declarations import AppContents, Declared, DeclaredSubscription, DeclaredTimer
+from fdn.dry_run import check_service, check_subscription, check_timer
 from fdn.durations import Duration, to_seconds
 from fdn.errors import ConfigError
 from fdn.events.handlers import OrderedBy
@@ -36,6 +38,9 @@ class App(AppContents):
     """A group of services, subscriptions, timers and lifespans.
 
     Run it with `fdn.Node(app)`, `app.run()` or `fdn run MODULE:APP`.
+
+    A decorator raises `ConfigError` if its declaration cannot work, or if a node already runs with this app. In a
+    notebook, running a cell again replaces its services, subscriptions and timers.
 
     Args:
         name: A human-readable name.
@@ -100,9 +105,17 @@ class App(AppContents):
         def declare(target: T) -> T:
             valid_retries(retries, target)
             can = tuple(capabilities)
-            self.services.append(
-                Declared(name, target, version, can, concurrency, mailbox_max, threads, description, looking, retries)
+            service = Declared(
+                name, target, version, can, concurrency, mailbox_max, threads, description, looking, retries
             )
+            self._check_unused(f"the service {name!r}", f"serve it with node.serve({name!r}, ...)")
+            check_service(service)
+            kept = [it for it in self.services if it.name != name or not _is_rerun(it.target, target)]
+            if any(it.name == name for it in kept):
+                raise ConfigError(
+                    f"the app {self.name!r} declares the service {name!r} twice", hint="give each service its own name"
+                )
+            self.services[:] = [*kept, service]
             return target
 
         return declare
@@ -139,11 +152,13 @@ class App(AppContents):
             count = subscription_retries(retries, handler, durable)
             is_durable = durable or since is not None or backoff is not None
             durability = {"durable": durable, "since": since, "backoff": backoff} if is_durable else None
-            self.subscriptions.append(
-                DeclaredSubscription(
-                    pattern, handler, queue, policy, queue_max, concurrency, ordered_by, count, durability
-                )
+            wish = DeclaredSubscription(
+                pattern, handler, queue, policy, queue_max, concurrency, ordered_by, count, durability
             )
+            self._check_unused(f"the handler of {pattern}", f"call node.subscribe({pattern!r}, handler)")
+            check_subscription(wish)
+            kept = [it for it in self.subscriptions if it.pattern != pattern or not _is_rerun(it.handler, handler)]
+            self.subscriptions[:] = [*kept, wish]
             return handler
 
         return declare
@@ -177,6 +192,7 @@ class App(AppContents):
         stream = checked_stream(
             name, {"subjects": subjects} | {key: it for key, it in options.items() if it is not None}
         )
+        self._check_unused(f"the stream {name}", "call node.streams.create")
         if self.streams.setdefault(name, stream) != stream:
             raise ConfigError(f"the app {self.name!r} declares the stream {name} twice", hint="keep one declaration")
 
@@ -230,7 +246,10 @@ class App(AppContents):
 
         def declare(handler: H) -> H:
             name = str(getattr(handler, "__qualname__", handler))
-            self.timers.append(DeclaredTimer(name, handler, schedule, jitter_s, at_once, singleton))
+            timer = DeclaredTimer(name, handler, schedule, jitter_s, at_once, singleton)
+            self._check_unused(f"the timer {name}")
+            check_timer(timer)
+            self.timers[:] = [*(it for it in self.timers if not _is_rerun(it.handler, handler)), timer]
             return handler
 
         return declare
@@ -269,6 +288,7 @@ class App(AppContents):
                 raise ConfigError(
                     f"lifespan {function.__qualname__} takes {signature}", hint="expected one argument, the node"
                 ) from None
+        self._check_unused("a lifespan")
         is_generator = inspect.isasyncgenfunction(function)
         self.lifespans.append(contextlib.asynccontextmanager(function) if is_generator else function)  # type: ignore[arg-type]
         return function
@@ -285,6 +305,29 @@ class App(AppContents):
         from fdn.running import run  # here, so that declaring an app does not import the node
 
         run(self, **settings)
+
+    def _check_unused(self, what: str, instead: str = "") -> None:
+        if self._read_by:
+            raise ConfigError(
+                f"{what} is declared too late: node {self._read_by[0]} has already started with the app {self.name!r}",
+                hint="declare it before the start, or stop that node first" + (instead and f", or {instead}"),
+            )
+
+
+def _is_rerun(old: Any, new: Any) -> bool:
+    """Return whether `new` redefines `old` at the top level of a notebook or an interactive session."""
+    if old is new or not all(inspect.isclass(it) or inspect.isfunction(it) for it in (old, new)):
+        return False
+    one, other = (getattr(it, "__code__", None) for it in (old, new))
+    if one and other and one.co_filename == other.co_filename and one.co_firstlineno != other.co_firstlineno:
+        return False  # two functions of one cell
+    name, is_interactive = new.__qualname__, not hasattr(sys.modules.get(new.__module__), "__file__")
+    return (
+        is_interactive
+        and (old.__module__, old.__qualname__) == (new.__module__, name)
+        and name != "_"
+        and "<" not in name
+    )
 
 
 def _bare(decorator: str, example: str, given: object) -> ConfigError:

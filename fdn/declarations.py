@@ -1,7 +1,7 @@
 """The contents of an app, as data. A node reads them; `fdn.app` adds the decorators and `run`."""
 
 import dataclasses
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
@@ -76,10 +76,20 @@ class AppContents:
         self.lifespans: list[Callable[[Any], AbstractAsyncContextManager[Any]]] = []
         self.interceptors = list(interceptors)
         self.observers = list(observers)
+        self._read_by: list[str] = []  # the running nodes that have read the declarations
 
     def __repr__(self) -> str:
         services, patterns = [each.name for each in self.services], [each.pattern for each in self.subscriptions]
         return f"<App {self.name!r} services={services} subscriptions={patterns} timers={len(self.timers)}>"
+
+    def _in_use(self, node: str) -> Callable[[], Awaitable[None]]:
+        """Refuse further declarations, which `node` would never see. Return the function that ends this."""
+
+        async def release() -> None:
+            self._read_by.remove(node)
+
+        self._read_by.append(node)
+        return release
 
 
 def with_streams(settings: Settings, apps: Sequence[AppContents]) -> Settings:

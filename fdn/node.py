@@ -13,6 +13,7 @@ import random
 import time
 import weakref
 from collections.abc import Callable, Collection, Mapping, Sequence
+from pathlib import Path
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, Unpack
 
@@ -36,7 +37,7 @@ from fdn.registry.description import Description
 from fdn.runtime.address_watch import AddressWatch
 from fdn.runtime.binding import advertised, bind_all
 from fdn.runtime.facts import DrainStageEnded
-from fdn.runtime.fork import detach_loop
+from fdn.runtime.fork import detach_loop, drop_inherited
 from fdn.runtime.hand_over import PendingMove, RetireReport
 from fdn.runtime.identity import establish
 from fdn.settings import Settings
@@ -133,6 +134,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         self._starting: asyncio.Task[Any] | None = None
         self._conflict: Error | None = None  # another process has this node's identity
         self._stopping: asyncio.Task[None] | None = None
+        self._bound: tuple[str, ...] = ()
         self._guard.on_fork = self._disown
         self._shut_verbs()
 
@@ -176,6 +178,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             self._open_requests()
             self._open_events()
             bound = await bind_all(self.settings, self._host, self._control, self._data)
+            self._bound = tuple(bound.values())
             self._endpoints = advertised(bound, self.settings)
             self._closers.append(AddressWatch((*bound.values(), *self._endpoints.values()), self._loop).close)
             await self._open()
@@ -399,6 +402,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
                 await self._add_declared()
             if consumers := self._parts.get("consumers"):
                 await consumers.check_declared()
+            self._closers += [app._in_use(self.name) for app in self._apps]
             await self._own_services.start(_SETTLE_S)
             self._announcer.is_offering = True
             if self._apps:
@@ -568,10 +572,16 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         return self._conflict or self._lifespans.broken
 
     def _disown(self) -> None:
-        """In a forked child: what was inherited is neither used nor closed, but the lock of the data directory."""
+        """In a forked child: use nothing that was inherited, and give up the sockets and locks."""
         self._shut_verbs()
         if self._state not in ("new", "stopped"):
             detach_loop(self._loop)
+            folder, audit_file = self.settings.data_dir, self.settings.audit_file
+            drop_inherited(
+                (*self._bound, self.http, self.dns),
+                (it for member in self._view.members.values() for it in member.endpoints.values()),
+                (*(Path(folder).glob("*/lock") if folder else ()), *([Path(audit_file)] if audit_file else ())),
+            )
         if self._identity is not None:
             self._identity.release()  # our copy of it; the parent still holds its own
 

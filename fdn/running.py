@@ -28,6 +28,7 @@ from fdn.exits import run_loop
 from fdn.log_limit import LogLimit
 from fdn.node import Node
 from fdn.own_process import settle_process
+from fdn.runtime.fork import ForkGuard
 from fdn.stop_signals import StopSignals, ignore_sigterm_at_exit
 
 if TYPE_CHECKING:
@@ -96,6 +97,12 @@ def _check_place() -> None:
         raise Error("App.run() takes signals, which only the main thread can", hint="use `fdn.sync.Node` in a thread")
 
 
+def _hand_back_signals(former: Sequence[tuple[int, Any]]) -> None:
+    """In a forked child: SIGTERM ends it again. Ctrl-C reaches all children, which work on for the drain."""
+    for number, handler in former:
+        signal.signal(number, (lambda number, frame: None) if number == signal.SIGINT else handler or signal.SIG_DFL)
+
+
 class _Process:
     """The life of one process around one node."""
 
@@ -116,6 +123,8 @@ class _Process:
     async def run(self) -> int:
         self._loop = asyncio.get_running_loop()
         former = self._take_signals()
+        guard = ForkGuard("the process")
+        guard.on_fork = lambda: _hand_back_signals(former)
         self._starting = asyncio.create_task(self._node.start())
         try:
             await asyncio.wait([self._starting])
@@ -128,6 +137,7 @@ class _Process:
             finally:
                 await self._node.stop()
         finally:
+            guard.on_fork = lambda: None
             for number, handler in former:
                 signal.signal(number, handler)
         return 0

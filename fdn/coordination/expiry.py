@@ -115,6 +115,16 @@ class Sweeper:
             self._heap = sorted((at, key) for key, at in self._due.items())
         self._arm()
 
+    def idle_s(self) -> float:
+        """Return the seconds until the next key expires."""
+        return min(self._due.values(), default=math.inf) - self._loop.time()
+
+    def skip(self, seconds: float) -> None:
+        """Let `seconds` of each key's lifetime pass at once, in a test."""
+        self._due = {key: at - seconds for key, at in self._due.items()}
+        self._heap = sorted((at, key) for key, at in self._due.items())
+        self._arm()
+
     def _scan(self) -> None:
         self._due.clear()
         start = ""

@@ -85,6 +85,7 @@ class ConsensusMember:
         retries: Gives failed queue items back to their workers.
         leases: On which its locks stand.
         group: This node's copy of the log, if it holds one.
+        sweeper: Deletes expired keys, if this node holds the log.
     """
 
     def __init__(
@@ -104,7 +105,7 @@ class ConsensusMember:
         self._rng = rng
         self._boottime = boottime
         self._wall = wall
-        self._sweeper: Sweeper | None = None
+        self.sweeper: Sweeper | None = None
         self._me = NodeId(consensus.identity.node)
         self._leader = ""  # as others say
         self._term = 0
@@ -194,8 +195,8 @@ class ConsensusMember:
         self._closed = True
         if self._founding_timer is not None:
             self._founding_timer.cancel()
-        if self._sweeper is not None:
-            self._sweeper.close()
+        if self.sweeper is not None:
+            self.sweeper.close()
         await self._copy.close()
         await self.retries.close()
         await self.requester.close()
@@ -492,7 +493,7 @@ class ConsensusMember:
             self._consensus, group, self._loop, self._detours.send, self._is_witness, self._stand_soon
         )
         self._rollback.start(is_new=opened.is_new)
-        self._sweeper = Sweeper(group, self.requester, self._loop, self._wall, lambda: group.known_leader == self._me)
+        self.sweeper = Sweeper(group, self.requester, self._loop, self._wall, lambda: group.known_leader == self._me)
         group.start(state)
         self._stand()
 
@@ -503,8 +504,8 @@ class ConsensusMember:
     def _on_applied(self) -> None:
         if self._responder is not None:
             self._responder.on_applied()
-        if self._sweeper is not None:
-            self._sweeper.on_applied()
+        if self.sweeper is not None:
+            self.sweeper.on_applied()
         if self._teller is not None and self.group is not None:
             self._teller.on_applied(bool(self._copiers) and self.group.known_leader == self._me)
 

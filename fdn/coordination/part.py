@@ -44,6 +44,13 @@ class ConsensusPart(Part):
     async def close(self) -> None:
         await self._member.close()
 
+    def idle_s(self) -> float:
+        return super().idle_s() if self._member.sweeper is None else self._member.sweeper.idle_s()
+
+    def skip(self, seconds: float) -> None:
+        if self._member.sweeper is not None:
+            self._member.sweeper.skip(seconds)
+
     def on_view(self, view: View) -> None:
         self._member.on_view()
 

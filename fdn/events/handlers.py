@@ -30,7 +30,7 @@ from fdn.messages.receipt import attempt_of
 from fdn.runtime.data_plane import Ticket
 from fdn.transports.wire.envelope import Envelope
 
-__all__ = ("HandledSubscription", "OrderedBy")
+__all__ = ("HandledSubscription", "OrderedBy", "key_function")
 
 _copy_context = contextvars.copy_context
 _UNLIMITED = 2**62  # the events' own queue is the bound; there is at most one turn for each
@@ -140,7 +140,7 @@ class HandledSubscription(Subscription[Any]):
         self._retries = retries
         if retries and not is_coroutine and intercept is None:
             self._intercept = _call  # a plain function waits for its retries on a worker
-        self._key_of = None if ordered_by is None else _key_function(ordered_by, self._signature, pattern)
+        self._key_of = None if ordered_by is None else key_function(ordered_by, self._signature, pattern)
         self._order: KeyOrder[_Turn] | None = None
         if self._key_of is not None and concurrency > 1:
             self._order = KeyOrder(events_max)
@@ -445,7 +445,8 @@ async def _awaited(intercept: Dispatch, incoming: Incoming) -> Any:
     return await intercept(incoming)  # a coroutine, whatever an interceptor returns
 
 
-def _key_function(ordered_by: OrderedBy, signature: Signature, pattern: str) -> Callable[..., Hashable]:
+def key_function(ordered_by: OrderedBy, signature: Signature, pattern: str) -> Callable[..., Hashable]:
+    """Return the function that finds an event's key in its handler's arguments, or raise `ConfigError`."""
     if not isinstance(ordered_by, str):
         return ordered_by
     name = ordered_by

@@ -8,7 +8,7 @@ from typing import Any
 
 from fdn.errors import ConfigError
 
-__all__ = ("given",)
+__all__ = ("given", "wants")
 
 
 def given(target: Any, givens: Mapping[type, object]) -> Any:
@@ -27,6 +27,28 @@ def given(target: Any, givens: Mapping[type, object]) -> Any:
     if inspect.isclass(target):
         return _made(target, givens)
     return _bound(target, givens) if inspect.isroutine(target) else target
+
+
+def wants(what: str, handler: Callable[..., Any], kinds: typing.Collection[type]) -> dict[str, type]:
+    """Which parameters of a handler want which of `kinds`, by their annotations.
+
+    Raises:
+        ConfigError: It takes a parameter that wants none of them, and has no default.
+    """
+    try:
+        hints = typing.get_type_hints(handler)
+        parameters = inspect.signature(handler).parameters
+    except (TypeError, NameError, ValueError) as error:
+        raise ConfigError(
+            f"{what} cannot be read: {error}", hint="import the types that its annotations name"
+        ) from error
+    wanted = {name: hints[name] for name in parameters if hints.get(name) in kinds}
+    for name, parameter in parameters.items():
+        named = parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY)
+        if not named or (name not in wanted and parameter.default is parameter.empty):
+            names = " or ".join(sorted(f"fdn.{kind.__name__}" for kind in kinds))
+            raise ConfigError(f"{what} takes {parameter}, which fdn cannot supply", hint=f"annotate it as {names}")
+    return wanted
 
 
 def _made(target: type, givens: Mapping[type, object]) -> Any:

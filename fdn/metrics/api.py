@@ -1,9 +1,11 @@
 """`node.metrics`: a program's own counters, gauges and histograms, and queries over the cluster."""
 
 import math
+import os
 import re
 import threading
 import time
+import weakref
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 
@@ -12,6 +14,7 @@ import msgspec
 from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, ConfigError, Overloaded
 from fdn.handle import Handle
+from fdn.metrics.forked import orphan_class
 from fdn.metrics.histogram import HistogramMetric
 from fdn.metrics.query import MetricsQuery, MetricsResult
 from fdn.metrics.readings import MetricKind, MetricValues, Readings
@@ -105,6 +108,7 @@ class GaugeMetric:
 
 
 M = TypeVar("M", CounterMetric, GaugeMetric, HistogramMetric)
+_families: "weakref.WeakSet[MetricFamily[Any]]" = weakref.WeakSet()
 _CLASSES: Final[Mapping[str, Any]] = {"counter": CounterMetric, "gauge": GaugeMetric, "histogram": HistogramMetric}
 
 
@@ -118,6 +122,8 @@ class MetricFamily(Generic[M]):
         self._labels = labels
         self._series_max = series_max
         self._series: dict[tuple[str, ...], M] = {}
+        self._class = _CLASSES[kind]
+        _families.add(self)
 
     def __repr__(self) -> str:
         return f"<{self._kind} family {self._name!r} labels={self._labels}>"
@@ -153,7 +159,7 @@ class MetricFamily(Generic[M]):
                 f"and refuses {dict(zip(self._labels, key, strict=True))}",
                 hint="keep ids and other unbounded values out of labels, or raise metrics.series_max",
             )
-        return self._series.setdefault(key, _CLASSES[self._kind](self._name))
+        return self._series.setdefault(key, self._class(self._name))
 
     def _read(self, restart: bool) -> MetricValues:
         values = MetricValues(self._kind, {}, self._help)
@@ -165,6 +171,16 @@ class MetricFamily(Generic[M]):
                 if low <= high and not low == high == value:
                     values.ranges[labels] = low, high
         return values
+
+
+def _after_fork() -> None:
+    for family in list(_families):
+        family._class = orphan_class(_CLASSES[family._kind])
+        for metric in family._series.values():
+            metric.__class__ = family._class
+
+
+os.register_at_fork(after_in_child=_after_fork)
 
 
 class Metrics(Handle):

@@ -16,6 +16,7 @@ from typing import Any, Final
 from fdn._dataclass import dataclass
 from fdn.errors import ConfigError, Conflict, DeadlineExceeded, Error, from_wire
 from fdn.processes import leash
+from fdn.processes.spawning import spawn
 from fdn.transports.channel import Channel
 
 __all__ = ("DRIVER", "VIEWER", "ClusterPlan", "LocalCluster", "LocalNode", "describe_end", "start_error")
@@ -192,14 +193,13 @@ class LocalCluster:
         command = leash.command("fdn.cli", "node", "run", *self._arguments(node, seeds))
         log_size = node.log.stat().st_size
         with node.log.open("ab") as log:
-            node.process = await asyncio.create_subprocess_exec(
-                *command,
+            node.process = await spawn(
+                command,
                 # The other end of the leash, and nothing to read: the terminal is not for the nodes.
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=log,
                 env=_environment(os.environ),
-                start_new_session=True,
             )
         node.starts += 1
         assert node.process.stdout is not None

@@ -20,6 +20,7 @@ from fdn.errors import DeadlineExceeded, Error, from_wire
 from fdn.processes import leash
 from fdn.processes.cluster import describe_end
 from fdn.processes.interrupt import Interrupt
+from fdn.processes.spawning import spawn
 from fdn.processes.watching import SourceWatch, syntax_errors
 from fdn.transports.offload import offload
 
@@ -258,13 +259,12 @@ class WorkerProcesses:
         joins = [part for seed in seeds for part in ("--join", seed)] or ([] if self._order.looks else ["--alone"])
         worker.ready, worker.error = {}, None
         try:
-            worker.process = process = await asyncio.create_subprocess_exec(
-                *leash.command("fdn.cli", "--json", *worker.plan.arguments, *joins),
+            worker.process = process = await spawn(
+                leash.command("fdn.cli", "--json", *worker.plan.arguments, *joins),
                 # The other end of the leash, and nothing to read: the terminal is the parent's.
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=asyncio.subprocess.PIPE,
-                start_new_session=True,
                 limit=_LINE_BYTES_MAX,
             )
         except OSError as error:

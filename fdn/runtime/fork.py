@@ -1,18 +1,23 @@
 """Forking is allowed; using the node in the child is not.
 
 The child has neither the threads behind the sockets nor a right to them. What it inherits is marked, so that using it
-is a clear error, and nothing of it is closed or waited for when the child exits.
+is a clear error, and nothing of it is waited for when the child exits. The child gives up its copies of the node's
+sockets and locks, so that a killed node can start again while the child lives.
 """
 
 import asyncio
+import contextlib
 import os
 import select
+import socket
+import stat
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from pathlib import Path
 
 from fdn.errors import Error
 
-__all__ = ("ForkGuard", "detach_loop")
+__all__ = ("ForkGuard", "detach_loop", "drop_inherited")
 
 _guards: "weakref.WeakSet[ForkGuard]" = weakref.WeakSet()
 
@@ -53,6 +58,51 @@ def detach_loop(loop: asyncio.AbstractEventLoop) -> None:
         return  # another kind of loop or system; kqueue is not inherited
     with select.epoll() as empty:
         os.dup2(empty.fileno(), selector.fileno(), inheritable=False)
+
+
+def drop_inherited(listening: Iterable[str], peers: Iterable[str], locks: Iterable[Path]) -> None:
+    """In a child: give up a node's sockets and lock files. The parent keeps its own.
+
+    libzmq does not reveal its descriptors, so all open ones are examined. Each is replaced by `/dev/null`, because the
+    objects that own their numbers still exist.
+
+    Args:
+        listening: The node's own addresses. Their listeners and accepted connections are given up.
+        peers: The addresses of the other members. Connections to them are given up.
+        locks: The files that the node may have locked.
+    """
+    ports, remotes = {_host_port(each)[1] for each in listening}, {*map(_host_port, peers)}
+    files = set()
+    for path in locks:
+        with contextlib.suppress(OSError):
+            found = path.stat()
+            files.add((found.st_dev, found.st_ino))
+    with contextlib.suppress(OSError), open(os.devnull, "rb") as null:
+        for descriptor in map(int, os.listdir("/dev/fd")):
+            with contextlib.suppress(OSError):  # it is closed, or a socket without a peer
+                found = os.fstat(descriptor)
+                is_socket = stat.S_ISSOCK(found.st_mode)
+                if _is_ours(descriptor, ports, remotes) if is_socket else (found.st_dev, found.st_ino) in files:
+                    os.dup2(null.fileno(), descriptor, inheritable=False)
+
+
+def _is_ours(descriptor: int, ports: set[str], remotes: set[tuple[str, str]]) -> bool:
+    # The flag keeps Python from changing the blocking mode, which the parent shares.
+    found = socket.socket(type=socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0), fileno=descriptor)
+    try:
+        if found.family not in (socket.AF_INET, socket.AF_INET6):
+            return False
+        if str(found.getsockname()[1]) in ports:
+            return True
+        host, port, *_ = found.getpeername()
+        return (host.removeprefix("::ffff:"), str(port)) in remotes
+    finally:
+        found.detach()
+
+
+def _host_port(address: str) -> tuple[str, str]:
+    host, _, port = address.rpartition("//")[2].rstrip("/").rpartition(":")
+    return host.strip("[]"), port
 
 
 def _mark() -> None:

@@ -39,6 +39,13 @@ class Part:
     def on_ready(self) -> None:
         """Begin the part's own work. The node has joined, entered its lifespans and offered its services."""
 
+    def idle_s(self) -> float:
+        """Return the seconds until this part's next planned work, for `fdn.testing.Cluster.skip`. 0 means busy."""
+        return float("inf")
+
+    def skip(self, seconds: float) -> None:
+        """Move planned work `seconds` closer: a test's wall clock has jumped, and the loop's clock has not."""
+
     def on_view(self, view: "View") -> None:
         """Take the current members and their records: once after `start`, then after each change."""
 

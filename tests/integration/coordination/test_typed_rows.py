@@ -163,7 +163,7 @@ async def test_a_follower_deletes_the_keys_that_an_old_leader_leaves():
     async with Cluster(3) as cluster:
         await cluster[0].kv.put("k", "v")
         await cluster.advance(15)
-        sweeper: Sweeper = cluster[0]._consensus.awake._sweeper
+        sweeper: Sweeper = cluster[0]._consensus.awake.sweeper
         assert sweeper._leads()
         sweeper.close()
         await cluster[0].kv.put("k", "v", ttl=5)

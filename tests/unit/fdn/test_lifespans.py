@@ -125,7 +125,10 @@ async def test_an_error_of_ours_stays_what_it_is():
 async def test_an_app_that_cannot_be_served_leaves_what_was_entered():
     done: list[str] = []
     app = app_of("a", done)
-    app.service("broken")(lambda *rest: None)
+
+    @app.service("broken")
+    def broken(value: "Undefined") -> None: ...  # noqa: F821
+
     async with World() as world:
         with pytest.raises(fdn.ConfigError):
             await world.make("n1", app).start()

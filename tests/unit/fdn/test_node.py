@@ -529,10 +529,10 @@ async def test_a_service_that_cannot_be_served_fails_the_start():
     app = fdn.App()
 
     @app.service("bad")
-    def bad(*anything: int) -> None: ...
+    def bad(value: "Undefined") -> None: ...  # noqa: F821
 
     async with World() as world:
-        with pytest.raises(fdn.ConfigError, match="expected named parameters only"):
+        with pytest.raises(fdn.ConfigError, match="'Undefined' is not defined"):
             await world.make("n1", app).start()
         assert not world.network.listeners
 

@@ -2,11 +2,15 @@
 
 import asyncio
 import os
+import signal
+import subprocess
 import sys
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
+import fdn.sync
 from fdn.errors import Error
 from fdn.runtime.fork import ForkGuard, detach_loop
 
@@ -82,3 +86,33 @@ def test_a_child_that_closes_its_copy_of_the_loop_leaves_the_parents_awake():
         os.close(writer)
 
     asyncio.run(main())
+
+
+FORKS = """
+import asyncio, os, signal, sys, fdn
+from fdn.running import run_node
+
+async def fork(node):
+    await node.kv.put("k", "v", timeout=60)
+    if not os.fork():
+        print(os.getpid(), node.endpoint, flush=True)
+        sys.stdin.read()
+        os._exit(0)
+
+node = fdn.Node(name="n", data_dir=sys.argv[1])
+run_node(node, on_ready=lambda node: globals().update(task=asyncio.ensure_future(fork(node))))
+"""
+
+
+@pytest.mark.timeout(120)
+def test_a_killed_node_starts_again_while_its_forked_child_lives_and_sigterm_ends_the_child(tmp_path: Path):
+    command = [sys.executable, "-W", "ignore", "-c", FORKS, str(tmp_path)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as parent:
+        assert parent.stdout is not None
+        child, endpoint = parent.stdout.readline().split()
+        parent.kill()
+        parent.wait()
+        with fdn.sync.Node(name="n", data_dir=str(tmp_path), bind=endpoint) as node:
+            assert node.kv.get("k", returns=str, timeout=60) == "v"
+        os.kill(int(child), signal.SIGTERM)
+        assert not parent.stdout.read()  # the child held the pipe's other end

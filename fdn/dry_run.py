@@ -1,0 +1,94 @@
+"""Checks a declaration at its decorator with the code that a starting node runs, but without running user code.
+
+An annotation that names something not yet defined is left to the node's start.
+"""
+
+import contextlib
+import functools
+import inspect
+import sys
+import typing
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from fdn.context import Context
+from fdn.declarations import Declared, DeclaredSubscription, DeclaredTimer
+from fdn.errors import ConfigError
+from fdn.events.handlers import key_function
+from fdn.handlers.injection import given, wants
+from fdn.handlers.services import Service
+from fdn.messages.payloads import signature_of
+
+__all__ = ("check_service", "check_subscription", "check_timer")
+
+
+def check_service(service: Declared) -> None:
+    """Raise `ConfigError` if no node could serve `service`."""
+    target = _stand_in(service.target) if inspect.isclass(service.target) else service.target
+    with _unless_undefined():
+        Service(
+            service.name,
+            given(target, _givens(target.__init__ if inspect.isclass(target) else target)),
+            concurrency=1 if service.concurrency is None else service.concurrency,
+            mailbox_max=1 if service.mailbox_max is None else service.mailbox_max,
+            threads=service.threads,
+            retries=service.retries,
+        ).close()
+
+
+def check_subscription(wish: DeclaredSubscription) -> None:
+    """Raise `ConfigError` if no node could run the subscription `wish`."""
+    _check_runs(f"the handler of {wish.pattern}", wish.handler)
+    options = {name: getattr(wish, name) for name in ("queue", "policy", "queue_max", "concurrency", "ordered_by")}
+    for name in ("concurrency", "queue_max"):
+        if options[name] is not None and options[name] < 1:
+            raise ConfigError(f"{name}={options[name]}", hint="expected at least 1")
+    with _unless_undefined():
+        signature = signature_of(f"of {wish.pattern}", given(wish.handler, _givens(wish.handler)))
+        if wish.ordered_by is not None and not wish.durability:
+            key_function(wish.ordered_by, signature, wish.pattern)
+
+
+def check_timer(timer: DeclaredTimer) -> None:
+    """Raise `ConfigError` if no node could run `timer`."""
+    _check_runs(f"timer {timer.name}", timer.handler)
+    with _unless_undefined():
+        kinds = _givens(timer.handler) or {type("Node", (), {}): None}  # the hint names the class in any case
+        wants(f"timer {timer.name}", timer.handler, {*kinds, Context})
+
+
+def _check_runs(what: str, handler: object) -> None:
+    if not callable(handler):
+        raise ConfigError(f"{what} is {handler!r:.80}", hint="decorate a function")
+    if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+        raise ConfigError(f"{what} is a generator, so its body would never run", hint="remove the yield")
+
+
+def _stand_in(kind: Any) -> type:
+    """Return a class with the public methods and the constructor's signature of `kind`, whose constructor is empty."""
+    public = (name for name in dir(kind) if not name.startswith("_") and inspect.isroutine(getattr(kind, name, None)))
+    members = {name: inspect.getattr_static(kind, name) for name in public}
+    if not all(isinstance(it, staticmethod | classmethod) or inspect.isfunction(it) for it in members.values()):
+        members = {"method": lambda self: None}  # other descriptors may need a real instance
+    if inspect.isfunction(kind.__init__):
+        members["__init__"] = functools.wraps(kind.__init__)(lambda *arguments, **keywords: None)
+    return type(kind.__name__, (), members)
+
+
+def _givens(function: Callable[..., Any]) -> dict[type, object]:
+    """Return the types that a node injects. An annotation that names `fdn.Node` imports it; declaring does not."""
+    with contextlib.suppress(TypeError, NameError):
+        typing.get_type_hints(function)
+    node = getattr(sys.modules.get("fdn.node"), "Node", None)
+    return {} if node is None else {node: None}
+
+
+@contextlib.contextmanager
+def _unless_undefined() -> Iterator[None]:
+    try:
+        yield
+    except (NameError, AttributeError):  # the second: a name in a module that is still being imported
+        pass
+    except ConfigError as error:
+        if not isinstance(error.__cause__, NameError):
+            raise
