@@ -95,6 +95,7 @@ spec:
             - {name: FDN_EXPECT, value: "$nodes"}
             - {name: FDN_HTTP, value: "*:7480"}
             - {name: FDN_OPEN_CATALOG, value: "true"}
+            # - {name: FDN_METRICS__PUBLIC, value: "true"}  # lets Prometheus, and any other pod, read /metrics
           ports:
             - {name: fdn, containerPort: 7400}
             - {name: http, containerPort: 7480}

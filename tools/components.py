@@ -64,6 +64,9 @@ PROGRAMS: Final = {
     "systemd-analyze": Program("Debian", "systemd"),
     "openssl": Program("Debian", "openssl"),
     "chromium-headless-shell": Program("Debian", "chromium-headless-shell"),
+    "nginx": Program("Debian", "nginx", is_service=True),
+    "consul": Program("conda-forge", "consul"),
+    "kube-apiserver": Program("conda-forge", "kubernetes-server"),
     "traefik": Program("conda-forge", "traefik"),
     "docker-compose": Program("conda-forge", "docker-compose"),
 }
@@ -132,7 +135,7 @@ def program(name: str, root: Path) -> str:
 
 def own_path(root: Path) -> str:
     """Where the programs are that only the tests have, as in PATH."""
-    return ":".join(str(root / _OWN / name / inner) for name in PROGRAMS for inner in ("bin", "usr/bin"))
+    return ":".join(str(root / _OWN / name / inner) for name in PROGRAMS for inner in ("bin", "usr/bin", "usr/sbin"))
 
 
 def missing_program(name: str, root: Path) -> str:

@@ -53,7 +53,7 @@ def command(invocation: Invocation, /, sources: tuple[str, ...], explain: bool, 
     ]
     invocation.emit(rows, *_COLUMNS, Column("how", wide=not explain))
     for look in looks:
-        for text in look.found.notes if explain else ():
+        for text in look.found.notes if explain or not look.found.nodes else ():
             note(f"{look.source}: {text}")
         if len(look.found.nodes) > (most := settings.discovery.nodes_max):
             note(f"{look.source} names {len(look.found.nodes)} nodes; a node takes only {most} (discovery.nodes_max)")

@@ -1,11 +1,14 @@
 """Does each source of `discovery.sources` answer, and if not, what is missing? Asked once, as a node would."""
 
 import asyncio
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from fdn.cli.checks import CheckResult, Verdict
 from fdn.cli.options import Invocation
 from fdn.errors import Error
+
+if TYPE_CHECKING:
+    from fdn.discovery.looking import Look
 
 __all__ = ("examine_sources",)
 
@@ -26,9 +29,14 @@ def examine_sources(invocation: Invocation) -> list[CheckResult]:
         looks = asyncio.run(look_once(sources, settings.cluster, _PATIENCE_S))
     except Error as error:
         return [CheckResult("discovery", Verdict.FAIL, error.message, error.hint or "correct the value that is named")]
-    return [
-        CheckResult(f"source {look.source}", Verdict.FAIL, look.failure, _HINT)
-        if look.failure
-        else CheckResult(f"source {look.source}", Verdict.OK, f"names {len(look.found.nodes)} nodes")
-        for look in looks
-    ]
+    return [_checked(look) for look in looks]
+
+
+def _checked(look: "Look") -> CheckResult:
+    name, found = f"source {look.source}", look.found
+    if look.failure:
+        return CheckResult(name, Verdict.FAIL, look.failure, _HINT)
+    if found.notes and not found.nodes:
+        hint = "this is expected only before the first node has started"
+        return CheckResult(name, Verdict.WARN, f"names no node: {found.notes[0]}", hint)
+    return CheckResult(name, Verdict.OK, f"names {len(found.nodes)} nodes")

@@ -4,11 +4,12 @@ Those whose checks fail are dialled all the same, because checks may wait for th
 in maintenance are left alone.
 """
 
+import dataclasses
 from typing import ClassVar, Final
 
 import msgspec
 
-from fdn.discovery.consul_agent import ConsulAgent
+from fdn.discovery.consul_agent import ConsulAgent, is_filtered
 from fdn.discovery.strategy import Found, LookFailed, Surroundings
 from fdn.discovery.web import HttpResponse
 from fdn.sources import Source
@@ -65,17 +66,28 @@ class Consul:
         await self._agent.close()
 
     def _understand(self, answer: HttpResponse) -> Found:
+        needs = (
+            f'service "{self._service}" {{ policy = "read" }} and node_prefix "" {{ policy = "read" }}; '
+            "name the token with ?token_file=PATH"
+        )
         if answer.status == 403:
-            raise LookFailed(
-                f'this token may not read service "{self._service}": it needs service_prefix "" or service '
-                f'"{self._service}" {{ policy = "read" }}, and the same for nodes; name it with ?token_file=PATH'
-            )
+            raise LookFailed(f'this token may not read service "{self._service}": it needs {needs}')
         if answer.status != 200:
             raise LookFailed(f"{self._agent.base} does not list {self._service}: {answer}")
         try:
-            return _found(_decode(answer.body))
+            instances = _decode(answer.body)
         except msgspec.MsgspecError as error:
             raise LookFailed(f"{self._agent.base} does not answer as Consul does: {error}") from error
+        found = _found(instances)
+        if is_filtered(answer):  # Consul removes what a token may not read, and still answers 200
+            hidden = f'ACLs hide instances of service "{self._service}": the token needs {needs}'
+            if not instances:
+                raise LookFailed(hidden)
+            return dataclasses.replace(found, notes=(*found.notes, hidden))
+        if not instances:
+            tag = f' with the tag "{self._query["tag"]}"' if self._query else ""
+            return Found({}, (f'Consul lists no service "{self._service}"{tag}; with ACLs, the token needs {needs}',))
+        return found
 
 
 def _found(instances: list[_Instance]) -> Found:

@@ -13,10 +13,16 @@ from fdn.discovery.strategy import Found, LookFailed
 from fdn.discovery.web import HttpResponse, Web, read_secret
 from fdn.sources import Source
 
-__all__ = ("ConsulAgent",)
+__all__ = ("ConsulAgent", "is_filtered")
 
 _WAIT_S: Final = 300
+_DOUBT_WAIT_S: Final = 5  # after an empty or filtered answer: a corrected policy does not end a blocking query
 _AGAIN_S: Final = 0.5  # between two answers that brought nothing new: some servers answer at once, again and again
+
+
+def is_filtered(answer: HttpResponse) -> bool:
+    """Whether Consul says that ACLs have removed entries. Consul 1.7 removes them without saying so."""
+    return answer.headers.get("X-Consul-Results-Filtered-By-ACLs", "").lower() == "true"
 
 
 class ConsulAgent:
@@ -37,6 +43,7 @@ class ConsulAgent:
         self._where = {"dc": options["dc"]} if "dc" in options else {}
         self._rng = rng
         self._index = 0
+        self._wait_s = _WAIT_S
         self._told: Found | None = None
 
     async def ask(
@@ -50,11 +57,14 @@ class ConsulAgent:
         """GET, or PUT with a body.
 
         Raises:
-            LookFailed: There is no answer.
+            LookFailed: There is no answer, or Consul does not know the token.
         """
         headers = {"X-Consul-Token": read_secret(self._token_file)} if self._token_file else {}
         asked = self._where | dict(query or {})
-        return await self._web.ask(path, query=asked, headers=headers, put=body, patience_s=patience_s)
+        answer = await self._web.ask(path, query=asked, headers=headers, put=body, patience_s=patience_s)
+        if answer.status == 403 and b"ACL not found" in answer.body:
+            raise LookFailed(f"{self.base} does not know the token in {self._token_file}; the file needs its SecretID")
+        return answer
 
     async def follow(self, path: str, query: Mapping[str, str], understand: Callable[[HttpResponse], Found]) -> Found:
         """What `understand` makes of the answer, as soon as that is something else than the last time.
@@ -79,13 +89,15 @@ class ConsulAgent:
         await self._web.close()
 
     async def _ask_on(self, path: str, query: Mapping[str, str]) -> HttpResponse:
-        waiting = {"index": str(self._index), "wait": f"{_WAIT_S}s"} if self._index else {}
+        waiting = {"index": str(self._index), "wait": f"{self._wait_s}s"} if self._index else {}
         # The server adds up to a sixteenth to the wait, so that not all come back at once.
-        patience_s = _WAIT_S * 1.1 + 10.0 if self._index else 15.0
+        patience_s = self._wait_s * 1.1 + 10.0 if self._index else 15.0
         answer = await self.ask(path, query={"stale": ""} | dict(query) | waiting, patience_s=patience_s)
         try:
             index = int(answer.headers.get("X-Consul-Index", "0"))
         except ValueError as error:
             raise LookFailed(f"{self.base} does not answer as Consul does: {error}") from error
         self._index = index if index >= self._index else 0
+        is_empty = answer.status == 404 or answer.body.strip() == b"[]"
+        self._wait_s = _DOUBT_WAIT_S if is_empty or is_filtered(answer) else _WAIT_S
         return answer

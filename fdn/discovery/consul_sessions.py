@@ -76,6 +76,9 @@ class ConsulSessions:
                 nodes[parse_join(written)] = pair.key
             except ValueError as error:
                 notes.append(f"{pair.key}: {error}")
+        if not (nodes or notes):  # Consul hides the keys that a token may not read
+            needs = f'key_prefix "{self._prefix}" {{ policy = "read" }}; name the token with ?token_file=PATH'
+            notes.append(f"Consul lists no key under {self._prefix}; with ACLs, the token needs {needs}")
         return Found(nodes, tuple(notes))
 
     # -- that we are there

@@ -116,7 +116,7 @@ class Finder:
             else:
                 why = found.fault
                 if source in self._silent and found.notes and not (found.nodes or why):
-                    _log.info("%s names no node: %s", source, found.notes[0], extra={"source": source})
+                    _log.warning("%s names no node: %s", source, found.notes[0], extra={"source": source})
                 self._take(source, strategy, found)
             if why and why != said:
                 _log.warning("%s: %s; its last result stays in use", source, why, extra={"source": source})

@@ -245,6 +245,12 @@ class Kubernetes:
                     nodes[str(Endpoint("tcp", address, port))] = how
                 else:
                     notes.append(f"{how} is ending")
+        where = f'the selector "{self._selector}" in namespace "{self._namespace}"'
+        if not self._held:
+            labels = "" if self._kind is _Pod else "; a slice has its Service's labels, and ?of=pods selects pods"
+            notes.append(f"no {self._resource} match {where}{labels}")
+        elif not (nodes or notes):
+            notes.append(f"the {self._resource} that match {where} have no pod with an address")
         return Found(nodes, tuple(notes))
 
 

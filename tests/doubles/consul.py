@@ -1,7 +1,7 @@
 """Stands in for a Consul agent: services with their health, sessions, and the keys that these hold.
 
-Written from its public documentation, and held to it by clients that others have written: Traefik, vmagent, py-consul
-(tests/integration/discovery/test_consul_clients.py). Never compared with a real agent.
+tests/integration/discovery/test_consul_servers.py runs the same tests against this emulator and a real agent.
+Traefik, vmagent and py-consul use it in test_consul_clients.py.
 """
 
 import asyncio
@@ -60,10 +60,10 @@ class ConsulAgent:
 
     Attributes:
         index: Of the last change.
-        token: The only one that is good; empty lets everybody in.
+        rights: The rights of each token, such as `service:read`; the anonymous token is "". None turns ACLs off.
+        marks_filtered: Whether an answer says that ACLs have filtered it. Consul 1.7 does not.
         trouble: A status that every request gets, if it is not 0.
         keys: The stored pairs, by key.
-        may_write_keys: Whether the token has the policy `key:write`.
         asked: The query of each request for the health of a service, or for keys.
         sessions: The names of those that live, by their ids.
     """
@@ -73,9 +73,9 @@ class ConsulAgent:
         self.keys: dict[str, dict[str, Any]] = {}
         self._news = asyncio.Condition()
         self.index = 7
-        self.token = ""
+        self.rights: dict[str, set[str]] | None = None
+        self.marks_filtered = False
         self.trouble = 0
-        self.may_write_keys = True
         self.asked: list[dict[str, str]] = []
         self.sessions: dict[str, str] = {}
 
@@ -92,7 +92,10 @@ class ConsulAgent:
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
         """Answer one request."""
-        if self.token and request.headers.get("X-Consul-Token") != self.token:
+        if self.rights is not None and request.headers.get("X-Consul-Token", "") not in ("", *self.rights):
+            return web.Response(status=403, text="ACL not found")
+        right = {"kv": "key:write", "session": "session:write"}.get(request.path.split("/")[2], "service:write")
+        if request.method == "PUT" and not self._may(request, right):
             return web.Response(status=403, text="Permission denied")
         if self.trouble:
             return web.Response(status=self.trouble, text="No cluster leader")
@@ -102,6 +105,10 @@ class ConsulAgent:
                 result: web.StreamResponse = await answer(self, request, *match.groups())
                 return result
         return web.Response(status=404, text=f"Invalid URL path: {request.path}")
+
+    def _may(self, request: web.BaseRequest, *rights: str) -> bool:
+        held = (self.rights or {}).get(request.headers.get("X-Consul-Token", ""), ())
+        return self.rights is None or all(it in held or it.replace("read", "write") in held for it in rights)
 
     # -- what may be read; with an index, once it has changed
 
@@ -140,12 +147,17 @@ class ConsulAgent:
 
     async def _read(self, request: web.BaseRequest, read: Callable[[], Any]) -> web.Response:
         query = request.query
+        needs = ("key:read",) if request.path.startswith("/v1/kv/") else ("service:read", "node:read")
+        may_read = self._may(request, *needs)  # as of the request's arrival
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_seconds(query.get("wait", "")) or _WAIT_S), self._news:
                 while int(query.get("index", "0")) == self.index:
                     await self._news.wait()
         found = read()
         headers = {"X-Consul-Index": str(self.index), "X-Consul-KnownLeader": "true", "X-Consul-LastContact": "0"}
+        if found and not may_read:  # Consul refuses no read: it filters the result
+            found = type(found)()
+            headers |= {"X-Consul-Results-Filtered-By-ACLs": "true"} if self.marks_filtered else {}
         missing = not found and request.path.startswith("/v1/kv/")  # keys that are not there are no empty list
         return web.json_response(found, headers=headers, status=404 if missing else 200)
 
@@ -189,8 +201,6 @@ class ConsulAgent:
     async def _put(self, request: web.BaseRequest, key: str) -> web.Response:
         if not re.fullmatch(r"[a-zA-Z0-9,_./\-?&=]+", key):  # Consul 1.21.5, hashicorp/consul#22835
             return web.Response(status=500, text="invalid key name")
-        if not self.may_write_keys:
-            return web.Response(status=403, text="Permission denied")
         session = request.query.get("acquire", "")
         if session not in self.sessions:
             return web.Response(status=500, text=f'rpc error making call: invalid session "{session}"')

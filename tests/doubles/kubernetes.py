@@ -1,7 +1,6 @@
 """Stands in for the API server of Kubernetes, as far as lists and watches go, with all that may go wrong there.
 
-Written from its public documentation, and held to it by others: vmagent finds what is here, and what fdn finds here it
-finds in kmock as well (tests/integration/discovery/test_kubernetes_servers.py). Never compared with a real API server.
+tests/integration/discovery/test_kubernetes_servers.py runs the same tests against this emulator and a real API server.
 """
 
 import asyncio
@@ -91,6 +90,8 @@ class KubernetesApi:
             await self.put(it["metadata"]["name"], it)
             return web.json_response(it, status=201)
         if request.method == "DELETE" and request.path.startswith(f"{self._path}/"):
+            if request.path.rpartition("/")[2] not in self._objects:
+                return _refusal(404, "not found")
             await self.delete(request.path.rpartition("/")[2])
             return web.json_response({"kind": "Status", "status": "Success"})
         query = dict(request.query)
@@ -139,8 +140,8 @@ class KubernetesApi:
 
 
 def _fits(it: dict[str, Any], query: dict[str, str]) -> bool:
-    label, _, value = query.get("labelSelector", "").partition("=")
-    return not label or bool(it["metadata"].get("labels", {}).get(label) == value)
+    wanted = (term.partition("=") for term in query.get("labelSelector", "").split(",") if term)
+    return all(it["metadata"].get("labels", {}).get(label) == value for label, _, value in wanted)
 
 
 def _refusal(status: int, message: str) -> web.Response:

@@ -1,80 +1,166 @@
-"""What fdn finds through Consul is the same whoever answers: our double, and a real agent if one is named.
+"""Each test runs against the emulator and against a real Consul agent, both with ACLs, so they cannot drift apart.
 
-To have it run against a real one: `consul agent -dev & FDN_TEST_CONSUL=http://127.0.0.1:8500 python -m pytest FILE`. It
-registers services and keys whose names begin with `fdn-test`, and removes them.
+`FDN_TEST_CONSUL=http://127.0.0.1:8500` runs the tests that need no ACLs against your own agent instead. They register
+services and keys whose names begin with `fdn-test`, and remove them.
 """
 
 import asyncio
 import contextlib
 import os
-import urllib.parse
-from collections.abc import AsyncIterator
+import uuid
 
-import consul
 import pytest
 
-from fdn.discovery.consul import Consul
-from fdn.discovery.consul_sessions import ConsulSessions
-from fdn.discovery.strategy import Surroundings
+from fdn.cli.root import run as run_command
+from fdn.discovery import consul_agent
+from fdn.discovery.strategies import make_strategy
+from fdn.discovery.strategy import LookFailed, Surroundings
 from fdn.sources import parse_source
 from tests.doubles.consul import ConsulAgent
 from tests.doubles.serving import serving
+from tests.integration.discovery.servers import ADMIN, Api, real_consul
 from tests.integration.node.test_life import run
 from tests.unit.fdn.discovery.around import AROUND
 
-LIVE = os.environ.get("FDN_TEST_CONSUL", "")
+LIVE = os.environ.get("FDN_TEST_CONSUL", "").rstrip("/")
+READ, KEEP = ("service:read", "node:read"), ("key:write", "session:write")
 
 
-@contextlib.asynccontextmanager
-async def server(kind: str) -> AsyncIterator[str]:
-    """Its host and port."""
-    if kind == "double":
-        async with serving(ConsulAgent().handle) as address:
-            yield address.removeprefix("http://")
-    elif LIVE:
-        yield urllib.parse.urlsplit(LIVE).netloc
-    else:
-        pytest.skip("no real Consul is named: FDN_TEST_CONSUL=http://127.0.0.1:8500, with `consul agent -dev`")
+class Consul:
+    """One test's view of an agent."""
+
+    def __init__(self, api, emulator, folder):
+        self._api, self._emulator, self._token_file = api, emulator, folder / "token"
+        self._token, self._policy = str(uuid.uuid4()), None
+        self.held = contextlib.AsyncExitStack()
+
+    async def send(self, path, body=None):
+        return await asyncio.to_thread(self._api.send, "PUT", f"/v1/{path}", body)
+
+    async def register(self, number):
+        service = {"Name": "fdn-test", "ID": f"fdn-test-{number}", "Address": f"10.0.0.{number}", "Port": 7400}
+        await self.send("agent/service/register", service)
+        self.held.push_async_callback(self.deregister, number)
+
+    async def deregister(self, number):
+        with contextlib.suppress(AssertionError):  # the test has removed it
+            await self.send(f"agent/service/deregister/fdn-test-{number}")
+
+    async def grant(self, *rights):
+        """Give the test's token exactly these rights."""
+        self._token_file.write_text(self._token)
+        if self._emulator is not None:
+            self._emulator.rights[self._token] = set(rights)
+        elif not LIVE:
+            rules = "\n".join('{}_prefix "" {{ policy = "{}" }}'.format(*right.split(":")) for right in rights)
+            if self._policy is None:
+                self._policy = (await self.send("acl/policy", {"Name": self._token, "Rules": rules}))["ID"]
+                await self.send("acl/token", {"SecretID": self._token, "Policies": [{"ID": self._policy}]})
+            else:
+                await self.send(f"acl/policy/{self._policy}", {"Name": self._token, "Rules": rules})
+
+    def source(self, *options):
+        options += (f"token_file={self._token_file}",) * (self._token_file.exists() and not self.is_live)
+        return f"consul://{self._api.url.removeprefix('http://')}/fdn-test?{'&'.join(options)}".rstrip("?")
+
+    @property
+    def is_live(self):
+        return bool(LIVE) and self._emulator is None
+
+    def strategy(self, *options, endpoint=""):
+        made = make_strategy(parse_source(self.source(*options)), Surroundings("fdn", endpoint, AROUND.rng))
+        self.held.push_async_callback(made.close)
+        return made
 
 
-@pytest.mark.parametrize("kind", ["double", "live"])
-def test_instances_that_come_and_go_are_seen(kind: str) -> None:
-    async def main() -> None:
-        async with server(kind) as agent:
-            host, _, port = agent.partition(":")
-            register = consul.Consul(host=host, port=int(port)).agent.service
-            strategy = Consul(parse_source(f"consul://{agent}/fdn-test"), AROUND)
-            try:
-                await asyncio.to_thread(register.register, "fdn-test", "fdn-test-1", "10.0.0.1", 7400)
-                assert [*(await strategy.look()).nodes] == ["tcp://10.0.0.1:7400"]
-                await asyncio.to_thread(register.register, "fdn-test", "fdn-test-2", "10.0.0.2", 7400)
-                assert {*(await strategy.look()).nodes} == {"tcp://10.0.0.1:7400", "tcp://10.0.0.2:7400"}
-                await asyncio.to_thread(register.deregister, "fdn-test-1")
-                assert [*(await strategy.look()).nodes] == ["tcp://10.0.0.2:7400"]
-            finally:
-                await strategy.close()
-                for name in ("fdn-test-1", "fdn-test-2"):
-                    with contextlib.suppress(consul.ConsulException):
-                        await asyncio.to_thread(register.deregister, name)
-
-    run(main)
+@pytest.fixture(scope="module")
+def real(tmp_path_factory):
+    with contextlib.nullcontext(Api(LIVE, {})) if LIVE else real_consul(tmp_path_factory.mktemp("consul")) as api:
+        yield api
 
 
-@pytest.mark.parametrize("kind", ["double", "live"])
-def test_nodes_that_hold_sessions_are_seen(kind: str) -> None:
-    async def main() -> None:
-        async with server(kind) as agent:
-            source = parse_source(f"consul://{agent}/fdn-test?of=sessions")
-            looks = ConsulSessions(source, Surroundings("fdn", "", AROUND.rng))
-            one = ConsulSessions(source, Surroundings("fdn", "tcp://10.0.0.1:7400", AROUND.rng))
-            try:
-                assert not (await looks.look()).nodes
-                await one.look()
-                assert [*(await looks.look()).nodes] == ["tcp://10.0.0.1:7400"]
-                await one.close()
-                assert not (await looks.look()).nodes
-            finally:
-                await one.close()
-                await looks.close()
+@pytest.fixture(params=["emulator", "real"])
+def against(request, tmp_path, monkeypatch):
+    """Return a decorator that runs an async function with a `Consul`."""
+    api = request.getfixturevalue("real") if request.param == "real" else None
+    monkeypatch.setattr(consul_agent, "_DOUBT_WAIT_S", 1)
 
-    run(main)
+    def decorate(test, needs_acls=False):
+        if needs_acls and api and LIVE:
+            pytest.skip("this test changes ACLs, so it does not run against FDN_TEST_CONSUL")
+
+        async def main():
+            emulator = ConsulAgent()
+            emulator.rights = {ADMIN: {"service:write"}}
+            async with serving(emulator.handle) as url:
+                consul = Consul(api or Api(url, {"X-Consul-Token": ADMIN}), None if api else emulator, tmp_path)
+                async with consul.held:
+                    await test(consul)
+
+        run(main)
+
+    return decorate
+
+
+async def sees(strategy, *numbers):
+    wanted = {f"tcp://10.0.0.{number}:7400" for number in numbers}
+    while (await strategy.look()).nodes.keys() != wanted:  # an agent passes a registration on to the catalog later
+        pass
+
+
+def test_instances_that_come_and_go_are_seen(against):
+    async def main(consul):
+        await consul.grant(*READ)
+        strategy = consul.strategy()
+        await consul.register(1)
+        await sees(strategy, 1)
+        await consul.register(2)
+        await sees(strategy, 1, 2)
+        await consul.deregister(1)
+        await sees(strategy, 2)
+
+    against(main)
+
+
+def test_nodes_that_hold_sessions_are_seen(against):
+    async def main(consul):
+        await consul.grant(*KEEP)
+        looks, node = consul.strategy("of=sessions"), consul.strategy("of=sessions", endpoint="tcp://10.0.0.1:7400")
+        await sees(looks)
+        await node.look()
+        await sees(looks, 1)
+        await node.close()
+        await sees(looks)
+
+    against(main)
+
+
+@pytest.mark.parametrize("rights", [None, ("service:read",), ("node:read",)])
+def test_an_empty_list_names_the_policy_and_a_corrected_policy_applies_soon(against, rights, capsys):
+    async def main(consul):
+        await consul.register(1)
+        if rights:
+            await consul.grant(*rights)
+        assert await asyncio.to_thread(run_command, ["discover", consul.source(), "--timeout", "60"]) == 0
+        assert 'node_prefix "" { policy = "read" }' in capsys.readouterr().err
+        if rights:
+            strategy = consul.strategy()
+            await sees(strategy)
+            waiting = asyncio.create_task(sees(strategy, 1))
+            await consul.grant(*READ)
+            await waiting
+
+    against(main, needs_acls=True)
+
+
+def test_an_unknown_token_and_a_missing_right_for_sessions_are_told_apart(against, tmp_path):
+    async def main(consul):
+        assert "key_prefix" in (await consul.strategy("of=sessions").look()).notes[0]
+        await consul.grant("key:read")
+        assert "session_prefix" in (await consul.strategy("of=sessions", endpoint="tcp://10.0.0.1:7400").look()).fault
+        (tmp_path / "token").write_text(str(uuid.uuid4()))
+        for options in ((), ("of=sessions",)):
+            with pytest.raises(LookFailed, match="does not know the token"):
+                await consul.strategy(*options).look()
+
+    against(main, needs_acls=True)

@@ -1,4 +1,4 @@
-"""Against a double that is written from the documentation; never run against a real agent."""
+"""Faults that only the emulator can script. `test_consul_servers.py` compares it with a real agent."""
 
 import asyncio
 import contextlib
@@ -88,11 +88,11 @@ def test_errors_are_no_empty_catalog(tmp_path: Path) -> None:
     async def main() -> None:
         agent = ConsulAgent()
         await agent.hold(instance("10.0.0.1"))
-        agent.token = "good"
+        agent.rights, agent.marks_filtered = {"good": {"service:read", "node:read"}, "weak": set()}, True
         token = tmp_path / "token"
-        token.write_text("bad\n")
+        token.write_text("weak\n")
         async with asking(agent, f"?token_file={token}") as strategy:
-            with pytest.raises(LookFailed, match=r'may not read service "fdn": it needs .*policy = "read"'):
+            with pytest.raises(LookFailed, match=r'ACLs hide instances of service "fdn": .*policy = "read"'):
                 await strategy.look()
             token.write_text("good\n")
             agent.trouble = 500

@@ -10,7 +10,7 @@ import fdn
 from fdn.discovery import consul_agent as agent_module
 from fdn.discovery import consul_sessions as sessions_module
 from fdn.discovery.consul_sessions import ConsulSessions
-from fdn.discovery.strategy import LookFailed, Surroundings
+from fdn.discovery.strategy import Surroundings
 from fdn.settings import DiscoverySettings
 from fdn.sources import parse_source
 from tests.doubles.consul import ConsulAgent
@@ -100,11 +100,10 @@ def test_a_node_that_was_killed_leaves_its_key_to_its_next_life() -> None:
 def test_what_is_missing_is_named() -> None:
     async def main() -> None:
         agent = ConsulAgent()
-        agent.token = "good"
+        agent.rights = {}
         async with serving(agent.handle) as address:
             one = make(address, "tcp://a:1")
-            with pytest.raises(LookFailed, match='needs key_prefix "shop/" and session_prefix'):
-                await one.look()
+            assert 'needs key_prefix "shop/" and session_prefix' in (await one.look()).fault
             await one.close()
 
     run(main)
@@ -127,13 +126,13 @@ def test_a_refused_node_finds_others_and_registers_after_its_session_expired():
         async with serving(agent.handle) as address:
             other, late = make(address, "tcp://a:1"), make(address, "tcp://[fd00::1]:7400")
             await other.look()
-            agent.may_write_keys = False
+            agent.rights = {"": {"key:read", "session:write"}}
             for _ in range(2):
                 found = await late.look()
                 assert ([*found.nodes], "key_prefix" in found.fault) == (["tcp://a:1"], True)
             _, session = agent.sessions
             await agent.end_session(session)
-            agent.may_write_keys = True
+            agent.rights = None
             found = await late.look()
             assert ([*found.nodes], found.fault) == (["tcp://a:1", "tcp://[fd00::1]:7400"], "")
             await other.close()
