@@ -1,6 +1,7 @@
 """Drives one tab of headless Chromium over its DevTools pipe, to measure, test and photograph the dashboard.
 
 The browser resolves no name except loopback, and exits when this process closes the pipe.
+`proxy.test` is a name for loopback that the browser does not trust, as it does not trust a remote host over plain HTTP.
 """
 
 import base64
@@ -35,7 +36,7 @@ _FLAGS: Final = (
     "--no-proxy-server",
     "--hide-scrollbars",
     "--font-render-hinting=none",
-    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost",
+    "--host-resolver-rules=MAP proxy.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost",
 )
 _PIPES: Final = 'exec "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1'  # Chromium reads descriptor 3 and writes 4
 _KEY_CODES: Final = {"Tab": 9, "Enter": 13, "Escape": 27, "ArrowLeft": 37, "ArrowRight": 39, "ArrowDown": 40}

@@ -18,7 +18,7 @@ from fdn.keys.rules import split_comment
 from fdn.settings.dashboard import DashboardSettings
 from fdn.text_files import read_text
 
-__all__ = ("DashboardAdmission", "DashboardUser", "is_cross_site")
+__all__ = ("DashboardAdmission", "DashboardUser", "foreign_origin", "is_cross_site")
 
 _log = logging.getLogger(__name__)
 _LINE: Final = re.compile(r"(reader|operator)\s+([\w.@-]{1,64})\s+([\w.~+/=-]{20,200})", re.ASCII)
@@ -84,10 +84,17 @@ class DashboardAdmission:
 
 
 def is_cross_site(headers: Mapping[str, str]) -> bool:
-    """Whether a page of another origin made the request. `Sec-Fetch-Site` also holds behind a reverse proxy."""
-    if "Sec-Fetch-Site" in headers:
-        return headers["Sec-Fetch-Site"] not in ("none", "same-origin")
-    return "Origin" in headers and headers["Origin"].partition("://")[2] != headers.get("Host")
+    """Whether a page of another origin made the request, or may have."""
+    return headers.get("Sec-Fetch-Site", "none") not in ("none", "same-origin") or bool(foreign_origin(headers))
+
+
+def foreign_origin(headers: Mapping[str, str]) -> str:
+    """Return the `Origin` of a request that only a difference from `Host` marks as cross-site, or an empty string.
+
+    Over plain HTTP, a browser sends no `Sec-Fetch-Site`. A reverse proxy that replaces `Host` then looks the same.
+    """
+    origin = "" if "Sec-Fetch-Site" in headers else headers.get("Origin", "")
+    return origin if origin.partition("://")[2] != headers.get("Host") else ""
 
 
 def _new_user(role: str, name: str) -> DashboardUser:

@@ -2,7 +2,10 @@
 
 import asyncio
 import contextlib
+import hashlib
+import re
 import secrets
+import urllib.parse
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -12,7 +15,7 @@ from aiohttp import web
 
 from fdn.errors import BadRequest, Denied, Error, NotFound, Overloaded
 from fdn.runtime.redaction import redacted
-from fdn.services.dashboard.admission import DashboardAdmission, DashboardUser, is_cross_site
+from fdn.services.dashboard.admission import DashboardAdmission, DashboardUser, foreign_origin, is_cross_site
 from fdn.services.dashboard.details import ACTIONS, browser_files
 from fdn.services.dashboard.feeds import FeedHub, as_error, merge_patch
 from fdn.services.dashboard.sources import ClientSource, DashboardSource
@@ -34,13 +37,18 @@ _TYPES: Final = {".html": "text/html", ".js": "text/javascript", ".css": "text/c
 _LOGIN: Final = """<!doctype html><html lang="en"><meta name="viewport" content="width=device-width">
 <meta name="color-scheme" content="light dark"><link rel="icon" href="data:,"><title>fdn: sign in</title>
 <main><h1>This dashboard needs a valid token</h1>
-<form><label>Token <input name="token" type="password" required autofocus></label> <button>Sign in</button></form>
+<form method="post"><label>Token <input name="token" type="password" required autofocus></label>
+<button>Sign in</button></form>
 <p>Use a token from the tokens file, or the link that <code>fdn dashboard</code> printed.</p></main></html>
 """
 _FEEDS_PER_VIEWER: Final = 8
 # These fields name the object of an action. Other fields may hold a secret.
 _AUDITED_FIELDS: Final = ("key", "path", "release", "trial", "node", "match", "duration", "stream", "group", "sequence")
 _TRANSFER_S: Final = 30.0  # for a request's body, and for a viewer that does not read
+_HEADER_BYTES_MAX: Final = 65_536  # the cookies of every application under the proxy's host name arrive here
+_COOKIES_MAX: Final = 64
+_FORM_BYTES_MAX: Final = 4096
+_COOKIE: Final = re.compile(r"(?:^|;)\s*(fdn-dashboard-[0-9a-f-]+)=([0-9a-f]+)")  # a foreign cookie may be malformed
 _encode = msgspec.json.Encoder(enc_hook=repr).encode
 
 
@@ -52,7 +60,13 @@ class DashboardServer:
         self._admission = admission
         self._settings = settings
         self._hub = FeedHub(source, _FEEDS_PER_VIEWER * settings.viewers_max)
-        self._listener = HttpListener(self._answer, "dashboard.listen", handler_cancellation=True, keepalive_timeout=15)
+        self._listener = HttpListener(
+            self._answer,
+            "dashboard.listen",
+            handler_cancellation=True,
+            keepalive_timeout=15,
+            max_field_size=_HEADER_BYTES_MAX,
+        )
         self._viewers = 0
         self._tickets: dict[str, str] = {}
         files = ((name, body, _TYPES.get(Path(name).suffix)) for name, body in browser_files().items())
@@ -91,11 +105,10 @@ class DashboardServer:
 
     async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
         if self._admission.anonymous is not None and not is_this_machine(request.host):  # DNS rebinding
-            return _refusal(
-                Denied("without tokens, the dashboard answers only to localhost or a loopback address"), 421
-            )
-        if (request.method, request.path) == ("GET", "/") and "token" in request.query:
-            return self._sign_in(request)
+            why = "without tokens, the dashboard answers only to localhost or a loopback address"
+            return _refusal(Denied(why, hint="behind a proxy, set dashboard.tokens_file"), 421)
+        if request.path.endswith("/") and (token := await _offered_token(request)) is not None:
+            return self._sign_in(request, token)
         if (user := self._user(request)) is None:
             return _unauthorised(request)
         try:
@@ -103,26 +116,45 @@ class DashboardServer:
         except Exception as error:
             return _refusal(as_error(error))
 
-    def _cookie_name(self) -> str:
-        return f"fdn-dashboard-{self._listener.address.rpartition(':')[2]}"
+    def _cookie_name(self, user: DashboardUser) -> str:
+        """Name the cookie so that another dashboard under the same host name does not replace it."""
+        name = f"fdn-dashboard-{self._listener.address.rpartition(':')[2]}"
+        if user.token not in {each.token for each in self._admission.generated} and self._admission.anonymous is None:
+            name += f"-{hashlib.sha256(user.secret('cookie').encode()).hexdigest()[:8]}"
+        return name
+
+    def _sessions(self, request: web.BaseRequest) -> dict[str, DashboardUser]:
+        """Return the request's valid cookies by name. Those with a longer path come first."""
+        cookies = _COOKIE.findall(";".join(request.headers.getall("Cookie", ())))[:_COOKIES_MAX]
+        return {name: user for name, value in cookies if (user := self._admission.find("cookie", value))}
 
     def _user(self, request: web.BaseRequest) -> DashboardUser | None:
-        if token := _bearer(request):
-            return self._admission.find("token", token)
-        return self._admission.find("cookie", request.cookies.get(self._cookie_name(), ""))
+        """A sign-on proxy may add a bearer token of its own, so an unknown token does not hide the cookie."""
+        return self._admission.find("token", _bearer(request)) or next(iter(self._sessions(request).values()), None)
 
-    def _sign_in(self, request: web.BaseRequest) -> web.Response:
-        token = request.query["token"].strip().replace(" ", "+")
+    def _sign_in(self, request: web.BaseRequest, token: str) -> web.Response:
+        token = token.strip().replace(" ", "+")
         user = self._admission.find("token", self._tickets.pop(token, token))
         if user is None:
             return _unauthorised(request)
         response = web.Response(status=303, headers={**_HEADERS, "Location": "./"})
-        secure = request.headers.get("X-Forwarded-Proto") == "https"
-        response.set_cookie(self._cookie_name(), user.secret("cookie"), httponly=True, samesite="Lax", secure=secure)
+        # Without `Path`, a browser limits the cookie to the folder that it sees, which includes a proxy's prefix.
+        name, is_tls = self._cookie_name(user), request.headers.get("X-Forwarded-Proto", "").lower().startswith("https")
+        cookies = [f"{name}={user.secret('cookie')}; HttpOnly; SameSite=Lax{'; Secure' * is_tls}"]
+        for earlier in () if self._admission.anonymous else self._sessions(request).keys() - {name}:
+            cookies += f"{earlier}=; Max-Age=0", f"{earlier}=; Max-Age=0; Path=/"
+        response.headers.extend([("Set-Cookie", cookie) for cookie in cookies])
         return response
 
+    def _without_prefix(self, path: str) -> str:
+        """Drop the path prefix that a proxy may pass on."""
+        if found := re.search(r"/api/(session|live|(feed|action)/[^/]+)$", path):
+            return found[0]
+        return max((name for name in self._files if path.endswith(name)), key=len, default=path)
+
     async def _route(self, request: web.BaseRequest, user: DashboardUser) -> web.StreamResponse:
-        path, (folder, _, name) = request.path, request.path.rpartition("/")
+        path = self._without_prefix(request.path)
+        folder, _, name = path.rpartition("/")
         allowed = ("POST",) if folder == "/api/action" else ("GET",) if path == "/api/live" else ("GET", "HEAD")
         if request.method not in allowed:
             return _refusal(BadRequest(f"this path takes only {' and '.join(allowed)}"), 405, Allow=", ".join(allowed))
@@ -152,10 +184,10 @@ class DashboardServer:
             entry = {"outcome": outcome, "actor": actor, "action": action, "detail": redacted(detail[:500])}
             await self._source.ask("fdn.dashboard.audit", entry)
 
-        if why := _objection(request, user):
+        if denied := _objection(request, user, has_tokens=self._admission.anonymous is None):
             with contextlib.suppress(Error):
-                await audit("denied", why)
-            raise Denied(why)
+                await audit("denied", denied.message)
+            raise denied
         try:
             async with asyncio.timeout(_TRANSFER_S):
                 fields = msgspec.json.decode(await request.read(), type=dict[str, Any])
@@ -236,14 +268,30 @@ def _bearer(request: web.BaseRequest) -> str:
     return token.strip() if scheme.lower() == "bearer" else ""
 
 
-def _objection(request: web.BaseRequest, user: DashboardUser) -> str:
+async def _offered_token(request: web.BaseRequest) -> str | None:
+    """Return the token of a link or of the sign-in form, or None if the request is no sign-in."""
+    if request.method == "GET":
+        return request.query.get("token")
+    if request.method == "POST" and 0 < (request.content_length or 0) <= _FORM_BYTES_MAX:
+        with contextlib.suppress(web.RequestPayloadError, web.HTTPRequestEntityTooLarge, TimeoutError, ConnectionError):
+            async with asyncio.timeout(_TRANSFER_S):
+                return dict(urllib.parse.parse_qsl((await request.read()).decode(errors="replace"))).get("token")
+    return None
+
+
+def _objection(request: web.BaseRequest, user: DashboardUser, *, has_tokens: bool) -> Denied | None:
     if user.role != "operator":
-        return f"{user.name} is a {user.role}, and a change needs the role operator"
-    if is_cross_site(request.headers):
-        return "the request comes from a page of another site"
+        return Denied(f"{user.name} is a {user.role}, and a change needs the role operator")
+    # A page of another origin can neither read the CSRF token nor send its header, so behind a proxy it decides.
+    # Without tokens, a page whose name was rebound to the proxy's address could do both.
+    origin = foreign_origin(request.headers)
+    may_be_proxied = "://" in origin and (has_tokens or is_this_machine(origin.partition("://")[2]))
+    if is_cross_site(request.headers) and not may_be_proxied:
+        hint = f"Origin is {origin:.100} and Host is {request.host:.100}; behind a proxy, set dashboard.tokens_file"
+        return Denied("the request comes from a page of another site", hint=origin and hint)
     if not user.owns("token", _bearer(request)) and not user.owns("csrf", request.headers.get("X-CSRF-Token", "")):
-        return "the header X-CSRF-Token is missing or out of date; reload the page"
-    return ""
+        return Denied("the header X-CSRF-Token is missing or out of date; reload the page")
+    return None
 
 
 def _response(body: bytes, kind: str = "application/json", status: int = 200, /, **headers: str) -> web.Response:
@@ -257,7 +305,7 @@ def _refusal(error: Error, status: int = 0, /, **headers: str) -> web.Response:
 
 def _unauthorised(request: web.BaseRequest) -> web.Response:
     challenge = {"WWW-Authenticate": 'Bearer realm="fdn"'}
-    if request.path == "/":
+    if request.path.endswith("/"):
         return _response(_LOGIN.encode(), "text/html", 401, **challenge)
     return _refusal(
         Denied("a valid token is required", hint="reload the page, or send a bearer token"), 401, **challenge

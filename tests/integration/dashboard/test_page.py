@@ -13,6 +13,7 @@ import fdn
 from fdn.bench.browser import Browser, find_chromium
 from fdn.bench.dashboard import simulated_dashboard
 from fdn.testing import ProcessCluster, eventually
+from tests.integration.dashboard.nginx import NGINX, nginx
 from tests.integration.interfaces import own_interfaces
 from tools import components
 from tools.screenshots import DRAWN, dashboard_url
@@ -133,9 +134,18 @@ def tab(chromium):
     assert chromium.errors == []
 
 
+@pytest.fixture(scope="module")
+def url(shop):
+    """The shop's dashboard behind nginx, over plain HTTP and under a prefix. Without nginx, its own address."""
+    if not NGINX:
+        yield dashboard_url(shop)
+        return
+    with nginx({"/ops/fdn/": f"proxy_pass {dashboard_url(shop)};"}) as proxy:
+        yield f"{proxy.url}/ops/fdn/"
+
+
 @pytest.fixture
-def page(tab, shop):
-    url = dashboard_url(shop)
+def page(tab, url):
     if not tab.evaluate(f"location.href.startsWith({url!r}) && /operator.*Pause/.test(document.body.textContent)"):
         tab.open(f"{url}?token={TOKENS['operator']}")
     tab.visit("overview")
@@ -310,7 +320,7 @@ def test_an_operator_retries_and_drops_a_dead_letter(page, shop):
         assert not failed_at()
 
 
-def test_an_operator_edits_keys_and_a_reader_gets_no_buttons(page, shop):
+def test_an_operator_edits_keys_and_a_reader_gets_no_buttons(page, shop, url):
     page.visit("keys?key=colour")
     with shop[1].client() as client:
         page.confirm("New key", key="colour", value="red")
@@ -321,7 +331,7 @@ def test_an_operator_edits_keys_and_a_reader_gets_no_buttons(page, shop):
         assert client.kv.get("colour") is None
     page.open("about:blank")
     page.send("Network.clearBrowserCookies")
-    page.open(dashboard_url(shop))
+    page.open(url)
     page.wait("document.activeElement.name === 'token'")
     assert "401" in page.errors.pop()
     page.press(*TOKENS["reader"], "Enter")

@@ -86,6 +86,7 @@ def test_an_open_dashboard_refuses_forged_and_malformed_requests():
                 (403, "GET", "api/feed/overview", {"Sec-Fetch-Site": "cross-site"}),
                 (403, "POST", PUT, bearer("anything")),
                 (403, "POST", PUT, csrf | {"Origin": "null"}),
+                (403, "POST", PUT, csrf | {"Origin": "http://rebound.example"}),
                 (403, "POST", PUT, csrf | {"Sec-Fetch-Site": "same-site"}),
                 (400, "POST", PUT, csrf, "[]"),
                 (400, "POST", PUT, csrf, "{}"),
