@@ -7,11 +7,12 @@ listener that it holds the secret of the one it was dialled with.
 from collections.abc import Sequence
 from typing import Final, Protocol
 
-__all__ = ("OTHER_KEY", "Keys")
+__all__ = ("OTHER_KEY", "PEER_LACKS_KEYS", "Keys")
 
 # Why a listener hangs up on a dialler that tries which of the nodes it is; it happens whenever somebody has only an
 # address.
 OTHER_KEY: Final = "it dialled with a key that is not ours"
+PEER_LACKS_KEYS: Final = "it runs without keys"  # why a dialler with a key gives up on a listener
 
 
 class Keys(Protocol):

@@ -47,6 +47,10 @@ ATTEMPT_S_MAX: Final = 30.0  # even without a time limit, a silent address yield
 _ADDRESS_S_LEAST: Final = 0.25
 _FAREWELL: Final = batch([envelope(Kind.BYE, "", 0, 0, None, encode({"reason": "closed"}))])
 _GOODBYE_S: Final = 0.25  # between a BYE and the end of what is under way
+_STALL_HINT: Final = (
+    "a slow `def` or a blocking client may be blocking the node's event loop, or its process is stopped; "
+    "`fdn debug stacks` shows what it runs"
+)
 _SILENCE_HINT: Final = "is the node running, and the address right?"
 _LASTING_S: Final = 1.0  # a connection lost sooner than that is followed by a pause
 
@@ -99,6 +103,7 @@ class ClientLink:
         matches: Whether the node applies `match` on this channel.
         has_streams: Whether the node may store some subjects in durable streams.
         resolving: Whether the driver is looking up the endpoint's host name.
+        accepted: Whether the endpoint has accepted the TCP connection.
         host: The address of that name that was dialled last.
         untried: The remaining addresses of that name.
         refusal: The error from a node at an earlier address of that name.
@@ -114,7 +119,7 @@ class ClientLink:
         self.matches = self.has_streams = False
         self.endpoint = ""
         self.gives_up_at = 0.0
-        self.resolving = False
+        self.resolving = self.accepted = False
         self.host = ""
         self.untried: list[str] = []
         self.refusal: Error | None = None
@@ -141,7 +146,7 @@ class ClientLink:
     def begin(self, endpoint: str, epoch: int, hello: bytes, gives_up_at: float) -> None:
         """A fresh socket is dialled."""
         self.endpoint, self.epoch, self._held, self.gives_up_at = endpoint, epoch, hello, gives_up_at
-        self.dialled, self.ready = True, False
+        self.dialled, self.ready, self.accepted = True, False, False
         self._hello, self._dial_ends_at = hello, gives_up_at
         self.resolving, self.untried, self.refusal = False, [], None
 
@@ -429,7 +434,7 @@ class ClientConnection:
         return _silence(self.endpoint) if link is None else self._explained(link, _timed_out(link))
 
     def _explained(self, link: ClientLink, error: Error) -> Error:
-        if not isinstance(error, Unreachable) or self.addresses.is_seed(link.endpoint):
+        if not isinstance(error, Unreachable) or error.hint == _STALL_HINT or self.addresses.is_seed(link.endpoint):
             return error
         return _advertised(
             error, self._welcomed_at, "a member" if link.name == "coordination" else f"its {link.name} channel"
@@ -531,12 +536,14 @@ def _advertised(error: Error, by: str, what: str) -> Unreachable:
     return Unreachable(
         f"{error.message}; the node at {by} gave that address for {what}",
         hint="if that node runs behind forwarded ports or a firewall, open its four ports and "
-        "set its `advertise` to a host that this machine reaches; "
-        "otherwise a slow `def` or a blocking client may be stalling the node's event loop",
+        "set its `advertise` to a host that this machine reaches",
     )
 
 
 def _timed_out(link: ClientLink) -> Unreachable:
+    if link.accepted:
+        message = f"no node answers at {link.endpoint}: it accepts the connection, but is stalled"
+        return Unreachable(message, hint=_STALL_HINT)
     return _unresolved(link.endpoint, "the name server does not answer") if link.resolving else _silence(link.endpoint)
 
 

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 __all__ = ("Wires",)
 
 _MESSAGES_MAX: Final = 256  # taken in by one `pump`, so that a flood leaves a turn to others
+_PROBE_MS: Final = 500
 _LINGER_MS: Final = 250
 # libzmq's own "never", -1, ends the whole endpoint with its connection, and with it what has come and is not read yet:
 # the last answer of a node that stops.
@@ -57,7 +58,7 @@ class _Wire:
             self.socket.tcp_keepalive_cnt = _UNACKNOWLEDGED_S // _KEEPALIVE_S - 1
             self.socket.tcp_maxrt = _UNACKNOWLEDGED_S * 1000
         self.socket.ipv6 = "[" in endpoint
-        self.monitor = self.socket.get_monitor_socket(_LOST | zmq.EVENT_HANDSHAKE_FAILED_AUTH)
+        self.monitor = self.socket.get_monitor_socket(_LOST | zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_CONNECTED)
         self.endpoint = endpoint
         self.key: bytes | None = None  # which the node has to hold
         self.other_keys: list[bytes] = []  # under which it may listen, too
@@ -80,7 +81,7 @@ class _Wire:
 
     @property
     def is_lost(self) -> bool:
-        """Whether the connection was refused or has ended."""
+        """Whether the connection was refused or has ended, or else was accepted: `lost_how` tells."""
         return bool(_events(self.monitor) & zmq.POLLIN)
 
     def lost_how(self) -> int:
@@ -201,7 +202,9 @@ class Wires:
             except zmq.Again:
                 pass
             if wire.is_lost:
-                how = wire.lost_how()
+                if (how := wire.lost_how()) == zmq.EVENT_CONNECTED:
+                    link.accepted = True
+                    continue
                 if wire.key is not None and not link.ready and how == zmq.EVENT_DISCONNECTED and wire.other_keys:
                     self._try_next_key(wire, link)
                     return True
@@ -342,10 +345,24 @@ def _explain(wire: _Wire, how: int) -> Error | None:
         return Unreachable(
             f"{wire.endpoint} hung up", hint="does it want a key? Name one with key_file or FDN_KEY_FILE"
         )
+    if _lacks_keys(wire):
+        hint = "this client has a key, and the cluster uses none: omit key_file and FDN_KEY_FILE"
+        return Unreachable(f"{wire.endpoint} runs without keys", hint=hint)
     return Unreachable(
         f"{wire.endpoint} hung up on every key that nodes are authorised to listen with",
-        hint="is `authorized`, beside our key, that of the cluster? Does the cluster use keys?",
+        hint="is `authorized`, beside our key, that of the cluster?",
     )
+
+
+def _lacks_keys(wire: _Wire) -> bool:
+    """Whether a handshake without keys succeeds. The node has just answered, so this takes a few round trips."""
+    with wire.socket.context.socket(zmq.DEALER) as plain:
+        plain.linger, plain.ipv6 = 0, "[" in wire.endpoint
+        with plain.get_monitor_socket(_LOST | zmq.EVENT_HANDSHAKE_SUCCEEDED) as monitor:
+            plain.connect(wire.endpoint)
+            event = _HEAD.unpack(monitor.recv_multipart()[0])[0] if monitor.poll(_PROBE_MS) else 0
+            plain.disable_monitor()
+    return event == zmq.EVENT_HANDSHAKE_SUCCEEDED
 
 
 def _events(socket: "zmq.Socket[bytes]") -> int:

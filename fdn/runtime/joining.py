@@ -7,6 +7,7 @@ from fdn.errors import ConfigError, Conflict, Denied, Error, Unreachable, Versio
 from fdn.runtime.duplicates import DUPLICATE_HINT
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
+from fdn.transports.keys import PEER_LACKS_KEYS
 from fdn.transports.transport import ConnectionEvent, EventKind
 from fdn.transports.wire.handshake import Identity, Refused, RefusedCode
 
@@ -118,6 +119,9 @@ def _refusal(endpoint: str, refused: Refused, has_key: bool) -> Error:
             return Conflict(message, hint="give this node another name, or stop the other one")
         case RefusedCode.DENIED if not has_key:
             return Denied(message, hint=_KEY_HINT)
+        case RefusedCode.DENIED if PEER_LACKS_KEYS in refused.reason:
+            hint = "nodes with and without keys cannot share a cluster: stop all nodes, and start each with its key"
+            return Denied(message, hint=hint)
         case RefusedCode.DENIED:
             return Denied(message, hint="`fdn keys ls` lists the authorised keys; both sides need the same set")
         case RefusedCode.WRONG_CHANNEL:

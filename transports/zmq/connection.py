@@ -13,7 +13,7 @@ from fdn.transports.detours import DETOUR_BYTES_MIN, StagingBudget, is_large
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.errors import EndpointInvalid
 from fdn.transports.intake import Intake
-from fdn.transports.keys import Keys
+from fdn.transports.keys import PEER_LACKS_KEYS, Keys
 from fdn.transports.limits import Limits
 from fdn.transports.outbox import Outbox
 from fdn.transports.parcel import Buffer
@@ -22,7 +22,7 @@ from fdn.transports.resolver import resolver
 from fdn.transports.transport import Batch, ConnectionEvent, ConnectionStats, EventKind, OnEvent, Receive
 from fdn.transports.zmq.detour_outlets import DialStripe, StagingOutlet, StripeOutlet
 from fdn.transports.zmq.monitor import Monitor
-from fdn.transports.zmq.probe import probe, resolve
+from fdn.transports.zmq.probe import lacks_keys, probe, resolve
 from fdn.transports.zmq.reactor import Reactor, SocketPump
 from fdn.transports.zmq.retransmission import backoff_s, bound_backoff
 from fdn.transports.zmq.sockets import make_socket, milliseconds, read_message, send_message
@@ -285,7 +285,10 @@ class ZmqConnection(Outbox):
                 if self._other_keys:
                     self._try_next_key()
                 else:
-                    self._finish(EventKind.DENIED, "it hung up on every key that it is authorised to listen with")
+                    self._state = _State.DIALLING
+                    self._task = self._loop.create_task(self._explain_denial())
+            case _State.GREETING if self._key is not None and value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
+                self._finish(EventKind.DENIED, PEER_LACKS_KEYS)
             case _State.GREETING if event in _HANDSHAKE_FAILURES:
                 self._finish(EventKind.FAILED, f"{_HANDSHAKE_FAILURES[event]} ({_reason(event, value)})")
             case _State.GREETING if event == zmq.EVENT_DISCONNECTED:
@@ -305,6 +308,12 @@ class ZmqConnection(Outbox):
         if self._resolving:
             detail = f"the name server did not resolve {self._endpoint.host!r}: {detail}"
         self._finish(EventKind.UNREACHABLE, detail)
+
+    async def _explain_denial(self) -> None:
+        if await lacks_keys(self._targets[0]):
+            self._finish(EventKind.DENIED, PEER_LACKS_KEYS)
+        else:
+            self._finish(EventKind.DENIED, "it hung up on every key that it is authorised to listen with")
 
     async def _explain(self) -> None:
         """An attempt failed: find out why, then go on with the next address of the name, if there is one."""

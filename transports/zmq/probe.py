@@ -5,6 +5,7 @@ take one for the other.
 """
 
 import asyncio
+import contextlib
 import errno
 import os
 import socket as sockets
@@ -13,10 +14,13 @@ from fdn.transports.endpoint import Endpoint
 from fdn.transports.resolver import addresses_of
 from fdn.transports.transport import EventKind
 
-__all__ = ("probe", "resolve")
+__all__ = ("lacks_keys", "probe", "resolve")
 
 # The machine that answered has no such listener: the process is gone. ENOENT is an ipc path without a file.
 _REFUSED = frozenset({errno.ECONNREFUSED, errno.ECONNRESET, errno.ENOENT})
+# RFC 23/ZMTP: a peer that has our signature and major version sends its whole greeting, which names its mechanism.
+_SIGNATURE = b"\xff" + bytes(8) + b"\x7f\x03"
+_MECHANISM = slice(12, 17)
 
 
 async def probe(endpoint: Endpoint) -> tuple[EventKind, str]:
@@ -25,8 +29,7 @@ async def probe(endpoint: Endpoint) -> tuple[EventKind, str]:
     Bounded by the caller. An attempt that succeeds closes at once: the listener came up a moment too late for us,
     which is no evidence that it is gone.
     """
-    family = sockets.AF_UNIX if endpoint.scheme == "ipc" else sockets.AF_INET6 if endpoint.is_ipv6 else sockets.AF_INET
-    address = endpoint.host if endpoint.scheme == "ipc" else (endpoint.host, endpoint.port)
+    family, address = _address_of(endpoint)
     try:
         with sockets.socket(family, sockets.SOCK_STREAM | sockets.SOCK_NONBLOCK) as plain:
             await asyncio.get_running_loop().sock_connect(plain, address)
@@ -34,6 +37,23 @@ async def probe(endpoint: Endpoint) -> tuple[EventKind, str]:
         kind = EventKind.REFUSED if error.errno in _REFUSED else EventKind.UNREACHABLE
         return kind, os.strerror(error.errno) if error.errno else str(error)
     return EventKind.UNREACHABLE, "it refused the connection, and a moment later it accepted one"
+
+
+async def lacks_keys(endpoint: Endpoint) -> bool:
+    """Whether a listener announces the NULL mechanism. libzmq reports that like a wrong key. Bounded by the caller."""
+    (family, address), loop, greeting = _address_of(endpoint), asyncio.get_running_loop(), b""
+    with contextlib.suppress(OSError), sockets.socket(family, sockets.SOCK_STREAM | sockets.SOCK_NONBLOCK) as plain:
+        await loop.sock_connect(plain, address)
+        await loop.sock_sendall(plain, _SIGNATURE)
+        while len(greeting) < _MECHANISM.stop and (more := await loop.sock_recv(plain, 64)):
+            greeting += more
+    return greeting[_MECHANISM] == b"NULL\0"
+
+
+def _address_of(endpoint: Endpoint) -> tuple[int, str | tuple[str, int]]:
+    if endpoint.scheme == "ipc":
+        return sockets.AF_UNIX, endpoint.host
+    return sockets.AF_INET6 if endpoint.is_ipv6 else sockets.AF_INET, (endpoint.host, endpoint.port)
 
 
 async def resolve(endpoint: Endpoint) -> list[Endpoint]:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import fdn
+import fdn.sync
 from fdn.cli.root import run
 from fdn.errors import Denied, Unreachable
 from fdn.keys.files import AUTHORIZED
@@ -88,5 +89,32 @@ def test_a_revoked_client_and_a_node_without_a_key_hear_the_cause(tmp_path, capl
                 await until(lambda: "ended the session: the key is revoked" in caplog.text, "the client is told")
             with pytest.raises(Unreachable, match="wants a key"):
                 await fdn.Node(join=[one.node.endpoint], join_timeout_s=3.0).start()
+
+    asyncio.run(scenario())
+
+
+def test_a_peer_without_keys_is_named_and_its_data_outlasts_turning_keys_on(tmp_path: Path) -> None:
+    keys, own = Keys(tmp_path / "keys"), {"name": "n1", "bind": "tcp://127.0.0.1:0", "data_dir": str(tmp_path / "n1")}
+
+    async def scenario() -> None:
+        async with fdn.Node(**own) as plain:
+            await plain.kv.put("colour", b"red", timeout=HARD_TIMEOUT_S)
+            with pytest.raises(Denied, match=r"it runs without keys.*stop all nodes"):
+                await fdn.Node(key_file=keys.of("n2"), bind="tcp://127.0.0.1:0", join=[plain.endpoint]).start()
+            with pytest.raises(Unreachable, match="runs without keys"):
+                await fdn.Client(plain.endpoint, key_file=keys.of("shop"), reconnect=False).connect()
+        async with fdn.Node(**own, key_file=keys.of("n1")) as keyed:
+            assert (await keyed.kv.get("colour", timeout=HARD_TIMEOUT_S)).value == b"red"
+
+    asyncio.run(scenario())
+
+
+def test_a_stalled_node_is_not_blamed_on_a_firewall() -> None:
+    async def scenario() -> None:
+        async with fdn.Node(bind="tcp://127.0.0.1:0") as node:
+            with fdn.sync.Client(node.endpoint, timeout=2) as client, pytest.raises(fdn.Error) as caught:
+                client.call("anything")  # blocks the loop that should answer
+        assert "event loop" in caught.value.hint
+        assert "firewall" not in str(caught.value)
 
     asyncio.run(scenario())
