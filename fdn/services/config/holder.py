@@ -3,16 +3,17 @@
 It exists before the part starts, so a service's `__init__` reads the last release, and so do the node's own settings.
 """
 
+import difflib
 import logging
 import os
 import threading
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from fdn.config_file import DEFAULT_FILES, Loaded
+from fdn.config_file import DEFAULT_FILES, Loaded, live_sections
 from fdn.consensus.storage.files import replace_file, verified, with_checksum
 from fdn.errors import ConfigError, Error
 from fdn.runtime.fork import ForkGuard
@@ -41,6 +42,8 @@ class ConfigHolder:
         self._file = file
         self._values_file = settings.section("config").values_file
         self.tree = ConfigTree(_load(file) or SavedTree(node=settings.name), settings, wall, self._read_local)
+        self.tree.undeclared = self._undeclared
+        self._warned: set[str] = set()
         self._handles: dict[str, LiveConfig[Any]] = {}
         self._writing = threading.Lock()
         self._written = self.tree.encode()
@@ -62,6 +65,7 @@ class ConfigHolder:
                 handle._publish({path: it[-1].value for path, it in section.layers.items()}, section.snapshot)
                 section.on_change, section.more_reads = handle._publish, mirror.take_marks
                 self._handles[schema.name] = handle
+                self._warn_of_undeclared()
             elif self.tree.sections[schema.name].schema.kind is not kind:
                 raise ConfigError(
                     f"two classes declare the section {schema.name}",
@@ -83,6 +87,7 @@ class ConfigHolder:
                     except Error as error:
                         self._unusable.add(name)
                         _log.error("section %s cannot be used: %s", name, error)
+            self._warn_of_undeclared()
             return len(self.tree.sections) > before
 
     def save(self) -> str:
@@ -107,9 +112,30 @@ class ConfigHolder:
                 self.tree.sections[name].more_reads = tuple
                 handle._close()
 
+    def _files(self) -> Sequence[Path]:
+        if self._values_file:
+            return [Path(self._values_file)]
+        return self.loaded.files if self.loaded else [path for path in DEFAULT_FILES if path.exists()]
+
     def _read_local(self, schema: ConfigSchema) -> Layers:
-        files = self.loaded.files if self.loaded else [path for path in DEFAULT_FILES if path.exists()]
-        return local_layers(schema, [Path(self._values_file)] if self._values_file else files, os.environ)
+        return local_layers(schema, self._files(), os.environ)
+
+    def _undeclared(self) -> dict[str, str]:
+        try:
+            written = live_sections(self._files(), os.environ)
+        except ConfigError:  # `drift` reports an unreadable file
+            return {}
+        return {name: source for name, source in written.items() if name not in self.tree.sections}
+
+    def _warn_of_undeclared(self) -> None:
+        """Warn once of each section. A program that the command line did not start may declare its class later."""
+        for name, source in self._undeclared().items():
+            known = {*self.tree.sections, *imported_sections()}
+            near = difflib.get_close_matches(name, known, 1, 0.75)
+            if name not in known | self._warned and (near or self.loaded):
+                self._warned.add(name)
+                advice = f"; did you mean {near[0]}?" if near else ""
+                _log.warning("%s is ignored, because no class declares the section %s%s", source, name, advice)
 
     def _on_fork(self) -> None:
         for handle in self._handles.values():

@@ -147,7 +147,8 @@ class ConfigReplica:
             tree.collect_reads()
             unread = {path: self.port.wall() - at for path, at in tree.saved.read_at.items()}
             rows = [row | {"below": (), "unread_s": unread.get(row["path"], 0.0)} for row in tree.describe("")]
-            return {"drift": tree.drift(self.state.joined(asked.state or self.state, 0.0)), "values": rows}
+            drift = tree.drift(self.state.joined(asked.state or self.state, 0.0))
+            return {"drift": drift, "values": rows, "undeclared": tree.undeclared()}
         await self.port.until(lambda: asked.record[:8] <= self.record[:8], _STORE_FIRST_S)
         if self._is_news(asked.sender, asked.record):
             await self._copy(asked.sender, asked.record)

@@ -134,6 +134,14 @@ class ConfigReports:
             for key in sorted(replica.state.head.stable.values)
             if path_of(key) not in by_path and not replica.tree.own.knows(path_of(key))
         ]
+        declared = {path.partition(".")[0] for path in by_path}  # several apps may share one file
+        undeclared = {
+            name: f"{source} sets it on {node}, but no node that answered declares this section"
+            for node, answer in answers.items()
+            for name, source in answer.get("undeclared", {}).items()
+            if name not in declared
+        }
+        unread += [{"path": name, "unread_s": None, "reason": why} for name, why in sorted(undeclared.items())]
         unread = [it for it in unread if _is_under(it["path"], asked.path)]
         return {"drift": [drift[key] for key in sorted(drift)], "unread": unread, "silent": _silent(missing)}
 
