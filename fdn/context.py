@@ -20,6 +20,7 @@ import msgspec
 
 from fdn.durations import NO_LIMIT_S, Duration, to_seconds
 from fdn.errors import BadRequest
+from fdn.scope_blocks import ScopeBlock
 from fdn.transports.wire.envelope import MetaKey
 
 __all__ = (
@@ -211,11 +212,8 @@ def deadline(seconds: Duration) -> Iterator[None]:
         raise ValueError(f"deadline of {seconds!r} s; expected seconds above 0")
     outer, at = nested(scope_var.get()), loop_time() + seconds
     inner = nested(outer, until=min(at, outer.until or at), expires_at=min(at, outer.expires_at or at))
-    token = scope_var.set(inner)
-    try:
+    with ScopeBlock(scope_var, outer, inner):
         yield
-    finally:
-        scope_var.reset(token)
 
 
 @contextlib.contextmanager
@@ -227,7 +225,7 @@ def headers(added: Mapping[str, str]) -> Iterator[None]:
     Raises:
         BadRequest: A name or value is not a string, or the headers exceed 8 KiB.
     """
-    outer = scope_var.get() or Scope()
+    outer = nested(scope_var.get())
     merged: dict[Any, Any] = {**(outer.headers or _NONE), **added}
     for name, value in merged.items():
         if not isinstance(name, str) or not isinstance(value, str):
@@ -240,11 +238,8 @@ def headers(added: Mapping[str, str]) -> Iterator[None]:
         raise BadRequest(
             f"headers of {size} bytes; at most {HEADERS_BYTES_MAX}", hint="they travel with every message: send less"
         )
-    token = scope_var.set(nested(outer, headers=merged))
-    try:
+    with ScopeBlock(scope_var, outer, nested(outer, headers=merged)):
         yield
-    finally:
-        scope_var.reset(token)
 
 
 def current_meta() -> dict[int, Any]:

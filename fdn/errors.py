@@ -30,6 +30,7 @@ An application's subclass of `Error` also travels with its name. The receiver ra
 imported it, and else the nearest base class that it has. A name from a peer never causes an import.
 """
 
+import contextlib
 import functools
 import sys
 import traceback
@@ -315,17 +316,24 @@ def to_wire(error: BaseException, *, node: str = "") -> dict[str, Any]:
         error: What the handler, or the node itself, raised.
         node: The id of this node. An error that has itself come from another node keeps that node's id.
     """
-    if not isinstance(error, Error):
-        kind = type(error)
-        return {
-            "code": RemoteError.wire_code,
-            "message": _head(_text_of(error), MESSAGE_BYTES_MAX),
-            "node": node,
-            "traceback": _tail("".join(traceback.format_exception(error)), TRACEBACK_BYTES_MAX),
-            "details": {
-                "type": kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
-            },
-        }
+    from fdn.failures import message_of, traceback_text
+
+    if isinstance(error, Error):
+        with contextlib.suppress(Exception):  # a user's subclass may be broken
+            return _own_to_wire(error, node)
+    kind = type(error)
+    return {
+        "code": RemoteError.wire_code,
+        "message": _head(message_of(error), MESSAGE_BYTES_MAX),
+        "node": node,
+        "traceback": _tail(traceback_text(error), TRACEBACK_BYTES_MAX),
+        "details": {
+            "type": kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
+        },
+    }
+
+
+def _own_to_wire(error: Error, node: str) -> dict[str, Any]:
     _complete(error)
     body: dict[str, Any] = {
         "code": error.wire_code,
@@ -395,8 +403,12 @@ def _names_of(kind: type) -> list[str]:
 
 def _complete(error: Error) -> None:
     """Initialise an error whose own constructor, such as a dataclass's, has not called that of `Error`."""
-    if not hasattr(error, "facts"):
-        defaults = vars(Error(getattr(error, "message", "") or repr(error), hint=getattr(error, "hint", "")))
+    if "facts" not in vars(error):
+        given = {}
+        for name in ("message", "hint"):
+            with contextlib.suppress(Exception):  # its `__getattr__` may raise anything
+                given[name] = getattr(error, name)
+        defaults = vars(Error(given.get("message") or repr(error), hint=given.get("hint", "")))
         vars(error).update(defaults | vars(error))
 
 
@@ -427,18 +439,11 @@ def _as_subclass(error: Error, subclass: Mapping[Any, Any]) -> Error:
                 rebuilt.args = error.args
                 vars(rebuilt).update(vars(error))
                 vars(rebuilt).update({key: it for key, it in attributes.items() if not callable(getattr(kind, key, 0))})
-                str(rebuilt)
+                str(rebuilt), getattr(rebuilt, "__notes__", None)  # as a traceback does
             except Exception:  # the class needs arguments or attributes that did not travel
                 continue
             return rebuilt
     return error
-
-
-def _text_of(error: BaseException) -> str:
-    try:
-        return str(error)
-    except Exception as broken:  # a user's __str__; reporting the error matters more than its wording
-        return f"<{type(error).__name__} whose __str__ raised {type(broken).__name__}>"
 
 
 def _plain(facts: Mapping[Any, Any]) -> dict[str, Any]:

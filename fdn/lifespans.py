@@ -12,6 +12,7 @@ from typing import Any
 
 from fdn.declarations import AppContents
 from fdn.errors import Error
+from fdn.failures import exc_info, message_of
 
 __all__ = ("Lifespans",)
 
@@ -102,11 +103,11 @@ async def _enter(stack: contextlib.AsyncExitStack, app: AppContents, lifespan: A
     except Error:
         raise
     except Exception as error:
-        _log.exception("the lifespan of app %s failed", app.name, extra={"app": app.name})
+        _log.error("the lifespan of app %s failed", app.name, exc_info=exc_info(error), extra={"app": app.name})
         raise Error(
             f'the lifespan of app "{app.name}" failed: {_said(error)}', hint="the log shows its traceback"
         ) from error
 
 
 def _said(error: Exception) -> str:
-    return f"{type(error).__name__}: {error}"
+    return f"{type(error).__name__}: {message_of(error)}"

@@ -13,9 +13,8 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
 
-import msgspec
-
-from fdn.context import Scope, new_span, new_trace, scope_var, unpack_tracestate
+from fdn.context import Scope, nested, new_span, new_trace, scope_var, unpack_tracestate
+from fdn.scope_blocks import ScopeBlock
 
 __all__ = ("Span", "carry", "carry_through_executors", "current_span", "parse_trace", "trace", "traceparent_of")
 
@@ -61,13 +60,11 @@ def trace(traceparent: str | None = None, tracestate: str | None = None) -> Iter
         traceparent: The W3C header of a span that becomes the parent. A missing or invalid header starts a new trace.
         tracestate: The W3C header that came with `traceparent`.
     """
-    outer = scope_var.get() or Scope()
+    outer = nested(scope_var.get())
     joined = parse_trace(traceparent, tracestate) or Scope(new_trace(), new_span())
-    token = scope_var.set(msgspec.structs.replace(outer, **{name: getattr(joined, name) for name in Span._fields}))
-    try:
+    inner = nested(outer, **{name: getattr(joined, name) for name in Span._fields})
+    with ScopeBlock(scope_var, outer, inner):
         yield _span_of(joined)
-    finally:
-        scope_var.reset(token)
 
 
 def traceparent_of(trace_id: str, span_id: str, flags: int) -> str:

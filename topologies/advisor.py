@@ -210,7 +210,7 @@ class Advisor:
         runs = next((cost for cost in ranked if cost.shape is shape), None)
         # A static overlay is somebody's will, and what no servers are left for is everybody's loss.
         much_better = shape is not Shape.STATIC and (
-            runs is None or runs.total_us > self._settings.factor * best.total_us
+            runs is None or runs.total_us > self._settings.factor * best.total_us > 0
         )
         if not much_better or now < self._quiet_until:
             self._better = None

@@ -348,7 +348,10 @@ class Core(Owner):
 
     def fail(self, job: ClientJob, error: BaseException, now: float) -> None:
         """The handler has raised."""
+        from fdn.failures import release_frames
+
         body = encode(to_wire(may_have_run(error) if job.streamed else error))
+        release_frames(error)
         # Behind items it must not be an ERROR, which needs no credit and would overtake them.
         self._answer(job, Kind.END if job.streamed else Kind.ERROR, body, now)
 

@@ -245,6 +245,7 @@ class ClientSubscription(Generic[Decoded]):
         import logging
 
         from fdn.exits import ends_task
+        from fdn.failures import log_failure
 
         log = logging.getLogger(__name__)
         try:
@@ -255,7 +256,7 @@ class ClientSubscription(Generic[Decoded]):
                 except BaseException as error:
                     if ends_task(error):
                         raise
-                    log.exception("the handler of %s failed", self.pattern)
+                    log_failure(log, error, "the handler of %s failed", self.pattern)
         except Error as error:
             log.error("the subscription to %s has ended: %s", self.pattern, error)
 

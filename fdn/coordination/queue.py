@@ -3,6 +3,7 @@
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable
+from typing import cast
 
 from fdn.consensus.claims import ClaimKind, Enter, Push
 from fdn.coordination.claimable import Claimable
@@ -11,6 +12,7 @@ from fdn.coordination.failed_items import TRIES, describe_set_aside, failed_queu
 from fdn.coordination.lease import LeaseState
 from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, Denied, Error, NoQuorum
+from fdn.failures import printable
 from fdn.raw_values import bytes_of
 
 __all__ = ("Queue",)
@@ -89,7 +91,9 @@ class Queue(Claimable):
         try:
             if failed and 0 < self._tries <= hold.attempt and hold.state is LeaseState.SAFE:
                 with contextlib.suppress(Error):  # the next taker sets the item aside
-                    await self._set_aside(hold, f"failed in try {hold.attempt} with {error!r}")
+                    await self._set_aside(
+                        hold, f"failed in try {hold.attempt} with {printable(cast(Exception, error))!r}"
+                    )
         finally:
             await super().end(hold, error)
 

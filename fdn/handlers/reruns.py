@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from fdn.exits import ends_task
+from fdn.failures import release_frames
 from fdn.messages.receipt import attempt_of
 from fdn.messages.rerun_pauses import rerun_pauses
 from fdn.runtime.pausing import pause
@@ -30,7 +31,8 @@ async def run_with_retries(begin: Callable[[Envelope], Awaitable[Any]], envelope
         except BaseException as error:
             if ends_task(error):
                 raise
-            _log.debug("the handler of %s runs again in %g s: %r", envelope.to, pause_s, error)
+            _log.debug("the handler of %s runs again in %g s: %r", envelope.to, pause_s, type(error))
+            release_frames(error)
         await pause(asyncio.get_running_loop(), pause_s)
         meta = {**(envelope.meta or {}), int(MetaKey.ATTEMPT): attempt_of(envelope.meta)}
         envelope = msgspec.structs.replace(envelope, meta=meta)

@@ -24,6 +24,7 @@ from typing import Any, Protocol
 
 from fdn.context import get_scope, scope_var, set_scope
 from fdn.exits import from_signal
+from fdn.failures import release_frames
 from fdn.handlers.callees import callees_var
 from fdn.messages import observers
 from fdn.messages.deadlines import TICK_S, Deadlines
@@ -326,6 +327,7 @@ class Workers:
                     end(job, None, error, False)
                     if from_signal(error):
                         raise
+                    release_frames(error)
                 else:
                     if observer is not None:
                         try:
@@ -377,6 +379,7 @@ class Workers:
                 self._end(run.job(), None, error, False)
                 if from_signal(error):
                     raise
+                release_frames(error)
             if series.waited:
                 return False
             try:
@@ -430,8 +433,10 @@ class Workers:
         for _ in range(waiting.cancels):
             task.uncancel()
         self._end(job, result, failure, waiting.expired)
-        if failure is not None and (rest.closed or from_signal(failure)):
-            raise failure
+        if failure is not None:
+            if rest.closed or from_signal(failure):
+                raise failure
+            release_frames(failure)
         if task.cancelling():
             raise asyncio.CancelledError  # not the job was meant, but its worker
 

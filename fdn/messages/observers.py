@@ -6,10 +6,12 @@ double its cost: the busiest paths therefore call `begin` and `end` directly, an
 
 import inspect
 import logging
+import sys
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal, TypeVar, cast
 
 from fdn.errors import ConfigError
+from fdn.failures import log_failure
 from fdn.messages.settled import Settled
 from fdn.runtime.outlets import Outlet
 from fdn.transports.wire.envelope import Envelope, Kind
@@ -96,7 +98,9 @@ def report_fault(observer: Observer) -> Any:
     """Log the exception being handled, on an observer's 1st, 2nd, 4th, 8th... failure. Returns None, as a token."""
     faults = vars(observer)["_faults"] = observer._faults + 1
     if faults.bit_count() == 1:
-        _log.exception("observer %s has failed %d time(s)", type(observer).__name__, faults)
+        log_failure(
+            _log, cast(Exception, sys.exception()), "observer %s has failed %d time(s)", type(observer).__name__, faults
+        )
 
 
 def begin(observer: Observer, activity: Activity, target: str, envelope: Envelope | None = None) -> Any:

@@ -2,9 +2,9 @@
 
 import asyncio
 import logging
-import traceback
 
 from fdn.errors import Error
+from fdn.failures import message_of, traceback_text
 
 __all__ = ("FailureLog",)
 
@@ -32,5 +32,5 @@ class FailureLog:
         if now - self._reported_at < _INTERVAL_S:
             return
         count, self._unreported, self._reported_at = self._unreported, 0, now
-        told = error if isinstance(error, Error) else "".join(traceback.format_exception(error))
+        told = message_of(error) if isinstance(error, Error) else traceback_text(error)
         _logger.error(self._sentence, count, about, told, extra={"target": about, "failed": count})

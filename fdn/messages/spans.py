@@ -16,6 +16,7 @@ import msgspec
 
 from fdn.context import Scope, new_span, new_trace, scope_var
 from fdn.errors import Cancelled, DeadlineExceeded, Error, RemoteError
+from fdn.failures import message_of
 from fdn.log_ring import clipped
 
 __all__ = ("ErrorGroup", "RingEntry", "SpanFailure", "SpanRing", "Symptom", "keep_trace", "trace_id_of")
@@ -131,7 +132,7 @@ class SpanRing:
         named, began, seconds, scope, peer, call_id, _ = entry
         meter = named.meter
         is_handler = meter.activity.endswith(".in")
-        is_remote = isinstance(error, Error) and bool(getattr(error, "node", ""))  # a subclass may skip `__init__`
+        is_remote = isinstance(error, Error) and bool(vars(error).get("node"))  # a subclass may skip `__init__`
         if not call_id and not trace_id_of(entry):
             scope = Scope(new_trace(), new_span())
         failure = _failure_of(error, is_handler)
@@ -196,15 +197,12 @@ def _counts_here(error: Error, activity: str, scope: Scope | None, now: float) -
     if isinstance(error, DeadlineExceeded) and 0 < inherited_at <= now + _DEADLINE_SLACK_S:
         return False  # the caller that has set the deadline counts its expiry
     # A node that cancels a handler at the deadline leaves the count to the caller.
-    return not getattr(error, "node", "") or (not is_handler and bool(getattr(error, "facts", {}).get("expired")))
+    return not vars(error).get("node") or (not is_handler and bool(vars(error).get("facts", {}).get("expired")))
 
 
 def _failure_of(error: BaseException, with_place: bool) -> SpanFailure:
     name = error.remote_type if isinstance(error, RemoteError) else type(error).__qualname__
-    try:
-        message = clipped(error.message if isinstance(error, Error) else str(error), 200)
-    except Exception:  # a user's `__str__`
-        message = ""
+    message = clipped(str(vars(error).get("message", "")) if isinstance(error, Error) else message_of(error), 200)
     place, is_own = None, False
     for frame, line in traceback.walk_tb(error.__traceback__ if with_place else None):
         file = frame.f_code.co_filename

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from fdn.errors import Error, NotFound
 from fdn.exits import ends_task
+from fdn.failures import message_of
 from fdn.registry.check import Check
 from fdn.registry.instance import Health
 from fdn.registry.probes import Result, ask_http, brief, connect_tcp, run_script
@@ -220,7 +221,7 @@ class Checking:
         except BaseException as error:  # whatever a user's function raises says that it is not well
             if ends_task(error):
                 raise
-            return Health.CRITICAL, brief(f"{type(error).__name__}: {error}")
+            return Health.CRITICAL, brief(f"{type(error).__name__}: {message_of(error)}")
 
     async def _look_once(self, one: _Running) -> Result:
         what = one.check.what

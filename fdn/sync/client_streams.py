@@ -223,13 +223,15 @@ class ClientSubscription(Generic[Decoded]):
     def _handle_all(self, handler: Callable[[ClientEvent], Any]) -> None:
         import logging
 
+        from fdn.failures import log_failure
+
         log = logging.getLogger(__name__)
         try:
             for event in self:
                 try:
                     with handling(event._traced):
                         call_with_retries(handler, event, self._retries, ClientEvent._retried)
-                except BaseException:  # `sys.exit()` would end this thread, and the subscription with it
-                    log.exception("the handler of %s failed", self.pattern)
+                except BaseException as error:  # `sys.exit()` would end this thread, and the subscription with it
+                    log_failure(log, error, "the handler of %s failed", self.pattern)
         except Error as error:
             log.error("the subscription to %s has ended: %s", self.pattern, error)

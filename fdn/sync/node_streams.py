@@ -18,6 +18,7 @@ from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, Error
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription, meta_to_forward
+from fdn.failures import log_failure
 from fdn.messages.receipt import Receipt
 from fdn.sync.reruns import call_with_retries
 from fdn.sync.workers import WorkerThreads
@@ -194,8 +195,8 @@ class NodeSubscription(Generic[T]):
                 try:
                     with handling({} if isinstance(event, Gap) else meta_to_forward(event)):
                         call_with_retries(handler, event, self._retries, _retried)
-                except BaseException:  # `sys.exit()` would end this thread, and the subscription with it
-                    _log.exception("the handler of %s failed", self.pattern)
+                except BaseException as error:  # `sys.exit()` would end this thread, and the subscription with it
+                    log_failure(_log, error, "the handler of %s failed", self.pattern)
         except Error as error:
             _log.debug("the subscription to %s has ended: %s", self.pattern, error)
 

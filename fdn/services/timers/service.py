@@ -16,6 +16,7 @@ from typing import Any, Final
 from fdn.context import Context, Scope, new_span, new_trace, scope_var
 from fdn.errors import ConfigError
 from fdn.exits import ends_task
+from fdn.failures import log_failure
 from fdn.messages.meters import Meter
 from fdn.messages.spans import SpanRing
 from fdn.runtime.part_stats import TimersStats
@@ -239,7 +240,7 @@ class _Timer:
             # A cancellation that nobody here asked for is the handler's own: it awaited something that was cancelled.
             self.n_failed += 1
             self._meter.failed(began, scope_var.get(), "", error)
-            _log.exception("timer %s failed", self._name, extra={"timer": self._name})
+            log_failure(_log, error, "timer %s failed", self._name, timer=self._name)
 
     def _ended(self, task: "asyncio.Task[None]") -> None:
         self.task = None

@@ -4,7 +4,6 @@ A span is built after its handler has ended, with the id that its children have 
 """
 
 import time
-import traceback
 from typing import Any, Final
 
 from opentelemetry import context, trace
@@ -14,6 +13,7 @@ from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
 from fdn.context import new_span, scope_var
 from fdn.errors import Error
+from fdn.failures import message_of, traceback_text
 from fdn.messages.observers import Activity, Observer
 from fdn.otel import is_decided, join_contexts, span_context, with_decision
 from fdn.transports.wire.envelope import Envelope
@@ -63,8 +63,8 @@ class OtelObserver(Observer):
         status, events = trace.Status(), []
         if error is not None:
             name = type(error).__qualname__
-            status = trace.Status(trace.StatusCode.ERROR, f"{name}: {error}")
-            fields = {"type": name, "message": str(error), "stacktrace": "".join(traceback.format_exception(error))}
+            status = trace.Status(trace.StatusCode.ERROR, f"{name}: {message_of(error)}")
+            fields = {"type": name, "message": message_of(error), "stacktrace": traceback_text(error)}
             events.append(Event("exception", {f"exception.{key}": value for key, value in fields.items()}))
         span = ReadableSpan(
             target,

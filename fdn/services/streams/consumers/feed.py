@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from fdn.context import loop_time
 from fdn.errors import Error
+from fdn.failures import printable
 from fdn.log_ring import clipped
 from fdn.runtime.redaction import redacted
 from fdn.services.streams.consumers.event import unpack_events
@@ -161,10 +162,14 @@ class GroupFeed:
 
 def _described(error: BaseException) -> tuple[str, str]:
     """Return one line and the end of the traceback, without credentials and without the frames that ran the handler."""
+    error = printable(error)
     frames = error.__traceback__
     while frames is not None and frames.tb_frame.f_globals.get("__package__") == __package__:
         frames = frames.tb_next
     told = traceback.TracebackException(type(error), error, frames)
     text = "".join(clipped(piece, _TRACEBACK_CHARACTERS_MAX // 3) for piece in told.format())
-    line = clipped(next(told.format_exception_only()).strip(), 300)
+    while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:  # as a task group raises it
+        error = error.exceptions[0]
+    lines = traceback.format_exception_only(error)
+    line = clipped(next(each for each in lines if not each.startswith(" ")).strip(), 300)  # after a SyntaxError's place
     return redacted(line)[:1024], redacted(text)[-_TRACEBACK_CHARACTERS_MAX:]

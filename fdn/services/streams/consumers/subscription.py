@@ -17,6 +17,7 @@ from fdn.context import scope_var
 from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, Error, NotFound
 from fdn.exits import ends_task
+from fdn.failures import release_frames
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.reporting import FailureLog
 from fdn.services.streams.consumers.event import DurableEvent, opened
@@ -473,6 +474,7 @@ class DurableSubscription(Generic[T]):
                     self._loop.call_later(UNBEGUN_S, self._add_worker)  # the handler may have cancelled its own task
                     raise
                 self._end(begun, "failed", error)
+                release_frames(error)
             else:
                 self._end(begun, "handled")
             if contextvars.copy_context() != context:  # the next event must not see this handler's variables

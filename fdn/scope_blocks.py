@@ -1,0 +1,79 @@
+"""Sets the scope for a `with` block that may span a `yield`.
+
+A generator's block can end in another context than it began in, out of order, or long after its consumer has left the
+loop. A token cannot reset the variable then. The block revokes its scope instead: it overwrites the scope's fields with
+the outer values, so that every context that still holds the scope stops passing it on.
+"""
+
+import asyncio
+import contextlib
+import contextvars
+import inspect
+import sys
+import types
+import weakref
+from typing import Any
+
+import msgspec
+
+__all__ = ("ScopeBlock",)
+
+_innermost: contextvars.ContextVar["ScopeBlock | None"] = contextvars.ContextVar("fdn_block", default=None)
+
+
+class ScopeBlock:
+    """Gives `variable` the value `inner` until the block ends. `outer` has the values that apply without the block."""
+
+    def __init__(self, variable: contextvars.ContextVar[Any], outer: msgspec.Struct, inner: msgspec.Struct) -> None:
+        self._variable = variable
+        self._outer = outer
+        self._inner = inner
+        self._revoked_within: list[msgspec.Struct] = []  # the scopes of nested blocks, which are copies of `inner` now
+        self._is_open = True
+
+    def __enter__(self) -> None:
+        self._parent = _open_block(_innermost.get())
+        self._tokens = self._variable.set(self._inner), _innermost.set(self)
+        # After `break`, asyncio closes an async generator only in a later pass of the loop. It is dropped at once.
+        generator = _async_generator(sys._getframe(1))
+        self._watch = generator and weakref.ref(generator, lambda _: self._revoke())
+
+    def __exit__(self, *exception: object) -> None:
+        block = _innermost.get()
+        while block is not None and block is not self:
+            block = block._parent
+        if block is self and self._is_open:
+            with contextlib.suppress(ValueError):  # this context is a copy of the one that began the block
+                self._variable.reset(self._tokens[0])
+                _innermost.reset(self._tokens[1])
+                self._is_open, self._watch = False, None
+        self._revoke()
+
+    def _revoke(self) -> None:
+        if not self._is_open:
+            return
+        self._is_open, self._watch = False, None
+        scopes = [self._inner, *self._revoked_within]
+        for name in self._outer.__struct_fields__:
+            for scope in () if isinstance(getattr(type(self._outer), name), property) else scopes:
+                msgspec.structs.force_setattr(scope, name, getattr(self._outer, name))
+        if self._parent is not None:
+            self._parent._revoked_within = scopes
+
+
+def _open_block(block: ScopeBlock | None) -> ScopeBlock | None:
+    while block is not None and not block._is_open:
+        block = block._parent
+    return block
+
+
+def _async_generator(frame: types.FrameType | None) -> object:
+    """Return the async generator whose body enters the block, directly or through other context managers."""
+    while frame is not None and (frame.f_code.co_flags & inspect.CO_GENERATOR or frame.f_globals is vars(contextlib)):
+        frame = frame.f_back
+    if frame is None or not frame.f_code.co_flags & inspect.CO_ASYNC_GENERATOR:
+        return None
+    if hasattr(frame, "f_generator"):  # Python 3.14
+        return frame.f_generator
+    begun = getattr(asyncio._get_running_loop(), "_asyncgens", ())
+    return next((generator for generator in begun if generator.ag_frame is frame), None)
