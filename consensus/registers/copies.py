@@ -77,10 +77,6 @@ class Copies:
         if register.stamp > held.get(key, NEVER).stamp:
             held[key] = register
 
-    def own(self) -> list[tuple[str, Register]]:
-        """Return this replica's registers."""
-        return [*self._own.items()]
-
     def owners(self) -> list[str]:
         """For whom something is kept."""
         return [*self._hints]
@@ -88,6 +84,10 @@ class Copies:
     def owed(self, owner: str) -> Iterator[tuple[str, Register]]:
         """What is kept for somebody, as it is now."""
         return iter([*self._hints.get(owner, {}).items()])
+
+    def own(self) -> list[tuple[str, Register]]:
+        """Return this replica's registers."""
+        return [*self._own.items()]
 
     def handed_over(self, owner: str, key: str, stamp: Stamp) -> bool:
         """The owner has it. Returns whether nothing later came meanwhile, so that it is gone here."""

@@ -2,19 +2,23 @@
 
 import contextlib
 import difflib
+import functools
 import time
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any, overload
+from typing import TYPE_CHECKING, Any, Final, overload
 
 from fdn.cli.options import Invocation, default_target
 from fdn.cli.versions import warn_of_old_members
 from fdn.errors import ConfigError, DeadlineExceeded, Denied, Error, NotFound, Unreachable, VersionMismatch
+from fdn.runtime.view import FIRST_VERSION
 
 if TYPE_CHECKING:
     from fdn.port import A, Request
     from fdn.sync import Client
 
-__all__ = ("ask", "connected", "find_member", "member_client", "members_of", "node_client")
+__all__ = ("ask", "connected", "find_member", "member_client", "members_of", "node_client", "versioned_members")
+
+_ASKED_MAX: Final = 16  # members that are dialled when the answering node lists no versions
 
 
 @contextlib.contextmanager
@@ -55,7 +59,7 @@ def connected(invocation: Invocation, *, reconnect: bool = False) -> Iterator["C
             continue
         client.timeout = invocation.timeout_s
         with client:
-            warn_of_old_members(client)
+            warn_of_old_members(functools.partial(versioned_members, client))
             yield client
         return
     raise _none_answers(targets, failures)
@@ -76,6 +80,22 @@ def members_of(client: "Client") -> list[dict[str, Any]]:
     """The view of the node, by name."""
     rows: list[dict[str, Any]] = ask(client, "fdn.node.members")
     return sorted(rows, key=lambda row: (row["name"], row["node"]))
+
+
+def versioned_members(client: "Client") -> list[dict[str, Any]]:
+    """Return the rows of `fdn.node.members`, each with a `version` that is empty if it is unknown."""
+    rows = members_of(client)
+    if "version" in rows[0]:
+        return rows
+    versions: dict[str, dict[str, Any]] = {}  # the answering node is too old to list them
+    for row in [it for it in rows if it["status"] == "alive"][:_ASKED_MAX]:
+        with contextlib.suppress(Error), member_client(client, row) as own:
+            theirs = members_of(own)
+            if "version" in theirs[0]:
+                versions = {it["node"]: {key: it[key] for key in ("version", "pid", "standing")} for it in theirs}
+                break
+            versions[row["node"]] = {"version": FIRST_VERSION}
+    return [it | versions.get(it["node"], {"version": ""}) for it in rows]
 
 
 def find_member(members: Sequence[dict[str, Any]], name: str) -> dict[str, Any]:

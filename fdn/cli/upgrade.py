@@ -6,10 +6,10 @@ import click
 
 from fdn.cli.checks import CheckResult, Verdict
 from fdn.cli.confirmation import confirm
-from fdn.cli.connection import ask, connected
+from fdn.cli.connection import ask, connected, versioned_members
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
-from fdn.cli.versions import confirmed_version, names_by_version, versioned_members
+from fdn.cli.versions import confirmed_version, names_by_version
 from fdn.errors import Conflict, Error
 from fdn.runtime.view import FIRST_VERSION
 

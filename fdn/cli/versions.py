@@ -1,8 +1,8 @@
 """Tells which members run an older fdn: for tables, for `fdn doctor`, and for commands that those members ignore."""
 
 import contextlib
-from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Final
 
 import click
 
@@ -11,13 +11,9 @@ from fdn.errors import Error
 from fdn.runtime.upgrade import rank
 from fdn.runtime.view import FIRST_VERSION
 
-if TYPE_CHECKING:
-    from fdn.sync import Client
-
-__all__ = ("confirmed_version", "names_by_version", "versioned_members", "warn_of_old_members", "warned_of")
+__all__ = ("confirmed_version", "names_by_version", "warn_of_old_members", "warned_of")
 
 _LIVING: Final = ("alive", "suspect")
-_ASKED_MAX: Final = 16  # members that are dialled when the answering node lists no versions
 _WARNED: Final = "fdn.old_members"
 # What a member of 30fc6cd does in place of obeying, by command.
 _IGNORED_BY_30FC6CD: Final = {
@@ -30,24 +26,6 @@ _IGNORED_BY_0_1: Final = {
     "stream purge": "keeps the purged events' ids and retries while it leads the stream",
     "retire": "takes no eventual data over, and does not move the streams that it leads",
 }
-
-
-def versioned_members(client: "Client") -> list[dict[str, Any]]:
-    """Return the rows of `fdn.node.members`, each with a `version` that is empty if it is unknown."""
-    from fdn.cli.connection import member_client, members_of
-
-    rows = members_of(client)
-    if "version" in rows[0]:
-        return rows
-    versions: dict[str, dict[str, Any]] = {}  # the answering node is too old to list them
-    for row in [it for it in rows if it["status"] == "alive"][:_ASKED_MAX]:
-        with contextlib.suppress(Error), member_client(client, row) as own:
-            theirs = members_of(own)
-            if "version" in theirs[0]:
-                versions = {it["node"]: {key: it[key] for key in ("version", "pid", "standing")} for it in theirs}
-                break
-            versions[row["node"]] = {"version": FIRST_VERSION}
-    return [it | versions.get(it["node"], {"version": ""}) for it in rows]
 
 
 def names_by_version(members: Iterable[Mapping[str, Any]]) -> dict[str, list[str]]:
@@ -66,7 +44,7 @@ def confirmed_version(members: Iterable[Mapping[str, Any]]) -> str:
     return stated or min((it["version"] for it in living if it["version"]), key=rank, default="")
 
 
-def warn_of_old_members(client: "Client") -> None:
+def warn_of_old_members(members: Callable[[], Iterable[Mapping[str, Any]]]) -> None:
     """Name the members that will not obey the running command, once."""
     context = click.get_current_context(silent=True)
     words, parent = list[str](), context
@@ -78,7 +56,7 @@ def warn_of_old_members(client: "Client") -> None:
         return
     context.meta[_WARNED] = []
     with contextlib.suppress(Error):  # the command itself reports a node that does not answer
-        for it in versioned_members(client):
+        for it in members():
             is_30fc6cd = it.get("pid") is None  # only that release gossips no process id
             consequence = (is_30fc6cd and _IGNORED_BY_30FC6CD.get(first)) or ignored
             if consequence and it["status"] in _LIVING and it["version"] == FIRST_VERSION:

@@ -11,11 +11,10 @@ from click.core import ParameterSource
 
 from fdn.cli.completing import complete_members
 from fdn.cli.confirmation import confirm
-from fdn.cli.connection import ask, connected, find_member, member_client
+from fdn.cli.connection import ask, connected, find_member, member_client, versioned_members
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import note
-from fdn.cli.versions import versioned_members
 from fdn.errors import Conflict, DeadlineExceeded, Error, Unreachable, VersionMismatch, from_wire
 from fdn.runtime.view import FIRST_VERSION
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, Conflict, Denied, Error, NoQuorum, NotFound, Overloaded
-from fdn.services.streams.placement import COPIES_DEFAULT, is_majority, ranked
+from fdn.services.streams.placement import COPIES_DEFAULT, is_majority, ranked, renamed
 from fdn.services.streams.records import StreamPolicy, StreamRow
 from fdn.settings.streams import StreamSettings, checked_stream
 
@@ -152,9 +152,13 @@ class StreamDeclarations:
 
     def _recovered(self, row: StreamRow) -> StreamRow:
         """Return a row whose only copies are the surviving ones."""
-        survivors = tuple(copy for copy in row.copies if copy in self._part.health.up)
-        if is_majority(survivors, row.copies) and (row.leader or survivors == row.copies):
+        up = self._part.health.up
+        present = renamed(row, up)
+        survivors = tuple(copy for copy in present.copies if copy in up)
+        if is_majority(survivors, row.copies) and (row.leader or survivors == row.copies) and present is row:
             return row
+        if not survivors:  # a copy that was still being filled is better than none
+            survivors = tuple(copy for copy in present.moving_to if copy in up)
         if not survivors:
             raise NoQuorum(f"no copy of stream {row.name} is running", hint="start one of its nodes, or delete it")
         return row.changed(epoch=row.epoch + 1, leader="", boot=0, copies=survivors, moving_to=(), committed=(0, 0))
@@ -193,6 +197,11 @@ class StreamDeclarations:
             counts = await part.ask(name, "info", None, reply=dict[str, Any], timeout_s=_ASK_S)
         except Error:
             counts = {"first": 0, "last": 0, "events": 0, "bytes": 0, "behind": {}, "problem": part.why_late(name)}
+        # Only the release 30fc6cd gossips no process id.
+        members = part.kernel.view().members.values()
+        if old := sorted(it.name for it in members if it.is_outdated and it.pid is None and it.status == "alive"):
+            gap = f"events that are published through {', '.join(old)} are not stored, because fdn is too old there"
+            counts["problem"] = ", ".join(filter(None, (counts["problem"], gap)))
         row = self._catalog.row(name)
         policy = _policy(part.kernel.settings.streams[name]) if name in self.pending and not row.uid else row.policy
         return {

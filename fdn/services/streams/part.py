@@ -42,7 +42,7 @@ from fdn.services.streams.messages import (
 )
 from fdn.services.streams.outbox import StreamOutbox, stored_body
 from fdn.services.streams.pieces import PieceJoiner, pieces_of
-from fdn.services.streams.placement import CopyHealth
+from fdn.services.streams.placement import CopyHealth, renamed
 from fdn.services.streams.problems import outage, shortfall, store_fault, store_problems, stream_problems
 from fdn.services.streams.progress import DOUBT, ProgressWatch
 from fdn.services.streams.records import EventPage, NewEvent, StreamRow, node_of
@@ -342,7 +342,7 @@ class StreamsPart(Part):
         holder.on_leading = lambda led: self._spawn(self._resume_consumers(led))
         holder.on_verdict, holder.on_unanswered = self._gossip, self.watch.on_doubt
         holder.is_upgraded = lambda: self.kernel.identity.is_confirmed
-        for row in rows:
+        for row in (renamed(row, [holder.me]) for row in rows):
             if holder.me in row.holders:
                 holder.restore(row, *shapes[row.uid])
 
@@ -370,6 +370,7 @@ class StreamsPart(Part):
         if self._holder is not None:
             if row.leader == self._holder.me:
                 self._note(former, row)
+            row = renamed(row, [self._holder.me])
             self._holder.on_row(row)
             if self._holder.me in row.holders and not self.health.fit.union(self._unfit_since).issuperset(row.copies):
                 self._review()

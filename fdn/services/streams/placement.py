@@ -8,7 +8,16 @@ import msgspec
 
 from fdn.services.streams.records import StreamRow
 
-__all__ = ("COPIES_DEFAULT", "CopyHealth", "is_majority", "ranked", "switched", "wanted_copies", "without_lost_half")
+__all__ = (
+    "COPIES_DEFAULT",
+    "CopyHealth",
+    "is_majority",
+    "ranked",
+    "renamed",
+    "switched",
+    "wanted_copies",
+    "without_lost_half",
+)
 
 COPIES_DEFAULT: Final = 3
 
@@ -65,6 +74,24 @@ def wanted_copies(row: StreamRow, health: CopyHealth) -> tuple[str, ...]:
     if not health.retiring.isdisjoint(row.copies) and not is_majority(health.fit, wanted):
         wanted = [copy for copy in wanted if copy in health.fit]
     return tuple(ranked(row.name, wanted)) or row.copies
+
+
+def renamed(row: StreamRow, copies: Iterable[str]) -> StreamRow:
+    """Return the row with the present names of `copies`, and the same version.
+
+    A node that has lost its consensus log gets a new id. Its store keeps its own id, and all that it has promised.
+    """
+    present = {_store_of(copy): copy for copy in copies}
+    old, new = (
+        tuple(dict.fromkeys(present.get(_store_of(copy), copy) for copy in listed))
+        for listed in (row.copies, row.moving_to)
+    )
+    return row if (old, new) == (row.copies, row.moving_to) else msgspec.structs.replace(row, copies=old, moving_to=new)
+
+
+def _store_of(copy: str) -> tuple[str, str]:
+    node, _, store = copy.partition("/")
+    return node.rpartition("-")[0], store
 
 
 def switched(row: StreamRow) -> StreamRow:

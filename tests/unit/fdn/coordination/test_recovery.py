@@ -1,6 +1,7 @@
 """A cluster of three that loses two for good, on a virtual clock, with real data directories."""
 
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -76,3 +77,18 @@ async def test_a_recovery_keeps_a_stream_whose_last_copy_is_on_another_survivor(
         await cluster.start(holder, join=[first.endpoint])
         await first.publish("orders.new", "milk")
         assert [event.payload async for event in first.replay("orders.>")] == ["tea", "milk"]
+
+
+@pytest.mark.parametrize("copies", [1, 3])
+@virtual
+async def test_a_node_that_has_lost_its_consensus_log_keeps_its_streams(copies: int) -> None:
+    async with Cluster(3, expect=3) as cluster:
+        holder = (await cluster[0].streams.create("orders", "orders.>", copies=copies)).leader
+        await cluster[0].publish("orders.new", "tea")
+        await cluster[holder].stop()
+        shutil.rmtree(Path(cluster[holder].settings.data_dir, "consensus"))
+        node = await cluster.start(holder, join=None)
+        await node.publish("orders.new", "milk")
+        assert [event.payload async for event in node.replay("orders.>")] == ["tea", "milk"]
+        await cluster.advance(2)
+        assert (await node.streams.info("orders")).problem == ""
