@@ -7,7 +7,7 @@ import builtins
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Generator, Iterable, Mapping, Sequence
 from types import TracebackType
-from typing import Any, Generic, Literal, Self, TypedDict, overload
+from typing import Any, Generic, Literal, Self, TypedDict, Unpack, overload
 
 import numpy
 from typing_extensions import TypeForm
@@ -53,7 +53,7 @@ from fdn.services.config.api import ClusterConfig
 from fdn.services.config.clients import _C
 from fdn.services.config.model import ValueChange
 from fdn.services.config.requests import ConfigRelease
-from fdn.services.streams.api import StreamAdmin, StreamInfo
+from fdn.services.streams.api import StreamAdmin, StreamInfo, _Changes
 from fdn.services.streams.consumers.event import DurableEvent
 from fdn.services.streams.consumers.moments import Moment
 from fdn.settings import Settings
@@ -811,7 +811,7 @@ class BlockingStreamAdmin:
         dedup_window: Duration = ...,
     ) -> StreamInfo:
         """Create a stream, and return when the reachable members store its subjects. Repeating the call is harmless."""
-    def update(self, name: str, **settings: Any) -> StreamInfo:
+    def update(self, name: str, **settings: Unpack[_Changes]) -> StreamInfo:
         """Change the given settings, which are those of `create`. Lower limits remove events at once."""
     def update_group(self, stream: str, group: str, *, pattern: str | None = ..., ordered_by: str | None = ...) -> None:
         """Change the pattern or the order of a durable group, which goes on from its position."""

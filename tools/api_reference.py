@@ -141,7 +141,7 @@ def _call(name: str, member: Any) -> str:
         signature = max(forms, key=lambda each: len(each.parameters), default=signature)
     kept = [each.replace(annotation=each.empty) for key, each in signature.parameters.items() if key != "self"]
     parameters = re.sub(r" at 0x[0-9a-f]+", "", str(inspect.Signature(kept)))
-    result, awaited = re.subn(r"^(?:Awaitable\[|Coroutine\[Any, Any, )(.*)\]$", r"\1", result)
+    result, awaited = re.subn(r"^(?:Awaitable\[|Coroutine\[\w+, \w+, )(.*)\]$", r"\1", result)
     blocks = name.startswith("fdn.sync.") and hasattr(member, "__wrapped__")  # its source is the asyncio form
     prefix = "async " if not blocks and (awaited or inspect.iscoroutinefunction(_function(member))) else ""
     is_plain = result in ("", "Any", "None") or blocks

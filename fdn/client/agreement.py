@@ -170,7 +170,7 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
         *,
         ttl: Duration | None = None,
         timeout: Duration = 60.0,
-    ) -> Coroutine[Any, Any, bytes]:
+    ) -> Coroutine[object, None, bytes]:
         """Run `work` once in the cluster, and return its stored result. See `fdn.Node.once`."""
         from fdn.coordination.lock import RwLock
         from fdn.coordination.run_once import once
@@ -178,15 +178,15 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
         lock = RwLock(self._claim_service, f"fdn.once/{name}", ttl=ttl, timeout=timeout).exclusive()
         return once(self._store, lock, name, lambda: resolved(work()))
 
-    def members(self) -> "Coroutine[Any, Any, tuple[Member, ...]]":
+    def members(self) -> "Coroutine[object, None, tuple[Member, ...]]":
         """Ask the connected node for all members that it remembers. Return `fdn.Member` objects, sorted by name."""
         return self._members()
 
-    def reachable(self) -> "Coroutine[Any, Any, tuple[Member, ...]]":
+    def reachable(self) -> "Coroutine[object, None, tuple[Member, ...]]":
         """Ask the connected node for the members that it can reach."""
         return self._members("reachable")
 
-    def neighbours(self) -> "Coroutine[Any, Any, tuple[Member, ...]]":
+    def neighbours(self) -> "Coroutine[object, None, tuple[Member, ...]]":
         """Ask the connected node for the members to which it has direct links."""
         return self._members("neighbour")
 

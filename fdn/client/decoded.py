@@ -1,12 +1,12 @@
 """The type variable of `returns=` and `payload=`. It is `Any` when a call names no type."""
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-__all__ = ("Decoded",)
+__all__ = ("UNTYPED", "Decoded")
+
+UNTYPED: Any = None  # a default for `TypeForm[T]`; with `TypeForm[T] | None`, mypy refuses a union such as `X | None`
 
 if TYPE_CHECKING:
-    from typing import Any
-
     from typing_extensions import TypeVar
 
     Decoded = TypeVar("Decoded", default=Any)

@@ -102,7 +102,7 @@ class ClientKv(Handle):
         consistency: "Consistency" = ...,
         max_age: Duration | None = ...,
         timeout: Duration | None = ...,
-    ) -> Coroutine[Any, Any, ClientRow | None]: ...
+    ) -> Coroutine[object, None, ClientRow | None]: ...
 
     @overload
     def get(
@@ -113,7 +113,7 @@ class ClientKv(Handle):
         consistency: "Consistency" = ...,
         max_age: Duration | None = ...,
         timeout: Duration | None = ...,
-    ) -> Coroutine[Any, Any, T | None]: ...
+    ) -> Coroutine[object, None, T | None]: ...
 
     def get(
         self,
@@ -127,7 +127,7 @@ class ClientKv(Handle):
         """Return the row of `key`, or None. See `fdn.Kv.get`."""
         return self._do(self._get(key, returns, _freshness(consistency, max_age), timeout))
 
-    def age(self, *, timeout: Duration | None = None) -> Coroutine[Any, Any, float]:
+    def age(self, *, timeout: Duration | None = None) -> Coroutine[object, None, float]:
         """Return the maximum staleness of `local` reads at the connected node, in seconds; infinity if unknown."""
         return self._do(self._age(timeout))
 
@@ -142,7 +142,7 @@ class ClientKv(Handle):
         consistency: "Consistency" = ...,
         max_age: Duration | None = ...,
         timeout: Duration | None = ...,
-    ) -> Coroutine[Any, Any, builtins.list[ClientRow]]: ...
+    ) -> Coroutine[object, None, builtins.list[ClientRow]]: ...
 
     @overload
     def list(
@@ -155,7 +155,7 @@ class ClientKv(Handle):
         consistency: "Consistency" = ...,
         max_age: Duration | None = ...,
         timeout: Duration | None = ...,
-    ) -> Coroutine[Any, Any, dict[str, T]]: ...
+    ) -> Coroutine[object, None, dict[str, T]]: ...
 
     def list(
         self,
@@ -179,7 +179,7 @@ class ClientKv(Handle):
         ttl: Duration | None = None,
         guard: "Guarding | None" = None,
         timeout: Duration | None = None,
-    ) -> Coroutine[Any, Any, int]:
+    ) -> Coroutine[object, None, int]:
         """Set `key`, and return the revision of the change. See `fdn.Kv.put`."""
         return self._do(self._change({"op": "put", "key": key, "value": value}, ttl, guard, timeout))
 
@@ -194,7 +194,7 @@ class ClientKv(Handle):
         ttl: Duration | None = None,
         guard: "Guarding | None" = None,
         timeout: Duration | None = None,
-    ) -> Coroutine[Any, Any, T]: ...
+    ) -> Coroutine[object, None, T]: ...
 
     @overload
     def update(
@@ -207,7 +207,7 @@ class ClientKv(Handle):
         ttl: Duration | None = None,
         guard: "Guarding | None" = None,
         timeout: Duration | None = None,
-    ) -> Coroutine[Any, Any, T]: ...
+    ) -> Coroutine[object, None, T]: ...
 
     def update(
         self,
@@ -238,7 +238,7 @@ class ClientKv(Handle):
 
     def delete(
         self, key: str, *, prefix: bool = False, guard: "Guarding | None" = None, timeout: Duration | None = None
-    ) -> Coroutine[Any, Any, int]:
+    ) -> Coroutine[object, None, int]:
         """Delete `key`, or with `prefix` all keys that begin with it. Return the revision of the change.
 
         `node.kv.delete` returns the number of deleted keys instead. On both, `txn(then=[fdn.Delete(key)])` returns
@@ -256,7 +256,7 @@ class ClientKv(Handle):
         expected: Storable | None = None,
         guard: "Guarding | None" = None,
         timeout: Duration | None = None,
-    ) -> Coroutine[Any, Any, int]:
+    ) -> Coroutine[object, None, int]:
         """Compare and set `key`. Return the new revision, or raise `Conflict`. See `fdn.Kv.cas`."""
         return self._do(self._cas(key, value, revision, expected, ttl, guard, timeout))
 
@@ -269,7 +269,7 @@ class ClientKv(Handle):
         ttl: Duration | None = None,
         guard: "Guarding | None" = None,
         timeout: Duration | None = None,
-    ) -> Coroutine[Any, Any, ClientTxnResult]:
+    ) -> Coroutine[object, None, ClientTxnResult]:
         """Run a transaction. Its result has `succeeded`, `rows`, `count` and `revision`. See `fdn.Kv.txn`."""
         return self._do(self._txn(when, then, otherwise, ttl, guard, timeout))
 
@@ -280,7 +280,7 @@ class ClientKv(Handle):
 
     def wait(
         self, key: str, wanted: Callable[[ClientRow | None], bool], *, timeout: Duration | None = None
-    ) -> Coroutine[Any, Any, ClientRow | None]:
+    ) -> Coroutine[object, None, ClientRow | None]:
         """Return the row of `key` as soon as `wanted(row)` is true. See `fdn.Kv.wait`."""
         limit = self._verbs.timeout_s if timeout is None else to_seconds("timeout", timeout)
         waiting: Coroutine[Any, Any, ClientRow | None] = self._adapt(self._wait(key, wanted, limit))

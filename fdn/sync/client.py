@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from fdn.client.agreement import AgreeingDriver, ClientVerbs
 from fdn.client.core import StartJob, Stop
-from fdn.client.decoded import Decoded
+from fdn.client.decoded import UNTYPED, Decoded
 from fdn.client.driver import converter
 from fdn.client.inbox import ClientEvent
 from fdn.client.pending import Pending, ReplyStream
@@ -160,7 +160,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         key: str | bytes | None = None,
         priority: int = 0,
         match: str | None = None,
-        returns: "TypeForm[Decoded] | None" = None,
+        returns: "TypeForm[Decoded]" = UNTYPED,
     ) -> Decoded:
         """Call a service anywhere in the cluster, and return the result.
 
@@ -325,16 +325,16 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
     def subscribe(
         self,
         pattern: str,
-        handler: Callable[["DurableEvent[Any]"], Any] | None = None,
+        handler: Callable[["DurableEvent[Decoded]"], Any] | None = None,
         *,
-        payload: Any = None,
+        payload: "TypeForm[Decoded] | None" = None,
         queue: str = "",
         retries: int | None = None,
         timeout: Duration | None = None,
         durable: str,
         since: "Moment | None" = None,
         backoff: Duration | None = None,
-    ) -> "BlockingDurableSubscription[Any]": ...
+    ) -> "BlockingDurableSubscription[Decoded]": ...
 
     def subscribe(
         self,

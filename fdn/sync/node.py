@@ -19,6 +19,7 @@ from fdn.app import App
 from fdn.call_site import call_site
 from fdn.calls.retry import Retry
 from fdn.calls.streams import Stream
+from fdn.client.decoded import UNTYPED
 from fdn.durations import Duration
 from fdn.errors import Error
 from fdn.events.queue import Gap
@@ -154,7 +155,7 @@ class Node(BlockingNodeVerbs):
         target: str,
         payload: Any = None,
         *,
-        returns: "TypeForm[T] | None" = None,
+        returns: "TypeForm[T]" = UNTYPED,
         timeout: Duration | None = None,
         retry: Retry | int | None = None,
         items: Iterable[Any] | AsyncIterable[Any] | None = None,

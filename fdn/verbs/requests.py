@@ -13,6 +13,7 @@ from fdn.calls.proxy import make_proxy
 from fdn.calls.retry import Retry
 from fdn.calls.stream_calls import Items, OpenCall
 from fdn.calls.streams import Stream
+from fdn.client.decoded import UNTYPED
 from fdn.context import deadline
 from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest
@@ -106,7 +107,7 @@ class RequestVerbs(Assembly):
         target: str,
         payload: Any = None,
         *,
-        returns: "TypeForm[T] | None" = None,
+        returns: "TypeForm[T]" = UNTYPED,
         timeout: Duration | None = None,
         retry: Retry | int | None = None,
         items: Items | None = None,
@@ -116,7 +117,7 @@ class RequestVerbs(Assembly):
         match: str | None = None,
         policy: Policy | None = None,
         headers: Mapping[str, str] | None = None,
-    ) -> Coroutine[Any, Any, T]:
+    ) -> Coroutine[object, None, T]:
         """Call a service on one of its instances, and return the result. Calls are load-balanced.
 
         Args:

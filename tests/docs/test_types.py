@@ -1,6 +1,7 @@
 """The programs in the documents are well typed: mypy, strict, as a user's editor would see them."""
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -66,9 +67,15 @@ def test_programs_are_well_typed(document: Path, complaints: list[str]):
     assert not [line for line in complaints if line.partition(":")[0] in texts]
 
 
-def test_verbs_return_the_types_that_callers_ask_for(tmp_path, mypy_options):
-    files = {"typed_verbs.py": (ROOT / "tests/docs/typed_verbs.py").read_text()}
-    assert _mypy(files, tmp_path, mypy_options) == []
+def test_mypy_reports_twenty_misuses_and_finds_no_any_in_a_correct_program(tmp_path, mypy_options):
+    files = {path.name: path.read_text() for path in Path(__file__).parent.glob("typed_*.py")}
+    lines = enumerate(files["typed_misuses.py"].splitlines(), 1)
+    expected = [
+        ("typed_misuses.py", str(number), line.partition("  # ")[2]) for number, line in lines if "  # " in line
+    ]
+    output = "\n".join(_mypy(files, tmp_path, mypy_options))
+    assert len(expected) == 20
+    assert re.findall(r"^(\S+):(\d+): error: .*\[([\w-]+)\]$", output, re.MULTILINE) == expected, output
 
 
 def test_nothing_else_is_complained_of(complaints: list[str]):

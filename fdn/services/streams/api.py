@@ -3,7 +3,7 @@
 import builtins
 import dataclasses
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, TypedDict, Unpack
 
 from fdn._dataclass import dataclass
 from fdn.durations import Duration, to_seconds
@@ -55,6 +55,15 @@ class StreamInfo:
     problem: str
 
 
+class _Changes(TypedDict, total=False):
+    subjects: str | Sequence[str]
+    copies: int
+    keep: Duration
+    events_max: int
+    bytes_max: int | str
+    dedup_window: Duration
+
+
 class StreamAdmin(Handle):
     """Manages the cluster's durable streams: `node.streams`. Changes need a majority of the consensus voters."""
 
@@ -94,7 +103,7 @@ class StreamAdmin(Handle):
         limits = {"keep": keep, "events_max": events_max, "bytes_max": bytes_max, "dedup_window": dedup_window}
         return await self._declare("create", {"name": name, "subjects": subjects, "copies": copies, **limits})
 
-    async def update(self, name: str, **settings: Any) -> StreamInfo:
+    async def update(self, name: str, **settings: Unpack[_Changes]) -> StreamInfo:
         """Change the given settings, which are those of `create`. Lower limits remove events at once.
 
         Raises:

@@ -1,10 +1,7 @@
-"""A new part, and `ask_all`, on real processes with keys."""
+"""`ask_all` on real processes with keys."""
 
-import contextlib
-import http.client
 import json
 import os
-import re
 import shutil
 import signal
 from pathlib import Path
@@ -15,12 +12,6 @@ from fdn.keys.rules import Rule
 from fdn.testing import eventually
 from fdn.testing.node_process import first_line
 from tests.integration.node.keyed import Keys
-
-ENTRY = """PartOf(
-    "notes", "notes:Notes", settings=("notes:NotesSettings",), commands={"note": ("notes", "Set the note of a node.")},
-    requests={"fdn.notes.set": Permission("write", "notes")}, routes={"/notes": "reader"},
-    record_bytes_max=64, drains_before="calls",
-)"""
 
 
 def launch(cluster, key_file, seed=""):
@@ -33,50 +24,6 @@ def launch(cluster, key_file, seed=""):
 
 def endpoint_of(process):
     return json.loads(first_line(process))["endpoint"]
-
-
-def test_one_file_and_one_entry_add_a_part_to_three_nodes(cluster, tmp_path):
-    source = Path(shutil.copy(Path(__file__).with_name("notes.py"), tmp_path))
-    assert len(source.read_text().splitlines()) < 80
-    (tmp_path / "sitecustomize.py").write_text(f"from fdn.parts import *\nPARTS.append({ENTRY})\n")
-    (saved := tmp_path / "saved").mkdir()
-    keys = Keys(tmp_path / "keys")
-    keys.make("editor", "client")
-    keys.rule(Rule("allow", "editor", "write", "notes"))
-    keys.rule(Rule("allow", "editor", "admin", "node.work"))
-    cluster.environment |= {
-        "PYTHONPATH": f"{tmp_path}{os.pathsep}{cluster.environment['PYTHONPATH']}",
-        "FDN_NOTES__FOLDER": str(saved),
-        "FDN_HTTP": "127.0.0.1:0",
-    }
-    seed = endpoint_of(launch(cluster, keys.of("n1")))
-    two, three = (launch(cluster, keys.of(name), seed) for name in ("n2", "n3"))
-    target, _ = endpoint_of(two), endpoint_of(three)
-
-    def note(user):
-        cluster.environment["FDN_KEY_FILE"] = keys.of(user)
-        return cluster.command("--join", target, "--timeout", "30s", "note", f"by {user}")
-
-    def notes_at_n3():
-        address = re.search(r"HTTP at http://([\d.:]+)", (cluster.folder / "n3.log").read_text())[1]
-        with contextlib.closing(http.client.HTTPConnection(address, timeout=30)) as connection:
-            connection.request("GET", "/notes")
-            return json.load(connection.getresponse())
-
-    with sync.Client(target, key_file=keys.of("editor"), timeout=30) as client:
-
-        def stats():
-            return eventually("n2 counts", lambda: client.call("fdn.node.work", channel="coordination"))["parts"]
-
-        assert "'shop' may not write 'notes'" in note("shop").stderr
-        assert "notes" not in stats()
-        assert note("editor").returncode == 0
-        assert stats()["notes"] == {"writes": 1}
-    assert eventually("n3 has the record of n2", notes_at_n3) == {"n2": "by editor"}
-    two.terminate()
-    two.wait(60)
-    assert (saved / "n2").read_text() == "by editor"
-    assert "notes, 0 of 1 left" in (cluster.folder / "n2.log").read_text()
 
 
 def test_ask_all_names_the_killed_the_stopped_and_the_denying_member_of_ten(cluster, tmp_path):

@@ -9,7 +9,7 @@ from fdn.keys.rules import ACTS
 from fdn.parts import PARTS, PartOf, Requests, resolve
 from fdn.runtime.part import Part
 from fdn.settings import value_of
-from tests.integration.parts.notes import NotesSettings
+from tests.integration.parts.notes.settings import NotesSettings
 from tools.part_imports import owner_of
 
 

@@ -1,0 +1,21 @@
+"""`fdn note`."""
+
+import click
+from fdn.services.notes.requests import SetNote
+
+from fdn.cli.connection import ask, connected
+from fdn.cli.examples import examples
+from fdn.cli.options import Invocation, target_options
+
+__all__ = ("command",)
+
+
+@examples("fdn note 'back at noon'")
+@click.command("note")
+@target_options
+@click.argument("text")
+@click.pass_obj
+def command(invocation: Invocation, /, text: str) -> None:
+    """Set the note of a node."""
+    with connected(invocation) as client:
+        ask(client, SetNote(text))

@@ -1,0 +1,18 @@
+"""The dashboard's feed of notes. `static/notes.js` draws it."""
+
+from typing import Any, Final
+
+from fdn.services.notes.requests import ListNotes
+
+from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed
+
+__all__ = ("ACTIONS", "FEEDS")
+
+
+async def notes(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+    """The note of each member."""
+    return {"notes": {name: {"text": text} for name, text in (await ask_typed(ask, ListNotes())).items()}}
+
+
+FEEDS: Final = {"notes": notes}
+ACTIONS: Final[dict[str, Any]] = {}
