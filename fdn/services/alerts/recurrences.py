@@ -93,7 +93,7 @@ def loop_stalls(me: str, stalls: Sequence[Stall], now: float) -> Iterator[Proble
             subject=me,
             sentence=f"the event loop of {me} was blocked {len(counted_stalls)} times "
             f"in the last {rough_duration(span_s)}",
-            reason=f"for up to {format_duration(longest_s)}, mostly at {where or 'an unknown place'}",
+            reason=f"once for at least {format_duration(longest_s)}; mostly in {where or 'an unknown place'}",
             look=f"fdn logs {me}",
             numbers={"stalls": len(counted_stalls), "longest_s": longest_s, "window_s": round(span_s, 1)},
             node=me,

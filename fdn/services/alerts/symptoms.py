@@ -82,7 +82,7 @@ class _Failures:
         counts = [(it.direction, *(it.present or (BURN_WINDOWS_S[0], *it.windows[0]))) for _, it in reports]
         shortest = _Window.of(counts)._replace(span_s=max(count[1] for count in counts))
         longer = [self.windows[span_s] for span_s in BURN_WINDOWS_S[: 3 if self.burn else 2]]
-        self.present = _present([shortest, *longer], [shortest.span_s, *BURN_WINDOWS_S])
+        self.present = _present([shortest, *longer], [shortest.span_s, *BURN_WINDOWS_S], self.windows[300].share)
 
     def threshold(self, burn_rate: float) -> float:
         return min(_RATIO_MAX, burn_rate * self._budget)
@@ -92,14 +92,15 @@ class _Failures:
         return long.errors >= _ERRORS_MIN and min(long.share, short.share) >= self.threshold(rate)
 
 
-def _present(windows: list[_Window], spans_s: list[float]) -> _Window | None:
+def _present(windows: list[_Window], spans_s: list[float], recent_share: float) -> _Window | None:
     """Choose the shortest window with enough errors, or the next one if it gives the same share with less noise."""
     index = next((index for index, it in enumerate(windows) if it.errors >= _PRESENT_ERRORS_MIN), None)
     if index is None:
         return None
     chosen = windows[index]
+    share = max(chosen.share, recent_share)  # a window that holds only the tail of an outage understates it
     for shorter, span_s in zip(windows[:index], spans_s, strict=False):
-        expected = max(chosen.share * shorter.calls, chosen.errors * min(1.0, span_s / max(1.0, chosen.span_s)))
+        expected = max(share * shorter.calls, chosen.errors * min(1.0, span_s / max(1.0, chosen.span_s)))
         if expected >= _PRESENT_ERRORS_MIN * (shorter.errors + 1):
             return None
     if index == 0 and windows[1].span_s > chosen.span_s:
@@ -159,7 +160,7 @@ def _failing_services(
     recent_errors = {f"error_budget:{name}": failures.windows[30].errors for name, (failures, _) in failing.items()}
     for service, (failures, present) in failing.items():
         short, long = failures.windows[30], failures.windows[failures.burn or 300]
-        is_critical = failures.burn or present.share >= failures.threshold(_CRITICAL_BURN)
+        is_critical = present.share >= failures.threshold(_CRITICAL_BURN)
         if failures.burn:  # errors that come in short bursts never last, and their second burst fires at once
             is_repeat = failures.windows[300].errors >= short.errors + _ERRORS_MIN
             hold_s = 0.0 if is_repeat else min(_SETTLE_S, settings.gone_s)
