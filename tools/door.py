@@ -89,12 +89,12 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
     """Many real nodes on this machine."""
     del root
     from tools import (  # here, because it imports fdn, which is only in .venv
-        alerts,
         consumer_growth,
         cuts,
         durable,
         founding,
         half_loss,
+        incidents,
         large_cluster,
         large_snapshot,
         merged_metrics,
@@ -111,11 +111,11 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
 
     kinds = {
         "cluster": large_cluster.run,
-        "alerts": alerts.run,
         "consumers": consumer_growth.run,
         "cuts": cuts.run,
         "founding": founding.run,
         "half": half_loss.run,
+        "incidents": incidents.run,
         "mesh": mesh.run,
         "metrics": merged_metrics.run,
         "orders": orders.run,
@@ -168,7 +168,7 @@ VERBS: Final = {
     ),
     "sim": Verb("a scenario in virtual time with many seeds; a failure comes with its replay; --help", _RUN, sim),
     "soak": Verb(
-        "many real nodes; also alerts, cluster, consumers, cuts, founding, half, mesh, metrics, "
+        "many real nodes; also cluster, consumers, cuts, founding, half, incidents, mesh, metrics, "
         "orders, power-cuts, propagation, snapshot, streams, topologies, "
         "traces, upgrade, witness",
         _RUN,
