@@ -1,10 +1,12 @@
 """The problems of job queues and locks, as the leader of consensus sees them. Pure."""
 
 import shlex
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator
 from typing import Any, Final
 
 from fdn.consensus.claims import ClaimKind, ClaimQueue
+from fdn.consensus.identity import LogIndex
+from fdn.consensus.machine import Machine
 from fdn.coordination.claim_ages import ClaimAges
 from fdn.coordination.failed_items import failed_queue
 from fdn.problems import Problem
@@ -32,12 +34,10 @@ class ClaimWatch:
         self._sampled_at: float | None = None
         self._queues: dict[str, Backlog] = {}
 
-    def problems(
-        self, lines: Iterable[ClaimQueue], ages: ClaimAges, owners: Mapping[int, str], now: float
-    ) -> Iterator[Problem]:
-        """Take a sample of each queue, and judge the queues and locks. `owners` names the owner of each session."""
+    def problems(self, machine: Machine, ages: ClaimAges, now: float) -> Iterator[Problem]:
+        """Take a sample of each queue, and judge the queues and locks."""
         known, self._queues, before, self._sampled_at = self._queues, {}, self._sampled_at, now
-        for line in (each for each in lines if not each.name.startswith("fdn.")):
+        for line in (each for each in machine.lines if not each.name.startswith("fdn.")):
             if line.kind is ClaimKind.QUEUE and line.items:
                 sizes = self._queues[line.name] = known.get(line.name) or Backlog()
                 if before is not None and not sizes.times:  # the queue was empty
@@ -49,7 +49,8 @@ class ClaimWatch:
                 else:
                     yield from _backlog(line, sizes, oldest_s)
             elif _is_exclusive(line) and 0 < self._hold_warn_s <= (held_s := ages.held_s(line, now)):
-                yield self._held(line, held_s, owners.get(line.holders[0].session, ""))
+                session = machine.sessions.get(LogIndex(line.holders[0].session))
+                yield self._held(line, held_s, session.owner if session else "")
 
     def _held(self, line: ClaimQueue, held_s: float, owner: str) -> Problem:
         limit = f"consensus.hold_warn_s is {rough_duration(self._hold_warn_s)}"

@@ -1,7 +1,7 @@
 """Consensus as a part of a node: the key-value store, sessions, claims, and the Raft group under them."""
 
 import random
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -10,11 +10,13 @@ from fdn.coordination.member import ConsensusMember
 from fdn.coordination.vote_hand_over import hand_over_vote, safety_of_stop
 from fdn.keys.sealed import check_transaction, mask_rows
 from fdn.parts import PartOf
+from fdn.problems import Problem
 from fdn.runtime.hand_over import PendingMove, StopSafety
 from fdn.runtime.part import Part
 from fdn.runtime.view import View
 
 if TYPE_CHECKING:
+    from fdn.coordination.claim_problems import ClaimWatch
     from fdn.kernel import Kernel
 
 __all__ = ("ConsensusPart",)
@@ -27,6 +29,7 @@ class ConsensusPart(Part):
         super().__init__(kernel, declared)
         rng = random.Random(kernel.rng.getrandbits(64))
         self._member = ConsensusMember(kernel.consensus, kernel.host.loop, rng, kernel.boottime, kernel.wall)
+        self._claims: ClaimWatch | None = None
 
     async def start(self) -> None:
         await self._member.start()
@@ -50,6 +53,16 @@ class ConsensusPart(Part):
     def skip(self, seconds: float) -> None:
         if self._member.sweeper is not None:
             self._member.sweeper.skip(seconds)
+
+    def problems(self) -> Iterable[Problem]:
+        group, kernel = self._member.group, self.kernel
+        if group is None or group.status().leader != self._member.me or not len(group.machine.lines):
+            self._claims = None
+            return ()
+        from fdn.coordination.claim_problems import ClaimWatch  # here, because only a leader with claims needs it
+
+        self._claims = self._claims or ClaimWatch(kernel.settings.consensus.hold_warn_s, kernel.started_at)
+        return self._claims.problems(group.machine, group.ages, kernel.host.loop.time())
 
     def on_view(self, view: View) -> None:
         self._member.on_view()

@@ -1,8 +1,10 @@
 """Timers as a part of a node. The first timer that an app declares loads it."""
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from fdn.parts import PartOf
+from fdn.problems import Problem
 from fdn.runtime.part import Part
 from fdn.runtime.part_stats import TimersStats
 from fdn.services.timers.service import Timers
@@ -50,6 +52,9 @@ class TimersPart(Part):
         for timer in self._singletons:
             await timer.close()
         await self._timers.close()
+
+    def problems(self) -> Iterable[Problem]:
+        return self._timers.problems()
 
     def stats(self) -> TimersStats:
         return self._timers.stats()

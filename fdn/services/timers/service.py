@@ -5,12 +5,14 @@ and counted, and the next one comes as planned.
 """
 
 import asyncio
+import collections
 import contextvars
 import inspect
+import itertools
 import logging
 import random
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from fdn.context import Context, Scope, new_span, new_trace, scope_var
@@ -19,6 +21,7 @@ from fdn.exits import ends_task
 from fdn.failures import log_failure
 from fdn.messages.meters import Meter
 from fdn.messages.spans import SpanRing
+from fdn.problems import Problem
 from fdn.runtime.part_stats import TimersStats
 from fdn.runtime.schedule import Schedule
 
@@ -29,6 +32,9 @@ _log = logging.getLogger("fdn.runtime.timers")
 _RECHECK_S: Final = 60.0
 _STEP_S: Final = 1.0  # a smaller step back is waited out
 _SET_BACK_S: Final = 3600.0  # after a smaller step back, no job at a fixed time is repeated
+_RUNS_JUDGED: Final = 10
+_FAILURES_MIN: Final = 3
+_FAILING_HOLD_S: Final = 30.0  # a frequent timer gets further tries, and a daily one does not
 
 
 class Timers:
@@ -120,6 +126,12 @@ class Timers:
         if tasks:
             await asyncio.wait(tasks)
 
+    def problems(self) -> Iterator[Problem]:
+        """Report each timer whose last run failed, or whose runs fail often."""
+        for timer in self._timers:
+            if (problem := timer.problem(self._node_name)) is not None:
+                yield problem
+
     def stats(self) -> TimersStats:
         return TimersStats(
             timers=len(self._timers),
@@ -163,6 +175,7 @@ class _Timer:
         self._looked_at = self._offset = 0.0  # the last reading of the clock, and its distance from the loop's
         self.task: asyncio.Task[None] | None = None
         self.n_runs = self.n_failed = self.n_skipped = 0
+        self._errors: collections.deque[str] = collections.deque(maxlen=_RUNS_JUDGED)  # empty for a run that succeeded
 
     def start(self) -> None:
         now = self._clock()
@@ -179,6 +192,26 @@ class _Timer:
     def missed(self) -> int:
         """How many runs the one that is under way has cost by now."""
         return 0 if self.task is None else self._schedule.after(self._due, self._clock())[1]
+
+    def problem(self, node: str) -> Problem | None:
+        """Judge the last runs. A singleton timer that has moved to another node is judged there."""
+        errors = [each for each in self._errors if each]
+        in_a_row = len(list(itertools.takewhile(bool, reversed(self._errors))))
+        is_frequent = len(errors) >= _FAILURES_MIN and any(list(self._errors)[-_FAILURES_MIN:])
+        if not (in_a_row or is_frequent) or self._stopped or not self._may_run():
+            return None
+        failed, runs = (in_a_row, in_a_row) if in_a_row == len(errors) else (len(errors), len(self._errors))
+        which = "its last run" if runs == 1 else f"{failed} of its last {runs} runs"
+        return Problem(
+            kind="timer_failing",
+            subject=f"{self._name}@{node}",
+            sentence=f"timer {self._name} on {node} failed in {which}",
+            reason=f"it raised {errors[-1]}",
+            look=f"fdn logs {node}",
+            numbers={"failed_runs": failed, "total_runs": runs},
+            node=node,
+            hold_s=_FAILING_HOLD_S,
+        )
 
     def _plan(self, due: float) -> None:
         self._due = due
@@ -234,11 +267,13 @@ class _Timer:
             if inspect.isawaitable(result):
                 await result
             self._meter.done(began, scope_var.get(), "")
+            self._errors.append("")
         except BaseException as error:
             if self._stopped if isinstance(error, asyncio.CancelledError) else ends_task(error):
                 raise
             # A cancellation that nobody here asked for is the handler's own: it awaited something that was cancelled.
             self.n_failed += 1
+            self._errors.append(type(error).__name__)
             self._meter.failed(began, scope_var.get(), "", error)
             log_failure(_log, error, "timer %s failed", self._name, timer=self._name)
 

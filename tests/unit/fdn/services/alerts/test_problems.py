@@ -1,0 +1,274 @@
+"""The one list, through the public API: what it holds, when it ends, and that all its readers agree."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+import fdn
+from fdn.runtime.journal import AFTER_CRASH, AFTER_SILENCE, JournalEntry
+from fdn.runtime.stall_watch import Stall
+from fdn.runtime.trends import Backlog
+from fdn.services.alerts.recurrences import crash_loops, leader_changes, loop_stalls
+from fdn.services.dashboard.verdicts import lost_instances, status_of
+from fdn.settings import ConsensusSettings
+from fdn.testing import Cluster, virtual
+
+_CALM = ConsensusSettings(heartbeat_interval_s=1, election_timeout_s=3, hold_warn_s=20)  # fewer messages to simulate
+
+
+async def ids(node):
+    return [each.id for each in await node.problems.ls() if each.kind != "resource_full"]  # this machine's are real
+
+
+async def overview(node):
+    return await node.ask(node.id, "fdn.dashboard.overview", {"wait_s": 4})
+
+
+async def call_for(node, seconds, target, *, watched=True, **options):
+    for number in range(int(4 * seconds)):
+        began = asyncio.get_running_loop().time()
+        with contextlib.suppress(fdn.Error):
+            await node.call(target, number, **options)
+        if watched and number % 20 == 0:
+            await node.problems.ls()
+        await asyncio.sleep(began + 0.25 - asyncio.get_running_loop().time())
+
+
+def shop(faults):
+    app = fdn.App("shop")
+
+    @app.service("pay")
+    async def pay(number: int):
+        await asyncio.sleep(0.2 if "slow" in faults else 0.005)
+        if "missing" in faults:
+            raise fdn.NotFound("no such order")
+        if "fails" in faults and number % 4:
+            raise fdn.Overloaded("no bank")
+
+    return app
+
+
+@virtual
+async def test_an_error_share_is_the_present_one_everywhere_and_ends_with_the_errors():
+    faults = {"missing"}
+    async with Cluster(1, app=shop(faults)) as cluster:
+        node = cluster[0]
+        await call_for(node, 60, "pay")
+        assert (await ids(node), (await overview(node))["services"]["pay"]["errors"]) == ([], 0)
+        faults ^= {"missing", "fails"}
+        await call_for(node, 12, "pay")
+        [problem], page = await node.problems.ls(), await overview(node)
+        assert problem.numbers["error_share"] == pytest.approx(0.75, abs=0.1)
+        assert problem.sentence.endswith(f" of its calls in the last {problem.numbers['window_s']:.0f}s")
+        assert page["status"]["sentence"] == f"{problem.sentence}."
+        assert (page["services"]["pay"]["level"], list(page["needs"])) == ("bad", [problem.id])
+        await call_for(node, 12, "pay", retry=3)
+        assert "; retries add " in (await overview(node))["status"]["sentence"]
+        faults.clear()
+        await call_for(node, 16, "pay")
+        assert (await overview(node))["status"]["sentence"] == "All is well: 1 node, 1 service."
+
+
+@virtual
+async def test_a_slow_service_and_stopped_traffic_show_and_only_the_first_alerts():
+    faults = set()
+    async with Cluster(1, app=shop(faults), parts={"alerts": {"notify": "always", "worse_s": 10}}) as cluster:
+        node = cluster[0]
+        await call_for(node, 50, "pay")
+        faults.add("slow")
+        await call_for(node, 35, "pay")
+        assert await ids(node) == ["service_slow:pay"]
+        faults.clear()
+        await call_for(node, 15, "pay")
+        await cluster.advance(45)
+        assert await ids(node) == ["traffic_stopped:pay"]
+        history = (await node.ask(node.id, "fdn.alerts.history", {"match": "pay"}))["history"]
+        assert [each["alert"]["id"] for each in history if each["event"] == "firing"] == ["service_slow:pay"]
+
+
+@virtual
+async def test_the_windows_survive_a_restart(tmp_path):
+    async with Cluster(1, app=shop(faults := set()), data_dir=str(tmp_path)) as cluster:
+        await cluster[0].metrics.query()
+        await call_for(cluster[0], 60, "pay", watched=False)
+        await cluster[0].close()
+        node = await cluster.start("n1")
+        await node.metrics.query()
+        faults.add("slow")
+        await call_for(node, 12, "pay", watched=False)
+        assert await ids(node) == ["service_slow:pay"]  # only the earlier run knows the usual speed
+        vitals = await node.ask(node.id, "fdn.alerts.vitals", {"services": ["pay"]})
+        assert vitals["errors"][0]["windows"][1][0] == pytest.approx(4 * 72, abs=5)
+
+
+@virtual
+async def test_background_work_that_stands_still_is_listed_until_it_moves(tmp_path):
+    app, faults = fdn.App("shop"), {"all"}
+
+    @app.subscribe("orders.placed", durable="billing", concurrency=1)
+    async def bill(number: int):
+        await asyncio.sleep(5 * len(faults))
+
+    @app.subscribe("orders.placed", durable="mail", retries=0)
+    def mail(number: int):
+        assert not faults
+
+    @app.subscribe("orders.placed")
+    def count(number: int):
+        assert not faults
+
+    @app.every(5)
+    def report():
+        assert not faults
+
+    app.stream("orders", ["orders.>"], copies=1)
+    async with Cluster(1, app=app, data_dir=str(tmp_path), consensus=_CALM) as cluster:
+        node = cluster[0]
+        await (await node.subscribe("orders.placed", durable="archive", timeout=30)).close()
+        unread = await node.subscribe("orders.placed", policy="drop_oldest", queue_max=1)
+        async with node.lock("books"):
+            for number in range(45):
+                await node.publish("orders.placed", number)
+                await node.queue("invoices").put("x")
+                await node.queue("scans.failed").put("x")
+                await cluster.advance(1)
+                found = await ids(node)
+            assert sorted(found) == [
+                "dead_letters:orders/mail",
+                "events_dropped:orders.placed@n1",
+                "group_behind:orders/billing",
+                "group_without_consumer:orders/archive",
+                "lock_held:books",
+                "queue_backlog:invoices",
+                "queue_failed_items:scans",
+                "subscription_failing:orders.placed",
+                f"timer_failing:{report.__qualname__}@n1",
+            ]
+            page = await overview(node)
+        assert page["needs"]["queue_backlog:invoices"]["numbers"]["waiting_items"] == 45
+        assert (page["marks"]["queue"]["invoices"], page["marks"]["stream"]) == ("warn", {"orders": "warn"})
+        faults.clear()
+        await unread.close()
+        await node.subscribe("orders.placed", lambda event: None, durable="archive")
+        for _ in range(45):
+            async with node.queue("invoices"):
+                pass
+        await cluster.advance(70)
+        assert await ids(node) == []
+
+
+@virtual
+async def test_a_client_follows_a_crash_loop_from_its_start_to_its_end():
+    async with Cluster(2) as cluster, cluster.client() as client:
+        seen = []
+
+        async def follow():
+            async for found in client.problems.watch():
+                roots = [each.id for each in found if not each.under and each.kind != "resource_full"]
+                seen.append(roots)
+
+        following = asyncio.create_task(follow())
+        for _ in range(3):
+            await cluster.advance(2)
+            cluster.kill("n2")
+            await cluster.advance(3)
+            await cluster.start("n2")
+        await cluster.advance(3)
+        assert (seen[0], seen[-1]) == ([], ["crash_loop:n2"])
+        await cluster.advance(35)
+        assert ["node_gone:n2"] in seen
+        assert seen[-1] == []
+        following.cancel()
+
+
+def entries(kind, subject, times, text="", cause=""):
+    return [JournalEntry(at, at, kind, subject, text or f"{subject} {at}", cause, subject) for at in times]
+
+
+@pytest.mark.parametrize(
+    ("journal", "found"),
+    [
+        (entries("member", "n2", [100, 400, 700], cause=AFTER_CRASH), ["crash_loop:n2"]),  # a supervisor's back-off
+        (entries("member", "n2", [10, 20, 30], cause=AFTER_CRASH), []),
+        (entries("member", "n2", [780, 790], cause=AFTER_CRASH), []),
+        (entries("member", "n2", [770, 780, 790], cause=AFTER_SILENCE), ["node_flapping:n2"]),
+        ([it for name in ("n2", "n3") for it in entries("member", name, [770, 780, 790], cause=AFTER_SILENCE)], []),
+        (entries("deployment", "n1", [760, 770, 780, 790]), ["crash_loop:n1"]),
+        (entries("deployment", "n1", [760, 770, 780, 790]) + entries("member", "n1", [775], "n1 left"), []),
+        (entries("leader", "n2", [730, 750, 770, 790]), ["leader_changes"]),
+        (entries("leader", "n2", [730, 750, 770, 790]) + entries("member", "n3", [751], "n3 left"), []),
+    ],
+)
+def test_faults_that_come_and_go_are_counted(journal, found):
+    journal = sorted(journal, key=lambda it: it.at)
+    assert [each.id for each in (*crash_loops("n1", journal, 3, 800), *leader_changes(journal, 800))] == found
+
+
+@pytest.mark.parametrize(
+    ("gap_s", "lag_s", "now", "is_listed"),
+    [(3, 1, 14, True), (3, 1, 40, False), (100, 0.6, 401, False), (100, 3, 401, True)],
+)
+def test_stalls_count_while_they_recur(gap_s, lag_s, now, is_listed):
+    found = list(loop_stalls("n1", [Stall(gap_s * number, lag_s, "shop.py:7") for number in range(5)], now))
+    assert ["shop.py:7" in each.reason for each in found] == [True] * is_listed
+
+
+@pytest.mark.parametrize(
+    ("sizes", "grows"),
+    [
+        (range(0, 50, 10), True),
+        (range(40), True),  # one item in ten seconds
+        ([0, 0, 0, 5000, 5000], False),
+        ([0, 100, 200, 300, 400, 300], False),
+        ([0, 1, 2, 3, 4], False),
+    ],
+)
+def test_only_a_steady_rise_is_growth(sizes, grows):
+    backlog = Backlog()
+    for number, size in enumerate(sizes):
+        backlog.add(10 * number, size)
+    assert (backlog.growth() is not None) == grows
+
+
+def change(at, kind, text, cause="", subject="pay", actor="n1"):
+    return {"at": at, "kind": kind, "subject": subject, "text": text, "cause": cause, "actor": actor}
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_blamed"),
+    [
+        ([change(0, "service", "pay 1 is up on n1"), change(950, "service", "pay 2 is up on n1")], True),
+        ([change(0, "service", "pay 1 is up on n1"), change(950, "service", "pay 1 is up on n1")], False),
+        ([change(990, "service", "pay is up on n1")], False),
+        ([change(990, "config", "release 2 is in force: pay.bank = b")], True),
+        ([change(990, "config", "release 2 is in force: shop.bank = b")], True),
+        ([change(990, "config", "release 2 is in force: stock.timeout_s = 1")], False),
+        ([change(990, "config", "release 3 is in force: pay.bank = a", "rollback to release 1")], False),
+        ([change(1030, "config", "release 2 is in force: pay.bank = b")], False),
+        ([change(700, "config", "release 2 is in force: pay.bank = b")], False),
+        (
+            [
+                change(0, "deployment", "n1 started: code 1", subject="n1"),
+                change(980, "deployment", "n1 started: code 2", subject="n1"),
+                change(981, "service", "pay is up on n1"),
+            ],
+            True,
+        ),
+    ],
+)
+def test_the_last_change_is_one_that_could_be_the_cause(changes, is_blamed):
+    failing = fdn.Problem(kind="error_budget", subject="pay", sentence="pay fails", service="pay", since=1000)
+    sentence = status_of(fdn.ProblemList([failing]), {}, {"pay": {}, "stock": {}}, changes)["sentence"]
+    assert sentence == "pay fails" + f"; last change: {changes[-1]['text']}" * is_blamed + "."
+
+
+def test_an_instance_on_a_dead_node_counts_until_another_replaces_it():
+    gone = change(0, "service", "pay is gone from n3", "its node is dead", actor="n3")
+    assert lost_instances([gone], ["n3"]) == {"pay": 1}
+    assert lost_instances([gone, change(9, "service", "pay is up on n4", actor="n4")], ["n3"]) == {"pay": 0}
+
+
+def test_a_silenced_problem_needs_no_person_and_is_not_called_well():
+    found = fdn.ProblemList([fdn.Problem(kind="node_gone", sentence="node n2 is dead", silenced=True)])
+    assert status_of(found, {}, {}, []) == {"level": "warn", "sentence": "Silenced alerts cover 1 fault."}
