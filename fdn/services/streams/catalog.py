@@ -4,20 +4,16 @@ A row only gives way to a higher version, and a deleted stream leaves a row. A m
 """
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
-from fdn.consensus.machine import ABSENT, Compare, Get, KeyValue, Operator, Property, Put
+from fdn.coordination.desired import DesiredRows, StoredRow
 from fdn.errors import Error
 from fdn.messages.subjects import Patterns
 from fdn.services.streams.records import StreamRow, overlap
-
-if TYPE_CHECKING:
-    from fdn.coordination.kv import Kv
 
 __all__ = ("PREFIX", "StreamCatalog")
 
@@ -35,7 +31,7 @@ class StreamCatalog:
     """One node's catalog, on the user's loop.
 
     Args:
-        kv: Returns the key-value store.
+        store: The key-value store.
         on_row: Called with the former row and the newer one.
         on_serial: Called when `serial` has risen.
 
@@ -45,9 +41,9 @@ class StreamCatalog:
     """
 
     def __init__(
-        self, kv: Callable[[], "Kv"], on_row: Callable[[StreamRow, StreamRow], None], on_serial: Callable[[], None]
+        self, store: DesiredRows, on_row: Callable[[StreamRow, StreamRow], None], on_serial: Callable[[], None]
     ) -> None:
-        self._kv = kv
+        self._stored = store
         self._on_row = on_row
         self._on_serial = on_serial
         self.rows: dict[str, StreamRow] = {}
@@ -113,26 +109,20 @@ class StreamCatalog:
             self._on_serial()
 
     async def follow(self) -> None:
-        """Read all rows, then take their changes until consensus raises an error."""
-        async with contextlib.aclosing(self._kv().watch(PREFIX, since=await self.read_all() + 1)) as changes:
-            async for change in changes:
-                if change.key == _SERIAL:
-                    self.learn((), _serial_of(change.now))
-                else:
-                    self.learn(_rows_of([change.now]))
+        """Read all rows, then take their changes until consensus raises an error or has discarded a change."""
+        await self._stored.watch(PREFIX, await self.read_all(), self._take, prefix=True)
 
     async def declare(self, name: str, decide: Callable[[StreamRow], StreamRow]) -> None:
         """Replace a row with `decide(row)`. `decide` sees every earlier declaration, and may run several times."""
         while True:
-            counter, stored = await self._get([_SERIAL, PREFIX + name])
+            counter, stored = await self._stored.read_each([_SERIAL, PREFIX + name])
             if _serial_of(counter) > self.serial:
                 await self.read_all()
             self.learn(_rows_of([stored]))
             row, serial = decide(self.row(name)), self.serial + 1
             if row == self.row(name):
                 return
-            unchanged = [_unchanged(_SERIAL, counter), _unchanged(PREFIX + name, stored)]
-            if (await self._kv().txn(unchanged, [_put(row), Put(_SERIAL, b"%d" % serial)])).succeeded:
+            if await self._stored.replace([counter, stored], {**_encoded([row]), _SERIAL: b"%d" % serial}):
                 self.learn([row], serial)
                 return
 
@@ -155,33 +145,29 @@ class StreamCatalog:
 
     async def _store(self, rows: list[StreamRow]) -> None:
         while rows := [row for row in rows if self._is_next(row)]:
-            stored = await self._get([PREFIX + row.name for row in rows], _TIMEOUT_S)
+            stored = await self._stored.read_each([PREFIX + row.name for row in rows], _TIMEOUT_S)
             self.learn(_rows_of(stored))
-            if all(map(self._is_next, rows)):
-                unchanged = [_unchanged(PREFIX + row.name, it) for row, it in zip(rows, stored, strict=True)]
-                if (await self._kv().txn(unchanged, [_put(row) for row in rows], timeout=_TIMEOUT_S)).succeeded:
-                    self.learn(rows)
+            if all(map(self._is_next, rows)) and await self._stored.replace(stored, _encoded(rows), _TIMEOUT_S):
+                self.learn(rows)
 
     def _is_next(self, row: StreamRow) -> bool:
         return row.version == self.row(row.name).version + 1
 
-    async def _get(self, keys: list[str], timeout_s: float | None = None) -> list[KeyValue | None]:
-        if len(keys) <= 2:  # a transaction would enter the log
-            return [await self._kv().get(key, timeout=timeout_s) for key in keys]
-        result = await self._kv().txn(then=[Get(key) for key in keys], timeout=timeout_s)
-        return [rows[0] if rows else None for rows in result.rows]
+    def _take(self, stored: StoredRow) -> None:
+        self.learn(_rows_of([stored]), _serial_of(stored))
 
     async def read_all(self) -> int:
         """Learn every row, and return a revision from before the reading."""
-        before = await self._kv().txn(then=[Get(_SERIAL)], timeout=_TIMEOUT_S)
-        self.learn(_rows_of(await self._kv().list(PREFIX)), _serial_of(next(iter(before.rows[0]), None)))
-        return before.revision
+        counters, revision = await self._stored.read_prefix(_SERIAL)
+        stored, _ = await self._stored.read_prefix(PREFIX)
+        self.learn(_rows_of(stored), max(map(_serial_of, counters), default=0))
+        return revision
 
 
-def _rows_of(stored: Iterable[KeyValue | None]) -> list[StreamRow]:
+def _rows_of(stored: Iterable[StoredRow]) -> list[StreamRow]:
     rows = []
     for each in stored:
-        if each is not None and each.key != _SERIAL:
+        if each.value is not None and each.key != _SERIAL:
             try:
                 row = _decode(each.value)
                 if PREFIX + row.name != each.key:
@@ -192,13 +178,10 @@ def _rows_of(stored: Iterable[KeyValue | None]) -> list[StreamRow]:
     return rows
 
 
-def _serial_of(stored: KeyValue | None) -> int:
-    return int(stored.value) if stored is not None and stored.value.isdigit() and len(stored.value) < 18 else 0
+def _serial_of(stored: StoredRow) -> int:
+    value = stored.value or b""
+    return int(value) if stored.key == _SERIAL and value.isdigit() and len(value) < 18 else 0
 
 
-def _unchanged(key: str, stored: KeyValue | None) -> Compare:
-    return Compare(key, Property.MODIFIED, Operator.EQUAL, ABSENT if stored is None else stored.modified)
-
-
-def _put(row: StreamRow) -> Put:
-    return Put(PREFIX + row.name, msgspec.json.encode(row))
+def _encoded(rows: Iterable[StreamRow]) -> dict[str, bytes]:
+    return {PREFIX + row.name: msgspec.json.encode(row) for row in rows}

@@ -14,6 +14,7 @@ import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.context import get_scope, inherited_meta
+from fdn.coordination.desired import DesiredRows
 from fdn.errors import BadRequest, ConfigError, Corrupt, DeadlineExceeded, Error, NotFound, Unreachable
 from fdn.messages.payloads import decode
 from fdn.messages.reporting import FailureLog
@@ -104,7 +105,8 @@ class StreamsPart(Part):
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
         self.settings: StreamingSettings = kernel.settings.section(declared.name)
-        self.catalog = StreamCatalog(lambda: kernel.node.kv, self._on_row, self._on_serial)
+        rows = DesiredRows(self._ask_store, timeout_s=kernel.settings.calls.timeout_s)
+        self.catalog = StreamCatalog(rows, self._on_row, self._on_serial)
         self.stream_of, self.subjects = self.catalog.stream_of, self.catalog.subjects
         self.overlapping = self.catalog.overlapping
         self.on_change: list[Callable[[str], None]] = []
@@ -360,6 +362,9 @@ class StreamsPart(Part):
                 await self.catalog.follow()
             await self._catch_up.pull()  # consensus has no majority, or this member may not read its keys
             await asyncio.sleep(_RETRY_S)
+
+    async def _ask_store(self, request: str, payload: Any) -> Any:
+        return await self.kernel.host.run(self.kernel.consensus.ask_store(request, payload))
 
     async def _ask_for_rows(self, node: str, payload: Any) -> Any:
         return await self.kernel.host.run(self.kernel.control.ask(node, "fdn.stream.rows", payload, _PULL_S))
