@@ -1,5 +1,6 @@
 """Our own suite uses what users get: the fixture `cluster`, from `fdn.testing`."""
 
+import collections
 import fcntl
 import gc
 import itertools
@@ -27,6 +28,7 @@ pytest_plugins = ["fdn.testing.plugin", "tests.hosts.table", "tests.interop.tabl
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite", action="store_true", help="write what scripts in testdata/ do now; read the diff")
     parser.addoption("--long", action="store_true", help="also run every case of the tests that are marked long")
+    parser.addoption("--record-durations", action="store_true", help="write tests/durations.txt")
 
 
 def long_cases(items):
@@ -49,6 +51,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         group = pytest.mark.xdist_group("hosts" if path.parts[0] == "hosts" else str(path))
         for item in tests:
             item.add_marker(group)
+
+
+def pytest_terminal_summary(terminalreporter, config: pytest.Config) -> None:
+    if config.getoption("--record-durations"):
+        seconds = collections.Counter()
+        for report in itertools.chain.from_iterable(terminalreporter.stats.values()):
+            if isinstance(report, pytest.TestReport):
+                seconds[report.location[0]] += report.duration
+        rows = [("all files", seconds.total()), *(row for row in seconds.most_common() if row[1] >= 2)]
+        Path(__file__).with_name("durations.txt").write_text("".join(f"{total:6.0f} {name}\n" for name, total in rows))
 
 
 def pytest_collectstart() -> None:

@@ -70,7 +70,8 @@ def test(root: Path, arguments: Sequence[str], install: Callable[[], None]) -> i
     elif check(root, meanwhile=install):
         print("the tests were not run; `python3 -m tools test --no-check` runs them all the same")
         return 1
-    return become_pytest(root, arguments or _IN_PARALLEL)
+    is_whole = arguments in ([], ["--record-durations"])
+    return become_pytest(root, [*arguments, *_IN_PARALLEL] if is_whole else arguments)
 
 
 def long_tests(root: Path, arguments: Sequence[str]) -> int:

@@ -87,7 +87,8 @@ def sim(root: Path, arguments: Sequence[str]) -> int:
 
 def soak(root: Path, arguments: Sequence[str]) -> int:
     """Many real nodes on this machine."""
-    del root
+    if arguments[:1] == ["tests"]:
+        return checks.long_tests(root, arguments[1:])
     from tools import (  # here, because it imports fdn, which is only in .venv
         consumer_growth,
         cuts,
@@ -145,6 +146,7 @@ _RUN: Final = frozenset[str]()
 _DEV: Final = frozenset({"dev"})
 _TEST_OPTIONS: Final = """
   --no-check              skip format, lint, types and import contracts
+  --record-durations      write the seconds of each slow file to tests/durations.txt
   --install-system, --yes install missing Debian packages without asking (as root)
   --no-install-system     install nothing outside the checkout, and skip the tests that need more
 
@@ -169,7 +171,7 @@ VERBS: Final = {
     "sim": Verb("a scenario in virtual time with many seeds; a failure comes with its replay; --help", _RUN, sim),
     "soak": Verb(
         "many real nodes; also cluster, consumers, cuts, founding, half, incidents, mesh, metrics, "
-        "orders, power-cuts, propagation, snapshot, streams, topologies, "
+        "orders, power-cuts, propagation, snapshot, streams, tests, topologies, "
         "traces, upgrade, witness",
         _RUN,
         soak,
