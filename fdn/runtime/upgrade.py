@@ -18,7 +18,7 @@ def rank(version: str) -> tuple[int, ...]:
 
 def adopted(confirmed: str, members: Iterable[Member]) -> str:
     """Return this node's confirmed version, after it has seen trusted members of its cluster."""
-    heard = (FIRST_VERSION if it.is_outdated else it.standing.confirmed for it in members if it.standing is not None)
+    heard = {FIRST_VERSION if it.is_outdated else it.standing.confirmed for it in members if it.standing is not None}
     return min(max((confirmed, *heard), key=rank), __version__, key=rank)
 
 

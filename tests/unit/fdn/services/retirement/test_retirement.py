@@ -159,3 +159,14 @@ async def test_a_part_that_stores_a_file_declares_it_and_implements_the_hooks():
         assert bool(part.stores or part.history) or "identity.folder" not in source, part.name
         for hook in ("hand_over", "is_safe_to_stop") if part.stores else ():
             assert getattr(kind, hook) is not getattr(Part, hook), f"part {part.name} stores data, and lacks {hook}"
+
+
+@virtual
+async def test_the_copy_of_a_node_that_has_left_is_replaced_at_once():
+    async with Cluster(4, expect=4) as cluster:
+        gone = (await cluster[0].streams.create("orders", "orders.>", copies=3)).leader
+        others = [node for node in cluster.nodes if node.name != gone]
+        await others[0].publish("orders.new", 1)
+        await cluster[gone].stop()
+        await cluster.advance(2)
+        assert (await others[0].streams.info("orders")).holders == [node.name for node in others]
