@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from fdn.client.handlers import ClientContext
     from fdn.client.held import ClientClaim
     from fdn.client.inbox import ClientEvent
-    from fdn.client.kv import ClientKv
+    from fdn.client.kv import ClientChange, ClientKv, ClientRow, ClientTxnResult
     from fdn.client.streams import ClientService, ClientStream, ClientSubscription
     from fdn.consensus.machine.commands import Add, Compare, Delete, Get, KeyValue, Operator, Property, Put, TxnResult
     from fdn.consensus.machine.history import KeyChange
@@ -97,13 +97,16 @@ __all__ = (
     "Cancelled",
     "Check",
     "Client",
+    "ClientChange",
     "ClientClaim",
     "ClientContext",
     "ClientEvent",
     "ClientKv",
+    "ClientRow",
     "ClientService",
     "ClientStream",
     "ClientSubscription",
+    "ClientTxnResult",
     "ClusterAnswers",
     "ClusterConfig",
     "Compacted",
@@ -213,7 +216,10 @@ _HOMES: Final = {
     "ClientClaim": "fdn.client.held",
     "ClientContext": "fdn.client.handlers",
     "ClientEvent": "fdn.client.inbox",
+    "ClientChange": "fdn.client.kv",
     "ClientKv": "fdn.client.kv",
+    "ClientRow": "fdn.client.kv",
+    "ClientTxnResult": "fdn.client.kv",
     "ClientService": "fdn.client.streams",
     "ClientStream": "fdn.client.streams",
     "ClientSubscription": "fdn.client.streams",

@@ -12,6 +12,7 @@ import asyncio
 import collections
 import itertools
 import threading
+import time
 import weakref
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Protocol
@@ -51,10 +52,12 @@ class MemoryNetwork:
     Attributes:
         delay_s: What everything takes to the other end. Only for transports that are all on one loop.
         blocking_links: The connections of blocking clients, whose threads wait in real time.
+        wall: The wall clock of the nodes, for their clients.
     """
 
     def __init__(self) -> None:
         self.delay_s = 0.0
+        self.wall: Callable[[], float] = time.time
         self._under_way: collections.deque[tuple[float, Callable[..., None], tuple[Any, ...]]] = collections.deque()
         self.lock = threading.Lock()
         self.listeners: dict[str, MemoryListener] = {}

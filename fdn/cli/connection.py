@@ -20,6 +20,8 @@ __all__ = ("ask", "connected", "find_member", "member_client", "members_of", "no
 
 _ASKED_MAX: Final = 16  # members that are dialled when the answering node lists no versions
 
+_NOBODY_HINT = "start a cluster (fdn up), or name a node that runs: --join HOST:PORT"
+
 
 @contextlib.contextmanager
 def connected(invocation: Invocation, *, reconnect: bool = False) -> Iterator["Client"]:
@@ -158,16 +160,15 @@ def node_client(invocation: Invocation, name: str | None) -> Iterator["Client"]:
 
 
 def _none_answers(targets: Sequence[str], failures: Sequence[Error]) -> Error:
-    if len(failures) == 1:
-        error = failures[0]
+    for error in failures:
         if isinstance(error, Unreachable) and "key" not in error.hint and "name server" not in error.hint:
-            error.hint = "start a cluster (fdn up), or name a node that runs: --join HOST:PORT"
-        return error
+            error.hint = _NOBODY_HINT
+    if len(failures) == 1:
+        return failures[0]
     kinds = {type(error) for error in failures}
     kind = kinds.pop() if len(kinds) == 1 else Unreachable
     reasons = "; ".join(error.message for error in failures)  # each names its target
+    hints = dict.fromkeys(error.hint for error in failures if error.hint not in ("", _NOBODY_HINT))
     return kind(
-        f"{len(targets)} nodes were tried: {reasons}",
-        hint="start a cluster (fdn up), or name a node that runs: --join HOST:PORT",
-        targets=", ".join(targets),
+        f"{len(targets)} nodes were tried: {reasons}", hint="; ".join(hints) or _NOBODY_HINT, targets=", ".join(targets)
     )

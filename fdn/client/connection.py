@@ -37,7 +37,6 @@ __all__ = (
     "Owner",
     "Phase",
     "Sweep",
-    "joined_hints",
 )
 
 CHANNELS: Final = ("coordination", "data", "events")
@@ -202,6 +201,7 @@ class ClientConnection:
         endpoint: Where it is.
         connected: How often a node has been connected to.
         failed_rounds: How often nobody answered.
+        other_cluster: The name to try if the first nodes refuse the cluster's name, or empty.
         changed: Fires when a channel becomes ready or is lost, and when a round has failed.
     """
 
@@ -226,7 +226,9 @@ class ClientConnection:
         self.connected = 0
         self.failed_rounds = 0
         self.changed = Signal()
-        self._cluster = cluster
+        self.other_cluster = ""
+        self._cluster = self._named = cluster
+        self._refusals: list[Error] = []  # of the round before `other_cluster` was tried
         self._identity = identity
         self._reconnect = reconnect
         self._epoch = epoch
@@ -269,7 +271,7 @@ class ClientConnection:
         reasons = "; ".join(each.message for each in self._failures)  # each names its address
         causes = filter(None, (self._channel_failure, *self._failures))
         return (kinds.pop() if len(kinds) == 1 else Unreachable)(
-            f"{len(self._failures)} nodes were tried: {reasons}", hint=joined_hints(causes)
+            f"{len(self._failures)} nodes were tried: {reasons}", hint=_joined_hints(causes)
         )
 
     def hang_up(self) -> None:
@@ -376,7 +378,14 @@ class ClientConnection:
         if self._untried:
             self.endpoint = self._untried.pop(0)
             self._dial(self.links["coordination"], self.endpoint, now, self._attempt_s)
+        elif not self.other_cluster:
+            self._round_failed(now)
+        elif self._cluster == self._named and any(isinstance(each, ConfigError) for each in self._failures):
+            self._cluster, self._refusals = self.other_cluster, self._failures
+            self._begin_round(now)
         else:
+            if self._cluster != self._named:
+                self._cluster, self._failures = self._named, self._refusals
             self._round_failed(now)
 
     def _round_failed(self, now: float) -> None:
@@ -469,6 +478,10 @@ class ClientConnection:
             self.node = identity
             self.phase = Phase.READY
             self.connected += 1
+            if self.other_cluster and self._cluster != self._named:
+                text = f"{where} belongs to cluster {self._cluster!r}, so FDN_CLUSTER={self._named} is ignored"
+                self._emit(LogNotice(f"{text}; pass cluster= to accept only one name", is_warning=True))
+            self.other_cluster = ""
             self._denial = None
             self._ready_at, self._welcomed_at = now, where
             self._failures = []
@@ -525,7 +538,7 @@ class ClientConnection:
                 link.end()
 
 
-def joined_hints(failures: Iterable[Error]) -> str:
+def _joined_hints(failures: Iterable[Error]) -> str:
     """Return the distinct hints of several failed addresses. A specific hint replaces the hint for silence."""
     hints = dict.fromkeys(each.hint for each in failures if each.hint not in ("", _SILENCE_HINT))
     return "; ".join(hints) or "are they running, and the addresses right?"

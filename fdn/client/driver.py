@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from fdn.client.core import Core
-from fdn.client.environment import cluster_of, key_file_of, seeds_of
+from fdn.client.environment import DEFAULT_CLUSTER, cluster_of, key_file_of, seeds_of
 from fdn.client.verbs import Verbs
 from fdn.durations import Duration, to_seconds
 
@@ -32,6 +32,7 @@ class Driver:
     def __init__(
         self, seeds: tuple[str, ...], cluster: str | None, timeout: Duration, reconnect: bool, key_file: str | None = ""
     ) -> None:
+        may_be_default = bool(seeds) and cluster is DEFAULT_CLUSTER
         seeds = seeds_of(seeds, os.environ)
         timeout = to_seconds("timeout", timeout, required=True)
         self.cluster = cluster = cluster_of(cluster, os.environ)
@@ -57,7 +58,17 @@ class Driver:
             chance=chance,
             number=int.from_bytes(os.urandom(7), "big"),
         )
+        if may_be_default and cluster != DEFAULT_CLUSTER:  # a program's own `fdn.Node()` reads no variable
+            self._core.connection.other_cluster = str(DEFAULT_CLUSTER)
         self._verbs = Verbs(self._core, self._clock, chance, timeout)
+
+    def _wall(self) -> float:
+        """Return the seconds since 1970; for an in-memory cluster, by that cluster's clock."""
+        if not self._in_memory:
+            return time.time()
+        from fdn.client.memory import cluster_wall
+
+        return cluster_wall((self.endpoint, *self._seeds))()
 
     def __repr__(self) -> str:
         phase = self._core.connection.phase.name.lower()

@@ -2,11 +2,22 @@
 
 import re
 from collections.abc import Mapping, Sequence
+from typing import Final
 
 from fdn.errors import BadRequest
 from fdn.text import full_address, unquote
 
-__all__ = ("cluster_of", "key_file_of", "seeds_of")
+__all__ = ("DEFAULT_CLUSTER", "NO_KEY", "cluster_of", "key_file_of", "seeds_of")
+
+
+class _Default(str):
+    """The default of an argument. Unlike the same text from a caller, it yields to a variable."""
+
+    __slots__ = ()
+
+
+DEFAULT_CLUSTER: Final[str] = _Default("fdn")
+NO_KEY: Final[str] = _Default("")
 
 
 def seeds_of(given: Sequence[str], env: Mapping[str, str]) -> tuple[str, ...]:
@@ -33,9 +44,11 @@ def seeds_of(given: Sequence[str], env: Mapping[str, str]) -> tuple[str, ...]:
 
 def cluster_of(given: str | None, env: Mapping[str, str]) -> str:
     """Return the given cluster name, or else `FDN_CLUSTER`, or else the default name."""
-    return unquote(env.get("FDN_CLUSTER", "")) or "fdn" if given is None else given
+    if given is None or given is DEFAULT_CLUSTER:
+        return unquote(env.get("FDN_CLUSTER", "")) or str(DEFAULT_CLUSTER)
+    return given
 
 
 def key_file_of(given: str | None, env: Mapping[str, str]) -> str:
     """Return the given key file, or else `FDN_KEY_FILE`. An empty path means no key."""
-    return unquote(env.get("FDN_KEY_FILE", "")) if given is None else given
+    return unquote(env.get("FDN_KEY_FILE", "")) if given is None or given is NO_KEY else given

@@ -9,6 +9,7 @@ import collections
 import os
 import random
 import threading
+import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -17,7 +18,7 @@ import zmq
 from fdn.errors import Error
 from fdn.transports.memory import MemoryListener, find_listener
 
-__all__ = ("MemoryWire", "loop_clock", "refuse_loop_thread", "seeded_chance")
+__all__ = ("MemoryWire", "cluster_wall", "loop_clock", "refuse_loop_thread", "seeded_chance")
 
 
 class MemoryWire:
@@ -135,6 +136,12 @@ class MemoryWire:
         with self._lock:
             if not self._is_readable and not self.closed:
                 self._is_readable = bool(os.write(self._writer, b"\0"))
+
+
+def cluster_wall(endpoints: Sequence[str]) -> Callable[[], float]:
+    """Return the wall clock of the network on which one of `endpoints` listens."""
+    listener = next(filter(None, map(find_listener, endpoints)), None)
+    return time.time if listener is None else listener.transport.network.wall
 
 
 def loop_clock() -> float:

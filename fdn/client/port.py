@@ -1,6 +1,5 @@
 """The port of a client's handles: requests go to the connected node. It loads with the first handle."""
 
-import time
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
@@ -31,7 +30,7 @@ class ClientPort(Port):
         self.client._in_background(work)
 
     def wall(self) -> float:
-        return time.time()
+        return self.client._wall()
 
     @property
     def timeout_s(self) -> float:

@@ -14,6 +14,7 @@ from fdn.coordination.messages import LineShown
 from fdn.durations import TTL_S_MAX, Duration, to_seconds
 from fdn.errors import BadRequest, Error, NoQuorum
 from fdn.handle import Handle
+from fdn.raw_values import valid_text
 
 __all__ = ("Claimable",)
 
@@ -35,6 +36,8 @@ class Claimable(Handle):
     ) -> None:
         self._claim_service = claim_service
         self._wanted = wanted
+        valid_text("the name", wanted.name)
+        valid_text("the party", wanted.party)
         self._ttl = to_seconds("ttl", ttl, longest=TTL_S_MAX)
         self._delay = to_seconds("delay", delay, longest=TTL_S_MAX, required=True)
         self._timeout = to_seconds("timeout", timeout)

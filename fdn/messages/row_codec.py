@@ -1,6 +1,7 @@
 """Typed values of the key-value store. They are JSON, except that `bytes` and `str` are stored as they are."""
 
 import functools
+import math
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -27,6 +28,8 @@ def encode_row(value: Any, kind: Any) -> bytes:
     try:
         data = bytes_of(value) if kind in (bytes, str) else _encode(value)
         decode(data)
+        if b"null" in data and kind not in (bytes, str):
+            _check_finite(msgspec.to_builtins(value, enc_hook=_to_encodable))
     except _MISFITS as error:
         raise BadRequest(
             f"a {type(value).__name__} cannot be stored as {_name(kind)}: {error}",
@@ -73,6 +76,15 @@ def _to_encodable(value: Any) -> Any:
     if (scalar := plain_scalar(value)) is None:
         raise TypeError(f"JSON cannot hold a {type(value).__name__}")
     return scalar
+
+
+def _check_finite(value: Any) -> None:
+    """JSON writes NaN and infinity as null, which an optional field would accept."""
+    if isinstance(value, float) and not math.isfinite(value):
+        raise ValueError(f"it holds {value}")
+    if isinstance(value, dict | list | tuple):
+        for item in value.values() if isinstance(value, dict) else value:
+            _check_finite(item)
 
 
 def _name(kind: Any) -> str:

@@ -18,6 +18,7 @@ from fdn.client.agreement import AgreeingDriver, ClientVerbs
 from fdn.client.core import StartJob, Stop
 from fdn.client.decoded import UNTYPED, Decoded
 from fdn.client.driver import converter
+from fdn.client.environment import DEFAULT_CLUSTER, NO_KEY
 from fdn.client.inbox import ClientEvent
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.scopes import handling, meta_of, remaining_s, replied, within_deadline
@@ -70,12 +71,12 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
 
     Args:
         *seeds: Base addresses of nodes, `tcp://HOST:PORT`, tried in order. The default is `FDN_JOIN`.
-        cluster: The cluster's name. None uses `FDN_CLUSTER`, or else `fdn`.
+        cluster: The cluster's name. `FDN_CLUSTER` replaces the default.
         timeout: The time limit of the handshake, and the default time limit of every method.
         reconnect: Reconnect after losing the node. If false, pending work fails at once, and the next call dials the
             seeds.
         key_file: The client's secret key from `fdn keys issue`. The file `authorized` beside it lists the trusted
-            nodes. None uses `FDN_KEY_FILE`; an empty path uses no key.
+            nodes. `FDN_KEY_FILE` replaces the default; an empty path means no key.
 
     Attributes:
         id: This client's id.
@@ -88,10 +89,10 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
     def __init__(
         self,
         *seeds: str,
-        cluster: str | None = None,
+        cluster: str | None = DEFAULT_CLUSTER,
         timeout: Duration = 5.0,
         reconnect: bool = True,
-        key_file: str | None = None,
+        key_file: str | None = NO_KEY,
     ) -> None:
         super().__init__(seeds, cluster, timeout, reconnect, key_file)
         self._lock = threading.Lock()  # around everything below, and the core

@@ -45,7 +45,7 @@ class _JumpingSelector(selectors.DefaultSelector):
             passed = self.now - STARTS_AT
             raise RuntimeError(
                 f"{self._busy_s_max:g} seconds of work brought no end, at {passed:.3f} virtual ones; "
-                "something on this loop never comes to rest, or never ends"
+                "something on this loop never comes to rest, or never ends; to pass hours, use Cluster.skip"
             )
         ready = super().select(0)
         if ready or (timeout is not None and timeout <= 0):

@@ -5,6 +5,7 @@ one seed, so that what went wrong once goes wrong again.
 """
 
 import asyncio
+import datetime
 import json
 import random
 import tempfile
@@ -15,6 +16,7 @@ from typing import Any, Final, Self
 from fdn.app import App
 from fdn.client.client import Client
 from fdn.durations import Duration, to_seconds
+from fdn.errors import BadRequest
 from fdn.messages.interceptors import Interceptor
 from fdn.node import Node
 from fdn.testing.clock import STARTS_AT, VirtualLoop, until
@@ -27,6 +29,10 @@ __all__ = ("Cluster", "Which")
 _SEED_STRIDE: Final = 1_000_003  # apart, so that neighbouring seeds share no node's chance
 _SETTLE_S: Final = 60.0
 _MIDNIGHT: Final = 1_767_225_600.0  # of 1 January 2026, UTC: what the wall clock says when the virtual one starts
+_SIMULATED_S_MAX: Final = 2 * 3600.0  # three nodes need about 20 s of processor time for these
+_SIMULATED_ALONE_S_MAX: Final = 12 * 3600.0
+_BEFORE_JUMP_S: Final = 30.0  # for elections and failovers that are under way
+_STEP_S: Final = 0.01  # between two jumps, for the messages that a timer has sent
 _PLANES: Final = ("coordination", "data")  # a channel of each
 
 Which = int | str | Node  # a node by its place in `nodes`, or by its name
@@ -78,6 +84,7 @@ class Cluster:
         self._seed = seed
         self._made = 0
         self._starts = 0
+        self._skipped_s = 0.0
         self._recipes: dict[str, tuple[tuple[App, ...], dict[str, Any]]] = {}
         self._plugs: dict[Node, list[_Plug]] = {}
         self._killed: dict[Node, asyncio.Task[None]] = {}
@@ -208,9 +215,46 @@ class Cluster:
                 timeout_s,
             )
 
+    @property
+    def now(self) -> datetime.datetime:
+        """The time on the nodes' wall clock, in UTC."""
+        return datetime.datetime.fromtimestamp(self._wall(asyncio.get_running_loop()), datetime.UTC)
+
     async def advance(self, seconds: Duration) -> None:
-        """Run the cluster for `seconds`."""
-        await asyncio.sleep(to_seconds("seconds", seconds, required=True))
+        """Run the cluster for `seconds`, with every heartbeat.
+
+        A span above 2 hours would take too long, so it is passed to `skip`. For a single node the limit is 12 hours.
+        """
+        seconds = to_seconds("seconds", seconds, required=True)
+        is_long = seconds > (_SIMULATED_S_MAX if len(self._running()) > 1 else _SIMULATED_ALONE_S_MAX)
+        await (self.skip(seconds) if is_long and self._running() else asyncio.sleep(seconds))
+
+    async def skip(self, seconds: Duration | None = None, *, to: str | datetime.datetime | None = None) -> None:
+        """Jump over idle time: `skip("7d")` or `skip(to="04:30")`.
+
+        Every run of a timer and every expiry of a key happens on the way, in order and at its time. The jumps move the
+        nodes' wall clock. They do not move the loop's clock, so leases, time limits and `asyncio.sleep` ignore them.
+
+        Args:
+            seconds: The span to pass.
+            to: A `datetime`, an ISO date and time, or the next `HH:MM`. Without a time zone, it is UTC.
+
+        Raises:
+            BadRequest: The call has both or neither argument, or the end is in the past.
+        """
+        loop = asyncio.get_running_loop()
+        ends_at = self._wall(loop) + _span_s(seconds, to, self.now)
+        await asyncio.sleep(min(_BEFORE_JUMP_S, ends_at - self._wall(loop)))
+        step_s = _STEP_S
+        while (left_s := ends_at - self._wall(loop)) > 0:
+            parts = [it for node in self._running() for it in map(node._parts.get, node._parts.declared) if it]
+            jump_s = min([left_s, *(part.idle_s() for part in parts)])
+            if jump_s > 0:
+                self._skipped_s += jump_s
+                for part in parts:
+                    part.skip(jump_s)
+            step_s = _STEP_S if jump_s > 0 else min(2 * step_s, 1.0)
+            await asyncio.sleep(step_s)
 
     # -- a bad network
 
@@ -245,6 +289,9 @@ class Cluster:
 
     # -- how
 
+    def _wall(self, loop: asyncio.AbstractEventLoop) -> float:
+        return _MIDNIGHT + loop.time() - STARTS_AT + self._skipped_s
+
     def _running(self) -> list[Node]:
         return [node for node in self.nodes if node not in self._killed and node._state == "running"]
 
@@ -272,6 +319,7 @@ class Cluster:
             return plugs[-1]
 
         loop = asyncio.get_running_loop()
+        self.network.wall = lambda: self._wall(loop)
         if not self._starts and isinstance(loop, VirtualLoop):
             loop.keep_real_time(self.network.blocking_links.__len__)
         self._starts += 1
@@ -281,7 +329,7 @@ class Cluster:
             control="inline",
             transport=plug,
             rng=random.Random(self._seed * _SEED_STRIDE + self._starts),
-            wall=lambda: _MIDNIGHT + loop.time() - STARTS_AT,
+            wall=self.network.wall,
             **settings,
         )
         self._plugs[node] = plugs
@@ -311,3 +359,28 @@ class Cluster:
             for there in _PLANES:
                 if here in mine and there in theirs:
                     yield mine[here], theirs[there]
+
+
+def _span_s(seconds: Duration | None, to: str | datetime.datetime | None, now: datetime.datetime) -> float:
+    """Return the seconds that the arguments of `Cluster.skip` stand for."""
+    if (seconds is None) == (to is None):
+        raise BadRequest(f"skip({seconds!r}, to={to!r}): expected one of the two", hint='such as skip(to="04:30")')
+    if isinstance(to, str):
+        try:
+            if "-" in to[:5]:
+                to = datetime.datetime.fromisoformat(to.strip())
+            else:
+                hour, colon, rest = to.strip().partition(":")
+                time = datetime.time.fromisoformat(hour.zfill(2) + colon + rest)
+                return (
+                    datetime.datetime.combine(now, time, time.tzinfo or datetime.UTC) - now
+                ).total_seconds() % 86_400
+        except ValueError:
+            raise BadRequest(f"to={to!r} is not a time", hint='such as "04:30" or "2026-01-05 04:30"') from None
+    if to is None:
+        span_s = to_seconds("seconds", seconds or 0)
+    else:
+        span_s = (to.replace(tzinfo=to.tzinfo or datetime.UTC) - now).total_seconds()
+    if span_s < 0:
+        raise BadRequest(f"skip cannot go back {-span_s:g} s", hint=f"it is {now:%Y-%m-%d %H:%M:%S} UTC in this test")
+    return span_s

@@ -142,7 +142,7 @@ class NodeProcess:
 
     def client(self, timeout_s: Duration = 20.0) -> Client:
         """Return a blocking client of this node. Use it in `with`."""
-        return Client(self.endpoint, cluster=self._plan.cluster, timeout=timeout_s, reconnect=False)
+        return Client(self.endpoint, cluster=self._plan.cluster, timeout=timeout_s, reconnect=False, key_file="")
 
     def members(self, timeout_s: Duration = 20.0) -> dict[str, dict[str, Any]]:
         """Return the node's view of the members by name. A living member hides a dead namesake."""

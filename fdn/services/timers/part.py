@@ -37,6 +37,12 @@ class TimersPart(Part):
             options |= {"handler": timer.bound(options["handler"]), "may_run": timer.is_ours}
         self._timers.add(name, **options)
 
+    def idle_s(self) -> float:
+        return self._timers.idle_s()
+
+    def skip(self, seconds: float) -> None:
+        self._timers.skip(seconds)
+
     def on_ready(self) -> None:
         self._timers.start()
         for timer in self._singletons:

@@ -11,21 +11,20 @@ import inspect
 import itertools
 import logging
 import random
-import typing
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from fdn.context import Context, Scope, new_span, new_trace, scope_var
-from fdn.errors import ConfigError
 from fdn.exits import ends_task
 from fdn.failures import log_failure
+from fdn.handlers.injection import wants
 from fdn.messages.meters import Meter
 from fdn.messages.spans import SpanRing
 from fdn.problems import Problem
 from fdn.runtime.part_stats import TimersStats
 from fdn.runtime.schedule import Schedule
 
-__all__ = ("Timers", "TimersStats", "wants")
+__all__ = ("Timers", "TimersStats")
 
 _log = logging.getLogger("fdn.runtime.timers")
 # While a timer that goes by the wall clock waits, somebody may set that clock: it is read again at least this often.
@@ -132,6 +131,15 @@ class Timers:
             if (problem := timer.problem(self._node_name)) is not None:
                 yield problem
 
+    def idle_s(self) -> float:
+        """Return the seconds until the next run; 0 while a run is under way."""
+        return min((timer.idle_s() for timer in self._timers), default=float("inf"))
+
+    def skip(self, seconds: float) -> None:
+        """The wall clock of a test has jumped by `seconds`, and the loop's clock has not."""
+        for timer in self._timers:
+            timer.skip(seconds)
+
     def stats(self) -> TimersStats:
         return TimersStats(
             timers=len(self._timers),
@@ -213,6 +221,19 @@ class _Timer:
             hold_s=_FAILING_HOLD_S,
         )
 
+    def idle_s(self) -> float:
+        if self.task is not None:
+            return 0.0
+        return float("inf") if self._handle is None else self._begins_at - self._clock()
+
+    def skip(self, seconds: float) -> None:
+        if self._handle is not None:
+            self._handle.cancel()
+            if not self._schedule.by_wall_clock:
+                self._due -= seconds
+                self._begins_at -= seconds
+            self._wait()
+
     def _plan(self, due: float) -> None:
         self._due = due
         self._begins_at = due + self._rng.uniform(0.0, self._jitter_s)
@@ -291,25 +312,3 @@ class _Timer:
                 extra={"timer": self._name, "skipped": missed},
             )
         self._plan(due)
-
-
-def wants(what: str, handler: Callable[..., Any], kinds: typing.Collection[type]) -> dict[str, type]:
-    """Which parameters of a handler want which of `kinds`, by their annotations.
-
-    Raises:
-        ConfigError: It takes a parameter that wants none of them, and has no default.
-    """
-    try:
-        hints = typing.get_type_hints(handler)
-        parameters = inspect.signature(handler).parameters
-    except (TypeError, NameError, ValueError) as error:
-        raise ConfigError(
-            f"{what} cannot be read: {error}", hint="import the types that its annotations name"
-        ) from error
-    wanted = {name: hints[name] for name in parameters if hints.get(name) in kinds}
-    for name, parameter in parameters.items():
-        named = parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY)
-        if not named or (name not in wanted and parameter.default is parameter.empty):
-            names = " or ".join(sorted(f"fdn.{kind.__name__}" for kind in kinds))
-            raise ConfigError(f"{what} takes {parameter}, which fdn cannot supply", hint=f"annotate it as {names}")
-    return wanted

@@ -61,6 +61,18 @@ async def test_a_client_keeps_its_lock_and_subscription_when_its_node_is_killed(
 
 
 @virtual
+async def test_a_variable_does_not_part_a_program_from_its_own_node(monkeypatch, caplog):
+    monkeypatch.setenv("FDN_CLUSTER", "shop")
+    async with Cluster(1) as cluster:
+        async with fdn.Client(cluster[0].endpoint) as client:
+            assert await client.ping() >= 0
+        assert "FDN_CLUSTER=shop is ignored" in caplog.text
+        other = await cluster.start("other", cluster="other", join=())
+        with pytest.raises(fdn.ConfigError, match="'shop'"):
+            await fdn.Client(other.endpoint).connect()
+
+
+@virtual
 async def test_a_client_reads_the_variables_that_its_hints_name(monkeypatch: pytest.MonkeyPatch):
     async with Cluster(2, cluster="shop") as cluster:
         monkeypatch.setenv("FDN_JOIN", f"memory://gone, {cluster[0].endpoint},{cluster[1].endpoint}")

@@ -49,6 +49,7 @@ WRITES: list[Any] = [
     lambda face, it: face.kv.list(it),
     lambda face, it: face.kv.delete(it),
     lambda face, it: face.queue("q").put(it),
+    lambda face, it: face.queue(it).put("v"),
     lambda face, it: face.quorum("r", ["n1"]).write("k", it),
     lambda face, it: face.eventual.map("m").put("k", it),
     lambda face, it: face.eventual.set("s").add(it),
@@ -73,6 +74,7 @@ MISTAKES: list[Any] = [
     lambda kv: kv.get("k", returns=Cluster),
     lambda kv: kv.update("k", Quota, lambda quota: None),
     lambda kv: kv.update("k", int, 5),
+    lambda kv: kv.update("k", list[float | None], lambda _: [math.inf]),
 ]
 
 

@@ -22,7 +22,7 @@ async def sleep_blocking(seconds: float) -> None:
     time.sleep(seconds)  # noqa: ASYNC251
 
 
-def client_access(call: Callable[..., Any], timeout_s: float) -> StreamAccess:
+def client_access(call: Callable[..., Any], timeout_s: float, wall: Callable[[], float] = time.time) -> StreamAccess:
     """Return the access through a client's `call`, which is a coroutine function or blocks."""
     is_async = inspect.iscoroutinefunction(call)
 
@@ -30,12 +30,12 @@ def client_access(call: Callable[..., Any], timeout_s: float) -> StreamAccess:
         answer = call(request, payload, timeout=limit_s, channel="coordination")
         return await answer if is_async else answer
 
-    return StreamAccess(ask, asyncio.sleep if is_async else sleep_blocking, time.time, timeout_s)
+    return StreamAccess(ask, asyncio.sleep if is_async else sleep_blocking, wall, timeout_s)
 
 
 async def subscribe_durably(client: Any, pattern: str, handler: Any, **options: Any) -> DurableSubscription[Any]:
     """Open a durable subscription of an `fdn.Client`, which closes it when it disconnects."""
-    access = client_access(client.call, client.timeout)
+    access = client_access(client.call, client.timeout, client._wall)
     subscription = await client_subscription(access, client._durables.discard, pattern, handler, **options)
     client._durables.add(subscription)
     return subscription

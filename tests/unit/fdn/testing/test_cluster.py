@@ -214,3 +214,30 @@ async def test_nodes_with_keys_keep_the_rules(tmp_path: Path):
         await cluster.start("n3", key_file=str(keys.path / "n3.key"))
         await cluster.settle()
         assert await cluster["n3"].call("who@n1") == "n1"
+
+
+@virtual
+async def test_a_week_is_skipped_with_every_timer_and_expiry_at_its_time():
+    app, runs = fdn.App(), []
+
+    @app.every(cron="30 4 * * mon-fri", singleton=True)
+    async def report(node: fdn.Node) -> None:
+        began = cluster.now
+        await asyncio.sleep(2)
+        runs.append(f"{began:%a %H:%M:%S} {await node.kv.get('k', returns=str)}")
+
+    @app.every("2d")
+    def tidy() -> None:
+        runs.append(f"{cluster.now:%a %H:%M}")
+
+    async with Cluster(3, app=app) as cluster, cluster[1].lock("held") as lock:
+        await cluster[0].kv.put("k", "v", ttl="3d")
+        await cluster.skip(to="4:29")
+        assert (runs, f"{cluster.now:%H:%M:%S}") == ([], "04:29:00")
+        await cluster.advance("4d")
+        await cluster.skip(to="2026-01-05 04:31")
+        assert runs == ["Thu 04:30:00 v", "Fri 04:30:00 v", *["Sat 00:00"] * 3, *["Mon 00:00"] * 3, "Mon 04:30:00 None"]
+        await cluster[1].kv.put("still", "held", guard=lock)
+        for wrong in ({}, {"to": "noon"}, {"to": "2025-01-01"}, {"seconds": -1}):
+            with pytest.raises(fdn.BadRequest):
+                await cluster.skip(**wrong)
