@@ -720,6 +720,8 @@ class BlockingQueue:
     ) -> None: ...
     def end(self, hold: BlockingHold, error: BaseException | None = ...) -> None:
         """End an `async with` block. An error puts the item back, or sets it aside after its last try."""
+    def __iter__(self) -> Generator[BlockingHold, None, None]:
+        """Yield each item, and wait through idle times and outages. The iteration ends when the node drains."""
     def put(self, value: bytes | str, *, timeout: Duration | None = ...) -> int:
         """Append an item, and return its increasing number."""
     def size(self) -> int:

@@ -53,6 +53,7 @@ from fdn.verbs.requests import RequestVerbs
 
 if TYPE_CHECKING:
     from fdn.app import App
+    from fdn.coordination.queue_takers import QueueTakers
     from fdn.face_types import NodeHandles, SettingOverrides
 else:
     NodeHandles = object
@@ -210,6 +211,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         - `members`: the members learn of the drain, and send new calls elsewhere.
         - `timers`: running timers finish.
         - `consumers`: the handlers of durable subscriptions finish. Only a node that uses streams has this stage.
+        - `jobs`: workers finish their queue items, and get no more. Only a node that uses queues has this stage.
         - `calls`: running calls, casts and streams finish.
         - `clients`: requests that this node forwards for clients finish.
         - `events`: subscription handlers finish.
@@ -224,7 +226,10 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         """
         self._check_running()
         self._draining = True
-        report = await drain(self._drain_stages(), self.settings.drain_timeout_s, self._loop, self._on_stage_ended)
+        takers = self._begin_draining_queues()
+        report = await drain(
+            self._drain_stages(takers), self.settings.drain_timeout_s, self._loop, self._on_stage_ended
+        )
         await self._courier.hand_over(stopping=self._stopping is not None)
         return report
 
@@ -261,6 +266,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             assert self._stopped is not None
             await self._stopped.wait()
             return
+        self._begin_draining_queues()
         if self._stopping is None:
             self._stopping = self._loop.create_task(self._stop())
         await asyncio.shield(self._stopping)
@@ -463,7 +469,14 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
 
     # -- the end
 
-    def _drain_stages(self) -> tuple[Stage, ...]:
+    def _begin_draining_queues(self) -> "QueueTakers | None":
+        takers: QueueTakers | None = getattr(vars(self).get("_claim_service"), "takers", None)
+        if takers is None or not takers.is_used:
+            return None
+        takers.begin_drain(asyncio.current_task(), self._lifespans._task)
+        return takers
+
+    def _drain_stages(self, takers: "QueueTakers | None" = None) -> tuple[Stage, ...]:
         unaware = [member.name for member in self.reachable() if not member.me]
 
         async def tell_members() -> None:
@@ -493,6 +506,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
                 for name, declared in parts.declared.items()
                 if declared.drains_before == stage.name and (parts.get(name) or name == "timers")  # in every report
             ]
+            if stage.name == "calls" and takers is not None:
+                stages.append(Stage("jobs", takers.drain, takers.unfinished))
             stages.append(stage)
         return tuple(stages)
 

@@ -159,7 +159,9 @@ PARTS: Final = [
             "fdn.kv.watch": Permission("read", "<prefix>"),
             "fdn.kv.txn": Permission("write", "<transaction>"),
             **_each("fdn.session", "open renew close", Permission("hold", "<session>")),
-            **_each("fdn.line", "enter wait leave tell push resize look", Permission("hold", "<claim>")),
+            **_each(
+                "fdn.line", "enter wait leave withdraw postpone tell push resize look", Permission("hold", "<claim>")
+            ),
             **_each("fdn.raft", "change digest peers snapshot status transfer", ADMIN),
         },
         protocols=("fdn.raft", "fdn.consensus", "fdn.detour", "fdn.acknowledged"),

@@ -8,6 +8,7 @@ import asyncio
 import concurrent.futures
 import contextlib
 import functools
+import os
 import re
 import sys
 from collections.abc import Callable, Iterator
@@ -87,7 +88,7 @@ def carry(function: Callable[P, T]) -> Callable[P, T]:
     Use it with `threading.Thread`, `Executor.submit` and `multiprocessing`. The result can be pickled if `function`
     can. `loop.run_in_executor` and `asyncio.to_thread` do not need it.
     """
-    return functools.partial(_run_in, scope_var.get(), function)
+    return functools.partial(_run_in, _CarriedScope(scope_var.get()), function)
 
 
 def carry_through_executors(loop: asyncio.AbstractEventLoop) -> None:
@@ -115,8 +116,28 @@ def _is_local(executor: object) -> bool:
     return "concurrent.futures.process" in sys.modules and isinstance(executor, concurrent.futures.ProcessPoolExecutor)
 
 
-def _run_in(scope: Scope | None, function: Callable[..., T], /, *arguments: Any, **keywords: Any) -> T:
-    token = scope_var.set(scope)
+class _CarriedScope:
+    """A scope on its way to a thread, or to a process by pickle or fork."""
+
+    def __init__(self, scope: Scope | None) -> None:
+        self._scope, self._pid = scope, os.getpid()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _CarriedScope, (self._exported(),)
+
+    def get(self) -> Scope | None:
+        return self._scope if self._pid == os.getpid() else self._exported()
+
+    def _exported(self) -> Scope | None:
+        if self._scope is None or not self._scope.deadline_at:
+            return self._scope
+        from fdn.carried_deadlines import for_another_process
+
+        return for_another_process(self._scope)
+
+
+def _run_in(scope: _CarriedScope, function: Callable[..., T], /, *arguments: Any, **keywords: Any) -> T:
+    token = scope_var.set(scope.get())
     try:
         return function(*arguments, **keywords)
     finally:
@@ -132,3 +153,7 @@ def _run_for_future(function: Callable[..., T], *arguments: Any) -> T:
 
 def _span_of(scope: Scope) -> Span:
     return Span(scope.trace_id.hex(), scope.span_id.hex(), scope.parent_id.hex(), scope.flags, scope.tracestate)
+
+
+# The child of a fork finds the mark of the call's deadline in its memory.
+os.register_at_fork(before=lambda: _CarriedScope(scope_var.get())._exported())

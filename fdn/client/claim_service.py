@@ -59,18 +59,19 @@ class ClientClaimService:
     async def next_item(self, wanted: Enter, ttl: float | None) -> Hold | None:
         """Wait for a queue's item, through outages. Returns None when the client is closed."""
         verbs, problem = self._client._verbs, ""
-        while not verbs.closed:
+        while True:
             try:
                 return await self.enter(wanted, ttl=ttl, timeout=IDLE_S)
             except Error as error:
-                if verbs.closed:
+                if verbs.closed or error.facts.get("closed"):
                     return None
                 if not outlasts(error) or (isinstance(error, Unreachable) and not verbs.core.reconnects):
                     raise
                 if not isinstance(error, DeadlineExceeded) and problem != (problem := type(error).__name__):
                     _log.warning("the worker of queue %r waits: %s", wanted.name, error)
             await resolved(self._client._do(verbs.sleep(_POLL_S)))
-        return None
+            if verbs.closed:
+                return None
 
     async def look(self, kind: ClaimKind, name: str = "") -> tuple[LineShown, ...]:
         """Read the holders and waiters."""

@@ -3,6 +3,7 @@
 Two verbs run at a time: one that takes and gives back, and `keep`, which renews, and ends when it is lost.
 """
 
+import contextlib
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -11,7 +12,7 @@ from fdn.client.verbs import FOREVER, Steps, Verbs, node_timeout_s
 from fdn.coordination.failed_items import TRIES, describe_set_aside, failed_queue, valid_tries
 from fdn.coordination.lease import Lease, LeaseState
 from fdn.durations import TTL_S_MAX, to_seconds
-from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Denied, Error, Unreachable
+from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Denied, Error, NotFound, Unreachable
 
 __all__ = ("ClaimSteps",)
 
@@ -67,7 +68,7 @@ class ClaimSteps:
         self._lease = Lease(ttl_s, clock()).ended()
         self._got = Signal()
         self._over = Signal()
-        self._is_over = self._is_held = False
+        self._is_over = self._is_held = self._is_given_up = False
         self.token = self.attempt = 0
         self.value: Any = None
 
@@ -116,17 +117,44 @@ class ClaimSteps:
             DeadlineExceeded: It did not come in time.
             Conflict: The session has ended meanwhile, or others use it in another way.
         """
+        if self.kind == "queue":
+            self._verbs.farewells[self] = self._give_up
+        try:
+            is_held = yield from self._enter(timeout)
+        except Error:
+            if not self._is_given_up and not (self.kind == "queue" and self._verbs.closed):
+                raise
+            self._is_given_up = True
+        finally:
+            self._verbs.farewells.pop(self, None)
+        if self._is_given_up:
+            raise Unreachable(f"this client was closed while it waited for queue {self.name!r}", closed=True)
+        return is_held
+
+    def _give_up(self) -> Steps[None]:
+        """Leave the line before the client closes, so that no item goes to a claim without a worker."""
+        self._is_given_up = True
+        yield from self._leave(False, None)
+
+    def _enter(self, timeout: float | None) -> Steps[bool]:
         gives_up_at = self._clock() + (self._verbs.timeout_s if timeout is None else timeout)
+        unmoved = None  # an item that has no other way back to a worker
         while True:
-            found = yield from self._wait_turn(timeout, gives_up_at)
+            found = yield from self._wait_turn(timeout, gives_up_at, waits=unmoved is None)
             if found is None:
-                return False
+                if (found := unmoved) is None:
+                    return False
+                self._claim = found["claim"]
+                break
             spent = self._tries and found["attempt"] > self._tries
             reason = f"was not finished in {found['attempt'] - 1} tries" if spent else self._objection(found["value"])
             if not reason:
                 break
-            if (yield from self._set_aside(found["value"], reason)):  # else it stays held until the session ends
+            is_retried = bool(spent) and self._tries is TRIES
+            if (yield from self._set_aside(found["value"], reason, is_retried)):
                 yield from self._ask("fdn.line.leave", None, **self._line, claim=self._claim, done=True)
+            elif is_retried and not self._objection(found["value"]):  # other items stay held until the session ends
+                unmoved = found
         self.attempt, self._is_held = found.get("attempt", 0), True
         self.token, self.value = found["token"], found["value"]
         self._got.fire()
@@ -159,13 +187,25 @@ class ClaimSteps:
 
     def leave(self, done: bool, timeout: float | None) -> Steps[bool]:
         """Give it back, and end the session; whether it was held up to now."""
+        if self._is_given_up:  # a request would open the closed client again
+            self._lease = self._lease.ended()
+            return False
+        return (yield from self._leave(done, timeout))
+
+    def _leave(self, done: bool, timeout: float | None) -> Steps[bool]:
         was_last_try = 0 < self._tries <= self.attempt and self._is_held and self.state is LeaseState.SAFE
+        is_unseen = self.kind == "queue" and not self.token
         self._lease, self._is_held, self.in_use = self._lease.ended(), False, False
         self._got.fire()
         if was_last_try and not done:
-            done = yield from self._set_aside(self.value, f"failed in try {self.attempt}")
+            done = yield from self._set_aside(self.value, f"failed in try {self.attempt}", self._tries is TRIES)
         left = False
-        if self._claim:
+        if is_unseen:
+            with contextlib.suppress(NotFound, Denied):  # an older node counts the delivery as a try
+                yield from self._ask(
+                    "fdn.line.withdraw", timeout, **self._line, claim=self._claim, session=self._session
+                )
+        elif self._claim:
             left = yield from self._ask("fdn.line.leave", timeout, **self._line, claim=self._claim, done=done)
         yield from self._ask("fdn.session.close", timeout, session=self._session)
         return bool(left)
@@ -190,8 +230,9 @@ class ClaimSteps:
     def _is_abandoned(self) -> bool:
         return self.ends_with_client and self._verbs.closed
 
-    def _wait_turn(self, timeout: float | None, gives_up_at: float) -> Steps[Any]:
-        found = yield from self._ask("fdn.line.enter", timeout, **self._line, **self._fields, session=self._session)
+    def _wait_turn(self, timeout: float | None, gives_up_at: float, waits: bool) -> Steps[Any]:
+        fields, self._claim = self._fields if waits else self._fields | {"waits": False}, 0
+        found = yield from self._ask("fdn.line.enter", timeout, **self._line, **fields, session=self._session)
         if found is None:
             return None
         self._claim = found["claim"]
@@ -212,14 +253,15 @@ class ClaimSteps:
                 raise Conflict(f"{self._line['kind']} {self._line['name']!r}: the session ended during the wait")
         return found
 
-    def _set_aside(self, value: bytes, reason: str) -> Steps[bool]:
+    def _set_aside(self, value: bytes, reason: str, is_retried: bool) -> Steps[bool]:
         """Copy an item to the dead-letter queue. Returns False if that queue refuses it."""
         name, refusal = self._line["name"], None
         try:
-            yield from self._ask("fdn.line.push", None, kind="queue", name=failed_queue(name), value=value)
-        except (BadRequest, Denied) as error:
+            verb, target = ("postpone", name) if is_retried else ("push", failed_queue(name))
+            yield from self._ask(f"fdn.line.{verb}", None, kind="queue", name=target, value=value)
+        except (BadRequest, Denied, NotFound) as error:
             refusal = error
-        self._verbs.core.warn(describe_set_aside(name, value, reason, refusal))
+        self._verbs.core.warn(describe_set_aside(name, value, reason, refusal, is_retried))
         return refusal is None
 
     def _wait(self, until: str, wait_s: float) -> Steps[Any]:

@@ -41,6 +41,7 @@ _MEMBERS: Final = "fdn.node.members"
 _MEMBERS_EVERY_S: Final = 30.0
 _MEMBERS_TIMEOUT_S: Final = 5.0
 _DRAINING: Final = "fdn.draining"
+_BRIEF: Final = ("fdn.kv.", "fdn.line.", "fdn.session.", "fdn.quorum.", "fdn.eventual.")
 _REST_S: Final = 1.0  # how long new work is kept back from a node that drains, while what is under way comes to its end
 _TO_CALLEE: Final = "request"  # `to` of what belongs to a request stream
 _TO_CALLER: Final = "reply"
@@ -585,7 +586,8 @@ class Core(Owner):
             link.outbox.rest()
 
     def _move_on(self, now: float) -> None:
-        under_way = any(each.sent and each.channel != "coordination" for each in self._calls.values())
+        sent = (each for each in self._calls.values() if each.sent)
+        under_way = any(each.channel != "coordination" or _is_brief(each.target) for each in sent)
         if not under_way and not self._jobs:
             self.connection.move_on(f"the node at {self.connection.endpoint} drains", now)
         elif now >= self._rests_until:  # something takes its time; the node waits for it, and for what is new too
@@ -633,3 +635,8 @@ class Core(Owner):
 
     def _put(self, channel: str, outgoing: QueuedEnvelope) -> None:
         self.connection.links[channel].outbox.put(outgoing)
+
+
+def _is_brief(request: str) -> bool:
+    """Return whether a system request is worth waiting for at a node that drains. A long poll is simply repeated."""
+    return request.startswith(_BRIEF) and not request.endswith((".wait", ".watch"))

@@ -1,5 +1,6 @@
 """The handles that an asyncio client returns: services, streamed replies and subscriptions."""
 
+import sys
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, Any, Generic
 
@@ -180,6 +181,8 @@ class ClientSubscription(Generic[Decoded]):
         self._convert = convert
         self._inbox = inbox
         self._retries = retries
+        self._current_task = sys.modules["asyncio"].current_task
+        self._reader: asyncio.Task[Any] | None = None
         self._task: asyncio.Task[None] | None = None
         if handler is not None:
             assert client._loop is not None
@@ -191,7 +194,9 @@ class ClientSubscription(Generic[Decoded]):
     async def __aenter__(self) -> "ClientSubscription[Decoded]":
         return self
 
-    async def __aexit__(self, *exception: object) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is None:
+            self._mark_own()
         await self.close()
 
     def __aiter__(self) -> "ClientSubscription[Decoded]":
@@ -218,7 +223,9 @@ class ClientSubscription(Generic[Decoded]):
         return await self._next(self._client._clock() + timeout)
 
     async def close(self) -> None:
-        """End the subscription. Repeated calls are harmless."""
+        """End the subscription. This task's last event counts as handled, unless an exception is under way."""
+        if sys.exception() is None:
+            self._mark_own()
         self._client._now(self._client._core.unsubscribe, self._inbox)
         if self._task is not None:
             await end_task(self._task)
@@ -228,10 +235,19 @@ class ClientSubscription(Generic[Decoded]):
         await self.close()
 
     def mark_handled(self) -> None:
-        """Report the last event as handled without requesting the next one, for example before `break`."""
+        """Report the last event as handled without requesting the next one."""
         self._client._now(self._client._core.report_handled, self._inbox)
 
+    def _mark_own(self) -> None:
+        """Report the last event, unless another task may still work on it, or has failed on it."""
+        reader = self._reader
+        if reader is None or not self._inbox.unreported:
+            return
+        if reader is self._current_task() or (reader.done() and not reader.cancelled() and not reader.exception()):
+            self.mark_handled()
+
     async def _next(self, until: float) -> ClientEvent | None:
+        self._reader = self._current_task()
         if self._inbox.unreported:
             self.mark_handled()
         if self._convert is not None:

@@ -63,6 +63,7 @@ class Verbs:
         self.timeout_s = timeout_s
         self._clock = clock
         self.closed = False  # by the user, and no verb has dialled since
+        self.farewells: dict[object, Callable[[], Steps[None]]] = {}  # what `drain` does first, by owner
         self._chance = chance
         self._connection = core.connection
         self._stored: Patterns[bool] = Patterns()  # the subjects of durable streams
@@ -484,6 +485,9 @@ class Verbs:
     def drain(self) -> Steps[None]:
         """Return when all that was handed over has gone out, or there is nobody to take it, or time is up."""
         until = self._deadline_at(None)
+        while self.farewells and self._connection.phase is Phase.READY and self._clock() < until:
+            with contextlib.suppress(Error):
+                yield from self.farewells.popitem()[1]()
         for link in self._connection.links.values():
             while len(link.outbox) and self._connection.phase is Phase.READY and self._clock() < until:
                 yield Wait(link.outbox.room, until)

@@ -2,16 +2,16 @@
 
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import cast
 
 from fdn.consensus.claims import ClaimKind, Enter, Push
 from fdn.coordination.claimable import Claimable
-from fdn.coordination.claims import ClaimService, Hold
+from fdn.coordination.claims import ClaimService, Hold, outlasts
 from fdn.coordination.failed_items import TRIES, describe_set_aside, failed_queue, valid_tries
 from fdn.coordination.lease import LeaseState
 from fdn.durations import Duration, to_seconds
-from fdn.errors import BadRequest, Denied, Error, NoQuorum
+from fdn.errors import BadRequest, Conflict, Denied, Error, NoQuorum, NotFound
 from fdn.failures import printable
 from fdn.raw_values import bytes_of
 
@@ -26,9 +26,12 @@ class Queue(Claimable):
     ```python
     queue = node.queue("invoices")
     await queue.put(b"4711")
-    async with queue as item:        # waits for one
-        await send(item.value)       # an exception puts it back to where it was
+    async for item in queue:         # waits while the queue is empty, and ends when the node drains
+        async with item:
+            await send(item.value)   # an exception puts the item back to where it was
     ```
+
+    `async with queue as item` and `acquire` take one item, and wait for it until their timeout.
 
     A majority has stored an item when `put` returns. The item stays until a consumer finishes it. A dead consumer's
     item is redelivered after `ttl`, so a job can run twice; check `item.attempt`. Every item passes through consensus,
@@ -46,6 +49,26 @@ class Queue(Claimable):
     ) -> None:
         super().__init__(claim_service, Enter(ClaimKind.QUEUE, name), ttl=ttl, timeout=timeout)
         self._tries = valid_tries(tries)
+
+    async def __aiter__(self) -> AsyncIterator[Hold]:
+        """Yield each item, and wait through idle times and outages. The iteration ends when the node drains.
+
+        Asking for the next item finishes the last one, unless it is released. An unreleased item returns to the queue
+        when the loop ends by `break` or an exception.
+        """
+        while (hold := await self._next_item(self._wait_for_item, outlasts)) is not None:
+            error: BaseException | None = None
+            try:
+                yield hold
+            except BaseException as ending:
+                error = ending
+                raise
+            finally:
+                if not hold._is_released():
+                    try:
+                        await self.end(hold, error)
+                    except Conflict as loss:
+                        _log.warning("an item may run twice: %s", loss, extra={"queue": hold.name})
 
     async def put(self, value: bytes | str, *, timeout: Duration | None = None) -> int:
         """Append an item, and return its increasing number.
@@ -117,18 +140,46 @@ class Queue(Claimable):
             moved += 1
         return moved
 
-    async def _next_item(self, take: Callable[[], Awaitable[Hold | None]]) -> Hold | None:
-        with contextlib.ExitStack() as spent:  # an item that cannot be moved stays held until the next one is taken
-            while (hold := await take()) is not None and 0 < self._tries < hold.attempt:
-                spent.callback(hold._leave, False)
-                await self._set_aside(hold, f"was not finished in {hold.attempt - 1} tries")
-            return hold
-
-    async def _set_aside(self, hold: Hold, reason: str) -> None:
+    async def _next_item(
+        self, take: Callable[[], Awaitable[Hold | None]], is_passing: Callable[[Error], bool] = lambda _: False
+    ) -> Hold | None:
+        spent: list[Hold] = []  # an item that cannot be moved stays held until the next one is taken
         try:
-            await self.failed().put(hold.value)
-        except (BadRequest, Denied) as refusal:
-            _log.error("%s", describe_set_aside(hold.name, hold.value, reason, refusal), extra={"queue": hold.name})
-        else:
-            _log.warning("%s", describe_set_aside(hold.name, hold.value, reason), extra={"queue": hold.name})
+            hold = await take()
+            while hold is not None and 0 < self._tries < hold.attempt:
+                spent.append(hold)
+                try:
+                    if await self._set_aside(hold, f"was not finished in {hold.attempt - 1} tries"):
+                        spent.pop()
+                except Error as error:
+                    if not is_passing(error):
+                        raise
+                    spent.pop()._leave(False)
+                if spent and self._tries is TRIES:  # no other way leads such an item back to a worker
+                    if (hold := await super().try_acquire()) is None:
+                        return spent.pop()
+                else:
+                    hold = await take()
+            return hold
+        finally:
+            for each in spent:
+                each._leave(False)
+
+    async def _wait_for_item(self) -> Hold | None:
+        hold = await self._claim_service.next_item(self._wanted, self._ttl)
+        if hold is not None:
+            hold._on_exit = self.end
+        return hold
+
+    async def _set_aside(self, hold: Hold, reason: str) -> bool:
+        """Move an item to the dead-letter queue. Returns False if that queue refuses it."""
+        is_retried, refusal = self._tries is TRIES, None
+        try:
+            await (self._claim_service.postpone(hold.name, hold.value) if is_retried else self.failed().put(hold.value))
+        except (BadRequest, Denied, NotFound) as error:
+            refusal = error
+        text = describe_set_aside(hold.name, hold.value, reason, refusal, is_retried)
+        _log.log(logging.ERROR if refusal else logging.WARNING, "%s", text, extra={"queue": hold.name})
+        if refusal is None:
             await hold.release()
+        return refusal is None

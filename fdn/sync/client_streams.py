@@ -1,5 +1,6 @@
 """The handles that a blocking client returns: services, streamed replies and subscriptions."""
 
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -168,6 +169,7 @@ class ClientSubscription(Generic[Decoded]):
         self._convert = convert
         self._inbox = inbox
         self._retries = retries
+        self._reader = 0  # the id of the thread that has read last
         if handler is not None:
             name = f"fdn-client-{self.pattern}"
             threading.Thread(target=self._handle_all, args=(handler,), name=name, daemon=True).start()
@@ -178,7 +180,9 @@ class ClientSubscription(Generic[Decoded]):
     def __enter__(self) -> "ClientSubscription[Decoded]":
         return self
 
-    def __exit__(self, *exception: object) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is None and self._reader == threading.get_ident():
+            self.mark_handled()
         self.close()
 
     def __iter__(self) -> "ClientSubscription[Decoded]":
@@ -205,14 +209,17 @@ class ClientSubscription(Generic[Decoded]):
         return self._next(time.monotonic() + timeout)
 
     def close(self) -> None:
-        """End the subscription. Repeated calls are harmless."""
+        """End the subscription. This thread's last event counts as handled, unless an exception is under way."""
+        if sys.exception() is None and self._reader == threading.get_ident():
+            self.mark_handled()
         self._client._now(self._client._core.unsubscribe, self._inbox)
 
     def mark_handled(self) -> None:
-        """Report the last event as handled without requesting the next one, for example before `break`."""
+        """Report the last event as handled without requesting the next one."""
         self._client._now(self._client._core.report_handled, self._inbox)
 
     def _next(self, until: float) -> ClientEvent | None:
+        self._reader = threading.get_ident()
         if self._inbox.unreported:
             self.mark_handled()
         if self._convert is not None:

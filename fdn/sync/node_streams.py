@@ -6,6 +6,7 @@ import concurrent.futures
 import contextlib
 import functools
 import logging
+import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
@@ -88,6 +89,7 @@ class NodeSubscription(Generic[T]):
         self._receipt: Receipt | None = None  # of the event that the reader has taken last
         self._receipts: dict[Receipt, None] = {}  # of all fetched, unhandled events; belongs to the loop
         self._retries = retries
+        self._reader = 0  # the id of the thread that has read last
         if handler is not None:
             name = f"fdn-sync-{subscription.pattern}"
             threading.Thread(target=self._handle_all, args=(handler,), name=name, daemon=True).start()
@@ -98,7 +100,9 @@ class NodeSubscription(Generic[T]):
     def __enter__(self) -> "NodeSubscription[T]":
         return self
 
-    def __exit__(self, *exception: object) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is None and self._reader == threading.get_ident():
+            self.mark_handled()
         self.close()
 
     def __iter__(self) -> "NodeSubscription[T]":
@@ -133,13 +137,15 @@ class NodeSubscription(Generic[T]):
         return self._next(timeout)
 
     def close(self) -> None:
-        """End the subscription. Repeated calls are harmless."""
+        """End the subscription. This thread's last event counts as handled, unless an exception is under way."""
+        if sys.exception() is None and self._reader == threading.get_ident():
+            self.mark_handled()
         self._fetched.clear()
         if self._node._loop is not None and not self._node._loop.is_closed():
             self._node._do(self._close)
 
     def mark_handled(self) -> None:
-        """Report the last event as handled without requesting the next one, for example before `break`."""
+        """Report the last event as handled without requesting the next one."""
         receipt, self._receipt = self._receipt, None
         if receipt is not None and self._node._loop is not None:
             with contextlib.suppress(RuntimeError):  # the node has stopped
@@ -157,6 +163,7 @@ class NodeSubscription(Generic[T]):
         await self._subscription.close()
 
     def _next(self, timeout: float | None) -> Event[T] | Gap | None:
+        self._reader = threading.get_ident()
         while True:
             if self._receipt is not None:
                 self.mark_handled()

@@ -1,0 +1,82 @@
+"""Workers of the blocking faces and of `fdn queue run`, with real sockets and signals."""
+
+import contextlib
+import signal
+import subprocess
+import sys
+import threading
+
+import pytest
+
+import fdn.sync
+
+
+@pytest.fixture(scope="module")
+def node():
+    with fdn.sync.Node(bind="127.0.0.1:0") as node:
+        node.kv.put("ready", "", timeout=30)
+        yield node
+
+
+@pytest.mark.parametrize("is_client", [False, True])
+def test_a_blocking_worker_finishes_each_item_and_ends_with_its_owner(node, is_client):
+    name, seen, begun, may_finish = f"jobs-{is_client}", [], threading.Event(), threading.Event()
+    owner = fdn.sync.Client(node.endpoint) if is_client else fdn.sync.Node(bind="127.0.0.1:0", join=[node.endpoint])
+
+    def work():
+        for item in owner.queue(name):
+            if item.value == b"last":
+                begun.set()
+                may_finish.wait(30)
+            seen.append(item.value)
+
+    worker = threading.Thread(target=work, daemon=True)
+    with owner:
+        worker.start()
+        for value in ("first", "last"):
+            node.queue(name).put(value)
+        assert begun.wait(30)
+        if is_client:
+            may_finish.set()
+            while not (line := node.queue(name).look()) or not line.waits:
+                assert worker.is_alive()
+        else:
+            threading.Timer(0.2, may_finish.set).start()
+    worker.join(30)
+    assert (worker.is_alive(), seen, node.queue(name).look()) == (False, [b"first", b"last"], None)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("is_client", [False, True])
+def test_a_blocking_reader_that_ends_without_an_exception_has_handled_its_event(node, is_client, fails):
+    subject = f"payouts.{is_client}.{fails}"
+    with fdn.sync.Client(node.endpoint) as client:
+        events = (client if is_client else node).subscribe(subject, queue="bank")
+        node.publish(subject, 1, delivery="effectively_once", confirm=True)
+        with node.subscribe(subject, queue="bank") as other:
+            with contextlib.suppress(ValueError), events:
+                next(events)
+                if fails:
+                    raise ValueError
+            client.flush()
+            assert (other.next(30 if fails else 0.3) is not None) == fails
+
+
+def test_queue_run_follows_the_queue_and_finishes_its_item_after_sigterm(node):
+    for value in "abc":
+        node.queue("shell").put(value)
+    script = 'echo "$FDN_ITEM"; read line'
+    command = [sys.executable, "-m", "fdn", "queue", "run", "shell", "--follow", "--join", node.endpoint]
+    with subprocess.Popen([*command, "--", "sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as run:
+        try:
+            for value in (b"a\n", b"b\n"):
+                assert run.stdout.readline() == value
+                if value == b"b\n":
+                    run.send_signal(signal.SIGTERM)
+                run.stdin.write(b"\n")
+                run.stdin.flush()
+            assert run.wait(30) == 0
+        finally:
+            run.kill()
+    item = node.queue("shell").try_acquire()
+    assert (item.value, item.attempt, item.release()) == (b"c", 1, True)
