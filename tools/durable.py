@@ -1,109 +1,111 @@
-"""`soak streams`: kills the processes around a durable stream under traffic, and checks every acknowledged event.
+"""`soak streams`: harms the processes and disks around a durable stream under traffic, and checks every event.
 
-Three store nodes, two publishers and two subscribers run. SIGKILL hits a publisher, the stream's leader, a subscriber
-and then all processes at once, lap after lap.
+Each lap kills publishers, subscribers, the leader and all nodes; freezes a consumer and the leader's disk; flips a bit
+in every kind of stored file; restores an older directory; and replaces all machines. `pause_s` is the longest time
+without an acknowledgement for each kind of fault. It includes the time for which the soak keeps a majority down.
 """
 
 import argparse
+import collections
 import contextlib
 import itertools
 import json
-import signal
+import random
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from fdn.errors import Error
-from fdn.testing import NodeProcess, ProcessCluster, eventually
+from fdn.services.streams.incidents import read_incidents
+from fdn.services.streams.store import FILE, StreamStore
+from fdn.testing import ProcessCluster, eventually
+from tools.durable_faults import ENVIRONMENT, StreamFaults
 
 __all__ = ("run", "tally")
 
-_FAULT_PAUSE_S: Final = 2.0
 _STALL_S: Final = 60.0  # without progress; after that, the missing events are lost
-_FAULTS: Final = ("lost", "stored_twice", "out_of_order", "again_unmarked")
+_FAULTS: Final = ("lost", "diverged", "stored_twice", "out_of_order", "again_unmarked", "begun_stale")
+_Lines = Sequence[str]
 
 
 def run(arguments: Sequence[str]) -> int:
     """Run the soak and print its figures. Returns 1 if a guarantee was broken."""
     parser = argparse.ArgumentParser(prog="python3 -m tools soak streams", description=__doc__)
     parser.add_argument("--minutes", type=float, default=5.0, help="of traffic; each fault happens at least once (5)")
+    parser.add_argument("--only", action="append", metavar="KIND", help="cause only this kind of fault; repeatable")
+    parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="selects victims and bits")
     parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
     parser.add_argument("--folder", type=Path, help="keep logs, records and data in this new folder")
     options = parser.parse_args(arguments)
     if options.folder is not None and options.folder.exists():
         parser.error(f"{options.folder} exists; name a new folder")
-    with ProcessCluster(options.folder and options.folder.resolve()) as cluster:
-        stores = cluster.start(3, names=("store1", "store2", "store3"))
-        with stores[0].client() as client:
-            client.streams.create("orders", ["orders.>"], copies=3, dedup_window="10m")
-        subscribers = cluster.start(2, app="tools.durable_app:subscriber", names=("billing1", "billing2"))
-        publishers = cluster.start(2, app="tools.durable_app:publisher", names=("shop1", "shop2"))
-        kills = _kill_in_turns(cluster, publishers, subscribers, options.minutes * 60)
-        for node in publishers:
+    with ProcessCluster(options.folder and options.folder.resolve(), environment=ENVIRONMENT) as cluster:
+        faults = StreamFaults(cluster, random.Random(options.seed))
+        kinds = list(dict.fromkeys(kind for kind, _ in faults.lap()))
+        if unknown := set(options.only or ()) - set(kinds):
+            parser.error(f"there is no fault {min(unknown)}; the faults are {', '.join(kinds)}")
+        windows = _cause_in_laps(cluster, faults, options.only or kinds, options.minutes * 60)
+        for node in faults.publishers:
             node.stop()
-        result = _wait_for_handlers(cluster) | kills
-    table = "\n".join(f"{name:20}{count:8}" for name, count in result.items())
-    print(json.dumps(result, indent=2) if options.json else table)
+        result: dict[str, Any] = _wait_for_handlers(cluster, faults)
+        result |= {
+            "diverged": _diverged(faults),
+            "seed": options.seed,
+            "repairs": faults.repairs,
+            "faults": collections.Counter(kind for kind, _, _ in windows),
+            "pause_s": _pauses(_lines(cluster, "acknowledged"), windows),
+            "handling_pause_s": _pauses(_lines(cluster, "handled"), windows),
+            "flipped": sorted(faults.flipped),
+        }
+    print(json.dumps(result, indent=2) if options.json else _table(result))
     return int(any(result[name] for name in _FAULTS))
 
 
-def tally(acknowledged: Sequence[str], stored: Sequence[str], handled: Sequence[str]) -> dict[str, int]:
-    """Compare lines `KEY NUMBER` of the publishers and of a replay with lines `KEY NUMBER ATTEMPT` of the handlers."""
-    seen, highest, out_of_order, again_unmarked = set[str](), dict[str, int](), 0, 0
-    for key, number, attempt in map(str.split, handled):
-        out_of_order += int(number) > highest.get(key, 0) + 1
-        again_unmarked += f"{key} {number}" in seen and attempt == "1"
-        highest[key] = max(int(number), highest.get(key, 0))
-        seen.add(f"{key} {number}")
+def tally(acknowledged: _Lines, stored: _Lines, handled: _Lines, begun: _Lines = ()) -> dict[str, int]:
+    """Compare the publishers' and a replay's lines `KEY NUMBER` with the handlers' lines `KEY NUMBER ATTEMPT`."""
+    first_runs = [(key, number) for key, number, attempt, *_ in map(str.split, handled) if attempt == "1"]
+    wanted, kept, seen = ({tuple(line.split()[:2]) for line in lines} for lines in (acknowledged, stored, handled))
     return {
         "acknowledged": len(acknowledged),
-        "lost": len(set(acknowledged) - seen.intersection(stored)),
+        "lost": len(wanted - (kept & seen)),
         "handled": len(seen),
         "handled_again": len(handled) - len(seen),
         "stored": len(stored),
-        "stored_twice": len(stored) - len(set(stored)),
-        "out_of_order": out_of_order,
-        "again_unmarked": again_unmarked,
+        "stored_twice": len(stored) - len(kept),
+        "out_of_order": sum(step > 1 for step, _ in _steps(handled)),
+        "again_unmarked": len(first_runs) - len(set(first_runs)),
+        "begun_stale": sum(step < 0 and attempt == "1" for step, attempt in _steps(begun)),
     }
 
 
-def _kill_in_turns(
-    cluster: ProcessCluster, publishers: Sequence[NodeProcess], subscribers: Sequence[NodeProcess], seconds: float
-) -> dict[str, int]:
-    began, kills = time.monotonic(), dict.fromkeys(("publisher", "leader", "subscriber", "all"), 0)
-    for role in itertools.cycle(kills):
-        time.sleep(_FAULT_PAUSE_S)
-        acknowledged, handled = _wait_for_progress(cluster)
-        elapsed_s, lap = time.monotonic() - began, kills["all"]
-        if lap and elapsed_s >= seconds:
-            break
-        leader = cluster[eventually("the stream has a leader", lambda: _leader(cluster))]
-        one = {"publisher": publishers[lap % 2], "leader": leader, "subscriber": subscribers[lap % 2]}.get(role)
-        victims = cluster.nodes if one is None else [one]
-        target = f"{role} {one.name}" if one else role
-        print(
-            f"soak: {elapsed_s:.0f} s, {acknowledged} acknowledged, {handled} runs; SIGKILL to {target}",
-            file=sys.stderr,
-        )
-        kills[role] += 1
-        for node in victims:
-            node.send_signal(signal.SIGKILL)
-        for node in victims:
-            node.wait()
-        if one is not None and lap % 3 != 1:  # in every third lap, the restart races the failover
-            time.sleep(_FAULT_PAUSE_S)
-            _wait_for_progress(cluster)
-        for node in victims:
-            node.start()
-        cluster.settle()
-    return {f"killed_{role}": count for role, count in kills.items()}
+def _steps(lines: _Lines) -> Iterator[tuple[int, str]]:
+    """Yield the distance of each run from its key's highest number so far, and the run's attempt."""
+    highest = dict[str, int]()
+    for key, number, attempt, *_ in map(str.split, lines):
+        yield int(number) - highest.get(key, 0), attempt
+        highest[key] = max(int(number), highest.get(key, 0))
 
 
-def _leader(cluster: ProcessCluster) -> Any:
-    with contextlib.suppress(Error), cluster[0].client() as client:
-        return client.streams.info("orders").leader
+def _cause_in_laps(
+    cluster: ProcessCluster, faults: StreamFaults, kinds: Sequence[str], seconds: float
+) -> list[tuple[str, float, float]]:
+    """Returns the kind, the start and the end of each fault."""
+    windows: list[tuple[str, float, float]] = []
+    _wait_for_progress(cluster)
+    began = time.monotonic()
+    for lap in itertools.count():
+        for kind, cause in faults.lap():
+            if lap and time.monotonic() - began >= seconds:
+                return windows
+            if kind in kinds:
+                start, count = time.monotonic(), len(_lines(cluster, "acknowledged"))
+                print(f"soak: {start - began:.0f} s, {count} acknowledged; {kind}", file=sys.stderr)
+                cause()
+                faults.mend()
+                _wait_for_progress(cluster)
+                windows.append((kind, start, time.monotonic()))
+    return windows
 
 
 def _lines(cluster: ProcessCluster, name: str) -> list[str]:
@@ -111,23 +113,56 @@ def _lines(cluster: ProcessCluster, name: str) -> list[str]:
     return file.read_text("ascii").split("\n")[:-1] if file.exists() else []
 
 
-def _wait_for_progress(cluster: ProcessCluster) -> list[int]:
-    def grown(name: str) -> int:
-        before = len(_lines(cluster, name))
-        eventually(f"more events are {name}", lambda: len(_lines(cluster, name)) > before, _STALL_S)
-        return before
+def _wait_for_progress(cluster: ProcessCluster) -> None:
+    def grow(file: Path) -> None:
+        before = file.stat().st_size if file.exists() else 0
+        eventually(f"more events are {file.stem}", lambda: file.exists() and file.stat().st_size > before, _STALL_S)
 
-    return [grown("acknowledged"), grown("handled")]
+    grow(cluster.folder / "acknowledged.txt")
+    grow(cluster.folder / "handled.txt")
 
 
-def _wait_for_handlers(cluster: ProcessCluster) -> dict[str, int]:
-    with cluster[0].client() as client:
+def _wait_for_handlers(cluster: ProcessCluster, faults: StreamFaults) -> dict[str, int]:
+    with faults.stores[0].client() as client:
         stored = ["{} {}".format(*event.payload) for event in client.replay("orders.>")]
     handled, progress_at = 0, time.monotonic()
     while True:
-        found = tally(_lines(cluster, "acknowledged"), stored, _lines(cluster, "handled"))
+        found = tally(_lines(cluster, "acknowledged"), stored, _lines(cluster, "handled"), _lines(cluster, "begun"))
         if not found["lost"] or time.monotonic() > progress_at + _STALL_S:
             return found
         if found["handled"] > handled:
             handled, progress_at = found["handled"], time.monotonic()
         time.sleep(0.5)
+
+
+def _diverged(faults: StreamFaults) -> int:
+    """Kill all nodes, and count the committed batches on which the disks differ, and the incidents that they report."""
+    for node in (*faults.subscribers, *faults.stores):
+        node.kill()
+    versions, incidents = collections.defaultdict(set), 0
+    for node in faults.stores:
+        incidents += len(read_incidents(faults.folder_of(node)))
+        with contextlib.closing(StreamStore(faults.folder_of(node) / FILE, node.id)) as store:
+            uid, after = store.open("")[1][0].uid, 0
+            committed = store.shapes()[uid][1]
+            while batches := [it for it in store.fetch(uid, after)[1] if it.index <= committed]:
+                for batch in batches:
+                    versions[batch.index].add(batch)
+                after = batches[-1].index
+    return incidents + sum(len(each) > 1 for each in versions.values())
+
+
+def _pauses(lines: _Lines, windows: Sequence[tuple[str, float, float]]) -> dict[str, float]:
+    times, longest = sorted(float(line.split()[-1]) for line in lines), dict[str, float]()
+    for kind, start, end in windows:
+        within = [start, *(at for at in times if start < at < end), end]
+        longest[kind] = round(max(longest.get(kind, 0.0), *(b - a for a, b in itertools.pairwise(within))), 1)
+    return longest
+
+
+def _table(result: dict[str, Any]) -> str:
+    rows = [f"{name:20}{value:8}" for name, value in result.items() if isinstance(value, int)]
+    rows.append(f"\n{'fault':20}{'count':>8}{'pause_s':>10}{'handling_pause_s':>18}")
+    for kind, count in result["faults"].items():
+        rows.append(f"{kind:20}{count:8}{result['pause_s'][kind]:10}{result['handling_pause_s'][kind]:18}")
+    return "\n".join([*rows, f"\nflipped: {' '.join(result['flipped'])}"])

@@ -1,16 +1,18 @@
-"""The publishers and subscribers of `soak streams`. They append what they did to files in their working directory."""
+"""The nodes of `soak streams`. They append what they did, and when, to files in their working directory."""
 
 import asyncio
-import contextlib
-import itertools
 import os
+import sqlite3
+import time
 from collections.abc import AsyncIterator
-from typing import Final
+from pathlib import Path
+from typing import Any, Final
 
 import fdn
 
-__all__ = ("publisher", "subscriber")
+__all__ = ("FROZEN", "publisher", "store", "subscriber")
 
+FROZEN: Final = ".frozen"  # while DATA_DIR.frozen exists, every SQLite statement in DATA_DIR blocks
 _KEYS: Final = 8  # for each publisher, with one event under way each
 _PUBLISH_PAUSE_S: Final = 0.05
 _HANDLE_S: Final = 0.02  # long enough that a kill interrupts handlers
@@ -20,27 +22,51 @@ publisher = fdn.App("publisher")
 subscriber = fdn.App("subscriber")
 
 
+def store() -> fdn.App:
+    """Return an empty app, in a process whose disk the soak can freeze without privileges."""
+    connect = sqlite3.connect
+
+    def connect_freezable(path: Path, **options: Any) -> sqlite3.Connection:
+        switch = f"{next(it for it in path.parents if it.suffix == '.data')}{FROZEN}"
+
+        def wait_while_frozen(statement: str) -> None:
+            while os.path.exists(switch):
+                time.sleep(0.05)
+
+        database: sqlite3.Connection = connect(path, **options)
+        database.set_trace_callback(wait_while_frozen)
+        return database
+
+    sqlite3.connect = connect_freezable  # type: ignore[assignment]
+    return fdn.App("store")
+
+
 @publisher.lifespan
 async def _publishing(node: fdn.Node) -> AsyncIterator[None]:
-    tasks = [asyncio.create_task(_publish(node, os.urandom(6).hex())) for _ in range(_KEYS)]
+    tasks = [asyncio.create_task(_publish(node, has_ids=number % 2 == 0)) for number in range(_KEYS)]
     yield
     for task in tasks:
         task.cancel()
     await asyncio.wait(tasks)
 
 
-async def _publish(node: fdn.Node, key: str) -> None:
-    for number in itertools.count(1):
-        while True:
-            await asyncio.sleep(_PUBLISH_PAUSE_S)
-            with contextlib.suppress(fdn.Error):  # the id makes the next try harmless
-                await node.publish("orders.eu.created", [key, number], key=key, id=f"{key}-{number}")
-                break
-        _record("acknowledged", f"{key} {number}")
+async def _publish(node: fdn.Node, has_ids: bool) -> None:
+    key, number = os.urandom(6).hex(), 1
+    while True:
+        await asyncio.sleep(_PUBLISH_PAUSE_S)
+        try:
+            await node.publish("orders.eu.created", [key, number], key=key, id=f"{key}-{number}" if has_ids else None)
+        except fdn.Error:
+            if not has_ids:  # only an id makes the next try harmless
+                key, number = os.urandom(6).hex(), 1
+        else:
+            _record("acknowledged", f"{key} {number}")
+            number += 1
 
 
 @subscriber.subscribe("orders.*.created", durable="billing", retries=5, backoff="50ms", concurrency=8)
 async def _bill(key: str, number: int, context: fdn.Context) -> None:
+    _record("begun", f"{key} {number} {context.attempt}")
     if number % _FAILS_EVERY == 0 and not context.redelivered:
         raise ConnectionError("a planted failure")
     await asyncio.sleep(_HANDLE_S)
@@ -49,4 +75,4 @@ async def _bill(key: str, number: int, context: fdn.Context) -> None:
 
 def _record(name: str, line: str) -> None:
     with open(f"{name}.txt", "a", encoding="ascii") as file:
-        file.write(line + "\n")
+        file.write(f"{line} {time.monotonic():.3f}\n")

@@ -94,6 +94,11 @@ class EventualDriver:
         """Something that was on the disk."""
         self._driven.feed(RestoreEntry(VersionedEntry(copy.key, copy.version, copy.value or b"")))
 
+    def write_as(self, suffix: str) -> None:
+        """Make further changes under this node's id with a suffix."""
+        self._replica.write_as(writer := NodeId(self._control.node + suffix))
+        self._me = writer
+
     def close(self) -> None:
         """Talk to nobody any more."""
         self._forgetting.cancel()

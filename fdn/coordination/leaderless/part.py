@@ -5,18 +5,23 @@ The first request, the first message of a member, or copies in the data director
 
 import asyncio
 import functools
+import logging
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from fdn.consensus.storage import Copy, CopyStorage, Forget, StorageError
+from fdn.consensus.storage.mark import Trust
 from fdn.coordination.leaderless.eventual import SPACE, EventualDriver
 from fdn.coordination.leaderless.objects import CrdtKind, ObjectUpdate
 from fdn.coordination.leaderless.registers import RegisterNetwork, RegisterRequest, Registers
+from fdn.coordination.leaderless.rollback import SPACE as ROLLBACK_SPACE
+from fdn.coordination.leaderless.rollback import ReplicaRollback
 from fdn.errors import ConfigError, Conflict, Error, Unreachable
 from fdn.parts import PartOf
+from fdn.problems import Problem
 from fdn.runtime.hand_over import PendingMove, StopSafety, heirs, is_retiring, no_heir
 from fdn.runtime.identity import COPIES_FILE
 from fdn.runtime.part import Part
@@ -29,6 +34,8 @@ if TYPE_CHECKING:
 
 __all__ = ("LeaderlessPart",)
 
+_log = logging.getLogger(__name__)
+_LOSS_SHOWN_S: Final = 600.0
 _LIVING: Final = ("alive", "suspect")
 _WHAT: Final = "the eventual data and quorum registers"
 _HEIRS_MAX: Final = 3
@@ -38,6 +45,11 @@ _STORES_MAX: Final = 64  # registers on their way to an heir
 class _Bequest(msgspec.Struct, forbid_unknown_fields=True):
     sender: str
     entries: bytes = b""
+
+
+class _Replicas(msgspec.Struct):
+    name: str = ""
+    replicas: tuple[str, ...] = ()
 
 
 class _Look(msgspec.Struct, forbid_unknown_fields=True):
@@ -74,6 +86,8 @@ class LeaderlessPart(Part):
         self._failure: StorageError | None = None
         self._bequeathing: asyncio.Task[str] | None = None
         self._obstacle = ""
+        self._rollback: ReplicaRollback | None = None
+        self._loss, self._loss_shown_until = "", 0.0
         cluster = RegisterNetwork(self._ask, self._staying)
         self.eventual = EventualDriver(control, settings, self._keep, loop, rng, wall)
         self.registers = Registers(cluster, settings, self._keep, loop, rng, wall)
@@ -94,7 +108,29 @@ class LeaderlessPart(Part):
         except StorageError as error:
             raise ConfigError(str(error)) from error
         for copy in found:
-            (self.eventual if copy.space == SPACE else self.registers).restore(copy)
+            if copy.space != ROLLBACK_SPACE:
+                (self.eventual if copy.space == SPACE else self.registers).restore(copy)
+        stored = [copy for copy in found if copy.space == ROLLBACK_SPACE]
+        self._rollback = ReplicaRollback(stored, self._keep, self.registers.fetch)
+        if storage.trust:
+            self._rollback.begin(storage.trust, int(self.kernel.wall() * 1000))
+        self.eventual.write_as(self._rollback.writer)
+        if storage.trust is Trust.ROLLED_BACK:
+            what = f"had {storage.damaged} damaged value(s)" if storage.damaged else "is older than it was"
+            self._loss, self._loss_shown_until = f"{folder / COPIES_FILE} {what}", self._loop.time() + _LOSS_SHOWN_S
+            _log.error("%s; this node takes the missing values from the other members", self._loss)
+
+    def problems(self) -> Iterator[Problem]:
+        name, waiting = self._identity.name, self._rollback.waiting if self._rollback else {}
+        problem = functools.partial(Problem, subject=f"copies@{name}", level="critical", node=name, look="fdn members")
+        if self._loop.time() < self._loss_shown_until:
+            reason = f"{self._loss}; values that no other member holds are lost; check the disk"
+            yield problem(
+                kind="store_damaged", sentence=f"The eventual and quorum data of {name} was damaged", reason=reason
+            )
+        if waiting:
+            sentence = f"The quorum registers of {name} may have gone back in time"
+            yield problem(kind="store_rolled_back", sentence=sentence, reason=next(iter(waiting.values())))
 
     async def hand_over(self) -> Sequence[PendingMove]:
         if self._bequeathing is None:
@@ -140,6 +176,8 @@ class LeaderlessPart(Part):
         """Let go of everything. Idempotent."""
         if self._bequeathing is not None and self._bequeathing.cancel():
             await asyncio.wait([self._bequeathing])
+        if self._rollback is not None:
+            await self._rollback.close()
         self.eventual.close()
         await self.registers.close()
         if self._thread is not None:
@@ -166,6 +204,9 @@ class LeaderlessPart(Part):
         """
         match name:
             case "fdn.quorum.load":
+                me, asked_of = self._identity.name, read(payload, _Replicas)
+                if self._rollback is not None and me in asked_of.replicas:
+                    await self._rollback.wait_until_current(asked_of.name, [it for it in asked_of.replicas if it != me])
                 return self.registers.load(payload)
             case "fdn.quorum.store":
                 return await self.registers.store(payload)

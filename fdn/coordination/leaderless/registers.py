@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import heapq
 import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Annotated, Any, Final
@@ -24,6 +25,8 @@ _FOR: Final = "for "
 _PAUSE_S: Final = 0.05  # before a replica is asked again
 _ATTEMPT_S: Final = 1.0  # without an answer
 _HAND_OVER_S: Final = 1.0
+_PAGE_BYTES: Final = 256 * 1024
+_PAGE_KEYS: Final = 2000
 
 
 class RegisterRequest(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
@@ -48,6 +51,7 @@ class _Load(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     key: str  # with the registers' name before it
     name: str = ""
     replicas: tuple[str, ...] = ()  # empty: handed over by somebody who need not know them
+    page: bool = False  # asks for the registers of `name` whose keys follow `key`
 
 
 _Half = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
@@ -140,8 +144,26 @@ class Registers:
         """`fdn.quorum.load`: what is held here."""
         asked = read(payload, _Load)
         self._check_replicas(asked)
+        if asked.page:
+            return self._page(asked.name, asked.key)
         register = self._copies.load(asked.key)
         return [list(register.stamp), register.value]
+
+    async def fetch(self, name: str, replica: str) -> None:
+        """Store all registers of a name that another replica holds."""
+        fields = {"name": name, "key": "", "page": True}
+        while page := await self._cluster.ask(replica, "fdn.quorum.load", fields, TIMEOUT_S):
+            await asyncio.gather(*(self.store({"key": key, "stamp": stamp, "value": it}) for key, stamp, it in page))
+            fields["key"] = page[-1][0]
+
+    def _page(self, name: str, after: str) -> list[Any]:
+        own = (it for it in self._copies.own() if it[0] > after and it[0].startswith(f"{name}/"))
+        page, size = [], 0
+        for key, register in heapq.nsmallest(_PAGE_KEYS, own, key=lambda it: it[0]):
+            page.append([key, list(register.stamp), register.value])
+            if (size := size + len(key) + len(register.value or b"")) >= _PAGE_BYTES:
+                break
+        return page
 
     async def store(self, payload: Any) -> bool:
         """`fdn.quorum.store`: hold this; it is on the disk, if there is one, when this returns."""

@@ -115,6 +115,10 @@ class Replica:
         parts = self._objects.get((kind, name), {})
         return shown(kind, parts if key is None else {key: parts.get(key, {})})
 
+    def write_as(self, writer: NodeId) -> None:
+        """Make further changes under another id, because parts of the present id may be lost."""
+        self._me = writer
+
     def entries(self) -> list[VersionedEntry]:
         """Return every entry."""
         return [*self._core.entries().values()]

@@ -414,7 +414,8 @@ class StreamsPart(Part):
 
     def _gossip(self) -> None:
         if self._gate.sink is self and not self._is_closed:
-            self.publish_record(_encode(self._record()) if self.catalog.serial or self._planned else b"")
+            record = self._record()
+            self.publish_record(_encode(record) if record.serial or record.planned or record.fault else b"")
             self._review()
 
     def _review(self) -> None:

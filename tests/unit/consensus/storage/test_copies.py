@@ -1,6 +1,10 @@
+import contextlib
+import sqlite3
+
 import pytest
 
 from fdn.consensus.storage import Copy, CopyStorage, Forget, StorageFailed
+from fdn.consensus.storage.mark import Trust
 
 
 def test_keeps_the_later_ones_over_a_restart(tmp_path):
@@ -34,3 +38,17 @@ def test_says_what_is_wrong(tmp_path):
     with pytest.raises(StorageFailed, match="no such table"):
         storage.write([Copy("own", b"a", (1, 0), b"")])
     storage.close()
+
+
+def test_a_damaged_value_is_dropped_and_a_value_of_an_earlier_version_is_kept(tmp_path):
+    path, values = tmp_path / "copies", [Copy("own", key, (1, 0), b"value " + key) for key in (b"a", b"b")]
+    with contextlib.closing(CopyStorage(path)) as storage:
+        storage.open()
+        storage.write(values)
+    with contextlib.closing(sqlite3.connect(path)) as earlier, earlier:
+        earlier.execute("UPDATE copies SET high = 2 WHERE key = x'61'")
+    with contextlib.closing(CopyStorage(path)) as storage:
+        assert (len(storage.open()), storage.trust) == (2, Trust.CURRENT)
+    path.write_bytes(path.read_bytes().replace(b"value a", b"valve a"))
+    with contextlib.closing(CopyStorage(path)) as storage:
+        assert (storage.open(), storage.damaged, storage.trust) == (values[1:], 1, Trust.ROLLED_BACK)

@@ -1,12 +1,13 @@
 import asyncio
 import sqlite3
+import threading
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 from fdn.errors import Corrupt
-from fdn.services.streams.disk import StreamDisk
+from fdn.services.streams.disk import StoreFault, StreamDisk
 from fdn.services.streams.settings import StreamingSettings
 from fdn.testing import until, virtual
 
@@ -32,3 +33,23 @@ async def test_a_failed_write_is_repeated_in_order_with_those_that_waited():
         "the disk of file is full (streaming.reserve_bytes=64MiB)",
         "file is damaged: malformed",
     ]
+
+
+def test_a_disk_that_finishes_nothing_is_reported_and_does_not_keep_the_node_from_stopping(monkeypatch):
+    monkeypatch.setattr("fdn.services.streams.disk._WATCH_S", 0.01)
+    store, thawed = Mock(path=Path("file")), threading.Event()
+    store.write.side_effect = lambda _: thawed.wait()
+    store.usage.return_value, settings = (0, 1), Mock(hang_after_s=0.03, reserve_bytes=0, disk_bytes_max=0)
+
+    async def hang():
+        reported = asyncio.Event()
+        disk = StreamDisk(store, settings, asyncio.get_running_loop(), reported.set, is_virtual=False)
+        disk.write(1)
+        await reported.wait()
+        await disk.close()
+        return disk
+
+    disk = asyncio.run(hang())
+    assert (disk.fault, store.close.called) == (StoreFault.HANGING, False)
+    thawed.set()
+    disk._thread.join()

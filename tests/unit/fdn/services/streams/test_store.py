@@ -1,11 +1,14 @@
 import contextlib
 import math
+import random
 import shutil
 import sqlite3
+import zlib
 
 import msgspec
 import pytest
 
+from fdn.consensus.storage.database import is_damage
 from fdn.errors import ConfigError, Corrupt
 from fdn.services.streams.records import EventBatch, StreamPolicy, StreamRow
 from fdn.services.streams.replication import LogWrite
@@ -76,3 +79,46 @@ def test_a_damaged_or_newer_file_is_not_served(store, damage, error):
         db.executescript(damage)
     with pytest.raises(error), opened(store.path) as again:
         again.fetch("u", 0)
+
+
+def content(store):
+    """Return everything that the store gives to its node."""
+    opening = store.open("2"), store.me, store.shapes()
+    return opening, store.load("u"), store.fetch("u", 0), store.read("u", 1, 0.0, 100, 6)
+
+
+def test_no_flipped_bit_changes_what_the_store_returns(store, tmp_path):
+    store.write([7])
+    store.sweep([(ROW.changed(policy=StreamPolicy(events_max=50)), 4)], 10.0)
+    store.close()
+    with contextlib.closing(StreamStore(store.path, "n")) as whole:
+        wanted = content(whole)
+    data, mark, noticed = store.path.read_bytes(), (tmp_path / "streams.mark").read_bytes(), 0
+    rng = random.Random(1)
+    for at in rng.sample([at for at in range(4096, len(data)) if data[at]], 150):
+        store.path.write_bytes(data[:at] + bytes([data[at] ^ 1 << rng.randrange(8)]) + data[at + 1 :])
+        (tmp_path / "streams.mark").write_bytes(mark)
+        with contextlib.closing(StreamStore(store.path, "n")) as damaged:
+            try:
+                found = content(damaged)
+            except Exception as error:
+                found = wanted if isinstance(error, Corrupt) or is_damage(error) else error
+                noticed += 1
+            assert found == wanted or damaged.trust, at
+    assert noticed > 50
+
+
+def test_the_writes_of_an_earlier_version_are_no_damage(store):
+    store.sweep([(ROW, 4)], 10.0)
+    store.close()
+    encode, crc = msgspec.msgpack.encode, zlib.crc32(b"7 2 60")
+    with contextlib.closing(sqlite3.connect(store.path)) as db, db:
+        db.execute("INSERT OR REPLACE INTO streams VALUES (?, ?)", ("s", encode(ROW.changed(epoch=2))))
+        db.execute("INSERT INTO batches VALUES (?, ?, ?, ?, ?, ?, ?, ?)", (2**40 + 7, 2, 60, 7.0, 600, crc, b"", b""))
+        db.execute("REPLACE INTO state VALUES (1, 'group', x'01')")
+        db.execute("UPDATE logs SET base = ?, applied = 5", (encode(EventBatch()),))
+        db.execute("UPDATE facts SET value = 3 WHERE name = 'serial'")
+    for _ in range(2):
+        with opened(store.path) as again:
+            assert (again.trust, again.scrub(True), again.load("u")[2]["group"]) == (0, False, b"\x01")
+            assert again.fetch("u", 0)[1] == [*BATCHES, EventBatch(7, 2, 60, 7.0, 600)]
