@@ -60,6 +60,7 @@ def examine(invocation: Invocation) -> list[CheckResult]:
     return [
         _python(),
         _libzmq(),
+        _sqlite(),
         _packages(),
         _descriptors(),
         _clock(),
@@ -77,6 +78,19 @@ def _python() -> CheckResult:
     if sys.version_info[:2] < _PYTHON:
         return CheckResult("python", Verdict.FAIL, f"{found}, and fdn needs 3.11", "run fdn with a newer Python")
     return CheckResult("python", Verdict.OK, f"{found} at {sys.executable}")
+
+
+def _sqlite() -> CheckResult:
+    hint = "run fdn with a Python that has SQLite 3.31 or later, or without a data_dir"
+    try:
+        import sqlite3
+
+        from fdn.consensus.storage.database import VERSION_MIN
+    except ImportError as error:
+        return CheckResult("sqlite", Verdict.FAIL, f"sqlite3 cannot be imported: {error}", hint)
+    if sqlite3.sqlite_version_info < VERSION_MIN:
+        return CheckResult("sqlite", Verdict.WARN, f"SQLite {sqlite3.sqlite_version}, and fdn needs 3.31", hint)
+    return CheckResult("sqlite", Verdict.OK, f"SQLite {sqlite3.sqlite_version}")
 
 
 def _libzmq() -> CheckResult:

@@ -41,6 +41,7 @@ def test_every_check_answers_and_names_are_unique() -> None:
     expected = {
         "python",
         "libzmq",
+        "sqlite",
         "packages",
         "file descriptors",
         "clock",
