@@ -13,7 +13,7 @@ from fdn.messages.payloads import PLAIN, decode
 from fdn.services.streams.records import StoredEvent
 from fdn.transports.wire.envelope import MetaKey
 
-__all__ = ("DurableEvent", "mentions", "opened", "order_key", "traced_meta", "unpack_events")
+__all__ = ("DurableEvent", "has_field", "mentions", "opened", "order_key", "traced_meta", "unpack_events")
 
 T = TypeVar("T")
 _TRACE, _KEY = int(MetaKey.TRACE), int(MetaKey.PARTITION_KEY)
@@ -85,6 +85,11 @@ def order_key(event: StoredEvent, ordered_by: str) -> bytes:
     elif key is None:
         return b""
     return hashlib.blake2b(key if type(key) is bytes else str(key).encode(), digest_size=8).digest()
+
+
+def has_field(event: StoredEvent, name: str) -> bool:
+    """Whether the payload is a map with this field."""
+    return isinstance(payload := _payload(event), dict) and name in payload
 
 
 def mentions(event: StoredEvent, words: Set[str]) -> bool:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn.errors import Error, NotFound, Overloaded, Unreachable
-from fdn.services.streams.consumers.event import order_key
+from fdn.services.streams.consumers.event import has_field, order_key
 from fdn.services.streams.consumers.group import DurableGroup, UnackedEvent
 from fdn.services.streams.consumers.messages import POLL_S, PullEvents, SettleEvents
 from fdn.services.streams.consumers.settings import ConsumerSettings
@@ -60,6 +60,7 @@ class GroupHost:
         self._waiting: dict[str, tuple[PullEvents, asyncio.Future[_Runs]]] = {}  # the longest wait first
         self._saved_cursor = self.position.cursor
         self._oldest = 0  # no unacknowledged event of the log has a lower sequence number
+        self._has_seen_field = False  # whether any event has had the field `ordered_by`
         self._warned_at: dict[str, float] = {}
         self._oldest_event: tuple[int, float] | None = None  # its sequence number and wall time
         self._lacks_room = self._is_closed = False
@@ -309,6 +310,10 @@ class GroupHost:
                 position.cursor = event.sequence - 1
                 break
             self._keep(event)
+            if position.ordered_by and not self._has_seen_field:
+                self._has_seen_field = has_field(event, position.ordered_by)
+                if not self._has_seen_field:
+                    self._warn("may be ordered by a wrong name", f"no event has had the field {position.ordered_by}")
             self.group.admit(UnackedEvent(event.sequence, order_key(event, position.ordered_by), len(event.body)))
         if not wanted:
             await asyncio.sleep(0)
