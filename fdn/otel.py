@@ -29,7 +29,7 @@ def is_decided(scope: Scope) -> bool:
 def with_decision(scope: Scope, flags: int, state: str) -> Scope:
     """Return `scope` with a sampler's flags and trace state."""
     if not flags & 1 and _DROPPED not in state:
-        state = f"{_DROPPED},{state}".rstrip(",")
+        state = ",".join([_DROPPED, *filter(str.strip, state.split(","))][:32])  # W3C Trace Context allows 32 members
     return msgspec.structs.replace(scope, flags=int(flags), tracestate=state)
 
 

@@ -22,6 +22,7 @@ __all__ = ("Span", "carry", "carry_through_executors", "current_span", "parse_tr
 P = ParamSpec("P")
 T = TypeVar("T")
 _TRACEPARENT: Final = r"(?!ff)([0-9a-f]{2})-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(-.*)?"
+_TRACESTATE_MEMBER: Final = r"[a-z0-9][a-z0-9_*/@-]{0,255}=[^,=\t]{1,256}"
 
 
 class Span(NamedTuple):
@@ -79,7 +80,14 @@ def parse_trace(traceparent: str | None, tracestate: str | None) -> Scope | None
     if found is None or (found[1] == "00" and found[5]):  # only later versions may append fields
         return None
     trace_id, span_id, flags = map(bytes.fromhex, found.group(2, 3, 4))
-    return Scope(trace_id, span_id, flags=flags[0], tracestate=unpack_tracestate(tracestate))
+    return Scope(trace_id, span_id, flags=flags[0], tracestate=_valid_tracestate(tracestate))
+
+
+def _valid_tracestate(header: str | None) -> str:
+    """Return the header, or an empty string if it breaks the grammar of W3C Trace Context, section 3.3.1."""
+    text = unpack_tracestate(header)
+    members = [member for each in text.split(",") if (member := each.strip(" \t"))]
+    return text if len(members) <= 32 and all(re.fullmatch(_TRACESTATE_MEMBER, it) for it in members) else ""
 
 
 def carry(function: Callable[P, T]) -> Callable[P, T]:

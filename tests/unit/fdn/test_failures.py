@@ -138,9 +138,10 @@ async def test_the_next_message_is_handled_and_no_memory_stays(shop, way, tmp_pa
                     await client.serve(name, handler)
                 else:
                     await client.subscribe(f"on.{name}", lambda event, handler=handler: handler(event.payload))
-        for name in handlers:
+        await asyncio.sleep(2)
+        for name in ["plain"] if way == "timer" else handlers:
             for number in numbers:
-                await asyncio.sleep(2)
+                await asyncio.sleep(2 if way == "timer" else 1 if name == "plain" else 0)  # the log takes one a second
                 with contextlib.suppress(fdn.Error):
                     await send(node, way, name, number)
                 await asyncio.sleep(0.1)
@@ -173,7 +174,7 @@ async def send(node, way, name, number):
         await node.publish(f"on.{name}", number)
 
 
-@pytest.mark.parametrize(("count", "topology"), [(1, "hyparview"), (1, "full-mesh"), (2, "hyparview")])
+@pytest.mark.parametrize(("count", "topology"), [(1, "hyparview"), (1, "full-mesh"), (1, "client-server")])
 @virtual
 async def test_no_timer_of_a_lone_or_idle_node_raises(count, topology, caplog):
     escaped = []

@@ -147,3 +147,9 @@ async def test_trace_and_deadline_reach_a_pool_and_do_not_stay_there(kind):
             with pytest.raises(RuntimeError, match="StopIteration"):
                 await loop.run_in_executor(pool, next, iter(()))
         assert await loop.run_in_executor(pool, current_scope) is None
+
+
+@pytest.mark.parametrize("state", ["a", "A=1", "a=b=c", "a=", ",".join(f"k{number}=1" for number in range(33))])
+def test_an_invalid_tracestate_is_not_passed_on(state):
+    with fdn.trace(PARENT, state) as span:
+        assert (span.traceparent, span.tracestate) == (PARENT, "")

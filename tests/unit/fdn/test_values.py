@@ -1,5 +1,6 @@
 """Each kind of value against each place that reads it. A cell gives the meant value, or a message with the cause."""
 
+import asyncio
 import datetime
 import json
 import time
@@ -21,6 +22,7 @@ from fdn.services.alerts.settings import AlertSettings
 from fdn.services.config.layers import local_layers, tops
 from fdn.services.config.schema import ConfigSchema
 from fdn.settings import value_of
+from fdn.testing import Cluster, virtual
 
 DAY, MIB = 86_400, 2**20
 NOW = datetime.datetime(2026, 12, 25, 20, 0).timestamp()
@@ -303,3 +305,24 @@ def test_a_field_that_no_event_has_is_reported(caplog):
 def test_months_are_refused_before_a_node_is_asked(capsys):
     assert run(["stream", "update", "o", "--max-age", "6M", "--join", "memory://nowhere"]) == 2
     assert "180d" in capsys.readouterr().err
+
+
+@virtual
+async def test_a_running_node_reports_each_name_that_matches_nothing(tmp_path, monkeypatch, caplog):
+    monkeypatch.setenv("FDN_CONFIG__ARCHIV__CACHE_BYTES", "1")
+    rules = ("big: fdn_process_rss_bytes > 800M", "wrong: fdn_process_threads > 0 by noed")
+    alerts = AlertSettings(notify="always", rules=rules, patterns=("typo: a.b where amuont > 1 2 times within 1m",))
+    streams = {"a": {"subjects": ("a.>",)}}
+    async with Cluster(1, data_dir=str(tmp_path), parts={"alerts": alerts}, streams=streams) as cluster:
+        node = cluster[0]
+        node.config(Archive)
+        await asyncio.sleep(5)
+        await node.subscribe("a.b", lambda _: None, durable="g", ordered_by="custmer")
+        await node.publish("a.b", {"amount": 2, "customer": 1})
+        await asyncio.sleep(30)
+        notes = (await node.ask(node.name, "fdn.alerts.ls", {}))["problems"]
+        unread = (await node.ask(node.name, "fdn.config.drift", {}))["unread"]
+    assert all(word in notes[name] for name, word in (("big", "800MiB"), ("wrong", "noed"), ("typo", "amuont")))
+    assert [it["path"] for it in unread] == ["archiv"]
+    assert "did you mean archive?" in caplog.text
+    assert "no event has had the field custmer" in caplog.text

@@ -223,8 +223,14 @@ def _values(words: Sequence[str]) -> dict[str, str]:
         path, sign, value = word.partition("=")
         if not sign or trim(path) in values:
             raise click.UsageError(f"argument {place} is not PATH=VALUE, or repeats a path")
-        values[trim(path)] = _from_stdin(place) if value == "-" else value
+        values[trim(path)] = _from_stdin(place) if value == "-" else _unquoted(value)
     return values
+
+
+def _unquoted(value: str) -> str:
+    """Drop the quotes of `'PATH="text"'`, as a file or a variable does."""
+    inner = value[1:-1]
+    return inner if value == f'"{inner}"' and '"' not in inner else value
 
 
 def _from_stdin(place: int) -> str:
