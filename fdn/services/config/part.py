@@ -3,9 +3,10 @@
 import asyncio
 import contextlib
 import contextvars
+import functools
 import logging
 import random
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -13,6 +14,7 @@ import msgspec
 from fdn.errors import BadRequest
 from fdn.keys.sealed import ROWS, masked
 from fdn.parts import PartOf
+from fdn.problems import Problem
 from fdn.runtime.control_requests import asking
 from fdn.runtime.hand_over import PendingMove, StopSafety, heirs, no_heir
 from fdn.runtime.part import Part
@@ -65,6 +67,7 @@ class ConfigPart(Part):
         self._record = b""
         self._publishing: asyncio.TimerHandle | None = None
         self._saving = asyncio.Lock()
+        self._unsaved = ""  # why the last write of the file failed
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def start(self) -> None:
@@ -74,6 +77,17 @@ class ConfigPart(Part):
         for loop in (replica.follow_store, replica.follow_members, replica.follow_clock, replica.keep_saved):
             self._spawn(self._forever(loop))
         self._spawn(self._forever(self._judge.run))
+
+    def problems(self) -> Iterator[Problem]:
+        name = self._replica.name
+        problem = functools.partial(Problem, node=name, look="fdn config status")
+        if self._unsaved:
+            sentence = f"Node {name} cannot store the configuration"
+            yield problem(kind="store_full", subject=f"config@{name}", sentence=sentence, reason=self._unsaved)
+        for section, it in list(self._holder.tree.sections.items()):
+            if it.problem:
+                sentence = f"Node {name} refuses the released values of {section}, and keeps its last good values"
+                yield problem(kind="config_misfit", subject=f"{section}@{name}", sentence=sentence, reason=it.problem)
 
     async def hand_over(self) -> Sequence[PendingMove]:
         if not self._is_cut_off_state():
@@ -229,7 +243,8 @@ class ConfigPart(Part):
 
     async def save(self) -> str:
         async with self._saving:
-            return await offload(self._holder.save) if self.kernel.settings.data_dir else ""
+            self._unsaved = await offload(self._holder.save) if self.kernel.settings.data_dir else ""
+            return self._unsaved
 
     def samples(self) -> Samples:
         return {

@@ -113,7 +113,7 @@ def _ask(client: "Client", member: dict[str, Any], action: str, attempts: int = 
     try:
         with member_client(client, member) as own:
             status: dict[str, Any] = ask(own, "fdn.node.retire", {"action": action})
-    except Unreachable:
+    except (Unreachable, DeadlineExceeded):
         if attempts == 1:
             raise
         time.sleep(_POLL_S)

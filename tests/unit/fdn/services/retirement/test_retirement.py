@@ -157,7 +157,7 @@ async def test_a_part_that_stores_a_file_declares_it_and_implements_the_hooks():
         kind = resolve(part.module)
         source = "".join(it.read_text() for it in Path(*part.module.split(".")[:-1]).glob("part.py"))  # noqa: ASYNC240
         assert bool(part.stores or part.history) or "identity.folder" not in source, part.name
-        for hook in ("hand_over", "is_safe_to_stop") if part.stores else ():
+        for hook in ("hand_over", "is_safe_to_stop", "problems") if part.stores else ():
             assert getattr(kind, hook) is not getattr(Part, hook), f"part {part.name} stores data, and lacks {hook}"
 
 
@@ -170,3 +170,15 @@ async def test_the_copy_of_a_node_that_has_left_is_replaced_at_once():
         await cluster[gone].stop()
         await cluster.advance(2)
         assert (await others[0].streams.info("orders")).holders == [node.name for node in others]
+
+
+@virtual
+async def test_a_configuration_that_cannot_be_stored_is_a_problem():
+    async with Cluster(1) as cluster:
+        node = cluster[0]
+        await node.config(Shop).override(payments=False)
+        file = Path(node.settings.data_dir, "config.json")
+        file.unlink()  # noqa: ASYNC240
+        file.mkdir()  # noqa: ASYNC240
+        await node.config(Shop).override(payments=True)
+        assert [it.id for it in await node._parts.problems("control")] == ["store_full:config@n1"]
