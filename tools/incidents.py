@@ -33,7 +33,7 @@ _PATIENCE_S: Final = 180.0
 _IDLE_S: Final = 60.0
 _STEADY_S: Final = 12.0  # after the start of a fault, from which the headline's figure is compared
 _FIGURE_ERROR_MAX: Final = 0.1
-_SHARE: Final = re.compile(r"fails ([\d.]+)% of its calls in the last (\w+)")
+_SHARE: Final = r" fails ([\d.]+)% of its calls in the last (\w+)"
 _SETTINGS: Final = """
 [alerts]
 command = "sh -c 'cat >> sent'"
@@ -94,6 +94,7 @@ class ShopCluster:
     def __init__(self, cluster: ProcessCluster, stack: contextlib.ExitStack) -> None:
         self._cluster = cluster
         (cluster.folder / "fdn.toml").write_text(_SETTINGS)
+        cluster.environment["FDN_CLUSTER"] = cluster.name
         self._sent = cluster.folder / "sent"
         self._sent.touch()
         cluster.start(3, "--expect", "3", app="tools.incidents_app:shop", names=_SHOPS)
@@ -104,7 +105,10 @@ class ShopCluster:
         self._unresolved: list[tuple[dict[str, Any], str, float]] = []
         eventually("the groups exist", lambda: len(self._groups()) == 2)
         self._plant(["edge"])
-        eventually("all is well", lambda: self._look()["status"]["sentence"].startswith("All is well"))
+        gives_up_at = time.monotonic() + _PATIENCE_S
+        while not (sentence := self._look()["status"]["sentence"]).startswith("All is well"):
+            if time.monotonic() > gives_up_at:
+                raise SystemExit(f"soak: the cluster is not well before any fault: {sentence}")
 
     def stay_quiet(self, steps: Sequence[Callable[[], object]], seconds: float) -> dict[str, Any]:
         """Watch while the steps run on another thread, and for `seconds` afterwards. Every alarm is false."""
@@ -139,7 +143,8 @@ class ShopCluster:
                 result |= {"headline_s": round(now - began, 1), "headline": sentence}
             streak = (streak + 1) * bool(first and not self._is_true(name, first, sentence))
             wrong += [sentence] * (streak == _LOOKS_MIN)
-            if now - began > _STEADY_S and (error := self._share_error(sentence, now, began)) is not None:
+            figures = " ".join([sentence, *(text for need in page["needs"].values() for text in need["below"])])
+            if now - began > _STEADY_S and (error := self._share_error(name, figures, now, began)) is not None:
                 errors.append(error)
             fired = [it for it in self._read_sent()[known:] if it["event"] == "firing"]
             told = next((it for it in fired if re.fullmatch(fault.problem, it["alert"]["id"])), None)
@@ -154,7 +159,7 @@ class ShopCluster:
             if name in ("consumer_behind", "queue_grows"):
                 stated, true = next(iter(told["alert"]["numbers"].values())), self._backlog(name) - base
                 errors.append(abs(stated - true) / true)
-        errors += filter(None, (self._share_error(it["alert"]["text"], it["at"], began) for it in fired))
+        errors += filter(None, (self._share_error(name, it["text"], it["at"], began) for it in fired))
         cured = time.time()
         self._cure(name)
         while time.time() - cured < _PATIENCE_S and result["headline_cleared_s"] is None:
@@ -210,9 +215,10 @@ class ShopCluster:
         blames_a_change = "last change" in sentence and name != "bad_release"
         return not blames_a_change and bool(re.fullmatch(f"{FAULTS[name].problem}|{FAULTS[name].also}", problem))
 
-    def _share_error(self, text: str, at: float, began: float) -> float | None:
+    def _share_error(self, name: str, text: str, at: float, began: float) -> float | None:
         """Compare a stated error share with the edge's count, in the stated window and since the fault began."""
-        if (stated := _SHARE.search(text)) is None:
+        service = "orders" if name == "retry_storm" else ""  # the edge does not see the retries to payments
+        if (stated := re.search(service + _SHARE, text)) is None:
             return None
         starts = at - parse_duration(stated[2]), max(began + 2, at - 10)
         shares = (self._client.call("truth", {"start": start, "end": at}) for start in starts)
@@ -248,7 +254,7 @@ class ShopCluster:
         return self._client.call(request, payload, channel="coordination")
 
     def _command(self, *words: str) -> None:
-        target = "--join", self._cluster["edge"].endpoint, "--cluster", self._cluster.name
+        target = "--join", self._cluster["edge"].endpoint, "--timeout", "30s"
         if (done := self._cluster.command(*words, *target)).returncode:
             raise AssertionError(f"fdn {' '.join(words)} failed: {done.stderr}")
 

@@ -15,8 +15,8 @@ import fdn
 __all__ = ("edge", "shop")
 
 _ORDERS_PER_S: Final = 20
-_EVENT_EVERY: Final = 4  # orders
-_JOB_EVERY: Final = 10  # orders
+_EVENT_EVERY: Final = 10  # orders
+_JOB_EVERY: Final = 20  # orders
 _LEAK_BYTES: Final = 2 * 2**20  # a second
 _LEAK_BYTES_MAX: Final = 300 * 2**20
 _LEAK_DESCRIPTORS: Final = 6  # a second
@@ -85,9 +85,9 @@ async def payments(number: int, node: fdn.Node) -> None:
 
 @shop.subscribe("orders.placed", durable="billing", concurrency=1)
 async def bill(number: int) -> None:
-    """Take 3 s an event while the consumer is slow."""
+    """Take 6 s an event while the consumer is slow."""
     if "consumer_behind" in _planted:
-        await asyncio.sleep(3)
+        await asyncio.sleep(6)
     _counts["billed"] += 1
 
 
@@ -165,7 +165,7 @@ async def load(node: fdn.Node) -> AsyncIterator[None]:
                 task.add_done_callback(running.discard)
 
     async def close_books() -> None:
-        while await asyncio.sleep(2, True):
+        while await asyncio.sleep(5, True):
             with contextlib.suppress(fdn.Error):
                 async with node.lock("books"):
                     while "lock_held" in _planted:  # noqa: ASYNC110

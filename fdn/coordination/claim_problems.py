@@ -83,7 +83,7 @@ def _backlog(line: ClaimQueue, sizes: Backlog, oldest_s: float) -> Iterator[Prob
     yield Problem(
         kind="queue_backlog",
         subject=line.name,
-        level="warning" if growth or is_stuck else "notice",
+        level="warning" if sizes.is_unrelieved or is_stuck else "notice",
         sentence=sentence,
         reason=f"its oldest item has waited for {rough_duration(oldest_s)}; it has {counted(consumers, 'consumer')}",
         look="fdn queue ls",

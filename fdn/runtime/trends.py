@@ -16,6 +16,7 @@ _RESOLUTION: Final = 16  # samples of age `a` are kept about `a / 16` apart
 _THIN_EVERY: Final = 64
 _GROWTH_SPANS_S: Final = (1800, 300, 30)
 _GROWTH_MIN: Final = 10  # items in one span
+_STEADY: Final = 0.25  # of the mean rise, in the slowest third of a span
 _NEAR_PEAK: Final = 0.9  # a backlog below this share of its peak is shrinking
 _GAPS_OF_QUIET: Final = 3
 
@@ -74,19 +75,30 @@ class Growth(NamedTuple):
 
 
 class Backlog(Samples):
-    """The size of a queue over time."""
+    """The size of a queue over time.
+
+    Attributes:
+        is_unrelieved: Whether the backlog has grown steadily, and has not shrunk by a tenth since then.
+    """
 
     def __init__(self) -> None:
         super().__init__(_GROWTH_SPANS_S[0])
+        self._peak = 0.0
+        self.is_unrelieved = False
 
     def growth(self) -> Growth | None:
-        """Return the steady growth that lasts until now. A burst is none, and neither is a backlog that drains."""
+        """Judge the newest sample, and return the steady growth that lasts until now. A burst is none."""
+        size = self.values[-1]
+        self._peak = max(self._peak, size)
+        self.is_unrelieved &= size >= _NEAR_PEAK * self._peak
         for span_s in _GROWTH_SPANS_S:
             items, exact_s = self.rise(span_s)
-            if items >= _GROWTH_MIN and exact_s >= span_s - 1 and self.slowest_rise(exact_s) > 0:
-                peak = max(self.values[bisect.bisect_left(self.times, self.times[-1] - span_s) :])
-                if self.values[-1] >= _NEAR_PEAK * peak:
-                    return Growth(int(items), exact_s)
+            if items < _GROWTH_MIN or exact_s < span_s - 1 or self.slowest_rise(exact_s) * exact_s < _STEADY * items:
+                continue
+            peak = max(self.values[bisect.bisect_left(self.times, self.times[-1] - span_s) :])
+            if size >= _NEAR_PEAK * peak:
+                self._peak, self.is_unrelieved = peak, True
+                return Growth(int(items), exact_s)
         return None
 
 

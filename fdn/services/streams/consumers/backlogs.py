@@ -86,7 +86,7 @@ class GroupWatch:
         is_stuck = lag_s >= _STUCK_S and self._lag.rise(_STUCK_S / 2)[0] >= 0
         yield Problem(
             kind="group_behind",
-            level="warning" if growth or is_stuck or expired > 0 else "notice",
+            level="warning" if self._lag.is_unrelieved or is_stuck or expired > 0 else "notice",
             sentence=sentence,
             reason=f"{reason}; {row['problem'] or 'it has ' + counted(len(row['consumers']), 'consumer')}",
             numbers=numbers,
