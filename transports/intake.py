@@ -17,6 +17,7 @@ from fdn.transports.wire.runs import members
 __all__ = ("Intake",)
 
 logger = logging.getLogger("transports.intake")
+_SENT = int(Kind.SENT)
 _RUN = int(Kind.RUN)
 _ARRAY16 = 0xDC
 
@@ -115,6 +116,8 @@ class Intake:
             self.malformed += malformed
         self.batches += 1
         self.messages += len(envelopes) + in_runs
+        if envelopes and envelopes[0].kind == _SENT:  # a time stamp, which the sender does not count either
+            self.messages -= 1
         self.bytes += size
         self.receive(Batch(source, envelopes, size + weighs, attachments, key, weighs > 0, in_runs))
 

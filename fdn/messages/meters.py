@@ -209,6 +209,8 @@ class MeterTable:
             name = whole[:_TARGET_CHARACTERS_MAX]
             if not self._activity.startswith("event"):
                 name = name.partition("@")[0]
+            if not name.isprintable():
+                name = "".join(it if it.isprintable() or "\ud800" <= it <= "\udfff" else ascii(it)[1:-1] for it in name)
             meter = self.meters.get(name) or self.meters.get(self.fold(name)) or self._add(name)
             room = (4 if meter.target == name else 2) * self._targets_max + 64  # ids leave room for later names
             if meter.target != name and self._activity == "event.in" and name.isprintable():

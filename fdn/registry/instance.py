@@ -92,7 +92,7 @@ def why_not(instance: Instance) -> str:
     if not instance.ready:
         return instance.note or "it takes no new calls: its node drains, or an operator has drained it"
     if instance.status != "alive":
-        return f"its node is {instance.status}"
+        return "its node has left" if instance.status == "left" else f"its node is {instance.status}"
     return "" if instance.is_well else instance.note or "its checks say that it is critical"
 
 

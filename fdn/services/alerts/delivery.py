@@ -20,7 +20,7 @@ __all__ = ("AlertDelivery",)
 
 _log = logging.getLogger("fdn.alerts")
 _THREADS: Final = OnDemandExecutor("alert-output", 16, daemon=True)
-_PAUSE_MIN_S: Final = 0.1
+_PAUSE_MARGIN_S: Final = 0.05  # a request at the very end of the pause may still be refused
 _FAILURES_MAX: Final = 3  # in a row, after which an output rests until the next evaluation
 
 
@@ -116,7 +116,7 @@ class AlertDelivery:
             is_known = False
             if isinstance(error, OutputBusy):
                 is_known = now() - self._paused_until.get(name, -math.inf) < RESEND_S  # the same rate limit
-                pause_s = max(error.pause_s, _PAUSE_MIN_S) if error.pause_s else self._settings.interval_s
+                pause_s = error.pause_s + _PAUSE_MARGIN_S if error.pause_s else self._settings.interval_s
                 self._paused_until[name] = now() + min(pause_s, self._settings.retry_s)
             if (text := str(error) or "timed out") != self.errors[name] and not is_known:
                 _log.error("the alert output %s failed: %s", name, text, extra={"output": name})

@@ -143,7 +143,7 @@ class Notifier:
             if not await self._save():
                 return 0.0
             await self.delivery.deliver(self._run, self._save)
-            return wait_s if await self._save() else 0.0
+            return self.delivery.resume_s(wait_s) if await self._save() else 0.0
 
     async def _settle_role(self, *, is_first: bool) -> bool:
         """Read the lease, and take it if it is this node's turn. Return False if the role is still open."""

@@ -20,6 +20,7 @@ async def alerts(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     return {
         "alerts": {alert["id"]: alert | {"order": index} for index, alert in enumerate(state["alerts"][:_ROWS_MAX])},
         "omitted": len(state["alerts"][_ROWS_MAX:]),
+        "truncated": len(past["history"]) == _ROWS_MAX,
         "history": {row["id"]: row | {"alert": row["alert"]["text"] or row["alert"]["id"]} for row in rows},
         **given(state, "silences", "notifier", "outputs"),
     }

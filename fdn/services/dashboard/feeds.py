@@ -15,7 +15,7 @@ from fdn.client.scopes import handling
 from fdn.context import scope_var
 from fdn.errors import BadRequest, ConfigError, Error, NotFound, Overloaded
 from fdn.runtime.pausing import pause
-from fdn.runtime.redaction import redacted
+from fdn.runtime.redaction import redacted, redacted_tree
 from fdn.services.dashboard.details import FEEDS
 from fdn.services.dashboard.sources import DashboardSource
 
@@ -24,6 +24,11 @@ __all__ = ("FeedHub", "LiveFeed", "as_error", "merge_patch")
 _log = logging.getLogger(__name__)
 _OVERVIEW_S: Final = 0.5
 _DETAIL_S: Final = 2.0
+_HISTORY_S: Final = 5.0
+# An operator edits the values of these feeds. They are redacted only for a saved page, which asks with `redacted=1`.
+_STORED: Final = ("key", "keys", "config", "releases", "drift")
+# These fields hold figures, or source lines that the nodes have redacted.
+_AS_SENT: Final = ("timeline", "charts", "nodes", "stacks", "spans", "failures", "groups")
 _EVENTS_MAX: Final = 200
 _EVENTS_PER_UPDATE: Final = 25
 _PAYLOAD_CHARACTERS: Final = 500
@@ -84,7 +89,10 @@ class LiveFeed:
                     )
             except Exception as error:
                 self._publish(as_error(error))
-            await pause(asyncio.get_running_loop(), _OVERVIEW_S if name == "overview" else _DETAIL_S)
+            await pause(
+                asyncio.get_running_loop(),
+                _OVERVIEW_S if name == "overview" else _HISTORY_S if name.endswith("_history") else _DETAIL_S,
+            )
 
     async def _follow_events(self) -> None:
         loop, numbers, skipped = asyncio.get_running_loop(), itertools.count(1), 0
@@ -105,6 +113,8 @@ class LiveFeed:
                 await pause(loop, max(0.0, due_at - loop.time()))  # a closed subscription returns at once
 
     def _publish(self, state: dict[str, Any] | Error) -> None:
+        if isinstance(state, dict) and (self._name not in _STORED or "redacted" in self._parameters):
+            state = {key: value if key in _AS_SENT else redacted_tree(value) for key, value in state.items()}
         self.state = state
         for viewer in self.viewers:
             viewer.set()

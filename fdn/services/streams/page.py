@@ -6,11 +6,16 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from fdn.errors import BadRequest
-from fdn.services.dashboard.details.queries import Parameters, SystemAsk, given
+from fdn.services.dashboard.details.queries import Parameters, SystemAsk, given, history
 
 __all__ = ("ACTIONS", "FEEDS")
 
 _ROWS_MAX: Final = 50
+_BACKLOG: Final = {
+    "fdn_consumer_lag_events": "lag",
+    "fdn_consumer_lag_seconds": "lag_s",
+    "fdn_consumer_dead_letters": "dead",
+}
 
 
 async def streams(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
@@ -27,15 +32,29 @@ async def streams(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
 
 
 async def stream(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
-    """The stream `name` with its consumer groups and dead letters."""
-    name = parameters["name"]
+    """The stream `name` with its consumer groups, and its newest dead letters after the first `offset`."""
+    name, offset = parameters["name"], int(parameters.get("offset", 0))
     info, groups, dead = await asyncio.gather(
         ask("fdn.stream.info", {"name": name}),
         ask("fdn.stream.groups", {"stream": name}),
-        ask("fdn.stream.dead.ls", {"stream": name, "limit": _ROWS_MAX}),
+        ask("fdn.stream.dead.ls", {"stream": name, "limit": _ROWS_MAX, "newest": True, "offset": offset}),
     )
     letters = {row["id"]: row for row in dead["letters"]}
     return {"info": info, "groups": {row["group"]: row for row in groups}, "letters": letters, "total": dead["total"]}
+
+
+async def group_history(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+    """The backlog of each group of the stream `name` over the period."""
+    name = parameters["name"]
+    holders = (await ask("fdn.stream.info", {"name": name}))["holders"]
+    return await history(ask, parameters, _BACKLOG, "group", where={"stream": name}, members=holders)
+
+
+async def retry_all(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
+    """Retry every dead letter of one group."""
+    if not fields["group"]:
+        raise BadRequest("retrying all dead letters needs a group")
+    await ask("fdn.stream.dead.retry", {"stream": fields["stream"], "group": fields["group"]})
 
 
 async def letter(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
@@ -54,5 +73,8 @@ def _one_letter(fields: Mapping[str, Any]) -> dict[str, Any]:
     return {"stream": fields["stream"], "group": fields["group"], "sequence": sequence}
 
 
-FEEDS: Final = {"streams": streams, "stream": stream, "letter": letter}
-ACTIONS: Final = {f"dead.{verb}": functools.partial(settle, verb) for verb in ("retry", "drop")}
+FEEDS: Final = {"streams": streams, "stream": stream, "group_history": group_history, "letter": letter}
+ACTIONS: Final = {
+    "dead.retry_all": retry_all,
+    **{f"dead.{verb}": functools.partial(settle, verb) for verb in ("retry", "drop")},
+}

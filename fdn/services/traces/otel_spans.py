@@ -16,6 +16,7 @@ from fdn.errors import Error
 from fdn.failures import message_of, traceback_text
 from fdn.messages.observers import Activity, Observer
 from fdn.otel import is_decided, join_contexts, span_context, with_decision
+from fdn.runtime.redaction import redacted
 from fdn.transports.wire.envelope import Envelope
 
 __all__ = ("OtelObserver",)
@@ -65,7 +66,7 @@ class OtelObserver(Observer):
             name = type(error).__qualname__
             status = trace.Status(trace.StatusCode.ERROR, f"{name}: {message_of(error)}")
             fields = {"type": name, "message": message_of(error), "stacktrace": traceback_text(error)}
-            events.append(Event("exception", {f"exception.{key}": value for key, value in fields.items()}))
+            events.append(Event("exception", {f"exception.{key}": redacted(value) for key, value in fields.items()}))
         span = ReadableSpan(
             target,
             span_context(scope, span_id),

@@ -16,7 +16,8 @@ async def traces(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     query = {"limit": _SEARCHED_MAX if start else _ROWS_MAX, **given(parameters, "only", "target", "prefix")}
     answer = await ask("fdn.trace.ls", query)
     rows = [row for row in answer["traces"] if start <= row["at"] <= end]
-    return {"traces": {row["trace_id"]: row for row in rows[:_ROWS_MAX]}, "missing": answer["missing"]}
+    shown, is_cut = {row["trace_id"]: row for row in rows[:_ROWS_MAX]}, len(answer["traces"]) == query["limit"]
+    return {"traces": shown, "truncated": is_cut or len(rows) > _ROWS_MAX, "missing": answer["missing"]}
 
 
 async def trace(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
@@ -29,7 +30,7 @@ async def errors(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     start, end = selection(parameters)
     answer = await ask("fdn.trace.errors", given(parameters, "target"))
     groups = [row | {"nodes": None} for row in answer["groups"] if start <= row["last_at"] and row["first_at"] <= end]
-    return {"groups": groups, "missing": answer["missing"]}
+    return {"groups": groups, **given(answer, "truncated", "missing")}
 
 
 FEEDS: Final = {"traces": traces, "trace": trace, "errors": errors}

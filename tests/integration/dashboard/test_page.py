@@ -29,12 +29,14 @@ SETTINGS += f'[alerts]\nrules = ["threads: {RULE} where node = n1"]\n'
 PAGES = {
     "overview": ["What changed", "payments", "3 alive", "Needs you"],
     "service?name=payments": ["1.3.0", "Callers", "LookupError"],
-    "node?name=n2": ["MiB", "catalog", "Threads and tasks"],
+    "node?name=n2": ["MiB", "Loop lag, longest", "catalog", "Threads and tasks"],
     "topology?node=n2": ["full-mesh", "3 of 3 nodes", "orders", "open"],
     "consensus": ["leader", "invoices"],
+    "queues": ["invoices", "Oldest", "Waiting items"],
+    "locks": ["Nothing is held"],
     "alerts": ["Open alerts", "History"],
     "streams": ["orders.>"],
-    "stream?name=orders&group=billing&sequence=1": ["Traceback (most", "no billing address", "Retry"],
+    "stream?name=orders&group=billing&sequence=1": ["Traceback (most", "no billing address", "Retry all"],
     "config": ["shop.payment_timeout_s", "Drift"],
     "channels": ["gossip", "Round trip"],
     "traces": ["shop_app.py", MARKUP],
@@ -106,6 +108,7 @@ def shop():
         cluster.start(app="tools.shop_app:billing")
         with cluster[0].client() as client:
             client.kv.put("__proto__", MARKUP)
+            client.kv.put("long" * 60, "db://me:hunter2@host \u202e")
             client.publish("orders.eu.created", {"order": 100})
             client.call("fdn.line.push", {"kind": "queue", "name": "invoices", "value": "1"}, channel="coordination")
         order(cluster, "tea", "tea", "tea")
@@ -201,6 +204,17 @@ def test_every_page_shows_its_data_is_accessible_and_fits_a_phone(page, shop):
         assert page.violations() == [], fragment
         page.emulate(360, 740)
         page.wait("document.documentElement.scrollWidth === 360")
+        page.wait("[...document.querySelectorAll('.scroll')].every(it => it.scrollWidth <= it.clientWidth + 1)")
+        page.wait(
+            "[...document.querySelectorAll('nav [aria-current]')].every(it => it.getBoundingClientRect().right <= 360)"
+        )
+
+
+def test_needs_you_follows_the_headline_and_charts_have_a_value_axis(page):
+    assert page.evaluate("document.querySelector('h1').nextElementSibling.dataset.card") == "Needs you"
+    page.visit("node?name=n2")
+    page.shows("0\u00a0B", "MiB", within=".panel .canvas")
+    assert page.evaluate("document.querySelectorAll('.panel:has(.level):has(.line[d])').length") == 4
 
 
 def test_two_clicks_lead_to_a_trace_and_the_keyboard_finds_it_again(page, shop):
@@ -369,6 +383,18 @@ def test_the_saved_file_shows_the_same_figures_offline(page, shop, tmp_path):
     page.visit("overview")
     page.shows("catalog", "Needs you")
     assert {url for url in page.requests if not url.startswith("data:")} == {file.as_uri()}
+
+
+def test_a_saved_page_of_keys_holds_no_credential(page, tmp_path):
+    page.visit("keys")
+    page.shows("hunter2", "\\u202e")
+    page.send("Browser.setDownloadBehavior", behavior="allow", downloadPath=str(tmp_path))
+    page.click("button", "Save")
+    saved = eventually(
+        "the file is written", lambda: page.text("h1") and [*map(Path.read_text, tmp_path.glob("*.html"))]
+    )
+    assert "db://me:[redacted]@host" in saved[0]
+    assert "hunter2" not in saved[0]
 
 
 def test_a_partition_and_its_end_are_seen(page, shop):

@@ -65,3 +65,40 @@ def test_prometheus_reads_the_cluster_in_both_formats(tmp_path):
     assert [count for *_, count in buckets] == ["1", "1", "1", "2", "1", "1"]
     for (_, low, high, _), sample in zip(buckets, (-3, 0, 0.001, 1, 1.01, 700), strict=True):
         assert float(low) < sample <= float(high) == pytest.approx(float(low), rel=0.011)
+
+
+def test_prometheus_sees_the_first_burst_of_errors_and_few_series_after_100_000_ids(tmp_path):
+    if missing := components.missing_program("prometheus", ROOT):
+        pytest.skip(missing)
+    port = free_base(groups=1)
+
+    def pay(works: bool) -> None:
+        if not works:
+            raise RuntimeError("the bank is closed")
+
+    async def value(session, query):
+        async with session.get(f"http://127.0.0.1:{port}/api/v1/query", params={"query": query}) as answer:
+            return sum(float(each["value"][1]) for each in (await answer.json())["data"]["result"])
+
+    async def main():
+        async with fdn.Node(http="127.0.0.1:0") as node, aiohttp.ClientSession() as session:
+            target = {"targets": [node.http.removeprefix("http://")]}
+            job = {"job_name": "fdn", "scrape_interval": "1s", "static_configs": [target]}
+            (tmp_path / "prometheus.yml").write_text(json.dumps({"scrape_configs": [job]}))
+            flags = [f"--config.file={tmp_path}/prometheus.yml", f"--storage.tsdb.path={tmp_path}/data"]
+            command = [components.program("prometheus", ROOT), *flags, f"--web.listen-address=127.0.0.1:{port}"]
+            with process(command, tmp_path / "prometheus.log"):
+                node.serve("pay", pay)
+                await node.subscribe("user.*.seen", lambda user: None)
+                for user in range(100_000):
+                    await node.publish(f"user.{user}.seen", user)
+                failures = 'fdn_message_failures_total{kind="call",direction="in",target="pay"}'
+                await until(lambda: value(session, f"count_over_time({failures}[1h])"), lambda samples: samples >= 2)
+                await asyncio.gather(*(node.call("pay", False) for _ in range(50)), return_exceptions=True)
+                await until(lambda: value(session, failures), lambda count: count == 50)
+                assert 50 <= await value(session, f"increase({failures}[1h])") <= 80  # it extrapolates to its window
+                assert await value(session, 'fdn_messages_total{target="user.*.seen"}') == 200_000
+                print(series := await value(session, "scrape_samples_scraped"), "series")
+                assert 0 < series < 2000
+
+    asyncio.run(asyncio.wait_for(main(), 100))

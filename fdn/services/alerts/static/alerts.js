@@ -36,7 +36,7 @@ const HISTORY = [
 
 export const alertsPage = () => [
   ui.heading("Alerts", action("New silence", "alerts.silence", {}, NEW_SILENCE)),
-  ui.live("alerts", period(), ({ alerts, omitted, silences, history, notifier, outputs }) => [
+  ui.live("alerts", period(), ({ alerts, omitted, silences, history, truncated, notifier, outputs }) => [
     Object.entries(outputs ?? {}).map(
       ([name, hint]) => hint && ui.problem({ message: `The output ${name} fails.`, hint }),
     ),
@@ -47,25 +47,29 @@ export const alertsPage = () => [
       ui.quiet(notifier ? `${notifier} notifies` : "No output is configured"),
     ),
     ui.card("Silences", ui.table("silences", silences, SILENCES)),
-    ui.card("History", ui.table("history", ui.rowsOf(history, ui.newestFirst), HISTORY, { first: 20 })),
+    ui.card("History", [
+      ui.table("history", ui.rowsOf(history, ui.newestFirst), HISTORY, { first: 20 }),
+      ui.cut(truncated, ["Older entries are left out. ", ui.code("fdn alerts history --limit 2000"), " lists them."]),
+    ]),
   ]),
 ];
 
 /** The alerts that no other alert explains, each with its consequences below it. */
 function causes(alerts) {
   const below = ({ id }) => alerts.filter(({ under }) => under === id).flatMap((each) => [each.text, ...below(each)]);
-  const level = ({ state, severity }) => (state === "pending" ? "gone" : severity === "critical" ? "bad" : "warn");
+  const level = ({ state, severity, absent_since }) =>
+    state === "pending" || absent_since > 0 ? "gone" : severity === "critical" ? "bad" : "warn";
   return alerts
     .filter(({ under }) => !alerts.some(({ id }) => id === under))
     .map((alert) => ({ ...alert, name: alert.id, title: alert.text, level: level(alert), below: below(alert) }));
 }
 
-function tools({ id: match, text, state, silenced, acked_by, told_at, perhaps_twice }) {
+function tools({ id: match, text, state, absent_since, silenced, acked_by, told_at, perhaps_twice }) {
   const told = told_at > 0 && `told ${time(told_at)}${perhaps_twice ? ", perhaps twice" : ""}`;
   const tool = (label, name, fields, values) =>
     action(label, name, { match, ...values }, { about: `“${text}”`, effect: EFFECTS[label], fields });
   return [
-    [state, told, silenced && "silenced", acked_by && `acknowledged by ${acked_by}`].map(ui.tag),
+    [absent_since > 0 && state === "firing" ? `over since ${time(absent_since)}` : state, told, silenced && "silenced", acked_by && `acknowledged by ${acked_by}`].map(ui.tag),
     !acked_by && tool("Acknowledge", "alerts.ack", COMMENT),
     acked_by && tool("Close", "alerts.ack", COMMENT, { close: true }),
     !silenced && tool("Silence", "alerts.silence", SILENCE),

@@ -3,6 +3,7 @@
 import zlib
 from typing import Any, Final
 
+from fdn.log_ring import clipped
 from fdn.services.dashboard.details.queries import Parameters, SystemAsk, given, selection
 
 __all__ = ("logs", "stacks")
@@ -18,7 +19,11 @@ async def stacks(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     if "service" in parameters and nodes is None:
         nodes = [each["node"] for each in await ask("fdn.node.services") if each["service"] == parameters["service"]]
     answer = await ask("fdn.debug.stacks", {"nodes": nodes})
-    return {"stacks": answer["stacks"][:_ROWS_MAX], "missing": answer["missing"]}
+    return {
+        "stacks": answer["stacks"][:_ROWS_MAX],
+        "omitted": len(answer["stacks"][_ROWS_MAX:]),
+        "missing": answer["missing"],
+    }
 
 
 async def logs(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
@@ -31,10 +36,13 @@ async def logs(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     }
     answer = await ask("fdn.debug.logs", query | given(parameters, "service", "trace_id"))
     rows = [
-        row | {"message": row["message"][:_MESSAGE_CHARS_MAX]} for row in answer["lines"] if start <= row["at"] <= end
+        row | {"message": clipped(row["message"], _MESSAGE_CHARS_MAX)}
+        for row in answer["lines"]
+        if start <= row["at"] <= end
     ]
     lines = {f"{zlib.crc32(ascii(row).encode()):x}": row for row in rows[-_ROWS_MAX:]}
-    return {"lines": lines, "missing": answer["missing"]}
+    is_cut = len(rows) > _ROWS_MAX or len(answer["lines"]) == query["limit"]
+    return {"lines": lines, "truncated": is_cut, "missing": answer["missing"]}
 
 
 def _nodes(parameters: Parameters) -> list[str] | None:

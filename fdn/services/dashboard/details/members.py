@@ -7,10 +7,18 @@ from typing import Any, Final
 
 from fdn.errors import NotFound
 from fdn.metrics.query import MetricSeries
-from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_each, call_figures, metrics, rounded
+from fdn.services.dashboard.details.queries import (
+    Parameters,
+    SystemAsk,
+    ask_each,
+    call_figures,
+    history,
+    metrics,
+    rounded,
+)
 from fdn.services.dependencies.graph import service_of
 
-__all__ = ("channels", "node", "service", "topology")
+__all__ = ("channels", "node", "node_history", "service", "topology")
 
 _ROWS_MAX: Final = 100
 _ASKED_MAX: Final = 32  # members that a feed asks one by one
@@ -103,6 +111,12 @@ async def node(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
         "evidence": [{"at": int(info["time"] - each.pop("age_ms") / 1000), **each} for each in evidence],
         "box": boxes[0] if boxes else None,
     }
+
+
+async def node_history(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+    """The memory, processor time, descriptors and loop lag of the member `name` over the period."""
+    charts = {name: key for name, key in _USAGE.items() if key in ("cpu", "memory", "descriptors", "lag_ms")}
+    return await history(ask, parameters, charts, members=[parameters["name"]])
 
 
 def _figure(series: MetricSeries) -> float | None:

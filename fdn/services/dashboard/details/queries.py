@@ -1,6 +1,7 @@
 """What the detail feeds share: the selected period, metric queries, and requests to a sample of the members."""
 
 import asyncio
+import collections
 import contextlib
 import math
 from collections.abc import Iterable, Mapping
@@ -9,7 +10,8 @@ from typing import Any, Final, Protocol, TypeAlias
 import msgspec
 
 from fdn.errors import BadRequest, Error
-from fdn.metrics.query import QUERY, MetricsResult
+from fdn.metrics.error_share import CALLERS_FAULT
+from fdn.metrics.query import QUERY, MetricPoint, MetricsResult
 from fdn.port import A, Request
 
 __all__ = (
@@ -19,6 +21,7 @@ __all__ = (
     "ask_typed",
     "call_figures",
     "given",
+    "history",
     "metrics",
     "rounded",
     "selection",
@@ -28,6 +31,9 @@ Parameters: TypeAlias = Mapping[str, str]
 
 _RECENT_S: Final = 20.0  # the period of figures without a selection
 _MEMBER_TIMEOUT_S: Final = 2.0
+_PERIOD_S: Final = 900.0
+_POINTS_MAX: Final = 120
+_LINES_MAX: Final = 6
 
 
 class SystemAsk(Protocol):
@@ -75,17 +81,54 @@ async def metrics(ask: SystemAsk, parameters: Parameters, names: Iterable[str], 
 async def call_figures(ask: SystemAsk, parameters: Parameters, by: str, **where: str) -> dict[str, dict[str, Any]]:
     """Return `rate`, `errors`, `p50_ms` and `p99_ms` for each value of the label `by`."""
     names = ("fdn_messages_total", "fdn_message_errors_total", "fdn_message_duration_seconds")
-    series = (await metrics(ask, parameters, names, where=where, by=[by])).series
-    counts, errors, times = ({each.labels[by]: each for each in series if each.name == name} for name in names)
+    series = (await metrics(ask, parameters, names, where=where, by=[by, "error"])).series
+    counts, times = ({each.labels[by]: each for each in series if each.name == name} for name in names[::2])
+    errors: dict[str, float] = collections.defaultdict(float)
+    for each in (it for it in series if it.name == names[1] and it.labels["error"] not in CALLERS_FAULT):
+        errors[each.labels[by]] += each.value
     return {
         label: {
             "rate": rounded(count.rate),
-            "errors": rounded(errors[label].value / count.value) if label in errors else 0,
+            "errors": rounded(errors[label] / count.value) if label in errors else 0,
             **{f"p{q}_ms": rounded(times[label].quantile(q / 100), 1000) for q in (50, 99) if label in times},
         }
         for label, count in counts.items()
         if count.value
     }
+
+
+async def history(
+    ask: SystemAsk, parameters: Parameters, charts: Mapping[str, str], by: str = "", **query: Any
+) -> dict[str, Any]:
+    """Return the points of some charts over the period `last`, with one line for each value of the label `by`.
+
+    A point is a gauge's peak, a counter's rate, or a histogram's largest sample in milliseconds.
+
+    Args:
+        charts: The name of each metric's chart. The first chart decides which lines are drawn.
+    """
+    last_s = float(parameters.get("last", _PERIOD_S))
+    stored_s = 10 if last_s <= 3600 else 1800  # the intervals of the history
+    step_s = stored_s * math.ceil(last_s / _POINTS_MAX / stored_s)
+    query |= {"names": list(charts), "by": [by] if by else [], "last_s": last_s, "step_s": step_s}
+    result = msgspec.convert(await ask(QUERY, query), MetricsResult)
+    first = [each for each in result.series if each.name == next(iter(charts))]
+    drawn = [each.labels.get(by, "") for each in sorted(first, key=lambda it: -(it.max or 0))[:_LINES_MAX]]
+    lines: dict[str, dict[str, Any]] = {}
+    for each in result.series:
+        if (name := each.labels.get(by, "")) in drawn:
+            points = ((str(int(point.at)), _height(point)) for point in each.points)
+            lines.setdefault(charts[each.name], {})[name] = {at: value for at, value in points if value is not None}
+    end = math.ceil((await ask("fdn.node.info"))["time"])
+    missing = {name: reason for name, reason in result.missing.items() if reason != "left"}
+    axis = {"start": end - last_s, "end": end, "step_s": step_s}
+    return {**axis, "charts": lines, "omitted": len(first) - len(drawn), "missing": missing}
+
+
+def _height(point: MetricPoint) -> float | None:
+    if point.distribution is not None:
+        return rounded(point.distribution.quantile(1), 1000)
+    return rounded(point.rate if point.rate is not None else point.value if point.max is None else point.max)
 
 
 async def ask_each(ask: SystemAsk, request: str, names: Iterable[str]) -> dict[str, Any]:

@@ -12,13 +12,15 @@ from typing import Any, Final
 from fdn.coordination.paging import is_oversized
 from fdn.errors import BadRequest, Conflict, Denied, Error
 from fdn.keys.acts import owners_of
-from fdn.services.dashboard.details.queries import Parameters, SystemAsk, given
+from fdn.metrics.query import QUERY
+from fdn.services.dashboard.details.queries import Parameters, SystemAsk, given, history
 
-__all__ = ("claims", "consensus", "delete", "key", "keys", "put")
+__all__ = ("claims", "consensus", "delete", "key", "keys", "lock_history", "put", "queue_history")
 
 _KINDS: Final = ("lock", "semaphore", "election", "barrier", "queue")
 _RESERVED: Final = ("fdn.", "fdn/")  # neighbours in the order of keys
 _AFTER_RESERVED: Final = "fdn0"
+_AGES: Final = {"fdn_queue_oldest_age_seconds": "oldest_s", "fdn_lock_held_seconds": "held_s"}
 _CLAIMS_MAX: Final = 200
 _KEYS_MAX: Final = 50
 _PREVIEW_CHARS_MAX: Final = 160
@@ -35,7 +37,7 @@ async def consensus(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The Raft group as its leader sees it. Without a leader, the voters that the serving node knows."""
     status, members, info = await asyncio.gather(*map(ask, ("fdn.raft.status", "fdn.node.members", "fdn.node.info")))
     names = {each["node"]: each["name"] for each in members}
-    history = [{"at": int(info["time"] - each.pop("age_ms") / 1000), **each} for each in status.get("history", ())]
+    roles = [{"at": int(info["time"] - each.pop("age_ms") / 1000), **each} for each in status.get("history", ())]
     leader, trouble, peers = names.get(status["leader"]), status["missing"], list[Any]()
     if leader:
         with contextlib.suppress(Error, TimeoutError):
@@ -48,7 +50,7 @@ async def consensus(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
         "leader": leader,
         "voters": voters,
         "peers": {name: {"role": "voter"} for name in voters} | {peer["name"]: peer for peer in peers},
-        "history": history,
+        "history": roles,
         **given(status, "term", "commit_index", "keys_bytes"),
     }
 
@@ -68,7 +70,30 @@ async def claims(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
             **({"token": holders[0]["token"], "at": holders[0]["asked_ms"] / 1000} if holders else {}),
             **given(line, "kind", "held", "waits", "items"),
         }
+    ages = await ask(QUERY, {"names": list(_AGES), "members": await _voters(ask)}) if lines else {"series": ()}
+    for each in ages["series"]:
+        labels = each["labels"]
+        rows = result["queues" if "queue" in labels else "claims"]
+        row = rows.get(f"{labels.get('queue') or labels['lock']} {labels.get('kind', 'queue')}", {})
+        row[_AGES[each["name"]]] = each["value"]
     return result
+
+
+async def queue_history(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+    """The length and the oldest item's age of the longest queues over the period."""
+    charts = {"fdn_queue_items": "items", "fdn_queue_oldest_age_seconds": "oldest_s"}
+    return await history(ask, parameters, charts, "queue", members=await _voters(ask))
+
+
+async def lock_history(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+    """The age and the waiters of the oldest locks over the period."""
+    charts = {"fdn_lock_held_seconds": "held_s", "fdn_lock_waiters": "waits"}
+    return await history(ask, parameters, charts, "lock", members=await _voters(ask))
+
+
+async def _voters(ask: SystemAsk) -> list[str]:
+    """Return the members that may have led, and so have the metrics of queues and locks."""
+    return list((await ask("fdn.raft.status")).get("voters", ()))
 
 
 async def keys(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:

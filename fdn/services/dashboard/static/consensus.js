@@ -1,23 +1,8 @@
-// Consensus: the Raft group, locks and their relatives, and job queues.
+// Consensus: the Raft group, and what uses it.
 
 import { bytes, millis, number } from "./format.js";
 import * as ui from "./widgets.js";
 
-const CLAIMS = [
-  ui.column("Name", "title"),
-  ui.column("Kind", "kind", ui.tag),
-  ui.prose("Held by", "owners", (owners) => owners.join(", ")),
-  ui.moment("Asked at", "at"),
-  ui.figure("Token", "token"),
-  ui.figure("Holders", "held"),
-  ui.figure("Waiting", "waits"),
-];
-const QUEUES = [
-  ui.column("Queue", "title", (name) => [ui.mark(name.endsWith(".failed") ? "warn" : "ok"), name]),
-  ui.figure("Waiting items", "items"),
-  ui.figure("In progress", "held"),
-  ui.figure("Idle workers", "waits"),
-];
 const HISTORY = [ui.moment(), ui.column("Role", "role", ui.tag), ui.prose("Cause", "cause"), ui.figure("Term", "term")];
 
 export const consensusPage = (_, overview) => [
@@ -26,17 +11,13 @@ export const consensusPage = (_, overview) => [
     "Raft group",
     ui.live("consensus", {}, (data) => group(data, overview.nodes)),
   ),
-  ui.live("claims", {}, ({ claims, queues, omitted }) => [
-    ui.card(
-      "Locks, semaphores, elections and barriers",
-      ui.table("claims", ui.rowsOf(claims), CLAIMS, { none: "Nothing is held.", first: 20 }),
-    ),
-    ui.card(
-      "Job queues",
-      ui.table("queues", ui.rowsOf(queues), QUEUES, { none: "No queue has items or workers.", first: 20 }),
-    ),
-    omitted > 0 && ui.empty(`${number(omitted)} less busy names are not shown.`),
-  ]),
+  ui.live("claims", {}, ({ claims, queues }) => {
+    const named = (page, rows) => {
+      const titles = ui.rowsOf(rows).map(({ title }) => title);
+      return titles.length ? ui.several(titles, (title) => ui.link(page, {}, title)) : "none";
+    };
+    return ui.card("In use", ui.facts({ Queues: named("queues", queues), Locks: named("locks", claims) }));
+  }),
   ui.card(
     `Role changes of ${overview.served_by}`,
     ui.live("consensus", {}, ({ history }) => ui.table("history", history.toReversed(), HISTORY, { first: 5 })),

@@ -11,7 +11,7 @@ const LINES = [
   ui.moment(),
   ui.column("Node", "node", ui.nodeLink),
   ui.column("Level", "level", (level) => h("span", { class: LEVELS[level] ?? "quiet" }, level)),
-  ui.prose("Message", "message", ui.code),
+  ui.prose("Message", "message", ui.excerpt),
   ui.column("Service", "service", ui.serviceLink),
   ui.column("Trace", "trace_id", ui.traceLink),
 ];
@@ -22,7 +22,10 @@ export const stacksPage = ({ node, service }) => [
 ];
 
 export function stacksCard(where) {
-  const draw = ({ stacks }) => stackList(stacks.filter((stack) => address().idle || !stack.idle));
+  const draw = ({ stacks, omitted }) => [
+    stackList(stacks.filter((stack) => address().idle || !stack.idle)),
+    ui.cut(omitted > 0, `${count(omitted, "more stack")} are left out. Select a node to see them.`),
+  ];
   return ui.card(
     "Threads and tasks",
     ui.live("stacks", { ...where, once: true }, draw),
@@ -59,9 +62,10 @@ export const logsPage = ({ node, service, level }) => [
 ];
 
 export function logsCard(where, first) {
-  const draw = ({ lines }) => {
+  const draw = ({ lines, truncated }) => {
     const rows = ui.rowsOf(lines, ui.newestFirst).filter((line) => ui.contains(line.message, address().text));
-    return ui.table("logs", rows, LINES, { first, none: "No log line matches." });
+    const note = "Older lines are left out. Select a range, a node or a level to see them.";
+    return [ui.table("logs", rows, LINES, { first, none: "No log line matches." }), ui.cut(truncated, note)];
   };
   return ui.card(
     "Recent log lines",

@@ -4,6 +4,9 @@
 const SVG = new Set(["svg", "g", "path"]);
 const described = new WeakMap();
 
+/** Spell out the characters that would reverse the rest of a line. */
+const inert = (value) =>
+  String(value).replace(/[\u202a-\u202e\u2066-\u2069]/g, (it) => `\\u${it.codePointAt(0).toString(16)}`);
 const isShown = (value) => value != null && value !== false;
 const flatten = (children) => [children].flat(Infinity).filter((child) => isShown(child) && child !== "");
 
@@ -27,7 +30,7 @@ export function update(parent, children) {
   const nodes = flatten(children).map((child) =>
     child instanceof Description
       ? element(child, unused.get(child.identity)?.shift())
-      : text(String(child), unused.get("#text")?.shift()),
+      : text(inert(child), unused.get("#text")?.shift()),
   );
   for (const node of [...unused.values()].flat()) node.remove();
   let next = parent.firstChild;
@@ -51,7 +54,7 @@ function element({ tag, identity, attributes, children }, node) {
     if (name.startsWith("on") || name === "value") node[name] = value ?? "";
     else if (name === "style")
       node.style.cssText = value ?? ""; // the Content-Security-Policy forbids the attribute
-    else if (isShown(value)) node.setAttribute(name, value);
+    else if (isShown(value)) node.setAttribute(name, name === "title" ? inert(value) : value);
     else node.removeAttribute(name);
   }
   described.set(node, { identity, attributes });

@@ -7,7 +7,7 @@ const EVENTS = [
   ui.moment(),
   ui.column("Subject", "subject", (subject) => ui.link("events", { subject }, subject)),
   ui.column("From", "node", ui.nodeLink),
-  ui.prose("Payload", "payload", ui.code),
+  ui.prose("Payload", "payload", ui.excerpt),
   ui.column("Trace", "trace_id", ui.traceLink),
 ];
 

@@ -15,6 +15,7 @@ const LOGO = document.querySelector("link[rel=icon]").href;
 
 let saving = {};
 let shownPage = null;
+let shownWidth = 0; // as of the last time that the menu was scrolled to its current page
 let frame = 0;
 
 const icon = (d) => h("svg.icon", { viewBox: "0 0 16 16", "aria-hidden": true }, h("path", { d }));
@@ -44,6 +45,7 @@ function toolbar(overview, trouble) {
   const { from, to } = period();
   const range = from && `${time(from)} to ${time(to)}`;
   const coverage = ({ collected_at, status }) => (collected_at ? status.coverage : "Asking the nodes…");
+  const isWhole = ({ answered, total }) => answered === total;
   const cleared = { from: null, to: null };
   const age = ({ at }) =>
     saved ? `saved ${day(at)} ${clock(at)}` : connection.paused ? `paused at ${time(at)}` : time(at);
@@ -52,7 +54,7 @@ function toolbar(overview, trouble) {
     h(
       "p.coverage",
       overview && [
-        ui.mark(trouble ? "gone" : overview.status.level),
+        ui.mark(trouble || !overview.collected_at ? "gone" : isWhole(overview.status) ? "ok" : "warn"),
         h("span", { role: "status" }, trouble ? "Out of date" : coverage(overview)),
         ui.quiet(" · ", age(overview)),
       ],
@@ -151,7 +153,11 @@ function drawBody() {
     scrollTo(0, 0);
     focusMain();
   }
-  shownPage = key;
+  if (shownPage !== key || shownWidth !== innerWidth) {
+    const [nav, current] = [document.querySelector("nav"), document.querySelector("nav [aria-current]")];
+    if (current) nav.scrollLeft = current.offsetLeft - (nav.clientWidth - current.offsetWidth) / 2;
+  }
+  [shownPage, shownWidth] = [key, overview && innerWidth];
   const sign = trouble ? "? " : ({ bad: "✕ ", warn: "▲ " }[overview?.status.level] ?? "");
   document.title = `${sign}${name ?? page.title} · ${overview?.cluster ?? "fdn"}`;
   if (overview && !performance.getEntriesByName("painted").length) performance.mark("painted");

@@ -1,11 +1,12 @@
-// One node: its process, traffic, stacks and log. A dead node shows the evidence and its black box.
+// One node: its problems, process, resources, traffic, stacks and log. A dead node shows the evidence and its black box.
 
 import { period } from "./address.js";
 import { sparkline } from "./chart.js";
 import { logsCard, stackList, stacksCard } from "./debug.js";
 import { bytes, millis, number, percent, time } from "./format.js";
-import { servicesCard } from "./overview.js";
-import { timeline } from "./timeline.js";
+import { historyCard } from "./history.js";
+import { needsCard, servicesCard } from "./overview.js";
+import { mentions, timeline } from "./timeline.js";
 import * as ui from "./widgets.js";
 
 const EVIDENCE = [
@@ -22,11 +23,19 @@ const SPANS = [
   ui.figure("Duration", "duration_ms", millis),
 ];
 
+const RESOURCES = {
+  memory: { title: "Memory", show: bytes },
+  cpu: { title: "CPU", show: percent, top: 0.01 },
+  descriptors: { title: "Descriptors", show: number, top: 10 },
+  lag_ms: { title: "Loop lag, longest", show: millis },
+};
+
 export function nodePage({ name }, overview) {
   const node = overview.nodes?.[name];
   if (!node) return [ui.heading(name ?? "Node"), ui.empty("No member has this name.")];
   const runs = !["dead", "left"].includes(node.status);
   const state = ui.quiet([node.status, node.reason].filter(Boolean).join(": "));
+  const concerns = (change) => change.kind === "config" || change.node === name || mentions(change, name);
   const evidence = (data) =>
     ui.table("evidence", data.evidence.toReversed(), EVIDENCE, {
       first: 5,
@@ -38,6 +47,7 @@ export function nodePage({ name }, overview) {
       ui.link("topology", { node: name }, "Links"),
       runs && ui.link("channels", { node: name }, "Channels"),
     ),
+    needsCard(overview, (need) => need.node === name),
     ui.live("node", { name }, (data) => [
       runs &&
         ui.card(
@@ -49,7 +59,8 @@ export function nodePage({ name }, overview) {
         ),
       data.box && blackBox(data.box),
     ]),
-    ui.live("overview", { node: name, ...period() }, (own) => [timeline(own), runs && servicesCard(own)]),
+    runs && historyCard("Resources", "node_history", { name }, RESOURCES),
+    ui.live("overview", { node: name, ...period() }, (own) => [timeline(own, concerns), runs && servicesCard(own)]),
     runs && [stacksCard({ node: name }), logsCard({ node: name }, 10)],
     ui.card("Membership", ui.live("node", { name }, evidence)),
   ];

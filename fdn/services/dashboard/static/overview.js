@@ -1,23 +1,42 @@
-// The first page: how the cluster is, what changed, services, nodes, and what needs a person.
+// The first page: how the cluster is, what needs a person, what changed, services and nodes.
 
-import { address, pageUrl } from "./address.js";
+import { address, changedUrl, pageUrl } from "./address.js";
 import { sparkline } from "./chart.js";
 import { h } from "./dom.js";
 import { bytes, compare, number, percent, time } from "./format.js";
 import { timeline } from "./timeline.js";
 import * as ui from "./widgets.js";
 
+const NEEDS_FIRST = 4;
 const NAMED_MAX = 50;
 const CELLS_MAX = 1000;
 const GROUPS = { All: "", Host: "host", Zone: "zone", Service: "services", Version: "version" };
 
 export const overviewPage = (_, overview) => [
   h("h1.sentence", ui.mark(overview.status.level), h("span", overview.status.sentence)),
+  needsCard(overview) ?? ui.card("Needs you", null, ui.quiet("Nothing needs you."), ui.link("alerts", {}, "Alerts")),
   timeline(overview),
   servicesCard(overview),
   nodesCard(ui.rowsOf(overview.nodes)),
-  ui.card("Needs you", needs(ui.rowsOf(overview.needs, ui.worstFirst)), ui.link("alerts", {}, "Alerts")),
 ];
+
+/** The open problems that `concerns` selects, in the order of the headline; null if there are none. */
+export function needsCard(overview, concerns = () => true) {
+  const rows = ui.rowsOf(overview.needs, (a, b) => a.order - b.order || ui.worstFirst(a, b)).filter(concerns);
+  if (!rows.length) return null;
+  const all = address()["needs.all"];
+  const toggle = h("a", { href: changedUrl({ "needs.all": !all }) }, all ? "Show fewer" : `Show all ${rows.length}`);
+  const body = [needs(all ? rows : rows.slice(0, NEEDS_FIRST), place), rows.length > NEEDS_FIRST && h("p.note", toggle)];
+  return ui.card("Needs you", body, ui.link("alerts", {}, "Alerts"));
+}
+
+/** A link to the page of the stream, queue or lock that a problem names. */
+function place({ kind = "", subject = "" }) {
+  const [name] = subject.split("/");
+  if (/^(group_|stream_|dead_letters)/.test(kind)) return ui.link("stream", { name }, "Stream");
+  if (kind.startsWith("queue_")) return ui.link("queues", {}, "Queues");
+  return kind.startsWith("lock_") && ui.link("locks", {}, "Locks");
+}
 
 export function servicesCard({ services = {}, services_total }) {
   const omitted = services_total - Object.keys(services).length;
@@ -77,7 +96,7 @@ function tiles(nodes) {
     h(
       "a.tile",
       nodeAttributes(node),
-      h("div", ui.mark(node.level), h("strong", node.name), ui.tag(node.role)),
+      h("div", h("strong", ui.mark(node.level), node.name), ui.tag(node.role)),
       h("small", detail(node)),
     );
   return h(".tiles", nodes.map(tile));

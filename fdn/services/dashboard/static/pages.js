@@ -2,6 +2,7 @@
 // A part's module adds pages by exporting `PAGES`. `place` orders a group's menu: 2 by default, smaller first.
 
 import { channelsPage } from "./channels.js";
+import { locksPage, queuesPage } from "./claims.js";
 import { consensusPage } from "./consensus.js";
 import { logsPage, stacksPage } from "./debug.js";
 import { eventsPage } from "./events.js";
@@ -23,6 +24,8 @@ const PAGES = [
   { page: "stacks", group: "Debug", title: "Stacks", draw: stacksPage, icon: "M2 6l6-3 6 3-6 3zM2 10l6 3 6-3" },
   { page: "logs", group: "Debug", title: "Logs", draw: logsPage, icon: "M3 2h10v12H3zM6 6h4M6 9h4" },
   { page: "events", group: "Data", place: 0, title: "Events", draw: eventsPage, icon: "M9 2L3 9h5l-1 5 6-7H8z" },
+  { page: "queues", group: "Data", title: "Queues", draw: queuesPage, icon: "M2 4h12M2 8h12M2 12h7" },
+  { page: "locks", group: "Data", title: "Locks", draw: locksPage, icon: "M3 7h10v7H3zM5 7V5a3 3 0 016 0v2" },
   { page: "keys", group: "Data", title: "Keys", draw: keysPage, icon: "M2 3h12v10H2zM6 3v10M2 8h12" },
   { page: "service", under: "overview", title: "Service", draw: servicePage },
   { page: "node", under: "overview", title: "Node", draw: nodePage },

@@ -9,6 +9,10 @@ const PAGES_MAX = 12; // of services, and of nodes
 const TRACES_MAX = 5; // of each list
 const REQUESTS_MAX = 4; // at a time
 const IMPORT = /(?<=from ")\.\/([\w-]+\.js)/g;
+const STORED = /^(keys?|config|releases|drift)\b/; // feeds whose values the open page shows unredacted
+
+const redacting = (spelled) =>
+  STORED.test(spelled) ? `${spelled}${spelled.includes("?") ? "&" : "?"}redacted=1` : spelled;
 
 export async function save(overview) {
   const { cluster, at } = overview;
@@ -29,12 +33,12 @@ async function collect(overview) {
     ]);
     const queue = [];
     for (const { spelled, fresh, data, error } of entries.values()) {
-      if (fresh) feeds[spelled] ??= structuredClone({ data, error });
+      if (fresh && !STORED.test(spelled)) feeds[spelled] ??= structuredClone({ data, error });
       else if (!feeds[spelled]) queue.push(spelled);
     }
     const pending = queue.values();
     const work = async () => {
-      for (const spelled of pending) feeds[spelled] = await readOnce(spelled);
+      for (const spelled of pending) feeds[spelled] = await readOnce(redacting(spelled));
     };
     await Promise.all(Array.from({ length: REQUESTS_MAX }, work));
   };

@@ -3,7 +3,8 @@
 import { period } from "./address.js";
 import { stacksCard } from "./debug.js";
 import { number } from "./format.js";
-import { timeline } from "./timeline.js";
+import { needsCard } from "./overview.js";
+import { mentions, timeline } from "./timeline.js";
 import { partModules } from "./parts.js";
 import * as ui from "./widgets.js";
 
@@ -22,9 +23,19 @@ const CALLERS = [
 export function servicePage({ name }, overview) {
   const service = overview.services?.[name];
   const idle = { none: "No calls in this period.", first: 10 };
+  const concerns = (change) =>
+    change.kind === "config" ||
+    (change.kind !== "service" && overview.nodes?.[change.node]?.services?.includes(name)) ||
+    mentions(change, name);
   const worst = ({ length }, total) => total > length && ui.quiet(`The worst ${length} of ${number(total)}`);
+  const withProblem = (row) => {
+    const { level, reason = "" } = overview.nodes?.[row.name] ?? {};
+    const isNamed = row.level === "ok" && level !== "ok" && mentions({ text: reason.replaceAll(".", " ") }, name);
+    return isNamed ? { ...row, level, note: reason } : row;
+  };
   const tables = (data) => {
-    const [instances, callers] = [ui.rowsOf(data.instances, ui.worstFirst), ui.rowsOf(data.callers)];
+    const instances = ui.rowsOf(data.instances).map(withProblem).sort(ui.worstFirst);
+    const callers = ui.rowsOf(data.callers);
     return [
       ui.card(
         "Instances",
@@ -42,7 +53,8 @@ export function servicePage({ name }, overview) {
       [ui.mark(service?.level ?? "gone"), name, " ", ui.quiet(service?.reason)],
       ui.link("logs", { service: name }, "Logs"),
     ),
-    ui.live("overview", { service: name, ...period() }, timeline),
+    needsCard(overview, (need) => need.service === name),
+    ui.live("overview", { service: name, ...period() }, (own) => timeline(own, concerns)),
     ui.live("service", { name, ...period() }, tables),
     partModules().map((module) => module.serviceCard?.(name)),
     stacksCard({ service: name }),

@@ -1,10 +1,10 @@
 // "What changed": the journal, errors, p99 and rate on one time axis. Dragging selects a range for the whole page.
 
 import { change, changedUrl, period } from "./address.js";
-import { between, chart } from "./chart.js";
+import { axisTop, between, chart, runsOf, ticks, valueAxis } from "./chart.js";
 import { h, redraw } from "./dom.js";
 import { saved } from "./feeds.js";
-import { bytes, clock, count, day, millis, number, percent, time } from "./format.js";
+import { bytes, count, millis, number, percent, time } from "./format.js";
 import * as ui from "./widgets.js";
 
 const METRICS = {
@@ -16,19 +16,24 @@ const METRICS = {
 };
 const LANES = ["errors", "p99_ms", "rate"];
 const SUSPECTS = ["service", "config"]; // kinds of change that cause most outages, and so name their pin
-const TICKS_S = [15, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21600, 43200, 86400, 172800, 604800];
 const AXIS_MIN_S = 60;
 const PIN_PX = 18;
+const LABEL_PX = 360;
+const CHARACTER_PX = 6.2;
 const HELP = "Time axis. Arrow keys move the cursor. Enter starts and ends a selection.";
 
 let cursor = null; // the time under the pointer
 let anchor = null; // the time at which a selection began
 
+/** Whether a change names a service or node as a word of its own. */
+export const mentions = ({ subject = "", text }, name) => `${subject} ${text}`.split(/[\s:;,=@()/]+/).includes(name);
+
 const neutral = (change) => (change.level === "ok" ? { ...change, level: "info" } : change);
 
-export function timeline(overview) {
+/** `concerns` selects the changes of one service or node. */
+export function timeline(overview, concerns = () => true) {
   const { from, to } = period();
-  const changes = ui.rowsOf(overview.changes, ui.newestFirst).map(neutral);
+  const changes = ui.rowsOf(overview.changes, ui.newestFirst).filter(concerns).map(neutral);
   const listed = changes.filter(({ at }) => !from || (from <= at && at <= to));
   const hint = !saved && h("span.quiet.wide", "Drag over a range to see what moved");
   const charts = [plot(overview, changes), incomplete("The charts", overview.timeline.incomplete)];
@@ -60,7 +65,7 @@ function plot({ timeline: { start, end, step_s, points: byTime = {} }, figures =
   const oldest = Math.min(end - AXIS_MIN_S, points[0]?.at ?? end, changes.at(-1)?.at ?? end);
   start = Math.max(start, oldest); // a young cluster fills the axis
   const x = (at) => Math.min(1, Math.max(0, (at - start) / (end - start)));
-  const axis = { start, end, step_s, x, pixels: innerWidth * 0.7 };
+  const axis = { start, end, step_s, x, pixels: innerWidth < 800 ? innerWidth - 110 : Math.min(innerWidth, 1860) - 420 };
   const pointed = points.find(({ at }) => Math.abs(at - cursor) <= step_s / 2);
   const legend = (name) => {
     const { title, show, index } = METRICS[name];
@@ -96,30 +101,39 @@ function plot({ timeline: { start, end, step_s, points: byTime = {} }, figures =
 }
 
 function lane(name, points, { x, step_s }) {
-  const { show, index, topMin } = METRICS[name];
+  const { title, show, index, topMin } = METRICS[name];
   const known = points.filter(({ values }) => values[index] != null);
   const peak = Math.max(0, ...known.map(({ values }) => values[index]));
-  const runs = [];
-  known.forEach(({ at, values }, position) => {
-    if (!position || at - known[position - 1].at > 1.5 * step_s) runs.push([]);
-    runs.at(-1).push([x(at), values[index] / Math.max(peak, topMin)]);
-  });
-  return h(".lane", { class: peak ? name : "flat" }, chart(runs), peak > 0 && h("span", `peak ${show(peak)}`));
+  const top = axisTop(Math.max(peak, topMin));
+  const runs = runsOf(known, step_s).map((run) => run.map(({ at, values }) => [x(at), values[index] / top]));
+  const canvas = h(".canvas", valueAxis(top, show, [0, 1]), chart(runs));
+  return h(".lane", { class: peak ? name : "flat", "data-title": title }, canvas);
 }
 
-/** One pin for each burst of changes, labelled with the worst of them. Labels alternate between two rows. */
+/** One pin for each burst of changes. The likeliest causes and the newest pins get their labels first. */
 function pins(changes, { x, pixels }) {
-  const bursts = [];
+  const groups = [];
   for (const each of changes.toReversed()) {
-    if (!bursts.length || (x(each.at) - x(bursts.at(-1)[0].at)) * pixels > 2 * PIN_PX) bursts.push([]);
-    bursts.at(-1).push(each);
+    if (!groups.length || (x(each.at) - x(groups.at(-1)[0].at)) * pixels > 2 * PIN_PX) groups.push([]);
+    groups.at(-1).push(each);
   }
-  return bursts.map((burst, index) => {
+  const weight = ({ kind, level }) => (level === "bad" ? 2 : 0) + (SUSPECTS.includes(kind) ? 3 : 0);
+  const bursts = groups.map((burst) => {
     const effects = burst.filter(({ kind }) => kind !== "operator"); // a refused request has changed nothing
     const [worst] = (effects.length ? effects : burst).toSorted(
       (a, b) => ui.rank(a) - ui.rank(b) || SUSPECTS.indexOf(b.kind) - SUSPECTS.indexOf(a.kind),
     );
-    const [left, right] = [x(burst[0].at), x(bursts[index + 2]?.[0].at ?? Infinity)];
+    return { burst, worst, place: x(burst[0].at) * pixels };
+  });
+  const lead = (pin) => Math.max(...pin.burst.map(weight), pin === bursts.at(-1) ? 3 : 0);
+  const placed = [];
+  for (const pin of bursts.toSorted((a, b) => lead(b) - lead(a) || b.place - a.place)) {
+    const wanted = Math.min(LABEL_PX, 3 * PIN_PX + pin.worst.text.length * CHARACTER_PX);
+    const spots = [0, 1].flatMap((row) => spotsOf(pin.place, row, placed, wanted, pixels));
+    const [best] = spots.toSorted((a, b) => Math.round(b.right - b.left - (a.right - a.left)) || a.row - b.row);
+    placed.push(Object.assign(pin, best ?? { left: pin.place, right: pin.place, isCovered: true }));
+  }
+  return bursts.map(({ burst, worst, place, row, left, right, isCovered }) => {
     const title = burst
       .slice(0, 12)
       .map(({ at, text }) => `${time(at)} ${text}`)
@@ -127,21 +141,24 @@ function pins(changes, { x, pixels }) {
     const label = [h("span.label", worst.text), burst.length > 1 && ui.quiet(`+${burst.length - 1}`)];
     return h(
       ".pin",
-      { style: between(left, right) },
-      h("div", { title }, ui.mark(worst.level), (right - left) * pixels > 5 * PIN_PX && label),
+      {
+        class: [row && "upper", left < place && "flipped"].filter(Boolean).join(" "),
+        style: between(left / pixels, right / pixels),
+      },
+      !isCovered && h("div", { title }, ui.mark(worst.level), right > left && label),
     );
   });
 }
 
-function ticks({ start, end, x, pixels }) {
-  const step = TICKS_S.find((each) => (each / (end - start)) * pixels > 80) ?? (end - start) / 3;
-  const zone = new Date(end * 1000).getTimezoneOffset() * 60;
-  const labels = [];
-  for (let at = Math.ceil((start - zone) / step) * step + zone; x(at) < 0.98; at += step) {
-    const text = (at - zone) % 86400 && step < 86400 ? clock(at).slice(0, step < 60 ? 8 : 5) : day(at);
-    labels.push(h("span", { style: between(x(at)) }, text));
-  }
-  return labels;
+/** Where a pin's label can go in one row: after the pin, or before it. Without room, the pin keeps only its mark. */
+function spotsOf(place, row, placed, wanted, pixels) {
+  const others = placed.filter((other) => other.row === row);
+  if (others.some(({ left, right }) => left - PIN_PX < place && place < right + PIN_PX)) return [];
+  const after = Math.min(pixels + PIN_PX, ...others.filter(({ left }) => left > place).map(({ left }) => left));
+  const before = Math.max(-PIN_PX, ...others.filter(({ right }) => right < place).map(({ right }) => right));
+  const width = (room) => (room < 5 * PIN_PX ? 0 : Math.floor(Math.min(wanted, room - PIN_PX)));
+  const [ahead, behind] = [width(after - place), width(place - before)];
+  return [ahead >= behind ? { row, left: place, right: place + ahead } : { row, left: place - behind, right: place }];
 }
 
 function gestures({ start, end, step_s, x }) {

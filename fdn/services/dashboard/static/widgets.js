@@ -7,6 +7,8 @@ import { compare, millis, number, percent, time } from "./format.js";
 
 const LEVELS = { bad: "failing", warn: "warning", ok: "healthy", gone: "inactive", info: "change" };
 const NAMES_MAX = 6;
+const NARROW_MAX = 5;
+const LINE_MAX = 200;
 
 /** A level as a shape and a colour. */
 export const mark = (level) => h("span.mark", { class: level, role: "img", "aria-label": LEVELS[level] });
@@ -31,6 +33,17 @@ export const code = (text) => h("code", text);
 export const empty = (...text) => h("p.empty", text);
 export const button = (text, onclick) => h("button", { type: "button", onclick }, text);
 export const columns = (...cards) => h(".columns", cards);
+
+/** Code, of which a long text shows only its beginning until the reader opens it. */
+export function excerpt(text) {
+  const [first] = text.split("\n");
+  if (first.length === text.length && text.length <= LINE_MAX) return code(text);
+  const rest = text.slice(Math.min(first.length + 1, LINE_MAX));
+  return h("details.excerpt", h("summary", code(first.slice(0, LINE_MAX))), code(rest));
+}
+
+/** Say that a list is cut. */
+export const cut = (isCut, text) => isCut && h("p.note", text);
 
 /** The first few of many names. */
 export function several(names = [], show = nodeLink) {
@@ -106,8 +119,12 @@ export function table(id, rows, fields, { none = "None.", first = 50 } = {}) {
     h(
       "tr",
       { key: row.name },
-      fields.map(({ field, show, kind }) => h("td", { class: kind }, show(row[field], row))),
+      fields.map(({ title, field, show, kind }) =>
+        h("td", { class: kind, "data-label": field && kind.includes("figure") && title }, show(row[field], row)),
+      ),
     );
+  const narrow = fields.filter(({ kind }) => !kind.includes("wide")); // on a phone, long rows take several lines
+  const isStacked = narrow.length > NARROW_MAX || narrow.some(({ kind }) => kind.includes("prose"));
   const toggle = { href: changedUrl({ [`${id}.all`]: !all }) };
   return [
     h(
@@ -115,7 +132,7 @@ export function table(id, rows, fields, { none = "None.", first = 50 } = {}) {
       { key: id },
       h(
         "table",
-        { "aria-label": id },
+        { "aria-label": id, class: isStacked && "stacked" },
         h("thead", h("tr", fields.map(head))),
         h("tbody", (all ? rows : rows.slice(0, first)).map(line)),
       ),

@@ -168,7 +168,11 @@ class LedGroups:
 
         letters = [(host.name, sequence) for host in hosts for sequence in selected(host)]
         if verb == "dead.ls":
-            return {"total": len(letters), "letters": [self._row(*each) for each in letters[: query.limit]]}
+            total, end = len(letters), query.offset + query.limit
+            if query.newest:  # a group buries its events roughly in order, so the last ones of each group suffice
+                letters = [(host.name, sequence) for host in hosts for sequence in selected(host)[-end:]]
+                letters.sort(key=lambda each: (self._store.letter(*each).at, each[1]), reverse=True)
+            return {"total": total, "letters": [self._row(*each) for each in letters[query.offset : end]]}
         if not letters and (query.sequence or verb == "dead.show"):
             hint = "`fdn stream dead ls` lists the dead letters"
             raise NotFound(f"event {query.sequence} of stream {self._led.name} is not a dead letter", hint=hint)

@@ -121,3 +121,5 @@ class GroupQuery(msgspec.Struct):
     group: str = ""
     sequence: _Count = 0
     limit: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 100
+    newest: bool = False  # list the newest dead letters first
+    offset: _Count = 0  # dead letters to skip

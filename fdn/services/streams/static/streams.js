@@ -3,32 +3,44 @@
 import { action } from "./actions.js";
 import { change, changedUrl } from "./address.js";
 import { h } from "./dom.js";
-import { bytes, count, number } from "./format.js";
+import { bytes, count, number, seconds } from "./format.js";
+import { historyCard } from "./history.js";
+import { needsCard } from "./overview.js";
 import * as ui from "./widgets.js";
 
 const NO_LETTER = { group: null, sequence: null };
-const STREAMS = [
-  ui.column("Stream", "name", (name, row) => [
-    ui.mark(row.problem || row.dead ? "warn" : "ok"),
-    ui.link("stream", { name }, name),
-  ]),
+const LETTERS_MAX = 50; // of one page
+const BACKLOG = {
+  lag: { title: "Lag in events", show: number, top: 10 },
+  lag_s: { title: "Age of the oldest unfinished event", show: seconds },
+  dead: { title: "Dead letters", show: number, top: 2 },
+};
+
+const level = (listed, row) => listed ?? (row.problem || row.dead ? "warn" : "ok");
+const streamFields = (marks) => [
+  ui.column("Stream", "name", (name, row) => [ui.mark(level(marks?.[name], row)), ui.link("stream", { name }, name)]),
   ui.prose("Subjects", "subjects", (subjects, row) => [ui.code(subjects.join(" ")), " ", ui.quiet(row.problem)]),
-  ui.column("Leader", "leader", ui.nodeLink),
-  ui.column("Copies", "holders", (names) => ui.several(names)),
+  ui.column("Leader", "leader", ui.nodeLink, "wide"),
+  ui.column("Copies", "holders", (names) => ui.several(names), "wide"),
   ui.figure("Events", "events"),
-  ui.figure("Size", "bytes", bytes),
+  ui.column("Size", "bytes", bytes, "figure wide"),
   ui.figure("Worst lag", "lag"),
   ui.figure("Dead letters", "dead"),
 ];
-const GROUPS = [
-  ui.column("Group", "group", (name, row) => [ui.mark(row.problem || row.dead ? "warn" : "ok"), name]),
+const groupFields = (marks) => [
+  ui.column("Group", "group", (name, row) => [ui.mark(level(marks?.[`${row.stream}/${name}`], row)), name]),
   ui.prose("Pattern", "pattern", (pattern, row) => [ui.code(pattern), " ", ui.quiet(row.problem)]),
-  ui.column("Consumers", "consumers", (names) => ui.several(names)),
+  ui.column("Consumers", "consumers", (names) => ui.several(names), "wide"),
   ui.figure("Lag", "lag"),
-  ui.figure("Running", "running"),
-  ui.figure("Retrying", "retrying"),
-  ui.figure("Handled", "handled"),
+  ui.figure("Behind by", "lag_s", seconds),
+  ui.column("Running", "running", number, "figure wide"),
+  ui.column("Retrying", "retrying", number, "figure wide"),
+  ui.column("Handled", "handled", number, "figure wide"),
   ui.figure("Dead", "dead"),
+  ui.figure("Action", null, (_, { stream, group, dead }) => {
+    const [about, effect] = [`dead letters of ${group}`, `The group gets ${count(dead, "event")} again.`];
+    return dead > 0 && action("Retry all", "dead.retry_all", { stream, group }, { about, effect });
+  }),
 ];
 const LETTERS = [
   ui.moment(),
@@ -49,10 +61,10 @@ const LETTERS = [
   }),
 ];
 
-export function streamsPage({ after }) {
+export function streamsPage({ after }, overview) {
   const none = after ? "No stream follows." : ["No stream exists. ", ui.code("fdn stream create"), " makes one."];
   const draw = ({ streams, next }) => [
-    ui.table("streams", ui.rowsOf(streams), STREAMS, { none }),
+    ui.table("streams", ui.rowsOf(streams), streamFields(overview.marks?.stream), { none }),
     next && h("p.note", ui.link("streams", { after: next }, "Next streams")),
   ];
   return [
@@ -61,7 +73,11 @@ export function streamsPage({ after }) {
   ];
 }
 
-export function streamPage({ name, group, sequence }) {
+export function streamPage({ name, group, sequence, offset }, overview) {
+  const concerns = ({ kind, subject }) => /^(group_|stream_|dead_letters)/.test(kind) && subject.split("/")[0] === name;
+  const skipped = Math.max(0, Math.floor(offset) || 0);
+  const range = (total) => [1, LETTERS_MAX].map((each) => number(Math.min(total, skipped + each))).join(" to ");
+  const turn = (text, to) => h("a", { href: changedUrl({ offset: Math.max(0, to) }) }, text);
   const close = h("a", { href: changedUrl(NO_LETTER) }, "Close");
   const traceback = () =>
     ui.live("letter", { stream: name, group, sequence, once: true }, (letter) =>
@@ -69,7 +85,8 @@ export function streamPage({ name, group, sequence }) {
     );
   return [
     ui.heading(["Stream ", name]),
-    ui.live("stream", { name }, ({ info, groups, letters, total }) => [
+    needsCard(overview, concerns),
+    ui.live("stream", { name, offset: skipped }, ({ info, groups, letters, total }) => [
       info.problem && ui.problem({ message: info.problem }),
       ui.card(
         "Log",
@@ -82,12 +99,15 @@ export function streamPage({ name, group, sequence }) {
         }),
         info.subjects.map((subject) => ui.link("events", { subject }, subject)),
       ),
-      ui.card("Consumer groups", ui.table("groups", ui.rowsOf(groups), GROUPS)),
+      ui.card("Consumer groups", ui.table("groups", ui.rowsOf(groups), groupFields(overview.marks?.group))),
+      historyCard("Backlog", "group_history", { name }, BACKLOG),
       sequence && ui.card(`Traceback of event ${sequence}`, traceback(), close),
       ui.card(
         "Dead letters",
-        ui.table("letters", ui.rowsOf(letters, ui.newestFirst), LETTERS, { first: 20 }),
-        ui.quiet(count(total, "letter")),
+        ui.table("letters", ui.rowsOf(letters, ui.newestFirst), LETTERS, { first: total > LETTERS_MAX ? LETTERS_MAX : 20 }),
+        ui.quiet(total > LETTERS_MAX && `${range(total)} of `, count(total, "letter")),
+        skipped > 0 && turn("Newer", skipped - LETTERS_MAX),
+        total > skipped + LETTERS_MAX && turn("Older", skipped + LETTERS_MAX),
       ),
     ]),
   ];

@@ -19,7 +19,7 @@ const TRACES = [
   ui.column("Trace", "name", (id, row) => [ui.mark(row.error ? "bad" : "warn"), ui.traceLink(id)]),
   ui.column("Target", "target"),
   ui.prose("Kept because", "error", (error, row) => error || row.causes.join(", ")),
-  ui.column("Nodes", "nodes", (nodes) => ui.several(nodes)),
+  ui.column("Nodes", "nodes", (nodes) => ui.several(nodes), "wide"),
   ui.figure("Duration", "duration_ms", millis),
 ];
 const ERRORS = [
@@ -44,9 +44,10 @@ export const tracesPage = ({ target, only }) => [
   only !== "slow" &&
     ui.card(
       "Errors by line",
-      ui.live("errors", { target, ...period() }, ({ groups }) =>
+      ui.live("errors", { target, ...period() }, ({ groups, truncated }) => [
         ui.table("errors", groups, ERRORS, { first: 5, none: "No handler has failed." }),
-      ),
+        ui.cut(truncated, "Older groups are left out. Select a service to see them."),
+      ]),
     ),
   tracesCard({ target, only }, 50),
 ];
@@ -55,7 +56,10 @@ export const serviceCard = (name) => tracesCard({ target: name }, 5);
 
 function tracesCard(where, first) {
   const none = "None. A node keeps the trace of each call that fails or is unusually slow.";
-  const draw = ({ traces }) => ui.table("traces", ui.rowsOf(traces, ui.newestFirst), TRACES, { first, none });
+  const draw = ({ traces, truncated }) => [
+    ui.table("traces", ui.rowsOf(traces, ui.newestFirst), TRACES, { first, none }),
+    ui.cut(truncated, "Older traces are left out. Select a range or a service to see them."),
+  ];
   return ui.card("Kept traces", ui.live("traces", { ...where, ...period() }, draw));
 }
 
@@ -99,10 +103,10 @@ function waterfall({ spans, duration_ms }) {
       ui.column("Node", "node", ui.nodeLink),
       ui.prose("Time", "start_ms", bar),
       ui.figure("Total", "duration_ms", millis),
-      ui.figure("Transit", "transit_ms", millis),
-      ui.figure("Queued", "queued_ms", millis),
-      ui.figure("Working", "working_ms", millis),
-      ui.figure("Critical path", "critical_ms", millis),
+      ui.column("Transit", "transit_ms", millis, "figure wide"),
+      ui.column("Queued", "queued_ms", millis, "figure wide"),
+      ui.column("Working", "working_ms", millis, "figure wide"),
+      ui.column("Critical path", "critical_ms", millis, "figure wide"),
     ],
     { first: 200 },
   );

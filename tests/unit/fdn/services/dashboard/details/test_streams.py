@@ -23,3 +23,25 @@ async def test_dead_letters_are_shown_without_payload_and_dropped_one_by_one():
             await act(here, "dead.drop", sequence=0, **named)
         await act(here, "dead.drop", sequence=1, **named)
         assert [row["sequence"] for row in (await feed(here, "stream", name="orders"))["letters"].values()] == [2]
+
+
+@virtual
+async def test_the_newest_dead_letters_come_first_and_the_backlog_has_a_history():
+    async def sequences(**parameters):
+        return [
+            row["sequence"] for row in (await feed(here, "stream", name="orders", **parameters))["letters"].values()
+        ]
+
+    streams = {"orders": fdn.StreamSettings(subjects=["orders.>"])}
+    async with Cluster(1, app=shop_app.billing, streams=streams) as cluster:
+        here = cluster[0]
+        for _ in range(60):
+            await here.publish("orders.eu.created", {"order": 100})
+        await cluster.advance(30)
+        assert await sequences() + await sequences(offset="50") == list(range(60, 0, -1))
+        assert max((await feed(here, "group_history", name="orders"))["charts"]["dead"]["billing"].values()) == 60
+        with pytest.raises(fdn.BadRequest):
+            await act(here, "dead.retry_all", stream="orders", group="")
+        await act(here, "dead.retry_all", stream="orders", group="billing")
+        await cluster.advance(30)
+        assert {row["attempts"] for row in (await feed(here, "stream", name="orders"))["letters"].values()} == {4}
