@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[2]
 PROGRAM = """
 import asyncio, contextlib, fdn, hello
 from fdn.cli.root import COMMANDS, run
-from fdn.services.dashboard.details import browser_files
+from fdn.services.dashboard.pages import browser_files
 
 async def main():
     async with fdn.Node(hello.app, bind="tcp://127.0.0.1:0", data_dir="data") as first:

@@ -16,7 +16,7 @@ from fdn.context import scope_var
 from fdn.errors import BadRequest, ConfigError, Error, NotFound, Overloaded
 from fdn.runtime.pausing import pause
 from fdn.runtime.redaction import redacted, redacted_tree
-from fdn.services.dashboard.details import FEEDS
+from fdn.services.dashboard.pages import FEEDS
 from fdn.services.dashboard.sources import DashboardSource
 
 __all__ = ("FeedHub", "LiveFeed", "as_error", "merge_patch")

@@ -16,8 +16,8 @@ from aiohttp import web
 from fdn.errors import BadRequest, Denied, Error, NotFound, Overloaded
 from fdn.runtime.redaction import redacted
 from fdn.services.dashboard.admission import DashboardAdmission, DashboardUser, foreign_origin, is_cross_site
-from fdn.services.dashboard.details import ACTIONS, browser_files
 from fdn.services.dashboard.feeds import FeedHub, as_error, merge_patch
+from fdn.services.dashboard.pages import ACTIONS, browser_files
 from fdn.services.dashboard.sources import ClientSource, DashboardSource
 from fdn.services.http.listener import HttpListener, is_this_machine, status_of
 from fdn.services.http.ports import open_first_free

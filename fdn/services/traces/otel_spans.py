@@ -64,7 +64,7 @@ class OtelObserver(Observer):
         status, events = trace.Status(), []
         if error is not None:
             name = type(error).__qualname__
-            status = trace.Status(trace.StatusCode.ERROR, f"{name}: {message_of(error)}")
+            status = trace.Status(trace.StatusCode.ERROR, redacted(f"{name}: {message_of(error)}"))
             fields = {"type": name, "message": message_of(error), "stacktrace": traceback_text(error)}
             events.append(Event("exception", {f"exception.{key}": redacted(value) for key, value in fields.items()}))
         span = ReadableSpan(

@@ -54,7 +54,7 @@ with fdn.sync.Node(name="b") as node, fdn.sync.Client(node.endpoint, timeout=60)
             face.notes.set(5)
         except fdn.BadRequest as error:
             print(error.message)
-    from fdn.services.dashboard.details import FEEDS, browser_files
+    from fdn.services.dashboard.pages import FEEDS, browser_files
 
     async def ask(request, payload):
         return node.ask("b", request, payload)

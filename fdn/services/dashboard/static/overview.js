@@ -49,7 +49,7 @@ export function servicesCard({ services = {}, services_total }) {
       h("span.quiet.wide", row.reason),
     ]),
     ui.column("Version", "versions", (versions) => ui.several(versions, ui.tag), "wide"),
-    ui.figure("Instances", "up", (up, row) => `${number(up)} of ${number(row.instances)}`),
+    ui.column("Instances", "up", (up, row) => `${number(up)} of ${number(row.instances)}`, "figure wide"),
     ...ui.CALL_COLUMNS,
     ui.column("Traffic", null, (_, row) => sparkline(row.spark), "figure wide"),
   ];

@@ -7,7 +7,7 @@ import { compare, millis, number, percent, time } from "./format.js";
 
 const LEVELS = { bad: "failing", warn: "warning", ok: "healthy", gone: "inactive", info: "change" };
 const NAMES_MAX = 6;
-const NARROW_MAX = 5;
+const NARROW_MAX = 4;
 const LINE_MAX = 200;
 
 /** A level as a shape and a colour. */

@@ -73,7 +73,7 @@ async def test_what_does_not_fit_is_counted_and_told_and_passed_over(caplog: pyt
     deliver(ours, {"items": 3})
     assert (await payloads(ours, 1)) == [Order(3)]
     assert ours.failed == 1
-    assert "1 event(s) failed, the last of orders.eu: payload does not fit" in caplog.text
+    assert "1 event(s) failed, the last of orders.eu: BadRequest: payload does not fit" in caplog.text
 
 
 @virtual

@@ -30,11 +30,10 @@ async def test_failed_casts_are_logged_once_a_second_and_all_counted(caplog: pyt
         await second.cast("fails@n1", 1000)
         await second.cast("fails@n1", "no number")
         await until(lambda: first._dispatcher.stats().failed == 202)
-        lines = [record.getMessage() for record in caplog.records if "cast(s) failed" in record.getMessage()]
-        assert len(lines) == 2
-        assert lines[0].startswith("1 cast(s) failed, the last to fails: Traceback")
-        assert "ZeroDivisionError: number 0" in lines[0]
-        assert lines[1].startswith("200 cast(s) failed")
+        records = [record for record in caplog.records if "cast(s) failed" in record.getMessage()]
+        assert records[0].getMessage() == "1 cast(s) failed, the last to fails: ZeroDivisionError: number 0"
+        assert sum(record.failed for record in records) == 202
+        assert len(records) < 10  # a first line and a count for each kind
 
 
 @virtual

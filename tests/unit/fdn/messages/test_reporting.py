@@ -1,25 +1,55 @@
 import asyncio
-import logging
+import gc
+import weakref
 
 import pytest
 
-import fdn
-from fdn.messages.reporting import FailureLog
-from tests.unit.fdn.harness import virtual
+from fdn.testing import Cluster, virtual
+
+
+class Payload:
+    pass
+
+
+@pytest.mark.parametrize("verb", ["publish", "cast", "call"])
+@virtual
+async def test_each_kind_of_failure_is_logged_with_its_exception_and_a_flood_is_counted(caplog, verb):
+    def work(order: dict) -> float:
+        return order["total"] / order["items"]
+
+    async def send(*orders):
+        await asyncio.gather(*(getattr(node, verb)("work", order) for order in orders), return_exceptions=True)
+        await asyncio.sleep(0.1)
+
+    def logged():
+        return [(it.exc_info[0].__name__, it.failed, it.exc_info[2] is not None) for it in caplog.records]
+
+    async with Cluster(1) as cluster:
+        node = cluster[0]
+        node.serve("work", work)
+        await node.subscribe("work", work)
+        await send(*[{}] * 50, {"total": 5, "items": 0})
+        assert logged() == [("KeyError", 1, True), ("ZeroDivisionError", 1, True)]
+        await cluster.advance(1)
+        assert logged()[2:] == [("KeyError", 49, False)]
+        await send({}, {})
+        await node.stop()
+        assert logged()[3:] == [("KeyError", 2, False)]
 
 
 @virtual
-async def test_a_flood_is_one_line_a_second(caplog: pytest.LogCaptureFixture):
-    caplog.set_level(logging.ERROR)
-    log = FailureLog(asyncio.get_running_loop(), "%d failed, the last %s: %s")
-    for number in range(100):
-        log.report(f"s{number}", fdn.BadRequest("no", hint="yes"))
-    await asyncio.sleep(1)
-    try:
-        raise KeyError("here")
-    except KeyError as error:
-        log.report("s100", error)
-    first, second = (record.getMessage() for record in caplog.records)
-    assert first == "1 failed, the last s0: no; yes"
-    assert second.startswith("100 failed, the last s100: Traceback")
-    assert "KeyError: 'here'" in second
+async def test_neither_the_limiter_nor_the_log_ring_keeps_a_frame(monkeypatch):
+    def work() -> None:
+        payload = Payload()
+        payloads.append(weakref.ref(payload))
+        raise KeyError("rum")
+
+    monkeypatch.setattr("logging.root.handlers", [])  # pytest's handlers keep their records
+    payloads = []
+    async with Cluster(1) as cluster:
+        cluster[0].serve("work", work)
+        for _ in range(3):
+            await cluster[0].cast("work")
+        await asyncio.sleep(0.1)
+        gc.collect()
+        assert [each() for each in payloads] == [None] * 3

@@ -7,7 +7,7 @@ import aiohttp
 
 from fdn.errors import Unreachable
 from fdn.services.dashboard.admission import DashboardAdmission, DashboardUser
-from fdn.services.dashboard.details import ACTIONS, FEEDS
+from fdn.services.dashboard.pages import ACTIONS, FEEDS
 from fdn.services.dashboard.server import DashboardServer
 from fdn.settings.dashboard import DashboardSettings
 
