@@ -32,6 +32,7 @@ from fdn.lifespans import Lifespans
 from fdn.messages.interceptors import Interceptor
 from fdn.messages.observers import Observer, combined
 from fdn.messages.payloads import PLAIN
+from fdn.messages.reporting import flush_failure_logs
 from fdn.registry.check import Check, Looking, checks_of
 from fdn.registry.description import Description
 from fdn.runtime.address_watch import AddressWatch
@@ -552,6 +553,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
                     await close()
             except TimeoutError:
                 _log.error("node %s did not stop within stop_timeout_s=%g", self.name, self.settings.stop_timeout_s)
+        flush_failure_logs(self._loop)
         self._facts.close()
         self._directory.watches.close()
         if self._identity is not None:

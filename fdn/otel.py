@@ -12,30 +12,31 @@ import msgspec
 from opentelemetry import context, trace
 
 from fdn.context import Scope, nested, scope_var
+from fdn.tracing import NOT_SAMPLED
 
 __all__ = ("is_decided", "join_contexts", "span_context", "with_decision")
 
-# Flags of 0 do not say whether a sampler has seen the trace: fdn begins its own traces with 0.
-_DROPPED: Final = "fdn=drop"
 _TRACE_FIELDS: Final = ("trace_id", "span_id", "parent_id", "flags", "tracestate")
 _NO_SCOPE: Final = Scope()
 
 
 def is_decided(scope: Scope) -> bool:
     """Return whether a sampler has decided about the scope's trace."""
-    return bool(scope.flags & 1) or _DROPPED in scope.tracestate
+    return bool(scope.flags & 1) or NOT_SAMPLED in scope.tracestate
 
 
 def with_decision(scope: Scope, flags: int, state: str) -> Scope:
     """Return `scope` with a sampler's flags and trace state."""
-    if not flags & 1 and _DROPPED not in state:
-        state = ",".join([_DROPPED, *filter(str.strip, state.split(","))][:32])  # W3C Trace Context allows 32 members
+    if not flags & 1 and NOT_SAMPLED not in state:
+        state = ",".join(
+            [NOT_SAMPLED, *filter(str.strip, state.split(","))][:32]
+        )  # W3C Trace Context allows 32 members
     return msgspec.structs.replace(scope, flags=int(flags), tracestate=state)
 
 
 def span_context(scope: Scope, span_id: bytes, *, is_remote: bool = False) -> trace.SpanContext:
     """Describe one span of the scope's trace to OpenTelemetry."""
-    state = trace.TraceState.from_header([scope.tracestate.replace(_DROPPED, "").strip(",")])
+    state = trace.TraceState.from_header([scope.tracestate.replace(NOT_SAMPLED, "").strip(",")])
     ids = int.from_bytes(scope.trace_id), int.from_bytes(span_id)
     return trace.SpanContext(*ids, is_remote, trace.TraceFlags(scope.flags), state)
 

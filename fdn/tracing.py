@@ -17,7 +17,19 @@ from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
 from fdn.context import Scope, nested, new_span, new_trace, scope_var, unpack_tracestate
 from fdn.scope_blocks import ScopeBlock
 
-__all__ = ("Span", "carry", "carry_through_executors", "current_span", "parse_trace", "trace", "traceparent_of")
+__all__ = (
+    "NOT_SAMPLED",
+    "Span",
+    "carry",
+    "carry_through_executors",
+    "current_span",
+    "parse_trace",
+    "trace",
+    "traceparent_of",
+)
+
+# In `tracestate`. Flags of 0 do not say whether a sampler has seen the trace: fdn begins its own traces with 0.
+NOT_SAMPLED: Final = "fdn=drop"
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -60,10 +72,16 @@ def trace(traceparent: str | None = None, tracestate: str | None = None) -> Iter
 
     Args:
         traceparent: The W3C header of a span that becomes the parent. A missing or invalid header starts a new trace.
+            If its sampled flag is off, OpenTelemetry exports no span of the block.
         tracestate: The W3C header that came with `traceparent`.
     """
     outer = nested(scope_var.get())
-    joined = parse_trace(traceparent, tracestate) or Scope(new_trace(), new_span())
+    joined = parse_trace(traceparent, tracestate)
+    if joined is None:
+        joined = Scope(new_trace(), new_span())
+    elif not joined.flags & 1 and NOT_SAMPLED not in joined.tracestate:
+        marked = unpack_tracestate(f"{NOT_SAMPLED},{joined.tracestate}".rstrip(","))
+        joined = Scope(joined.trace_id, joined.span_id, flags=joined.flags, tracestate=marked or NOT_SAMPLED)
     inner = nested(outer, **{name: getattr(joined, name) for name in Span._fields})
     with ScopeBlock(scope_var, outer, inner):
         yield _span_of(joined)
@@ -160,7 +178,8 @@ def _run_for_future(function: Callable[..., T], *arguments: Any) -> T:
 
 
 def _span_of(scope: Scope) -> Span:
-    return Span(scope.trace_id.hex(), scope.span_id.hex(), scope.parent_id.hex(), scope.flags, scope.tracestate)
+    state = scope.tracestate.removeprefix(NOT_SAMPLED).lstrip(",")  # the flags tell the next service
+    return Span(scope.trace_id.hex(), scope.span_id.hex(), scope.parent_id.hex(), scope.flags, state)
 
 
 # The child of a fork finds the mark of the call's deadline in its memory.

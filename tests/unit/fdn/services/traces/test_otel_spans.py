@@ -8,6 +8,7 @@ from unittest import mock
 import pytest
 from opentelemetry.sdk.trace import TracerProvider, sampling
 
+import fdn
 from fdn.context import Scope, scope_var
 from fdn.errors import Unreachable
 from fdn.services.traces import otel_spans
@@ -111,3 +112,18 @@ def test_which_spans_are_exported(monkeypatch, activity, flags, sampler, error, 
     observer.end(context.run(observer.begin, activity, "a.b", None), "n2", error)
     spans = [call.args[0] for call in processor.on_end.call_args_list]
     assert [f"{span.kind.name} {span.status.status_code.name}" for span in spans] == wanted
+
+
+@pytest.mark.parametrize("flags", [0, 1])
+def test_an_upstream_decision_about_sampling_is_respected(monkeypatch, flags):
+    processor = mock.Mock()
+    provider = mock.Mock(TracerProvider, sampler=sampling.DEFAULT_ON, _active_span_processor=processor)
+    monkeypatch.setattr(otel_spans, "join_contexts", lambda: None)
+    monkeypatch.setattr(otel_spans.trace, "get_tracer_provider", lambda: provider)
+    observer = otel_spans.OtelObserver()
+    with fdn.trace(f"00-{'1' * 32}-{'2' * 16}-0{flags}", "a=b"):
+        observer.end(observer.begin("call.in", "stock", None), "n2", OSError("password=hunter2"))
+        assert fdn.current_span()[3:] == (flags, "a=b")
+    spans = [call.args[0] for call in processor.on_end.call_args_list]
+    assert len(spans) == flags
+    assert not any("hunter2" in f"{it.status.description} {dict(it.events[0].attributes)}" for it in spans)
