@@ -18,6 +18,7 @@ from fdn.events.handlers import key_function
 from fdn.handlers.injection import given, wants
 from fdn.handlers.services import Service
 from fdn.messages.payloads import signature_of
+from fdn.parts import PARTS, resolve
 
 __all__ = ("check_service", "check_subscription", "check_timer")
 
@@ -40,6 +41,9 @@ def check_subscription(wish: DeclaredSubscription) -> None:
     """Raise `ConfigError` if no node could run the subscription `wish`."""
     _check_runs(f"the handler of {wish.pattern}", wish.handler)
     options = {name: getattr(wish, name) for name in ("queue", "policy", "queue_max", "concurrency", "ordered_by")}
+    for part in PARTS:
+        if part.durable_options and wish.durability:
+            resolve(part.durable_options)(wish.pattern, wish.handler, **options, **wish.durability)
     for name in ("concurrency", "queue_max"):
         if options[name] is not None and options[name] < 1:
             raise ConfigError(f"{name}={options[name]}", hint="expected at least 1")

@@ -61,6 +61,7 @@ class PartOf(NamedTuple):
         settings: Keys of `Settings` that configure the part. A `module:Class` entry adds the section `name`.
         commands: Subcommands of `fdn`: name to module and one line of help.
         validate: A `module:function` that `fdn config validate` calls with `Settings`, if the section `name` is set.
+        durable_options: A `module:function` that checks the arguments of a durable `@app.subscribe` at the decorator.
         page: The module with the dashboard's `FEEDS` and `ACTIONS`. The browser's modules lie in `static/` beside it.
         readings: A `module:function` that turns the part's `stats()` into metric readings.
         requests: The part's `Requests`, or the names of untyped requests, each with its permission.
@@ -87,6 +88,7 @@ class PartOf(NamedTuple):
     settings: tuple[str, ...] = ()
     commands: Mapping[str, tuple[str, str]] = {}
     validate: str = ""
+    durable_options: str = ""
     page: str = ""
     readings: str = ""
     requests: Mapping[str, Permission] = {}
@@ -221,6 +223,7 @@ PARTS: Final = [
         "consumers",
         "fdn.services.streams.consumers.part:ConsumersPart",
         settings=("fdn.services.streams.consumers.settings:ConsumerSettings",),
+        durable_options="fdn.services.streams.consumers.options:durable_options",
         commands={
             "stream": (
                 "fdn.services.streams.commands.stream",

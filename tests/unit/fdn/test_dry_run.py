@@ -54,6 +54,7 @@ class NeedsArgument:
         (lambda app: app.subscribe("e")(generates), "never run"),
         (lambda app: app.subscribe("e", queue_max=0)(takes_two), "queue_max=0"),
         (lambda app: app.subscribe("e", ordered_by="c")(takes_two), "takes a, b"),
+        (lambda app: app.subscribe("e", since="now")(takes_two), "without durable="),
         (lambda app: app.every(5)(takes_two), "cannot supply; annotate it as fdn.Context or fdn.Node"),
         (lambda app: app.every(5)(generates), "never run"),
     ],
