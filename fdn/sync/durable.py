@@ -74,7 +74,7 @@ class BlockingDurableSubscription(Generic[T]):
 
     def wait_closed(self) -> None:
         """Wait until the subscription has ended. Raises `error` if it has stopped by itself."""
-        self._ended.result()
+        self._do(self._subscription.wait_closed)
         if self._subscription.error is not None:
             raise self._subscription.error
 
