@@ -6,6 +6,7 @@ through the log alone.
 """
 
 from fdn.consensus.claims.operations import (
+    UNSEEN,
     Claim,
     ClaimKind,
     ClaimRefused,
@@ -21,6 +22,7 @@ from fdn.consensus.claims.queue import ClaimQueue
 from fdn.consensus.claims.table import ClaimTable, OnLine
 
 __all__ = (
+    "UNSEEN",
     "Claim",
     "ClaimKind",
     "ClaimQueue",

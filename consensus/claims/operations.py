@@ -1,11 +1,27 @@
 """What can be asked of a line, and what a claim is."""
 
 import enum
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 import msgspec
 
-__all__ = ("Claim", "ClaimKind", "ClaimRefused", "Enter", "Item", "Leave", "LineOperation", "Push", "Resize", "Tell")
+__all__ = (
+    "UNSEEN",
+    "Claim",
+    "ClaimKind",
+    "ClaimRefused",
+    "Enter",
+    "Item",
+    "Leave",
+    "LineOperation",
+    "Push",
+    "Resize",
+    "Tell",
+)
+
+# The value of a claim that waits in a queue, until its worker confirms the item with `Tell`. If the claim ends first,
+# the delivery is no try. Members of 0.1.0 count it, so use the value only in a cluster whose upgrade is confirmed.
+UNSEEN: Final = b"fdn.unseen"
 
 
 def _name(name: str) -> str:

@@ -4,7 +4,7 @@ import bisect
 
 import msgspec
 
-from fdn.consensus.claims.operations import Claim, ClaimKind, Item
+from fdn.consensus.claims.operations import UNSEEN, Claim, ClaimKind, Item
 
 __all__ = ("ClaimQueue",)
 
@@ -58,14 +58,15 @@ class ClaimQueue(msgspec.Struct, array_like=True):
         for claims in (self.holders, self.waiting):
             claims[:] = [claim if each.number == claim.number else each for each in claims]
 
-    def remove(self, claim: Claim, *, done: bool = False) -> None:
+    def remove(self, claim: Claim, *, done: bool = False, unseen: bool = False) -> None:
         """It goes. An item that it holds and is not done with goes back to where it was in the queue."""
         if claim.token:
             self.holders.remove(claim)
         else:
             self.waiting.remove(claim)
         if claim.item is not None and not done:
-            bisect.insort(self.items, claim.item, key=_number)
+            attempt = claim.item.attempt - (unseen or claim.value == UNSEEN)
+            bisect.insort(self.items, msgspec.structs.replace(claim.item, attempt=attempt), key=_number)
 
     def admit(self, index: int) -> list[Claim]:
         """Let in whoever may; returns them as they are now.

@@ -6,6 +6,7 @@ from typing import Final
 import msgspec
 
 from fdn.consensus.claims.operations import (
+    UNSEEN,
     Claim,
     ClaimKind,
     ClaimRefused,
@@ -153,6 +154,8 @@ class ClaimTable:
         if not found.token and not wanted.waits:
             self._leave(wanted.kind, wanted.name, index, False, index)
             return None
+        if found.item is not None and found.value == UNSEEN:  # the answer carries the item to a worker that is awake
+            return self._tell(Tell(wanted.kind, wanted.name, index, b""), index)
         return found
 
     def _made(self, wanted: Enter, session: int) -> Claim | None:
@@ -194,10 +197,7 @@ class ClaimTable:
         claim = line.find(number) if line is not None else None
         if line is None or claim is None:
             return None
-        if unseen and claim.item is not None:
-            item = msgspec.structs.replace(claim.item, attempt=claim.item.attempt - 1)
-            line.replace(claim := msgspec.structs.replace(claim, item=item))
-        self._remove(line, claim, done=done)
+        self._remove(line, claim, done=done, unseen=unseen)
         self._disown(claim)
         self._admit(line, index, [number])
         return claim
@@ -255,8 +255,8 @@ class ClaimTable:
             self._lines[line.kind, line.name] = line
             self._bytes += _weight(line)
 
-    def _remove(self, line: ClaimQueue, claim: Claim, *, done: bool = False) -> None:
-        line.remove(claim, done=done)
+    def _remove(self, line: ClaimQueue, claim: Claim, *, done: bool = False, unseen: bool = False) -> None:
+        line.remove(claim, done=done, unseen=unseen)
         self._bytes -= _weight(claim)
         if claim.item is not None and not done:
             self._bytes += _weight(claim.item)

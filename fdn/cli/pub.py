@@ -69,10 +69,12 @@ def command(
         raise click.UsageError("--id names one event: leave it out with --items")
     payload = read_payload(body, fields, as_bytes)
     options: dict[str, Any] = {"headers": headers, "key": key, "priority": priority, "delivery": delivery}
+    if event_id is not None or durable:
+        options |= {"id": event_id, "durable": durable}
     published = duplicates = 0
     with connected(invocation) as client:
         for each in [payload] * count if items is None else items_of(items):
-            receipt = client.publish(subject, each, id=event_id, durable=durable, **options)
+            receipt = client.publish(subject, each, **options)
             published += 1
             duplicates += receipt is not None and bool(receipt.duplicate)
         client.flush()

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from fdn.client.signals import Signal
 from fdn.client.verbs import FOREVER, Steps, Verbs, node_timeout_s
-from fdn.coordination.failed_items import TRIES, describe_set_aside, failed_queue, valid_tries
+from fdn.coordination.failed_items import CONFIRMS_ITEMS, TRIES, describe_set_aside, failed_queue, valid_tries
 from fdn.coordination.lease import Lease, LeaseState
 from fdn.durations import TTL_S_MAX, to_seconds
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Denied, Error, NotFound, Unreachable
@@ -232,6 +232,8 @@ class ClaimSteps:
 
     def _wait_turn(self, timeout: float | None, gives_up_at: float, waits: bool) -> Steps[Any]:
         fields, self._claim = self._fields if waits else self._fields | {"waits": False}, 0
+        if confirms := self.kind == "queue" and not fields.get("party") and not fields.get("value"):
+            fields = fields | {"party": CONFIRMS_ITEMS}
         found = yield from self._ask("fdn.line.enter", timeout, **self._line, **fields, session=self._session)
         if found is None:
             return None
@@ -249,7 +251,7 @@ class ClaimSteps:
                 if not self._verbs.outlasts(error) or self.state is LeaseState.EXPIRED:
                     raise
                 yield from self._verbs.pause_watch(_PAUSE_S)
-            if found is None:
+            if found is None or (found["token"] and confirms and not (yield from self.tell(b""))):
                 raise Conflict(f"{self._line['kind']} {self._line['name']!r}: the session ended during the wait")
         return found
 

@@ -11,8 +11,9 @@ from typing import Any, Final
 
 import msgspec
 
-from fdn.consensus.claims import Claim, ClaimKind, Enter, Leave, LineOperation, Push, Resize, Tell
+from fdn.consensus.claims import UNSEEN, Claim, ClaimKind, Enter, Leave, LineOperation, Push, Resize, Tell
 from fdn.consensus.machine import Do, Failure, encode_command
+from fdn.coordination.failed_items import CONFIRMS_ITEMS
 from fdn.coordination.item_retries import ItemRetries
 from fdn.coordination.kv_requests import TIMEOUT_S, Seconds, bounded, bytes_of, read
 from fdn.coordination.messages import Answer, LineFor, LineIs, LineShown, QuestionKind, Until
@@ -141,6 +142,9 @@ class ClaimRequests:
         )
         if wanted.kind is not ClaimKind.QUEUE:
             return _claim(await self._do(operation, wanted))
+        if wanted.party == CONFIRMS_ITEMS:
+            value = UNSEEN if self._is_confirmed() and not operation.value else operation.value
+            operation = msgspec.structs.replace(operation, party="", value=value)
         if len(self._entering) >= _ENTERING_MAX:
             del self._entering[next(iter(self._entering))]
         number = self._entering[wanted.session] = self._loop.create_future()

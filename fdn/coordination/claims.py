@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, Self
 
 import msgspec
 
-from fdn.consensus.claims import Claim, ClaimKind, Enter, Leave, LineOperation, Tell
+from fdn.consensus.claims import UNSEEN, Claim, ClaimKind, Enter, Leave, LineOperation, Tell
 from fdn.consensus.machine import Guard
 from fdn.context import current_scope
 from fdn.coordination.failed_items import CHECK_S
@@ -397,6 +397,8 @@ class MemberClaimService:
         """The claim once it holds; None if it did not wait, or the lease has ended."""
         self._asked_ms = max(self._asked_ms + 1, int(time.time() * 1000))  # no two claims have the same
         wanted = msgspec.structs.replace(wanted, session=lease.session, asked_ms=self._asked_ms)
+        if wanted.kind is ClaimKind.QUEUE and wanted.waits and self._bridge.is_confirmed:
+            wanted = msgspec.structs.replace(wanted, value=UNSEEN)
         while True:
             entered = self._settle(wanted)
             try:
@@ -419,6 +421,8 @@ class MemberClaimService:
             self.takers.waiting[claim.number] = withdraw
         try:
             held = claim if claim.token else await self._wait_held(wanted, claim.number, lease, ends_at)
+            if is_queue and held is not None and held.value == UNSEEN:
+                held = await self.wait_answer(self._settle(Tell(wanted.kind, wanted.name, claim.number, b"")))
         except BaseException:
             withdraw()
             raise

@@ -8,7 +8,7 @@ from typing import Final
 
 from fdn.errors import BadRequest, Error
 
-__all__ = ("CHECK_S", "TRIES", "describe_set_aside", "failed_queue", "valid_tries")
+__all__ = ("CHECK_S", "CONFIRMS_ITEMS", "TRIES", "describe_set_aside", "failed_queue", "valid_tries")
 
 
 class _DefaultTries(int):
@@ -16,6 +16,7 @@ class _DefaultTries(int):
 
 
 TRIES: Final[int] = _DefaultTries(5)
+CONFIRMS_ITEMS: Final = "fdn.confirms"  # the `party` of a client that answers an awaited item with `fdn.line.tell`
 CHECK_S: Final = 5.0  # between two looks of a worker's node for a retry that is due
 
 

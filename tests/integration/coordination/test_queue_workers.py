@@ -1,6 +1,5 @@
 """Workers of the blocking faces and of `fdn queue run`, with real sockets and signals."""
 
-import contextlib
 import signal
 import subprocess
 import sys
@@ -44,22 +43,6 @@ def test_a_blocking_worker_finishes_each_item_and_ends_with_its_owner(node, is_c
             threading.Timer(0.2, may_finish.set).start()
     worker.join(30)
     assert (worker.is_alive(), seen, node.queue(name).look()) == (False, [b"first", b"last"], None)
-
-
-@pytest.mark.parametrize("fails", [False, True])
-@pytest.mark.parametrize("is_client", [False, True])
-def test_a_blocking_reader_that_ends_without_an_exception_has_handled_its_event(node, is_client, fails):
-    subject = f"payouts.{is_client}.{fails}"
-    with fdn.sync.Client(node.endpoint) as client:
-        events = (client if is_client else node).subscribe(subject, queue="bank")
-        node.publish(subject, 1, delivery="effectively_once", confirm=True)
-        with node.subscribe(subject, queue="bank") as other:
-            with contextlib.suppress(ValueError), events:
-                next(events)
-                if fails:
-                    raise ValueError
-            client.flush()
-            assert (other.next(30 if fails else 0.3) is not None) == fails
 
 
 def test_queue_run_follows_the_queue_and_finishes_its_item_after_sigterm(node):

@@ -1,6 +1,7 @@
 """Blocking nodes and clients report what they have handled, over real sockets."""
 
 import asyncio
+import contextlib
 import queue
 
 import pytest
@@ -31,15 +32,15 @@ def take(events, count):
     return sorted((event.payload, event.attempt) for event in (events.next(30) for _ in range(count)))
 
 
-@pytest.mark.parametrize("marks", [False, True])
-def test_a_closed_iterator_gives_back_what_it_has_not_handled(node, subscriber, marks):
-    with subscriber.subscribe("bill", queue="g") as events:
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_closed_iterator_gives_back_what_it_has_not_handled(node, subscriber, fails):
+    with contextlib.suppress(ValueError), subscriber.subscribe("bill", queue="g") as events:
         publish(node, 4)
         assert take(events, 2) == [(0, 1), (1, 1)]
         successor = node.subscribe("bill", queue="g")
-        if marks:
-            events.mark_handled()
-    assert take(successor, 3 - marks) == [(1, 2), (2, 2), (3, 2)][marks:]
+        if fails:
+            raise ValueError
+    assert take(successor, 2 + fails) == [(1, 2), (2, 2), (3, 2)][not fails :]
 
 
 def test_a_blocking_handler_is_retried(node, subscriber):

@@ -31,14 +31,14 @@ async def test_iteration_waits_through_idle_times_and_outages_and_ends_with_its_
                 seen.append((item.value, item.attempt))  # noqa: PERF401
 
         worker = asyncio.create_task(work())
-        await cluster.advance(30)
+        await cluster.advance(6)
         cluster.partition([0])
-        await cluster.advance(40)
+        await cluster.advance(22)
         cluster.heal()
-        await cluster.advance(10)
+        await cluster.advance(4)
         for value in "ab":
             await cluster[1].queue("jobs").put(value)
-        await cluster.advance(10)
+        await cluster.advance(4)
         await owner.close()
         await asyncio.wait_for(worker, 10)
         assert (seen, await cluster[1].queue("jobs").look()) == ([(b"a", 1), (b"b", 1)], None)
@@ -110,6 +110,29 @@ async def test_a_taker_that_stops_waiting_costs_no_try(is_client, passes):
         await cluster.advance(1)
         item = next((it for it in results if isinstance(it, fdn.Hold)), None) or await queue.try_acquire()
         assert item.attempt == 1
+
+
+@pytest.mark.parametrize("has_seen", [False, True])
+@faces
+@virtual
+async def test_a_dead_worker_costs_a_try_only_if_it_has_seen_the_item(is_client, has_seen):
+    async with Cluster(3) as cluster:
+        queue = cluster[0].queue("jobs", timeout=60)
+        await cluster[0].kv.put("ready", "")
+        await cluster.advance(5)
+        owner = cluster.client(2, reconnect=False) if is_client else cluster[2]
+        taker = asyncio.create_task(owner.queue("jobs", timeout=60).acquire())
+        await cluster.advance(1)
+        if has_seen:
+            await queue.put("a")
+            await taker
+        cluster.partition([2])
+        if not has_seen:
+            await queue.put("a")
+        assert (await queue.acquire()).attempt == 1 + has_seen
+        taker.cancel()
+        await asyncio.gather(taker, return_exceptions=True)
+        cluster.heal()
 
 
 @faces
