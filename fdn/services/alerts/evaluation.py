@@ -9,6 +9,7 @@ import msgspec
 
 from fdn.errors import Error
 from fdn.events.patterns.sentences import AmbiguousSentence
+from fdn.problems import Problem
 from fdn.runtime.loop_call import run_on
 from fdn.runtime.part import Part
 from fdn.services.alerts import outages
@@ -45,6 +46,7 @@ class AlertEvaluator:
         self._kernel = part.kernel
         self._settings = settings
         self.problems: dict[str, str] = {}
+        self.refused: list[Problem] = []  # for each stored rule that cannot run
         self._rules, patterns = load_rules(settings, self._on_ambiguous)
         self.patterns = [PatternAlerts(entry, pattern, settings) for entry, pattern in patterns]
         self._queries = asyncio.Semaphore(_QUERIES_MAX)
@@ -121,6 +123,10 @@ class AlertEvaluator:
         else:
             _log.error("the alert %s cannot fire: %s", name, error, extra={"alert": name})
             self.problems[name] = error.message
+            sentence, look = f"The alert {name} cannot fire", "fdn config validate"
+            self.refused.append(
+                Problem(kind="rule_refused", subject=name, sentence=sentence, reason=error.message, look=look)
+            )
 
     def _note(self, name: str, judgement: _Judgement, problem: str) -> None:
         self._judged[name] = judgement

@@ -5,12 +5,13 @@ The part runs on the control plane, so it works while user code blocks the user'
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
 import msgspec
 
 from fdn.errors import DeadlineExceeded, Unreachable
+from fdn.problems import Problem
 from fdn.runtime.part import Part
 from fdn.runtime.request_fields import read
 from fdn.runtime.view import View
@@ -61,6 +62,9 @@ class AlertsPart(Part):
     def on_ready(self) -> None:
         if self._notifier is not None:
             self._notifier.begin()
+
+    def problems(self) -> Iterable[Problem]:
+        return () if self._notifier is None else self._notifier.evaluator.refused
 
     def on_view(self, view: View) -> None:
         if self._notifier is not None:

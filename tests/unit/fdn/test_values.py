@@ -322,6 +322,7 @@ async def test_a_running_node_reports_each_name_that_matches_nothing(tmp_path, m
         await asyncio.sleep(30)
         notes = (await node.ask(node.name, "fdn.alerts.ls", {}))["problems"]
         unread = (await node.ask(node.name, "fdn.config.drift", {}))["unread"]
+        assert "rule_refused" in repr(await node.problems.ls())
     assert all(word in notes[name] for name, word in (("big", "800MiB"), ("wrong", "noed"), ("typo", "amuont")))
     assert [it["path"] for it in unread] == ["archiv"]
     assert "did you mean archive?" in caplog.text
