@@ -5,7 +5,17 @@
 
 import builtins
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Generator, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncIterable,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Generator,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from types import TracebackType
 from typing import Any, Generic, Literal, Self, TypedDict, Unpack, overload
 
@@ -14,13 +24,17 @@ from typing_extensions import TypeForm
 
 from fdn.assembly import TransportFactory
 from fdn.blobs.blobs import BlobSource
+from fdn.calls.retry import Retry
+from fdn.calls.stream_calls import Items
 from fdn.client.decoded import Decoded
+from fdn.client.inbox import ClientEvent
 from fdn.client.kv import ClientChange, ClientRow, ClientTxnResult
-from fdn.client.kv import T as T_
+from fdn.client.kv import T as T__
 from fdn.client.port import ClientPort
 from fdn.consensus.machine import Add, Compare, Delete, Get, Guard, KeyChange, KeyValue, Put, TxnResult
 from fdn.coordination.election import Leader
-from fdn.coordination.kv import Consistency, Guarding, T
+from fdn.coordination.kv import Consistency, Guarding
+from fdn.coordination.kv import T as T_
 from fdn.coordination.lease import LeaseState
 from fdn.coordination.messages import LineShown
 from fdn.coordination.quorum import QuorumRow
@@ -57,8 +71,10 @@ from fdn.services.streams.api import StreamAdmin, StreamInfo, _Changes
 from fdn.services.streams.consumers.event import DurableEvent
 from fdn.services.streams.consumers.moments import Moment
 from fdn.settings import Settings
+from fdn.settings.policy import Policy
+from fdn.sync import BlockingDurableSubscription, ClientStream, ClientSubscription
 from fdn.verbs.members import NodeStats
-from fdn.verbs.options import WhenFull
+from fdn.verbs.options import T, WhenFull
 
 class SettingOverrides(TypedDict, total=False):
     name: Any
@@ -175,6 +191,23 @@ class BlockingNodeVerbs:
         """Return a reusable barrier."""
     def blob(self, source: BlobSource) -> Blob:
         """Create a blob: a large object that other nodes fetch on demand."""
+    def call(
+        self,
+        target: str,
+        payload: Any = ...,
+        *,
+        returns: TypeForm[T] = ...,
+        timeout: Duration | None = ...,
+        retry: Retry | int | None = ...,
+        items: Items | None = ...,
+        key: Key | None = ...,
+        priority: int | None = ...,
+        when_full: WhenFull | None = ...,
+        match: str | None = ...,
+        policy: Policy | None = ...,
+        headers: Mapping[str, str] | None = ...,
+    ) -> T:
+        """Call a service on one of its instances, and return the result. Calls are load-balanced."""
     @overload
     def cast(self, target: str, payload: Any = ...) -> None:
         """Send a one-way message to one instance of a service. The default delivery is at most once."""
@@ -394,6 +427,8 @@ class BlockingClientVerbs:
     @property
     def eventual(self) -> BlockingEventual:
         """CRDT counters, sets and maps, which stay writable during a partition."""
+    def flush(self, timeout: Duration | None = ...) -> None:
+        """Wait until the node has received every event that this client has published."""
     def gate(self, name: str) -> BlockingGate:
         """Return a gate that blocks waiters while it is closed."""
     @property
@@ -414,6 +449,8 @@ class BlockingClientVerbs:
         timeout: Duration = ...,
     ) -> bytes:
         """Run `work` once in the cluster, and return its stored result. See `fdn.Node.once`."""
+    def ping(self, channel: str = ..., timeout: Duration | None = ...) -> float:
+        """Round trip to the node on one channel, in seconds."""
     @property
     def problems(self) -> BlockingProblemReader:
         """The list of problems that the overview, `fdn doctor` and the alerts show."""
@@ -456,9 +493,50 @@ class BlockingClientVerbs:
         """Return a cluster-wide semaphore for `async with`."""
     def sequence(self, name: str, *, block: int = ...) -> BlockingSequence:
         """Return a generator of unique numbers. It draws from `counter(name)`."""
+    def stream(
+        self,
+        target: str,
+        payload: Any = ...,
+        *,
+        items: Iterable[Any] | AsyncIterable[Any] | None = ...,
+        timeout: Duration | None = ...,
+        headers: Mapping[str, str] | None = ...,
+        key: str | bytes | None = ...,
+        priority: int = ...,
+        match: str | None = ...,
+        returns: TypeForm[Decoded] | None = ...,
+    ) -> ClientStream[Decoded]:
+        """Call a streaming handler, and iterate over its items: `async for item in client.stream(...)`."""
     @property
     def streams(self) -> BlockingStreamAdmin:
         """Manages the cluster's durable streams: `node.streams`. Changes need a majority of the consensus voters."""
+    @overload
+    def subscribe(
+        self,
+        pattern: str,
+        handler: Callable[[ClientEvent[Decoded]], Any] | None = ...,
+        *,
+        payload: TypeForm[Decoded] | None = ...,
+        queue: str = ...,
+        retries: int | None = ...,
+        timeout: Duration | None = ...,
+    ) -> ClientSubscription[Decoded]:
+        """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`."""
+    @overload
+    def subscribe(
+        self,
+        pattern: str,
+        handler: Callable[[DurableEvent[Decoded]], Any] | None = ...,
+        *,
+        payload: TypeForm[Decoded] | None = ...,
+        queue: str = ...,
+        retries: int | None = ...,
+        timeout: Duration | None = ...,
+        durable: str,
+        since: Moment | None = ...,
+        backoff: Duration | None = ...,
+    ) -> BlockingDurableSubscription[Decoded]:
+        """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`."""
 
 class BlockingBarrier:
     def acquire(self, *, timeout: Duration | None = ...) -> BlockingHold:
@@ -533,11 +611,11 @@ class BlockingKv:
         self,
         key: str,
         *,
-        returns: TypeForm[T],
+        returns: TypeForm[T_],
         consistency: Consistency = ...,
         max_age: Duration | None = ...,
         timeout: Duration | None = ...,
-    ) -> T | None:
+    ) -> T_ | None:
         """Return the row of `key`, or None."""
     def age(self, *, timeout: Duration | None = ...) -> float:
         """Return the maximum staleness of `local` reads on this node, in seconds; infinity if unknown."""
@@ -561,11 +639,11 @@ class BlockingKv:
         *,
         start: str = ...,
         limit: int = ...,
-        returns: TypeForm[T],
+        returns: TypeForm[T_],
         consistency: Consistency = ...,
         max_age: Duration | None = ...,
         timeout: Duration | None = ...,
-    ) -> dict[str, T]:
+    ) -> dict[str, T_]:
         """Return the rows whose keys begin with `prefix`, in code point order."""
     def put(
         self,
@@ -582,27 +660,27 @@ class BlockingKv:
     def update(
         self,
         key: str,
-        kind: TypeForm[T],
-        function: Callable[[T | None], T | Awaitable[T]],
+        kind: TypeForm[T_],
+        function: Callable[[T_ | None], T_ | Awaitable[T_]],
         *,
         default: None = ...,
         ttl: Duration | None = ...,
         guard: Guarding | None = ...,
         timeout: Duration | None = ...,
-    ) -> T:
+    ) -> T_:
         """Replace the value of `key` atomically with `function(value)`, and return the new value."""
     @overload
     def update(
         self,
         key: str,
-        kind: TypeForm[T],
-        function: Callable[[T], T | Awaitable[T]],
+        kind: TypeForm[T_],
+        function: Callable[[T_], T_ | Awaitable[T_]],
         *,
-        default: T,
+        default: T_,
         ttl: Duration | None = ...,
         guard: Guarding | None = ...,
         timeout: Duration | None = ...,
-    ) -> T:
+    ) -> T_:
         """Replace the value of `key` atomically with `function(value)`, and return the new value."""
     def delete(
         self, key: str, *, prefix: bool = ..., guard: Guarding | None = ..., timeout: Duration | None = ...
@@ -899,11 +977,11 @@ class BlockingClientKv:
         self,
         key: str,
         *,
-        returns: TypeForm[T_],
+        returns: TypeForm[T__],
         consistency: Consistency = ...,
         max_age: Duration | None = ...,
         timeout: Duration | None = ...,
-    ) -> T_ | None:
+    ) -> T__ | None:
         """Return the row of `key`, or None. See `fdn.Kv.get`."""
     def age(self, *, timeout: Duration | None = ...) -> float:
         """Return the maximum staleness of `local` reads at the connected node, in seconds; infinity if unknown."""
@@ -927,11 +1005,11 @@ class BlockingClientKv:
         *,
         start: str = ...,
         limit: int = ...,
-        returns: TypeForm[T_],
+        returns: TypeForm[T__],
         consistency: Consistency = ...,
         max_age: Duration | None = ...,
         timeout: Duration | None = ...,
-    ) -> dict[str, T_]:
+    ) -> dict[str, T__]:
         """Return a list of the rows whose keys begin with `prefix`. See `fdn.Kv.list`."""
     def put(
         self,
@@ -947,27 +1025,27 @@ class BlockingClientKv:
     def update(
         self,
         key: str,
-        kind: TypeForm[T_],
-        function: Callable[[T_ | None], T_ | Awaitable[T_]],
+        kind: TypeForm[T__],
+        function: Callable[[T__ | None], T__ | Awaitable[T__]],
         *,
         default: None = ...,
         ttl: Duration | None = ...,
         guard: Guarding | None = ...,
         timeout: Duration | None = ...,
-    ) -> T_:
+    ) -> T__:
         """Replace the value of `key` atomically with `function(value)`, and return it. See `fdn.Kv.update`."""
     @overload
     def update(
         self,
         key: str,
-        kind: TypeForm[T_],
-        function: Callable[[T_], T_ | Awaitable[T_]],
+        kind: TypeForm[T__],
+        function: Callable[[T__], T__ | Awaitable[T__]],
         *,
-        default: T_,
+        default: T__,
         ttl: Duration | None = ...,
         guard: Guarding | None = ...,
         timeout: Duration | None = ...,
-    ) -> T_:
+    ) -> T__:
         """Replace the value of `key` atomically with `function(value)`, and return it. See `fdn.Kv.update`."""
     def delete(
         self, key: str, *, prefix: bool = ..., guard: Guarding | None = ..., timeout: Duration | None = ...

@@ -1,29 +1,39 @@
-"""The coordination verbs of both clients: key-value store, locks, quorum registers and CRDTs."""
+"""The verbs that both clients share. Each client writes `call`, `cast` and `publish` itself, for speed."""
 
 import contextlib
 import functools
 import os
 import time
-from collections.abc import Awaitable, Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, overload
 
-from fdn.client.driver import Driver
+from fdn.client.decoded import Decoded
+from fdn.client.driver import Driver, converter
+from fdn.client.scopes import meta_of, remaining_s
 from fdn.client.verbs import node_timeout_s, resolved
 from fdn.durations import TTL_S_MAX, Duration, to_seconds
 from fdn.errors import Error
 from fdn.faces import add_handles
+from fdn.messages.rerun_pauses import subscription_retries
 from fdn.shared_verbs import SharedVerbs
 
 if TYPE_CHECKING:
+    from typing_extensions import TypeForm
+
     from fdn.calls.retry import Retry
     from fdn.client.claim_service import ClientClaimService
     from fdn.client.claims import ClaimSteps
     from fdn.client.held import ClientClaim  # noqa: F401  # a base class names it
+    from fdn.client.inbox import ClientEvent
     from fdn.client.kv import ClientKv
     from fdn.client.port import ClientPort
+    from fdn.client.streams import ClientStream, ClientSubscription
     from fdn.client.verbs import Steps
     from fdn.face_types import ClientHandles
     from fdn.runtime.view import Member
+    from fdn.services.streams.consumers.event import DurableEvent
+    from fdn.services.streams.consumers.moments import Moment
+    from fdn.services.streams.consumers.subscription import DurableSubscription
 else:
     ClientHandles = object
 
@@ -155,6 +165,136 @@ class AgreeingDriver(Driver, Generic[_Claim]):
 
 class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
     """The verbs of `fdn.Client` from which `fdn.sync.Client` derives its own."""
+
+    if TYPE_CHECKING:
+        _STREAM: Callable[..., ClientStream[Any]]
+        _SUBSCRIPTION: Callable[..., ClientSubscription[Any]]
+
+        def _subscribe_durably(self, pattern: str, handler: Any, **options: Any) -> Any: ...
+
+    def stream(
+        self,
+        target: str,
+        payload: Any = None,
+        *,
+        items: Iterable[Any] | AsyncIterable[Any] | None = None,
+        timeout: Duration | None = None,
+        headers: Mapping[str, str] | None = None,
+        key: str | bytes | None = None,
+        priority: int = 0,
+        match: str | None = None,
+        returns: "TypeForm[Decoded] | None" = None,
+    ) -> "ClientStream[Decoded]":
+        """Call a streaming handler, and iterate over its items: `async for item in client.stream(...)`.
+
+        Args:
+            target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
+            payload: The handler's argument: plain values, a dataclass, a `msgspec.Struct` or a pydantic model.
+            items: A request stream, which a task or thread sends while the reply is read.
+            timeout: The longest wait for each item. None uses the client's timeout.
+            headers: Baggage for the handler and for every message that the handler sends.
+            key: A partition key. Messages with one key reach one instance in order, while the set of instances is
+                stable.
+            priority: -4 to 4. Higher priorities leave the connected node first. The client itself sends in order.
+            match: Selects instances, such as `gpu & version>=1.2 & zone=eu`. `fdn.Registry.find` describes the syntax.
+            returns: The type of each item. None yields plain values.
+        """
+        opening = self._verbs.open(
+            target,
+            payload,
+            timeout=timeout,
+            headers=headers,
+            streams_reply=True,
+            streams_request=items is not None,
+            wishes=meta_of(key, priority, match),
+            whole=remaining_s(target),
+        )
+        return self._STREAM(self, opening, items, timeout, None if returns is None else converter(returns), target)
+
+    async def flush(self, timeout: Duration | None = None) -> None:
+        """Wait until the node has received every event that this client has published.
+
+        Raises:
+            Unreachable: The connection was lost since the last flush, so events may be missing.
+            Denied: The node has refused an event or cast since the last flush.
+        """
+        await resolved(self._do(self._verbs.flush(timeout)))
+
+    @overload
+    async def subscribe(
+        self,
+        pattern: str,
+        handler: Callable[["ClientEvent[Decoded]"], Any] | None = None,
+        *,
+        payload: "TypeForm[Decoded] | None" = None,
+        queue: str = "",
+        retries: int | None = None,
+        timeout: Duration | None = None,
+    ) -> "ClientSubscription[Decoded]": ...
+
+    @overload
+    async def subscribe(
+        self,
+        pattern: str,
+        handler: Callable[["DurableEvent[Decoded]"], Any] | None = None,
+        *,
+        payload: "TypeForm[Decoded] | None" = None,
+        queue: str = "",
+        retries: int | None = None,
+        timeout: Duration | None = None,
+        durable: str,
+        since: "Moment | None" = None,
+        backoff: Duration | None = None,
+    ) -> "DurableSubscription[Decoded]": ...
+
+    async def subscribe(
+        self,
+        pattern: str,
+        handler: Callable[[Any], Any] | None = None,
+        *,
+        payload: Any = None,
+        queue: str = "",
+        retries: int | None = None,
+        timeout: Duration | None = None,
+        durable: str = "",
+        since: "Moment | None" = None,
+        backoff: Duration | None = None,
+    ) -> "ClientSubscription | DurableSubscription[Any]":
+        """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`.
+
+        A slow reader loses the oldest events. The next event's `missed` counts them.
+
+        Args:
+            pattern: A subject. `*` matches one token, and a final `>` matches one or more tokens.
+            handler: A `def` or `async def` that receives each event in turn. Its exceptions are logged. On
+                `fdn.sync.Client`, it is a `def`, and runs on its own thread.
+            payload: The payload type for iteration. None yields plain values. Events of another type are logged and
+                dropped.
+            queue: A consumer group. Each event reaches one member of the group in the whole cluster.
+            retries: The number of reruns after the handler raises. The pauses double from 0.1 s to 5 s.
+                None is 0, or 5 with `durable`.
+            timeout: The time limit for the members' confirmations. None uses the node's `events.subscribe_timeout_s`; 0
+                does not wait.
+            durable: The name of a durable group on the streams that store `pattern`. See `fdn.Node.subscribe`.
+            since: Where a new durable group starts. None is the oldest stored event.
+            backoff: A durable subscription's first pause after a failure. None is 0.5 s.
+
+        Raises:
+            ConfigError: The pattern, the handler or an option is invalid.
+            Overloaded: The node has too many subscriptions, or their names exceed its record.
+        """
+        if durable or since is not None or backoff is not None:
+            options = {"queue": queue, "retries": retries, "durable": durable, "since": since, "backoff": backoff}
+            opening = self._subscribe_durably(pattern, handler, payload=payload, timeout=timeout, **options)
+            return cast("DurableSubscription[Any]", await resolved(opening))
+        retries = subscription_retries(retries, handler)
+        convert = None if payload is None else converter(payload)
+        inbox = await resolved(self._do(self._verbs.subscribe(pattern, queue, timeout)))
+        return self._SUBSCRIPTION(self, inbox, handler, retries, convert)
+
+    async def ping(self, channel: str = "data", timeout: Duration | None = None) -> float:
+        """Round trip to the node on one channel, in seconds."""
+        return float(await resolved(self._do(self._verbs.ping(channel, timeout))))
 
     @functools.cached_property
     def kv(self) -> "ClientKv":

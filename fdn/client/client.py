@@ -18,16 +18,15 @@ from collections.abc import (
     Iterable,
     Mapping,
 )
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from fdn.client.agreement import ClientVerbs
 from fdn.client.core import StartJob, Stop
 from fdn.client.decoded import UNTYPED, Decoded
 from fdn.client.driver import converter
 from fdn.client.environment import DEFAULT_CLUSTER, NO_KEY
-from fdn.client.inbox import ClientEvent
 from fdn.client.pending import Pending
-from fdn.client.scopes import handling, meta_of, remaining_s, replied, within_deadline
+from fdn.client.scopes import handling, meta_of, replied, within_deadline
 from fdn.client.serving import ClientJob
 from fdn.client.signals import Wait
 from fdn.client.streams import ClientService, ClientStream, ClientSubscription, end_task
@@ -35,7 +34,6 @@ from fdn.client.verbs import END, FOREVER, Steps
 from fdn.client.wires import Wires
 from fdn.durations import Duration
 from fdn.errors import ConfigError, Error, may_have_run, raised_by_handler
-from fdn.messages.rerun_pauses import subscription_retries
 
 if TYPE_CHECKING:
     import asyncio
@@ -47,9 +45,6 @@ if TYPE_CHECKING:
     from fdn.client.handlers import Handler
     from fdn.client.held import ClientClaim
     from fdn.messages.published import Published
-    from fdn.services.streams.consumers.event import DurableEvent
-    from fdn.services.streams.consumers.moments import Moment
-    from fdn.services.streams.consumers.subscription import DurableSubscription
 
 __all__ = ("Client", "ClientService")
 
@@ -85,6 +80,8 @@ class Client(ClientVerbs):
         cluster: The cluster's name.
         key_file: The path of the secret key, or empty.
     """
+
+    _STREAM, _SUBSCRIPTION = ClientStream, ClientSubscription
 
     def __init__(
         self,
@@ -234,45 +231,6 @@ class Client(ClientVerbs):
             await end_task(feed)
             self._forget(pending)
 
-    def stream(
-        self,
-        target: str,
-        payload: Any = None,
-        *,
-        items: Iterable[Any] | AsyncIterable[Any] | None = None,
-        timeout: Duration | None = None,
-        headers: Mapping[str, str] | None = None,
-        key: str | bytes | None = None,
-        priority: int = 0,
-        match: str | None = None,
-        returns: "TypeForm[Decoded] | None" = None,
-    ) -> "ClientStream[Decoded]":
-        """Call a streaming handler, and iterate over its items: `async for item in client.stream(...)`.
-
-        Args:
-            target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
-            payload: The handler's argument: plain values, a dataclass, a `msgspec.Struct` or a pydantic model.
-            items: A request stream, which a task sends while the reply is read.
-            timeout: The longest wait for each item. None uses the client's timeout.
-            headers: Baggage for the handler and for every message that the handler sends.
-            key: A partition key. Messages with one key reach one instance in order, while the set of instances is
-                stable.
-            priority: -4 to 4. Higher priorities leave the connected node first. The client itself sends in order.
-            match: Selects instances, such as `gpu & version>=1.2 & zone=eu`. `fdn.Registry.find` describes the syntax.
-            returns: The type of each item. None yields plain values.
-        """
-        opening = self._verbs.open(
-            target,
-            payload,
-            timeout=timeout,
-            headers=headers,
-            streams_reply=True,
-            streams_request=items is not None,
-            wishes=meta_of(key, priority, match),
-            whole=remaining_s(target),
-        )
-        return ClientStream(self, opening, items, timeout, None if returns is None else converter(returns), target)
-
     async def cast(
         self,
         target: str,
@@ -320,97 +278,6 @@ class Client(ClientVerbs):
         await self._do(self._verbs.publish(subject, payload, headers, wishes))
         return None
 
-    async def flush(self, timeout: Duration | None = None) -> None:
-        """Wait until the node has received every event that this client has published.
-
-        Raises:
-            Unreachable: The connection was lost since the last flush, so events may be missing.
-            Denied: The node has refused an event or cast since the last flush.
-        """
-        await self._do(self._verbs.flush(timeout))
-
-    @overload
-    async def subscribe(
-        self,
-        pattern: str,
-        handler: Callable[[ClientEvent[Decoded]], Any] | None = None,
-        *,
-        payload: "TypeForm[Decoded] | None" = None,
-        queue: str = "",
-        retries: int | None = None,
-        timeout: Duration | None = None,
-    ) -> "ClientSubscription[Decoded]": ...
-
-    @overload
-    async def subscribe(
-        self,
-        pattern: str,
-        handler: Callable[["DurableEvent[Decoded]"], Any] | None = None,
-        *,
-        payload: "TypeForm[Decoded] | None" = None,
-        queue: str = "",
-        retries: int | None = None,
-        timeout: Duration | None = None,
-        durable: str,
-        since: "Moment | None" = None,
-        backoff: Duration | None = None,
-    ) -> "DurableSubscription[Decoded]": ...
-
-    async def subscribe(
-        self,
-        pattern: str,
-        handler: Callable[[Any], Any] | None = None,
-        *,
-        payload: Any = None,
-        queue: str = "",
-        retries: int | None = None,
-        timeout: Duration | None = None,
-        durable: str = "",
-        since: "Moment | None" = None,
-        backoff: Duration | None = None,
-    ) -> "ClientSubscription | DurableSubscription[Any]":
-        """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`.
-
-        A slow reader loses the oldest events. The next event's `missed` counts them.
-
-        Args:
-            pattern: A subject. `*` matches one token, and a final `>` matches one or more tokens.
-            handler: A `def` or `async def` that receives each event in turn. Its exceptions are logged.
-            payload: The payload type for iteration. None yields plain values. Events of another type are logged and
-                dropped.
-            queue: A consumer group. Each event reaches one member of the group in the whole cluster.
-            retries: The number of reruns after the handler raises. The pauses double from 0.1 s to 5 s.
-                None is 0, or 5 with `durable`.
-            timeout: The time limit for the members' confirmations. None uses the node's `events.subscribe_timeout_s`; 0
-                does not wait.
-            durable: The name of a durable group on the streams that store `pattern`. See `fdn.Node.subscribe`.
-            since: Where a new durable group starts. None is the oldest stored event.
-            backoff: A durable subscription's first pause after a failure. None is 0.5 s.
-
-        Raises:
-            ConfigError: The pattern, the handler or an option is invalid.
-            Overloaded: The node has too many subscriptions, or their names exceed its record.
-        """
-        if durable or since is not None or backoff is not None:
-            from fdn.services.streams.consumers.clients import subscribe_durably
-
-            return await subscribe_durably(
-                self,
-                pattern,
-                handler,
-                payload=payload,
-                timeout=timeout,
-                queue=queue,
-                retries=retries,
-                durable=durable,
-                since=since,
-                backoff=backoff,
-            )
-        retries = subscription_retries(retries, handler)
-        convert = None if payload is None else converter(payload)
-        inbox = await self._do(self._verbs.subscribe(pattern, queue, timeout))
-        return ClientSubscription(self, inbox, handler, retries, convert)
-
     async def serve(
         self,
         name: str,
@@ -452,11 +319,12 @@ class Client(ClientVerbs):
         )
         return ClientService(self, service)
 
-    async def ping(self, channel: str = "data", timeout: Duration | None = None) -> float:
-        """Round trip to the node on one channel, in seconds."""
-        return await self._do(self._verbs.ping(channel, timeout))
-
     # -- the driver
+
+    def _subscribe_durably(self, pattern: str, handler: Any, **options: Any) -> Any:
+        from fdn.services.streams.consumers.clients import subscribe_durably
+
+        return subscribe_durably(self, pattern, handler, **options)
 
     def _held(self, steps: "ClaimSteps", timeout: Duration | None) -> "ClientClaim":
         from fdn.client.held import ClientClaim

@@ -180,14 +180,15 @@ def blocking_proxy(verb: "Callable[Concatenate[Any, Any, _Options], Any]") -> "_
 
 
 def _signature(function: Callable[..., Any]) -> Any:
-    """Return the last widest overload. A single signature with options ends with `**options`, as released."""
+    """Return the signature as the released blocking forms have it."""
     import inspect
     import typing
 
-    if overloads := typing.get_overloads(function):
-        return max(map(inspect.signature, reversed(overloads)), key=lambda each: len(each.parameters))
     parameters = [*inspect.signature(function).parameters.values()]
-    if parameters[-1].kind is inspect.Parameter.KEYWORD_ONLY:
+    overloads = typing.get_overloads(function)
+    if overloads and parameters[-1].kind is inspect.Parameter.VAR_KEYWORD:
+        return inspect.signature(overloads[-1])  # it spells the options out
+    if not overloads and parameters[-1].kind is inspect.Parameter.KEYWORD_ONLY:
         parameters.append(inspect.Parameter("options", inspect.Parameter.VAR_KEYWORD))
     return inspect.Signature(parameters)
 

@@ -12,23 +12,21 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from fdn.client.agreement import AgreeingDriver, ClientVerbs
 from fdn.client.core import StartJob, Stop
 from fdn.client.decoded import UNTYPED, Decoded
 from fdn.client.driver import converter
 from fdn.client.environment import DEFAULT_CLUSTER, NO_KEY
-from fdn.client.inbox import ClientEvent
 from fdn.client.pending import Pending, ReplyStream
-from fdn.client.scopes import handling, meta_of, remaining_s, replied, within_deadline
+from fdn.client.scopes import handling, meta_of, replied, within_deadline
 from fdn.client.serving import ClientJob
 from fdn.client.signals import Wait
 from fdn.client.verbs import END, FOREVER, Steps
 from fdn.client.wires import Wires
 from fdn.durations import Duration
 from fdn.errors import ConfigError, Error, may_have_run, raised_by_handler
-from fdn.messages.rerun_pauses import subscription_retries
 from fdn.sync.blocking import add_blocking_forms, at_once, blocking_proxy, run_at_once
 from fdn.sync.client_streams import ClientService, ClientStream, ClientSubscription
 from fdn.sync.waiter import Waiter
@@ -41,10 +39,7 @@ if TYPE_CHECKING:
     from fdn.client.claims import ClaimSteps
     from fdn.face_types import BlockingClientVerbs
     from fdn.messages.published import Published
-    from fdn.services.streams.consumers.event import DurableEvent
-    from fdn.services.streams.consumers.moments import Moment
     from fdn.sync.claims import ClientClaim
-    from fdn.sync.durable import BlockingDurableSubscription
 else:
     BlockingClientVerbs = object
 
@@ -85,6 +80,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
     """
 
     _BLOCKS = True
+    _STREAM, _SUBSCRIPTION = ClientStream, ClientSubscription
 
     def __init__(
         self,
@@ -120,13 +116,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         self.close()
 
     def connect(self) -> None:
-        """Connect to the first seed that answers. Every other method also connects on demand.
-
-        Raises:
-            Unreachable: No seed answered. The error gives the reason for each seed.
-            ConfigError: A seed belongs to another cluster, or an address is invalid.
-            VersionMismatch: The two sides share no protocol version.
-        """
+        """Blocking form of `fdn.Client.connect`. Every other method also connects on demand."""
         self._do(self._verbs.connect())
 
     def close(self) -> None:
@@ -163,29 +153,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         match: str | None = None,
         returns: "TypeForm[Decoded]" = UNTYPED,
     ) -> Decoded:
-        """Call a service anywhere in the cluster, and return the result.
-
-        Args:
-            target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
-            payload: The handler's argument: plain values, a dataclass, a `msgspec.Struct` or a pydantic model.
-            items: A request stream for the handler. A call with `items` is never retried.
-            timeout: The time limit for all attempts together. None uses the client's timeout.
-            headers: Baggage for the handler and for every message that the handler sends.
-            retry: Retries after transient errors, including a lost node. The handler may then run more than once.
-            channel: `data` for services. `coordination` sends an `fdn.*` request to the connected node, which answers
-                even while its user code is stuck.
-            key: A partition key. Messages with one key reach one instance in order, while the set of instances is
-                stable.
-            priority: -4 to 4. Higher priorities leave the connected node first. The client itself sends in order.
-            match: Selects instances, such as `gpu & version>=1.2 & zone=eu`. `fdn.Registry.find` describes the syntax.
-            returns: The type of the result. None returns plain values.
-
-        Raises:
-            Error: The handler or the cluster reported an error.
-            DeadlineExceeded: No reply came in time. The handler is cancelled.
-            Unreachable: The connection was lost. `facts["maybe_carried_out"]` is true if the call had been sent.
-            VersionMismatch: The connected node is too old for `match`.
-        """
+        """Blocking form of `fdn.Client.call`: call a service anywhere in the cluster, and return the result."""
         convert: Callable[[Any], Decoded] | None = None if returns is None else converter(returns)
         wishes = meta_of(key, priority, match)
         if channel == "data":
@@ -215,45 +183,6 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         finally:
             self._now(self._verbs.forget, pending)
 
-    def stream(
-        self,
-        target: str,
-        payload: Any = None,
-        *,
-        items: Iterable[Any] | None = None,
-        timeout: Duration | None = None,
-        headers: Mapping[str, str] | None = None,
-        key: str | bytes | None = None,
-        priority: int = 0,
-        match: str | None = None,
-        returns: "TypeForm[Decoded] | None" = None,
-    ) -> "ClientStream[Decoded]":
-        """Call a streaming handler, and iterate over its items: `for item in client.stream(...)`.
-
-        Args:
-            target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
-            payload: The handler's argument: plain values, a dataclass, a `msgspec.Struct` or a pydantic model.
-            items: A request stream, which a thread sends while the reply is read.
-            timeout: The longest wait for each item. None uses the client's timeout.
-            headers: Baggage for the handler and for every message that the handler sends.
-            key: A partition key. Messages with one key reach one instance in order, while the set of instances is
-                stable.
-            priority: -4 to 4. Higher priorities leave the connected node first. The client itself sends in order.
-            match: Selects instances, such as `gpu & version>=1.2 & zone=eu`. `fdn.Registry.find` describes the syntax.
-            returns: The type of each item. None yields plain values.
-        """
-        opening = self._verbs.open(
-            target,
-            payload,
-            timeout=timeout,
-            headers=headers,
-            streams_reply=True,
-            streams_request=items is not None,
-            wishes=meta_of(key, priority, match),
-            whole=remaining_s(target),
-        )
-        return ClientStream(self, opening, items, timeout, None if returns is None else converter(returns), target)
-
     def cast(
         self,
         target: str,
@@ -264,7 +193,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         priority: int = 0,
         match: str | None = None,
     ) -> None:
-        """Send a one-way message, at most once and in order. `call` describes the arguments."""
+        """Send a one-way message, at most once and in order. `fdn.Client.call` describes the arguments."""
         self._do(self._verbs.cast(target, payload, headers, meta_of(key, priority, match)))
 
     def publish(
@@ -279,118 +208,12 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         id: str | None = None,
         durable: bool = False,
     ) -> "Published | None":
-        """Publish an event to all subscribers of `subject`, in order. The default delivery is at most once.
-
-        With `delivery="at_least_once"` or `"effectively_once"`, the call waits until a node has accepted the event.
-        That node resends the event while it lives. After a lost connection, the client sends an unaccepted event to the
-        next node. `effectively_once` removes the duplicate. See docs/explanation/delivery.md.
-
-        If a durable stream has the subject, the call waits until a majority of its copies has the event on disk.
-        `id` stores the event once within the stream's `dedup_window`. `id` and `durable=True` demand a stream, and
-        the call then returns an `fdn.Published`, whose `duplicate` says whether the stream has dropped the event.
-
-        Raises:
-            BadRequest: An argument is invalid, or the payload cannot be encoded.
-            DeadlineExceeded: No node accepted the event in time.
-            NotFound: No stream stores the subject, although the call demands one or the client has known one.
-            Overloaded: With `delivery`, the node's resend buffer is full.
-        """
+        """Blocking form of `fdn.Client.publish`: publish an event to all subscribers of `subject`."""
         wishes = meta_of(key, priority)
         if delivery is not None or id is not None or durable:
             return self._do(self._verbs.publish_surely(subject, payload, headers, wishes, delivery, id, durable))
         self._do(self._verbs.publish(subject, payload, headers, wishes))
         return None
-
-    def flush(self, timeout: Duration | None = None) -> None:
-        """Wait until the node has received every event that this client has published.
-
-        Raises:
-            Unreachable: The connection was lost since the last flush, so events may be missing.
-            Denied: The node has refused an event or cast since the last flush.
-        """
-        self._do(self._verbs.flush(timeout))
-
-    @overload
-    def subscribe(
-        self,
-        pattern: str,
-        handler: Callable[[ClientEvent[Decoded]], Any] | None = None,
-        *,
-        payload: "TypeForm[Decoded] | None" = None,
-        queue: str = "",
-        retries: int | None = None,
-        timeout: Duration | None = None,
-    ) -> "ClientSubscription[Decoded]": ...
-
-    @overload
-    def subscribe(
-        self,
-        pattern: str,
-        handler: Callable[["DurableEvent[Decoded]"], Any] | None = None,
-        *,
-        payload: "TypeForm[Decoded] | None" = None,
-        queue: str = "",
-        retries: int | None = None,
-        timeout: Duration | None = None,
-        durable: str,
-        since: "Moment | None" = None,
-        backoff: Duration | None = None,
-    ) -> "BlockingDurableSubscription[Decoded]": ...
-
-    def subscribe(
-        self,
-        pattern: str,
-        handler: Callable[[Any], Any] | None = None,
-        *,
-        payload: Any = None,
-        queue: str = "",
-        retries: int | None = None,
-        timeout: Duration | None = None,
-        durable: str = "",
-        since: "Moment | None" = None,
-        backoff: Duration | None = None,
-    ) -> "ClientSubscription | BlockingDurableSubscription[Any]":
-        """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`.
-
-        A slow reader loses the oldest events. The next event's `missed` counts them.
-
-        Args:
-            pattern: A subject. `*` matches one token, and a final `>` matches one or more tokens.
-            handler: A function that receives each event in turn, on its own thread. Its exceptions are logged.
-            payload: The payload type for iteration. None yields plain values. Events of another type are logged and
-                dropped.
-            queue: A consumer group. Each event reaches one member of the group in the whole cluster.
-            retries: The number of reruns after the handler raises. The pauses double from 0.1 s to 5 s.
-                None is 0, or 5 with `durable`.
-            timeout: The time limit for the members' confirmations. None uses the node's `events.subscribe_timeout_s`; 0
-                does not wait.
-            durable: The name of a durable group on the streams that store `pattern`. See `fdn.Node.subscribe`.
-            since: Where a new durable group starts. None is the oldest stored event.
-            backoff: A durable subscription's first pause after a failure. None is 0.5 s.
-
-        Raises:
-            ConfigError: The pattern, the handler or an option is invalid.
-            Overloaded: The node has too many subscriptions, or their names exceed its record.
-        """
-        if durable or since is not None or backoff is not None:
-            from fdn.sync.durable import subscribe_client
-
-            return subscribe_client(
-                self,
-                pattern,
-                handler,
-                payload=payload,
-                timeout=timeout,
-                queue=queue,
-                retries=retries,
-                durable=durable,
-                since=since,
-                backoff=backoff,
-            )
-        retries = subscription_retries(retries, handler)
-        convert = None if payload is None else converter(payload)
-        inbox = self._do(self._verbs.subscribe(pattern, queue, timeout))
-        return ClientSubscription(self, inbox, handler, retries, convert)
 
     def serve(
         self,
@@ -401,20 +224,9 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         capabilities: Collection[str] = (),
         concurrency: int = 8,
     ) -> "ClientService":
-        """Serve one function to the whole cluster through the connected node.
+        """Blocking form of `fdn.Client.serve`. The handler is a function or generator, and runs on a thread.
 
-        Args:
-            name: `service.method`, or a plain name.
-            handler: A function or generator, which runs on the client's threads. A single parameter receives the
-                payload; several parameters receive a dict or list. Annotate a parameter as `fdn.ClientContext` for the
-                context, or as `Iterator` for a request stream.
-            version: The version of the service.
-            capabilities: Capabilities that callers can select with `match`.
-            concurrency: The maximum number of concurrent calls. Further calls wait.
-
-        Raises:
-            ConfigError: The handler or an option is invalid.
-            Conflict: This client already serves `name`.
+        Annotate a parameter as `Iterator` for a request stream.
         """
         from fdn.client.handlers import Handler
 
@@ -432,10 +244,6 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
             )
         )
         return ClientService(self, service)
-
-    def ping(self, channel: str = "data", timeout: Duration | None = None) -> float:
-        """Round trip to the node on one channel, in seconds."""
-        return self._do(self._verbs.ping(channel, timeout))
 
     @blocking_proxy
     def proxy(
@@ -457,6 +265,11 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         return at_once(verb(self, *arguments, **options))
 
     # -- the driver
+
+    def _subscribe_durably(self, pattern: str, handler: Any, **options: Any) -> Any:
+        from fdn.sync.durable import subscribe_client
+
+        return subscribe_client(self, pattern, handler, **options)
 
     def _held(self, steps: "ClaimSteps", timeout: Duration | None) -> "ClientClaim":
         from fdn.sync.claims import ClientClaim

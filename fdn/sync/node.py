@@ -18,8 +18,7 @@ from fdn import node as async_node
 from fdn.app import App
 from fdn.call_site import call_site
 from fdn.calls.retry import Retry
-from fdn.calls.streams import Stream
-from fdn.client.decoded import UNTYPED
+from fdn.client.verbs import resolved
 from fdn.durations import Duration
 from fdn.errors import Error
 from fdn.events.queue import Gap
@@ -150,40 +149,6 @@ class Node(BlockingNodeVerbs):
 
     # -- messaging
 
-    def call(
-        self,
-        target: str,
-        payload: Any = None,
-        *,
-        returns: "TypeForm[T]" = UNTYPED,
-        timeout: Duration | None = None,
-        retry: Retry | int | None = None,
-        items: Iterable[Any] | AsyncIterable[Any] | None = None,
-        key: Key | None = None,
-        priority: int | None = None,
-        when_full: WhenFull | None = None,
-        match: str | None = None,
-        policy: Policy | None = None,
-        headers: Mapping[str, str] | None = None,
-    ) -> T:
-        """Call `service.method` on one of the nodes that offer it. See `fdn.Node.call`."""
-        return self._do(
-            lambda: self._node.call(
-                target,
-                payload,
-                returns=returns,
-                timeout=timeout,
-                retry=retry,
-                items=self._items(items),
-                key=key,
-                priority=priority,
-                when_full=when_full,
-                headers=headers,
-                match=match,
-                policy=policy,
-            )
-        )
-
     def read_blob(self, blob: Blob, progress: Progress | None = None) -> memoryview:
         """Fetch a blob into memory. `progress` runs on the node's thread. See `fdn.Blob.read`."""
         return self._do(lambda: blob.read(progress))
@@ -209,22 +174,9 @@ class Node(BlockingNodeVerbs):
         headers: Mapping[str, str] | None = None,
     ) -> "NodeStream[T]":
         """Iterate over the streamed reply of a generator. See `fdn.Node.stream`."""
-
-        async def make() -> Stream[Any]:
-            return self._node.stream(
-                target,
-                payload,
-                items=self._items(items),
-                returns=returns,
-                timeout=timeout,
-                key=key,
-                priority=priority,
-                when_full=when_full,
-                headers=headers,
-                match=match,
-            )
-
-        return NodeStream(self, self._do(make))
+        options: dict[str, Any] = {"returns": returns, "timeout": timeout, "key": key, "priority": priority}
+        options |= {"items": self._items(items), "when_full": when_full, "match": match, "headers": headers}
+        return NodeStream(self, self._do(lambda: resolved(self._node.stream(target, payload, **options))))
 
     @blocking_proxy
     def proxy(self, protocol: Any, name: str, **options: Unpack[_ProxyOptions]) -> Any:
@@ -315,24 +267,11 @@ class Node(BlockingNodeVerbs):
 
         Plain functions run on `threads` threads, so they may block. Pass `threads=0` to run them on the node's loop.
         """
-
-        async def serve() -> None:
-            self._node.serve(
-                name,
-                target,
-                version=version,
-                capabilities=capabilities,
-                concurrency=concurrency,
-                mailbox_max=mailbox_max,
-                threads=threads,
-                retries=retries,
-                labels=labels,
-                weight=weight,
-                endpoint=endpoint,
-                checks=checks,
-            )
-
-        self._do(serve)
+        options: dict[str, Any] = {"version": version, "capabilities": capabilities, "concurrency": concurrency}
+        options |= {"mailbox_max": mailbox_max, "threads": threads, "retries": retries, "labels": labels}
+        call_blocking(
+            self._do, self._node.serve, name, target, weight=weight, endpoint=endpoint, checks=checks, **options
+        )
 
     def once(self, name: str, work: Callable[[], bytes | str], **options: Unpack[_OnceOptions]) -> bytes:
         """Blocking form of `fdn.Node.once`. `work` is a plain function, and runs on a worker thread."""
@@ -373,6 +312,8 @@ class Node(BlockingNodeVerbs):
             raise
 
     def _forward(self, name: str, verb: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        if "items" in options:
+            options["items"] = self._items(options["items"])
         if name in async_node.HANDLES:
             return at_once(verb(self, *arguments, **options))  # over this object's own port
         if name in _ANY_THREAD:
