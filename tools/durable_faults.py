@@ -18,7 +18,7 @@ from tools.durable_app import FROZEN
 __all__ = ("ENVIRONMENT", "StreamFaults")
 
 ENVIRONMENT: Final = {"FDN_STREAMING__REPAIR_AFTER_S": "3", "FDN_CONSUMERS__TIMEOUT_S": "4"}
-_STORE_APP: Final = "tools.durable_app:store"
+_APPS: Final = "tools.durable_app"
 _TRAFFIC_S: Final = 1.5  # between the steps of one fault
 _ALONE_S: Final = 3.0  # for which a damaged and a lagging copy run without the intact one
 _FROZEN_DISK_S: Final = 16.0  # longer than a failover may take
@@ -27,7 +27,7 @@ _MEND_S: Final = 120.0
 
 
 class StreamFaults:
-    """Three storing nodes, two subscribers and two publishers. Only the storing nodes have a `data_dir`.
+    """Three storing nodes, two subscribers and two publishers. The publishers have no `data_dir`.
 
     Attributes:
         flipped: The names of the files in which a bit was flipped.
@@ -36,18 +36,22 @@ class StreamFaults:
 
     def __init__(self, cluster: ProcessCluster, rng: random.Random) -> None:
         self._cluster = cluster
+        cluster.environment["FDN_CLUSTER"] = cluster.name
         self._rng = rng
         self._names = (f"store{number}" for number in itertools.count(1))
         self.flipped: set[str] = set()
         self.repairs = 0
-        self.stores = cluster.start(3, "--expect", "3", app=_STORE_APP, names=list(itertools.islice(self._names, 3)))
+        self.stores = cluster.start(
+            3, "--expect", "3", app=f"{_APPS}:store", names=list(itertools.islice(self._names, 3))
+        )
         with self.stores[0].client() as client:
             client.streams.create("orders", ["orders.>"], copies=3, dedup_window="10m")
             client.eventual.counter("soaks").add(1)  # creates copies.sqlite
-        self.subscribers, self.publishers = (
-            cluster.start(2, "--data-dir", "", app=f"tools.durable_app:{app}", names=(f"{name}1", f"{name}2"))
-            for app, name in (("subscriber", "billing"), ("publisher", "shop"))
+        (settings := cluster.folder / "subscriber.toml").write_text("[streaming]\nstores = false\n")
+        self.subscribers = cluster.start(
+            2, "--config", str(settings), app=f"{_APPS}:subscriber", names=("billing1", "billing2")
         )
+        self.publishers = cluster.start(2, "--data-dir", "", app=f"{_APPS}:publisher", names=("shop1", "shop2"))
 
     def lap(self) -> Iterator[tuple[str, Callable[[], None]]]:
         """Yield the kind and the action of each fault. Call `mend` after each action."""
@@ -65,7 +69,7 @@ class StreamFaults:
             yield "replace_machine", lambda node=node: self._replace(node)  # type: ignore[misc]
 
     def mend(self) -> None:
-        """Repair each damaged stream store, and wait until three copies have caught up and three voters run."""
+        """Repair each damaged stream store, and wait until three copies and their nodes' Raft logs have caught up."""
 
         def is_whole() -> bool:
             if (info := self._info()) is None:
@@ -78,7 +82,7 @@ class StreamFaults:
                         file.unlink()
                     node.start()
             is_fed = len(info.holders) == 3 and max(info.behind.values(), default=0) < 100
-            return not info.problem and is_fed and self._voters() == {node.id for node in self.stores}
+            return not info.problem and is_fed and self._log_holders() >= {node.id for node in self.stores}
 
         eventually("the stream and consensus have three working copies", is_whole, _MEND_S)
 
@@ -164,7 +168,7 @@ class StreamFaults:
         time.sleep(_TRAFFIC_S)  # until the node has verified its store
 
     def _replace(self, old: NodeProcess) -> None:
-        self.stores += self._cluster.start(1, app=_STORE_APP, names=[next(self._names)])
+        self.stores += self._cluster.start(1, app=f"{_APPS}:store", names=[next(self._names)])
         done = self._cluster.command("retire", old.name, "--yes", "--join", self.stores[-1].endpoint, timeout_s=_MEND_S)
         if done.returncode:
             raise AssertionError(f"fdn retire {old.name} has failed: {done.stderr}")
@@ -208,10 +212,10 @@ class StreamFaults:
                 it.kind == "store_damaged" and it.subject == f"streams@{node.name}" for it in client.problems.ls()
             )
 
-    def _voters(self) -> set[str]:
+    def _log_holders(self) -> set[str]:
         with contextlib.suppress(Error), self.stores[-1].client() as client:
             peers = client.call("fdn.raft.peers", channel="coordination")
-            return {it["node"] for it in peers if it["role"] in ("leader", "voter") and it["behind"] < 100}
+            return {it["node"] for it in peers if it["behind"] == 0}
         return set()
 
 

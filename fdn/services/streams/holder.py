@@ -215,7 +215,7 @@ class CopyHolder:
             theirs = await self._ask(row.name, "fingerprint", index)
             mine = await self.disk.run(self.disk.store.fingerprint, row.uid, index)
             is_current = self.copies.get(row.name) is copy and copy.row.epoch == row.epoch and not copy.leads
-            if theirs and mine and is_current:
+            if theirs and mine and is_current and not self.disk.problem:
                 size = 3 if theirs[2] and mine[2] else 2
                 if tuple(theirs[:size]) != mine[:size]:
                     copy.on_contradiction(index)

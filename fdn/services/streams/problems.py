@@ -93,13 +93,13 @@ def stream_problems(part: "StreamsPart") -> Iterator[Problem]:
     """Yield the problems of the streams that this node holds, cannot reach, or knows without a running copy."""
     me, health, left = part.kernel.identity.node, part.health, {"critical": _STREAMS_MAX, "warning": _STREAMS_MAX}
     for row in part.catalog.rows.values():
+        if health.fit.issuperset(row.copies) and len(row.copies) >= row.policy.copies and not part.watch.silent:
+            continue
         nodes = [node_of(it) for it in row.copies]
         is_mine = me in nodes or health.up.isdisjoint(row.copies) or not part.watch.silent.isdisjoint(nodes)
         if not row.uid or not is_mine or not (reason := shortfall(part, row)):
             continue
         stopped = outage(part, row)
-        if not stopped and all(it in health.fit for it in row.copies) and len(row.copies) >= row.policy.copies:
-            continue  # only an incident or a catch-up, which the store reports
         left[level := "critical" if stopped else "warning"] -= 1
         if left[level] < 0:
             continue

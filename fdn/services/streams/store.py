@@ -193,7 +193,7 @@ class StreamStore:
         if not log.base.index <= index <= last:
             return None
         header = self._batches.header(log, index)
-        return header.last, header.total_bytes, header.time if index > log.compacted else 0.0
+        return header.last, header.total_bytes, header.time if index > max(log.compacted, log.base.index) else 0.0
 
     def sweep(self, logs: Sequence[tuple[StreamRow, int]], wall: float) -> list[tuple[EventBatch, float]]:
         """Fold state changes and apply retention, for each log up to a committed index.
