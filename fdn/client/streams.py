@@ -81,7 +81,7 @@ class ClientStream(Generic[Decoded]):
         opening: Steps[Pending],
         items: Iterable[Any] | AsyncIterable[Any] | None,
         timeout: Duration | None,
-        convert: Callable[[Any], Any] | None = None,
+        convert: Callable[[Any], Decoded] | None = None,
         target: str = "",
     ) -> None:
         self.target = target
@@ -113,7 +113,8 @@ class ClientStream(Generic[Decoded]):
         if self._closed or stream is None:
             raise StopAsyncIteration
         if len(stream.reply) and self._convert is None:
-            return client._now(client._core.take_item, stream)
+            item: Decoded = client._now(client._core.take_item, stream)
+            return item
         try:
             item = await client._do(client._verbs.next_item(stream, self._timeout))
             if self._convert is not None and item is not END:

@@ -81,7 +81,7 @@ class ClientStream(Generic[Decoded]):
         opening: Steps[Pending],
         items: Iterable[Any] | None,
         timeout: Duration | None,
-        convert: Callable[[Any], Any] | None = None,
+        convert: Callable[[Any], Decoded] | None = None,
         target: str = "",
     ) -> None:
         self.target = target
@@ -111,7 +111,7 @@ class ClientStream(Generic[Decoded]):
         if self._closed or stream is None:
             raise StopIteration
         try:
-            item = self._client._do(self._client._verbs.next_item(stream, self._timeout))
+            item: Decoded = self._client._do(self._client._verbs.next_item(stream, self._timeout))
             if self._convert is not None and item is not END:
                 return self._convert(item)
         except BaseException:
