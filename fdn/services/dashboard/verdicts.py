@@ -21,7 +21,7 @@ _CAUSE_AFTER_S: Final = 10.0  # the start of a problem is known only to one samp
 _FIRST_START_S: Final = 60.0
 _THINGS: Final = {  # what the subject of a kind of problem names
     "group": ("group_behind", "group_without_consumer", "dead_letters"),
-    "stream": ("stream_copies", "stream_majority"),
+    "stream": ("stream_copies", "stream_majority", "stream_diverged", "stream_rolled_back"),
     "queue": ("queue_backlog", "queue_failed_items"),
     "lock": ("lock_held",),
 }
@@ -35,7 +35,7 @@ class ProblemMarks:
     def __init__(self, problems: Iterable[Problem]) -> None:
         self._worst: dict[tuple[str, str], Problem] = {}
         for problem in sorted(problems, key=lambda it: it.level != "critical"):
-            things = [(thing, problem.subject) for thing, kinds in _THINGS.items() if problem.kind in kinds]
+            things = [(thing, problem.subject.removesuffix(f"@{problem.node}")) for thing, kinds in _THINGS.items() if problem.kind in kinds]
             streams = [("stream", name.partition("/")[0]) for thing, name in things if thing == "group"]
             for key in (("node", problem.node), ("service", problem.service), *things, *streams):
                 self._worst.setdefault(key, problem)
