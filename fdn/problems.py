@@ -71,7 +71,7 @@ class ProblemList(msgspec.Struct, frozen=True):
     Attributes:
         problems: The worst first. Each problem is followed by the problems that it explains.
         omitted: The number of further problems, which the list has no room for.
-        missing: The members whose own problems are unknown, each with a reason as in `fdn.MissingAnswer`.
+        missing: The members whose own problems are unknown, each with `late` or a reason of `fdn.MissingAnswer`.
         collected_at: When the members last answered, in seconds since 1970; 0 before their first answer.
     """
 

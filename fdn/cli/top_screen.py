@@ -137,6 +137,8 @@ def _needs(overview: Mapping[str, Any], width: int) -> list[_Line]:
         for text in (need["reason"], *(f"also: {it}" for it in need.get("below", ())), f"look: {need['look']}"):
             more += wrapped(text, "    ")
         lines += [[(text, "")] for text in more]
+    if (omitted := overview.get("needs_total", 0) - len(overview["needs"])) > 0:
+        lines.append([(f"  {omitted} more problems: fdn problems", "")])
     return lines if overview["needs"] else [*lines, [("  Nothing.", "")]]
 
 

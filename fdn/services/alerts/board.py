@@ -31,6 +31,7 @@ _TIMEOUT_S: Final = 2.0
 _INTERVAL_S: Final = 1.0
 _MEMBERS_PER_S: Final = 100
 _STALE_S: Final = 3.0  # beyond the interval, after which a reader waits for the next round
+_FORGET_S: Final = 15.0  # beyond the interval, after which evidence no longer speaks for the present
 _WITNESSES: Final = 5
 _JUST_LOST_S: Final = 45.0  # for which calls that were sent to a dead member still fail
 _ELECTION_S: Final = 1.5  # for which a missing leader is no problem yet
@@ -64,6 +65,7 @@ class ProblemBoard:
         self._since: dict[str, float] = {}
         self._judged_at = -math.inf
         self._collected_at = 0.0
+        self._is_first = True
         self.vitals: dict[str, Vitals] = {}
         self.missing: dict[str, str] = {}
 
@@ -78,8 +80,7 @@ class ProblemBoard:
         found, is_open = self._list()
         if is_open and ends_at - self._now() > _ELECTION_S + _INTERVAL_S:  # a second look dates what the first found
             await asyncio.sleep(_ELECTION_S)
-            self._ended_at["vitals"] = -math.inf
-            await self._refresh(ends_at, evaluates=evaluates)
+            await self._refresh(ends_at, evaluates=evaluates, again=True)
             found, _ = self._list()
         return ProblemList(found[:_PROBLEMS_MAX], len(found[_PROBLEMS_MAX:]), self.missing, self._collected_at)
 
@@ -116,15 +117,18 @@ class ProblemBoard:
                 with contextlib.suppress(msgspec.ValidationError):
                     vitals[name] = msgspec.convert(answer, Vitals)
             reported = [replace(it, sources=(name,)) for name, each in vitals.items() for it in each.problems]
+            vitals = {name: each for name, each in vitals.items() if not each.is_late}
             return vitals, merged([*symptoms(vitals, self._settings, kernel.wall(), just_lost), *reported])
 
         self.vitals, self._reported = await self._compute(judge)
-        self._silent = {name: why.detail for name, why in asked.missing.items() if why.reason == "silent"}
+        silent = {name: why.detail for name, why in asked.missing.items() if why.reason == "silent"}
+        self._silent = {name: silent[name] for name in silent if name in self.missing}  # a first answer needs imports
         absent = {
             name: "dead" if it.status == "dead" else "silent" for name, it in members.items() if it.status != "left"
         }
-        absent |= dict.fromkeys(asked.answers, "failed") | {name: why.reason for name, why in asked.missing.items()}
+        absent |= dict.fromkeys(asked.answers, "late") | {name: why.reason for name, why in asked.missing.items()}
         self.missing = {name: why for name, why in absent.items() if name not in self.vitals and why != "left"}
+        self._is_first = not self._collected_at
         self._collected_at, self._ended_at["vitals"] = kernel.wall(), self._now()
 
     def judge(self, services: Mapping[str, Sequence[str]], alerting: Mapping[str, str], gone_s: float) -> list[Problem]:
@@ -161,13 +165,18 @@ class ProblemBoard:
         settle_s = {"consensus:majority": _ELECTION_S, "consensus:margin": 0.0 if has_dead else _RESTART_S}
         shown = [each for each in found if now - each.since >= settle_s.get(each.id, -math.inf)]
         is_electing = any(each.id == "consensus:majority" and each not in shown for each in found)
-        return listed(shown, standing), is_electing or any(each.is_cold for each in self.vitals.values())
+        is_early = any(each.is_cold for each in self.vitals.values()) or (
+            self._is_first and "late" in self.missing.values()
+        )
+        return listed(shown, standing), is_electing or is_early
 
-    async def _refresh(self, ends_at: float, *, evaluates: bool) -> None:
+    async def _refresh(self, ends_at: float, *, evaluates: bool, again: bool = False) -> None:
         interval_s = max(_INTERVAL_S, len(self._kernel.control.last_view.members) / _MEMBERS_PER_S)
+        if self._now() - self._ended_at["vitals"] > interval_s + _FORGET_S and self._collected_at:
+            self.vitals, self._reported, self._silent, self.missing, self._collected_at = {}, [], {}, {}, 0.0
         late = []
         for name in ("alerts", "vitals"):
-            age_s = self._now() - self._ended_at[name]
+            age_s = math.inf if again else self._now() - self._ended_at[name]
             if age_s >= interval_s and (name not in self._rounds or self._rounds[name].done()):
                 services = self._standing.services or self._services or self.recalled_services()
                 work = self._read_alerts(evaluates=evaluates) if name == "alerts" else self.read_vitals(list(services))

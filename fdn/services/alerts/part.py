@@ -85,7 +85,7 @@ class AlertsPart(Part):
     async def answer(self, name: str, payload: Any) -> Any:
         kernel, verb, asked = self.kernel, name.rpartition(".")[2], read(payload, _Asked)
         if verb == "vitals":
-            return await self._reporter.report(asked.services, as_witness=kernel.identity.node in asked.witnesses)
+            return await self._reporter.report(asked.services, asked.witnesses)
         if verb == "problems":
             query, board = ListProblems.from_payload(payload), await self._load_board()
             if self._is_closed:

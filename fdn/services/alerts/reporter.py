@@ -12,6 +12,7 @@ from fdn.errors import Error
 from fdn.metrics.query import MetricSeries, MetricsQuery
 from fdn.problems import Problem
 from fdn.runtime.loop_call import run_on
+from fdn.runtime.redaction import redacted
 from fdn.services.alerts.recurrences import MEMORY_S, DroppedEvents, crash_loops, leader_changes, loop_stalls
 from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.trends import BURN_WINDOWS_S, GAP_MAX_S
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
 __all__ = ("VitalsReporter",)
 
 _PATIENCE_S: Final = 0.25  # for the user's loop; afterwards its parts report their last known problems
+_SAMPLE_S: Final = 1.5  # afterwards the problems go alone, so that a disk which hangs is reported
+_REASON_MAX: Final = 1000
 _REUSE_S: Final = 0.5
 _BATCH_MIN_S: Final = 5.0
 _STEP_S: Final = 10.0
@@ -52,19 +55,17 @@ class VitalsReporter:
         self._sampling: asyncio.Task[Vitals] | None = None
         self._services: frozenset[str] = frozenset()
 
-    async def report(self, services: frozenset[str], *, as_witness: bool) -> Vitals:
+    async def report(self, services: frozenset[str], witnesses: frozenset[str]) -> Vitals:
         """Return this member's vitals. A witness adds what it has recorded about the other members."""
         kernel, last = self._kernel, self._sampling
         is_old = kernel.loop.time() - self._tracker.sampled_at >= min(_REUSE_S, self._settings.interval_s / 2)
         if last is None or (last.done() and (is_old or not services <= self._services)):
             self._services = services  # a disk that hangs holds one thread at most
             last = self._sampling = asyncio.create_task(self._sample(services, is_first=last is None))
-        vitals = await asyncio.shield(last)
-        me, now = kernel.identity.name, kernel.wall()
-        entries = kernel.journal.recent(("member", "deployment", "leader"), now - MEMORY_S)
-        repeats = [*crash_loops(me, entries, len(kernel.control.last_view.offers), now), *leader_changes(entries, now)]
-        found = vitals.problems + [each for each in repeats if as_witness or each.node == me]
-        return msgspec.structs.replace(vitals, problems=self._bounded(found))
+        # An earlier release names no witnesses, and would take vitals without figures for good figures.
+        late = asyncio.wait([last], timeout=_SAMPLE_S if witnesses else None)
+        _, found = await asyncio.gather(late, self._read_problems(as_witness=kernel.identity.node in witnesses))
+        return msgspec.structs.replace(last.result() if last.done() else Vitals(is_late=True), problems=found)
 
     def close(self) -> None:
         """End the sample under way."""
@@ -73,8 +74,6 @@ class VitalsReporter:
 
     async def _sample(self, services: frozenset[str], *, is_first: bool) -> Vitals:
         kernel = self._kernel
-        with contextlib.suppress(TimeoutError, RuntimeError):  # the loop is blocked, or has ended
-            self._of_data_plane = await run_on(kernel.loop, self._read_data_plane, _PATIENCE_S)
         has_gap = is_first or kernel.loop.time() - self._tracker.sampled_at > GAP_MAX_S
         history = await self._read_history() if has_gap else []
 
@@ -84,9 +83,25 @@ class VitalsReporter:
             return self._tracker.sample(kernel.loop.time(), meters, resources, services, callees, history)
 
         vitals: Vitals = await self._compute(sample)
-        stalls = loop_stalls(kernel.identity.name, kernel.control.stalls, kernel.host.loop.time())
-        vitals.problems = [*self._of_data_plane, *await kernel.problems("control"), *stalls]
         return vitals
+
+    async def _read_problems(self, *, as_witness: bool) -> list[Problem]:
+        kernel = self._kernel
+        with contextlib.suppress(TimeoutError, RuntimeError):  # the loop is blocked, or has ended
+            self._of_data_plane = await run_on(kernel.loop, self._read_data_plane, _PATIENCE_S)
+        me, now = kernel.identity.name, kernel.wall()
+        entries = kernel.journal.recent(("member", "deployment", "leader"), now - MEMORY_S)
+        repeats = [*crash_loops(me, entries, len(kernel.control.last_view.offers), now), *leader_changes(entries, now)]
+        found = [
+            *self._of_data_plane,
+            *await kernel.problems("control"),
+            *loop_stalls(me, kernel.control.stalls, kernel.host.loop.time()),
+            *(each for each in repeats if as_witness or each.node == me),
+        ]
+        return [
+            msgspec.structs.replace(it, sentence=redacted(it.sentence), reason=redacted(it.reason)[:_REASON_MAX])
+            for it in self._bounded(found)
+        ]
 
     async def _read_data_plane(self) -> list[Problem]:
         kernel, dropped = self._kernel, collections.Counter[str]()

@@ -115,6 +115,7 @@ class Vitals(msgspec.Struct, omit_defaults=True):
         subjects: Subjects whose handlers have recently failed.
         problems: What the member's parts and its own records report.
         is_cold: Whether the member has just begun to sample, and so cannot date its errors yet.
+        is_late: Whether the sample has not ended in time. Only `problems` is then valid.
     """
 
     errors: list[ServiceErrors] = []
@@ -126,6 +127,7 @@ class Vitals(msgspec.Struct, omit_defaults=True):
     subjects: list[ServiceErrors] = []
     problems: list[Problem] = []
     is_cold: bool = False
+    is_late: bool = False
 
 
 class _Method:

@@ -349,6 +349,7 @@ class OverviewCollector:
             "services_total": len(services),
             "nodes": nodes,
             "needs": needs_of(problems),
+            "needs_total": sum(not (each.silenced or each.under) for each in problems) + problems.omitted,
             "marks": marks.others(),
             "moved": most_moved(before.narrowed(query.node), shown, query.service) if before else None,
             "range_incomplete": selected.incomplete if selected else {},

@@ -35,7 +35,11 @@ class ProblemMarks:
     def __init__(self, problems: Iterable[Problem]) -> None:
         self._worst: dict[tuple[str, str], Problem] = {}
         for problem in sorted(problems, key=lambda it: it.level != "critical"):
-            things = [(thing, problem.subject.removesuffix(f"@{problem.node}")) for thing, kinds in _THINGS.items() if problem.kind in kinds]
+            things = [
+                (thing, problem.subject.removesuffix(f"@{problem.node}"))
+                for thing, kinds in _THINGS.items()
+                if problem.kind in kinds
+            ]
             streams = [("stream", name.partition("/")[0]) for thing, name in things if thing == "group"]
             for key in (("node", problem.node), ("service", problem.service), *things, *streams):
                 self._worst.setdefault(key, problem)
@@ -135,6 +139,9 @@ def status_of(found: ProblemList, nodes: _Rows, services: _Rows, changes: Sequen
             return {"level": "warn", "sentence": f"Silenced alerts cover {counted(len(found), 'fault')}."}
         if not found.collected_at:
             return {"level": "ok", "sentence": "The nodes are being asked for their figures."}
+        if unheard := [name for name, why in found.missing.items() if why in ("silent", "late")]:
+            who = unheard[0] if len(unheard) == 1 else f"{unheard[0]} and {counted(len(unheard) - 1, 'more node')}"
+            return {"level": "ok", "sentence": f"No problem is known; the report of {who} is outstanding."}
         well_nodes, well_services = (sum(row["level"] == "ok" for row in rows.values()) for rows in (nodes, services))
         counts = f"{counted(well_nodes, 'node')}, {counted(well_services, 'service')}"
         return {"level": "ok", "sentence": f"All is well: {counts}."}

@@ -133,7 +133,8 @@ async def test_background_work_that_stands_still_is_listed_until_it_moves(tmp_pa
                 await node.queue("invoices").put("x")
                 await node.queue("scans.failed").put("x")
                 await cluster.advance(1)
-                found = await ids(node)
+                if number % 4 == 0:
+                    found = await ids(node)
             assert sorted(found) == [
                 "dead_letters:orders/mail",
                 "events_dropped:orders.placed@n1",
