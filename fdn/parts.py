@@ -254,18 +254,11 @@ PARTS: Final = [
             )
         },
         page="fdn.services.config.page",
-        requests={
-            **_each("fdn.config", "get explain status history diff drift suggest", Permission("admin", "config.read")),
-            **_each("fdn.config", "set rollback promote keep fix learn", Permission("admin", "config.set")),
-            **_each("fdn.config", "override drop", Permission("admin", "config.override")),
-            "fdn.config.reveal": Permission("admin", "secrets.{path}"),
-            "fdn.config.member": Permission("admin", "secrets.>"),
-        },
+        requests=Requests("fdn.config.", "fdn.services.config.requests"),
         handle={"config": "fdn.services.config.clients:config"},
         record_bytes_max=28,
         rows="config",
         stores=("config.*",),
-        audited=tuple(_each("fdn.config", "reveal set rollback promote keep fix learn override drop", ADMIN)),
         follows_members=True,
     ),
     PartOf(

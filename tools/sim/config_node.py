@@ -16,8 +16,9 @@ from fdn.services.config.comparison import Samples
 from fdn.services.config.layers import local_layers
 from fdn.services.config.model import EventualEdit
 from fdn.services.config.releases import Releaser
-from fdn.services.config.replica import ConfigReplica, MemberQuestion
+from fdn.services.config.replica import ConfigReplica
 from fdn.services.config.reports import ConfigReports
+from fdn.services.config.requests import MemberQuestion
 from fdn.services.config.rollout import RolloutJudge
 from fdn.services.config.settings import ConfigSettings
 from fdn.services.config.tree import ConfigTree, SavedTree

@@ -8,13 +8,27 @@ from typing import Any, Final
 
 from fdn.durations import to_seconds
 from fdn.errors import BadRequest, Conflict
-from fdn.services.dashboard.details.queries import Parameters, SystemAsk, given
+from fdn.port import plain
+from fdn.services.config.requests import (
+    ConfigDrift,
+    ConfigHistory,
+    ConfigStatus,
+    ConfigWrite,
+    DropConfig,
+    ExplainConfig,
+    FixConfig,
+    GetConfig,
+    KeepConfig,
+    PromoteConfig,
+    RollbackConfig,
+    SetConfig,
+)
+from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed, given
 from fdn.units import parse_share
 
 __all__ = ("ACTIONS", "FEEDS")
 
-VERBS: Final = ("set", "rollback", "promote", "keep", "drop", "fix")
-
+_CHANGES: Final = (SetConfig, RollbackConfig, PromoteConfig, KeepConfig, DropConfig, FixConfig)
 _VALUES: Final = ("value", "before", "after", "running", "expected", "ours", "theirs", "kept")
 _DRIFT_ROWS_MAX: Final = 200
 
@@ -22,7 +36,7 @@ _DRIFT_ROWS_MAX: Final = 200
 async def config(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The values under `path` as `node` runs them, the release on trial, and the overrides."""
     status, found = await asyncio.gather(
-        ask("fdn.config.status", {}), ask("fdn.config.get", given(parameters, "path", "node"))
+        ask_typed(ask, ConfigStatus()), ask_typed(ask, GetConfig(**given(parameters, "path", "node")))
     )
     return {
         "release": found["release"],
@@ -34,22 +48,22 @@ async def config(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
 
 async def releases(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The newest releases."""
-    return {"releases": _as_text(await ask("fdn.config.history", {}))}
+    return {"releases": _as_text(plain(await ask_typed(ask, ConfigHistory())))}
 
 
 async def drift(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The values that differ from the desired ones, and the paths that no program reads."""
-    report = await ask("fdn.config.drift", {})
+    report = await ask_typed(ask, ConfigDrift())
     rows = {kind: _as_text(report[kind][:_DRIFT_ROWS_MAX]) for kind in ("drift", "unread")}
     return rows | {"missing": dict.fromkeys(report["silent"], "silent")}
 
 
-async def change(verb: str, ask: SystemAsk, fields: Mapping[str, Any]) -> None:
-    """Send one of `VERBS`. With `trial`, that release must still be on trial."""
+async def change(kind: type[ConfigWrite], ask: SystemAsk, fields: Mapping[str, Any]) -> None:
+    """Send a change. With `trial`, that release must still be on trial."""
     request = {"author": fields["actor"], **given(fields, "why", "path", "node", "base", "release")}
-    if verb == "set":
+    if kind is SetConfig:
         # The dialog of a secret opens empty, so an untouched dialog must not erase the secret.
-        if fields["value"] == "" and (await ask("fdn.config.explain", given(fields, "path")))["secret"]:
+        if fields["value"] == "" and (await ask_typed(ask, ExplainConfig(**given(fields, "path"))))["secret"]:
             raise BadRequest("the new secret is empty", hint="enter it, or remove it with `fdn config unset`")
         request["values"] = {request.pop("path"): fields["value"]}
     if "first" in fields:
@@ -59,11 +73,11 @@ async def change(verb: str, ask: SystemAsk, fields: Mapping[str, Any]) -> None:
             raise BadRequest(f"{fields['first']!r} is not a share of the nodes", hint="write 20% or 0.2") from None
         request["watch_s"] = to_seconds("watch", fields["watch"])
     if "trial" in fields:
-        status = await ask("fdn.config.status", {})
+        status = await ask_typed(ask, ConfigStatus())
         if (status["trial"] or {}).get("release") != fields["trial"]:
             raise Conflict(f"the trial of release {fields['trial']} has ended", hint="look at the releases")
         request["release"] = status["release"]
-    await ask(f"fdn.config.{verb}", request)
+    await ask_typed(ask, kind(**request))
 
 
 def _as_text(data: Any, field: str = "") -> Any:
@@ -76,4 +90,4 @@ def _as_text(data: Any, field: str = "") -> Any:
 
 
 FEEDS: Final = {"config": config, "releases": releases, "drift": drift}
-ACTIONS: Final = {f"config.{verb}": functools.partial(change, verb) for verb in VERBS}
+ACTIONS: Final = {kind.NAME.removeprefix("fdn."): functools.partial(change, kind) for kind in _CHANGES}

@@ -15,18 +15,20 @@ from fdn.errors import BadRequest
 from fdn.keys.sealed import ROWS, masked
 from fdn.parts import PartOf
 from fdn.problems import Problem
+from fdn.port import Request, plain
 from fdn.runtime.control_requests import asking
 from fdn.runtime.hand_over import PendingMove, StopSafety, heirs, no_heir
 from fdn.runtime.part import Part
 from fdn.runtime.pausing import pause
-from fdn.runtime.request_fields import TIMEOUT_MAX_S, read
+from fdn.runtime.request_fields import TIMEOUT_MAX_S
 from fdn.runtime.view import Member, View
+from fdn.services.config import requests
 from fdn.services.config.comparison import CallSample, Samples
 from fdn.services.config.holder import ConfigHolder
 from fdn.services.config.releases import Releaser
-from fdn.services.config.replica import ConfigReplica, MemberQuestion
+from fdn.services.config.replica import ConfigReplica
 from fdn.services.config.reports import ConfigReports
-from fdn.services.config.requests import ConfigQuery, ConfigWrite
+from fdn.services.config.requests import ConfigQuery, ConfigWrite, MemberQuestion
 from fdn.services.config.rollout import RolloutJudge
 from fdn.transports.offload import offload
 
@@ -36,7 +38,6 @@ if TYPE_CHECKING:
 __all__ = ("ConfigPart",)
 
 _log = logging.getLogger(__name__)
-_MEMBER: Final = "fdn.config.member"
 _COMPARED: Final = ("call.in", "call.out", "cast.in", "event.in")
 _GOSSIP_S: Final = 0.1  # every node's new record goes to every node, so it waits until the release has spread
 _RESTART_S: Final = 5.0
@@ -57,10 +58,24 @@ class ConfigPart(Part):
         releaser = Releaser(replica)
         self._reports = reports = ConfigReports(replica, releaser)
         self._judge = RolloutJudge(replica, releaser, reports)
-        reads = (reports.get, reports.explain, reports.reveal, reports.status, reports.history, reports.diff)
-        writes = (releaser.set, releaser.rollback, releaser.promote, releaser.override, releaser.keep, releaser.drop)
-        self._reads: dict[str, Any] = {it.__name__: it for it in (*reads, reports.drift, self._judge.suggest)}
-        self._writes: dict[str, Any] = {it.__name__: it for it in (*writes, reports.fix, self._judge.learn)}
+        self._answers: dict[type[Request], Callable[[Any], Awaitable[Any]]] = {
+            requests.GetConfig: reports.get,
+            requests.ExplainConfig: reports.explain,
+            requests.RevealConfig: reports.reveal,
+            requests.ConfigStatus: reports.status,
+            requests.ConfigHistory: reports.history,
+            requests.DiffConfig: reports.diff,
+            requests.ConfigDrift: reports.drift,
+            requests.FixConfig: reports.fix,
+            requests.SuggestConfig: self._judge.suggest,
+            requests.LearnConfig: self._judge.learn,
+            requests.SetConfig: releaser.set,
+            requests.RollbackConfig: releaser.rollback,
+            requests.PromoteConfig: releaser.promote,
+            requests.OverrideConfig: releaser.override,
+            requests.KeepConfig: releaser.keep,
+            requests.DropConfig: releaser.drop,
+        }
         self._members: dict[str, Member] = {}
         self._records: dict[str, bytes] = {}
         self._waiting: dict[asyncio.Future[None], Callable[[], object]] = {}
@@ -130,28 +145,29 @@ class ConfigPart(Part):
         self._records = {name: records.get(it.node, b"") for name, it in self._members.items() if not it.me}
         self.wake()
 
-    async def answer(self, name: str, payload: Any) -> Any:
-        verb = name.rpartition(".")[2]
-        if name == _MEMBER:
-            question = read(payload, MemberQuestion)
-            names = {it.partition(".")[0] for it in [*question.values, *question.unset] or [question.path]}
-            needs_types = question.op in ("check", "describe", "drift") and names - self._holder.tree.sections.keys()
-            if needs_types and self._holder.adopt(names):
-                self.refresh()
-            return await self._replica.answer(question)
-        asked = read(payload, ConfigWrite if verb in self._writes else ConfigQuery)
-        asked.timeout_s = min(asked.timeout_s, TIMEOUT_MAX_S)
-        if verb in self._writes:
-            asked.author = self._author(asked.author)
+    async def respond(self, request: Request, timeout_s: float | None) -> Any:
+        if isinstance(request, MemberQuestion):
+            return await self._answer_member(request)
+        assert isinstance(request, ConfigQuery | ConfigWrite)
+        request.timeout_s = min(request.timeout_s, TIMEOUT_MAX_S)
+        if isinstance(request, ConfigWrite):
+            request.author = self._author(request.author)
         try:
-            result = await (self._writes | self._reads)[verb](asked)
+            result = await self._answers[type(request)](request)
         except RecursionError:
             raise BadRequest("a value is nested too deeply") from None
-        if verb in self._writes:
+        if isinstance(request, ConfigWrite):
             result = self._reports.guarded_row(result)
-        if verb == "get" and not result["release"] and self.kernel.events.gate.is_cut_off:
+        if isinstance(request, requests.GetConfig) and not result["release"] and self.kernel.events.gate.is_cut_off:
             result["cut_off"] = True
-        return result if verb == "reveal" else masked(msgspec.to_builtins(result))
+        return result if isinstance(request, requests.RevealConfig) else masked(msgspec.to_builtins(result))
+
+    async def _answer_member(self, question: MemberQuestion) -> Any:
+        names = {it.partition(".")[0] for it in [*question.values, *question.unset] or [question.path]}
+        needs_types = question.op in ("check", "describe", "drift") and names - self._holder.tree.sections.keys()
+        if needs_types and self._holder.adopt(names):
+            self.refresh()
+        return await self._replica.answer(question)
 
     # -- called by the node
 
@@ -213,10 +229,10 @@ class ConfigPart(Part):
     async def ask(
         self, question: Any, members: Collection[str] | None, timeout_s: float
     ) -> tuple[Mapping[str, Any], Mapping[str, str]]:
-        asked = await self.ask_all(_MEMBER, question, members=members, timeout_s=timeout_s)
+        asked = await self.ask_all(question.NAME, question, members=members, timeout_s=timeout_s)
         answers, me = dict(asked.answers), self._replica.name
         if me in asked.missing and question.op in ("check", "describe"):  # a stalled process still knows its own types
-            answers[me] = await self.kernel.control.requests.answer_here(_MEMBER, msgspec.structs.asdict(question))
+            answers[me] = plain(await self._answer_member(question))
         return answers, {name: why.reason for name, why in asked.missing.items() if name not in answers}
 
     def gossip(self, record: bytes) -> None:

@@ -6,7 +6,7 @@ Members only pull. A node asks a member for its state when that member's gossipe
 import hashlib
 import struct
 from collections.abc import Collection, Mapping
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 import msgspec
 
@@ -16,10 +16,11 @@ from fdn.keys.sealed import ROWS, masked
 from fdn.services.config.comparison import Samples, since
 from fdn.services.config.model import ConfigHead, ConfigState, StoredRelease
 from fdn.services.config.port import ConfigPort
+from fdn.services.config.requests import MemberQuestion
 from fdn.services.config.settings import ConfigSettings
 from fdn.services.config.tree import ConfigTree
 
-__all__ = ("RECORD", "ConfigReplica", "MemberQuestion", "NodeMeasurement", "shown")
+__all__ = ("RECORD", "ConfigReplica", "NodeMeasurement", "shown")
 
 RECORD: Final = struct.Struct(">Q8sI8s")  # head version, digest of overrides and edits, release, digest of values
 _STATE_BYTES: Final = 16  # the start of a record, which identifies a `ConfigState`
@@ -29,20 +30,6 @@ _BLOCKED_S_MAX: Final = 15.0
 _VERDICT_S: Final = 30.0  # after the watch; a node that is cut off then returns to the stable release
 _STORE_FIRST_S: Final = 0.02  # the store's watch usually brings a release, which saves a copy from its author
 _METHODS_MAX: Final = 128
-
-
-class MemberQuestion(msgspec.Struct, omit_defaults=True):
-    """The payload of `fdn.config.member`. `sender` and `record` name a state that the member should have first."""
-
-    op: Literal["state", "check", "sync", "describe", "drift", "mend", "measure"]
-    sender: str = ""
-    record: bytes = b""
-    state: ConfigState | None = None
-    values: dict[str, Any] = {}
-    unset: tuple[str, ...] = ()
-    path: str = ""
-    trial: int = 0
-    is_stored: bool = False  # the values come from an earlier release
 
 
 class NodeMeasurement(msgspec.Struct):

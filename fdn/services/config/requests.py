@@ -7,7 +7,7 @@ import msgspec
 from fdn.durations import NO_LIMIT_S
 from fdn.parts import Permission
 from fdn.port import A, Request, request
-from fdn.services.config.model import MergeConflict, ValueChange
+from fdn.services.config.model import ConfigState, MergeConflict, ValueChange
 
 __all__ = (
     "ConfigDrift",
@@ -23,6 +23,7 @@ __all__ = (
     "GetConfig",
     "KeepConfig",
     "LearnConfig",
+    "MemberQuestion",
     "OverrideConfig",
     "PromoteConfig",
     "RevealConfig",
@@ -86,7 +87,7 @@ class ConfigQuery(Request[A], forbid_unknown_fields=True):
 class ConfigWrite(Request[A], forbid_unknown_fields=True):
     """The fields of the requests that change the configuration."""
 
-    values: dict[_Name, Any] = {}  # noqa: RUF012
+    values: dict[_Name, Any] = {}
     unset: tuple[_Name, ...] = ()
     path: _Name = ""
     node: _Name = ""
@@ -182,3 +183,18 @@ class OverrideConfig(ConfigWrite[ConfigRelease]):
 @request("fdn.config.drop", _OVERRIDE, audited=True)
 class DropConfig(ConfigWrite[_Report]):
     """Discards the overrides under `path`."""
+
+
+@request("fdn.config.member", Permission("admin", "secrets.>"))
+class MemberQuestion(Request[Any]):
+    """A question between members. `sender` and `record` name a state that the member should have first."""
+
+    op: Literal["state", "check", "sync", "describe", "drift", "mend", "measure"]
+    sender: str = ""
+    record: bytes = b""
+    state: ConfigState | None = None
+    values: dict[str, Any] = {}
+    unset: tuple[str, ...] = ()
+    path: str = ""
+    trial: int = 0
+    is_stored: bool = False  # the values come from an earlier release

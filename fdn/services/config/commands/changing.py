@@ -14,6 +14,18 @@ from fdn.cli.options import Invocation, duration, output_options, target_options
 from fdn.cli.output import note, printable
 from fdn.errors import BadRequest, ConfigError, Conflict, Error, NotFound
 from fdn.services.config.commands.reading import RELEASE, author, emit_rows, node_option, request, tell_silent, written
+from fdn.services.config.requests import (
+    ConfigWrite,
+    DiffConfig,
+    DropConfig,
+    GetConfig,
+    KeepConfig,
+    LearnConfig,
+    OverrideConfig,
+    PromoteConfig,
+    RollbackConfig,
+    SetConfig,
+)
 from fdn.text import check_encoding, decode, trim, unquote
 from fdn.units import parse_share
 
@@ -63,7 +75,7 @@ _assignments = click.argument("assignments", nargs=-1, required=True, metavar="P
 @click.pass_obj
 def set_values(invocation: Invocation, /, assignments: Sequence[str], **options: Any) -> None:
     """Make one release of all given values. The VALUE - reads standard input, which suits a secret."""
-    _change(invocation, "set", values=_values(assignments), **options)
+    _change(invocation, SetConfig(values=_values(assignments), **options))
 
 
 @examples("fdn config unset shop.timeout_s", "fdn config unset fdn.log.level --node n2")
@@ -78,7 +90,7 @@ def set_values(invocation: Invocation, /, assignments: Sequence[str], **options:
 @click.pass_obj
 def unset(invocation: Invocation, /, paths: Sequence[str], **options: Any) -> None:
     """Make a release without PATHS, so that their lower layers apply."""
-    _change(invocation, "set", unset=paths, **options)
+    _change(invocation, SetConfig(unset=tuple(paths), **options))
 
 
 @examples("fdn config edit shop --why 'sale'", "fdn config edit --base 17")
@@ -93,9 +105,9 @@ def unset(invocation: Invocation, /, paths: Sequence[str], **options: Any) -> No
 @click.pass_obj
 def edit(invocation: Invocation, /, path: str, base: int | None, **options: Any) -> None:
     """Edit the values under PATH in $EDITOR. Others' later changes stay; a change of the same path is refused."""
-    answer = request(invocation, "get", path=path)
+    answer = request(invocation, GetConfig(path=path))
     base = answer["release"] if base is None else base
-    released = {it["path"]: it["after"] for it in request(invocation, "diff", old=0, new=base, path=path)}
+    released = {it["path"]: it["after"] for it in request(invocation, DiffConfig(old=0, new=base, path=path))}
     local = {row["path"]: next(it for it in (row, *row["below"]) if not it["at"])["value"] for row in answer["values"]}
     before = local | released
     lines = [f"# Release {base}. Values are JSON or plain text. Deleting a line unsets its path."]
@@ -109,7 +121,7 @@ def edit(invocation: Invocation, /, path: str, base: int | None, **options: Any)
         try:
             if problems:
                 raise BadRequest(problems[0], hint="nothing has changed")
-            _change(invocation, "set", values=values, unset=removed, base=base, **options)
+            _change(invocation, SetConfig(values=values, unset=tuple(removed), base=base, **options))
         except Error as error:
             if not _edits_again(error):
                 public = {row["path"] for row in answer["values"] if not row["secret"]}
@@ -133,7 +145,7 @@ def edit(invocation: Invocation, /, path: str, base: int | None, **options: Any)
 @click.pass_obj
 def rollback(invocation: Invocation, /, release: int | None, why: str) -> None:
     """Release the values of RELEASE again. Without it, revert the trial or undo the last release."""
-    _change(invocation, "rollback", release=release, why=why)
+    _change(invocation, RollbackConfig(release=release, why=why))
 
 
 @examples("fdn config promote", "fdn config promote --why 'checked by hand'")
@@ -144,7 +156,7 @@ def rollback(invocation: Invocation, /, release: int | None, why: str) -> None:
 @click.pass_obj
 def promote(invocation: Invocation, /, why: str) -> None:
     """Give the release on trial to all nodes, without waiting for its watch."""
-    _change(invocation, "promote", why=why)
+    _change(invocation, PromoteConfig(why=why))
 
 
 @examples("fdn config override shop.open=false --for 30m --why 'cut off'", "fdn config override fdn.log.level=debug")
@@ -158,7 +170,7 @@ def promote(invocation: Invocation, /, why: str) -> None:
 @click.pass_obj
 def override(invocation: Invocation, /, assignments: Sequence[str], **options: Any) -> None:
     """Set temporary values on the reachable nodes, above all layers. This needs no majority."""
-    _change(invocation, "override", values=_values(assignments), **options)
+    _change(invocation, OverrideConfig(values=_values(assignments), **options))
 
 
 @examples("fdn config keep shop.open", "fdn config keep shop --why 'still needed'")
@@ -170,7 +182,7 @@ def override(invocation: Invocation, /, assignments: Sequence[str], **options: A
 @click.pass_obj
 def keep(invocation: Invocation, /, path: str, why: str) -> None:
     """Turn the overrides under PATH into a release."""
-    _change(invocation, "keep", path=path, why=why)
+    _change(invocation, KeepConfig(path=path, why=why))
 
 
 @examples("fdn config drop shop.open", "fdn config drop shop")
@@ -182,7 +194,7 @@ def keep(invocation: Invocation, /, path: str, why: str) -> None:
 @click.pass_obj
 def drop(invocation: Invocation, /, path: str, why: str) -> None:
     """End the overrides under PATH."""
-    invocation.emit(request(invocation, "drop", path=path, why=why, author=author(invocation)))
+    invocation.emit(request(invocation, DropConfig(path=path, why=why, author=author(invocation))))
 
 
 @examples("fdn config learn shop.batch --watch 5m", "fdn config learn --stop")
@@ -198,18 +210,19 @@ def learn(invocation: Invocation, /, path: str, stop: bool, **options: Any) -> N
     """Tune the bounded number PATH: try neighbouring values in trials, and keep those that measure better."""
     if not (path or stop):
         raise click.UsageError("give a PATH, or --stop")
-    invocation.emit(request(invocation, "learn", path="" if stop else path, author=author(invocation), **options))
+    invocation.emit(request(invocation, LearnConfig(path="" if stop else path, author=author(invocation), **options)))
 
 
-def _change(invocation: Invocation, verb: str, **payload: Any) -> None:
-    row = request(invocation, verb, author=author(invocation), **payload)
+def _change(invocation: Invocation, change: ConfigWrite) -> None:
+    change.author = author(invocation)
+    row = request(invocation, change)
     if invocation.is_json:
         invocation.emit(row)
     else:
         emit_rows(invocation, row["changes"], "path", "before", "after")
         nodes = ", ".join(row["nodes"]) if 0 < len(row["nodes"]) <= 8 else f"{len(row['nodes'])} nodes"
         click.echo(printable(_OUTCOMES[row["state"]].format(number=row["number"], nodes=nodes)))
-    tell_silent(row, "" if verb == "override" else "; each checks the change before it applies it")
+    tell_silent(row, "" if isinstance(change, OverrideConfig) else "; each checks the change before it applies it")
     for line in row["notes"]:
         note(printable(f"note: {line}"))
 
