@@ -67,9 +67,10 @@ from fdn.services.config.api import ClusterConfig
 from fdn.services.config.clients import _C
 from fdn.services.config.model import ValueChange
 from fdn.services.config.requests import ConfigRelease
-from fdn.services.streams.api import StreamAdmin, StreamInfo, _Changes
+from fdn.services.streams.api import StreamAdmin, _Changes
 from fdn.services.streams.consumers.event import DurableEvent
 from fdn.services.streams.consumers.moments import Moment
+from fdn.services.streams.requests import StreamInfo
 from fdn.settings import Settings
 from fdn.settings.policy import Policy
 from fdn.sync import BlockingDurableSubscription, ClientStream, ClientSubscription

@@ -208,12 +208,7 @@ PARTS: Final = [
             kernel.settings.streams or (kernel.identity.folder and (kernel.identity.folder / "streams.db").exists())
         ),
         settings=("streams", "fdn.services.streams.settings:StreamingSettings"),
-        requests={
-            **_each("fdn.stream", "create update purge recover delete info ls", ADMIN),
-            "fdn.stream.known": Permission("write", "fdn.streams/>"),
-            "fdn.stream.rows": FREE,  # a member that cannot learn the streams could publish nothing
-        },
-        audited=("fdn.stream.update", "fdn.stream.purge", "fdn.stream.recover", "fdn.stream.delete"),
+        requests=Requests("fdn.stream.", "fdn.services.streams.requests"),
         record_bytes_max=32,
         handle={"streams": "fdn.services.streams.api:StreamAdmin"},
         rows="streams",
@@ -231,15 +226,11 @@ PARTS: Final = [
             ),
             "events": ("fdn.services.streams.commands.events", "Follow one business key or trace through all nodes."),
         },
-        requests={
-            **_each("fdn.stream", "find read join pull settle", Permission("subscribe", "{pattern}")),
-            **_each("fdn.stream", "groups group.update group.delete dead.ls dead.show dead.retry dead.drop", ADMIN),
-        },
+        requests=Requests("fdn.stream.", "fdn.services.streams.consumers.requests"),
         handle={"replay": "fdn.services.streams.consumers.replay:replay"},
         page="fdn.services.streams.page",
         readings="fdn.services.streams.readings:consumer_readings",
         owns=("fdn.services.streams",),
-        audited=("fdn.stream.group.update", "fdn.stream.group.delete", "fdn.stream.dead.retry", "fdn.stream.dead.drop"),
         drains_before="calls",
     ),
     PartOf(

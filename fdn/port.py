@@ -29,11 +29,11 @@ __all__ = ("A", "Port", "Request", "plain", "request")
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
 
-    A = TypeVar("A", default=Any)
+    A = TypeVar("A", covariant=True, default=Any)
 else:
     from typing import TypeVar
 
-    A = TypeVar("A")
+    A = TypeVar("A", covariant=True)
 
 _Kind = TypeVar("_Kind", bound="type[Request[Any]]")
 _encode = msgspec.msgpack.Encoder().encode

@@ -109,11 +109,13 @@ class Part:
 
     # -- for subclasses, on either loop
 
-    async def ask_all(self, request: str, payload: Any = None, **options: Any) -> "ClusterAnswers":
+    async def ask_all(self, request: "str | Request", payload: Any = None, **options: Any) -> "ClusterAnswers":
         """Send a system request to every member, with this node's key. `options` are those of `AskAll`."""
         from fdn.runtime.ask_all import AskAll
 
         kernel = self.kernel
+        if not isinstance(request, str):
+            payload, request = request.to_payload(), request.NAME
         return await AskAll(kernel.control, kernel.host, kernel.settings.calls, request, payload, **options).run()
 
     def signed(self, claimed: str, *, is_forwarded: bool = False) -> str:

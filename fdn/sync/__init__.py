@@ -12,8 +12,8 @@ from fdn.sync.client import Client
 from fdn.sync.client_streams import ClientService, ClientStream, ClientSubscription
 
 if TYPE_CHECKING:
+    from fdn.services.streams.consumers.blocking import BlockingDurableSubscription
     from fdn.sync.claims import ClientClaim
-    from fdn.sync.durable import BlockingDurableSubscription
     from fdn.sync.node import Node
     from fdn.sync.node_streams import NodeStream, NodeSubscription
 
@@ -30,16 +30,16 @@ __all__ = (
 )
 
 _HOMES = {
-    "BlockingDurableSubscription": "durable",
-    "ClientClaim": "claims",
-    "Node": "node",
-    "NodeStream": "node_streams",
-    "NodeSubscription": "node_streams",
+    "BlockingDurableSubscription": "fdn.services.streams.consumers.blocking",
+    "ClientClaim": "fdn.sync.claims",
+    "Node": "fdn.sync.node",
+    "NodeStream": "fdn.sync.node_streams",
+    "NodeSubscription": "fdn.sync.node_streams",
 }
 
 
 def __getattr__(name: str) -> object:
     if name not in _HOMES:
         raise AttributeError(f"module 'fdn.sync' has no attribute {name!r}; its public names: {', '.join(__all__)}")
-    globals()[name] = getattr(importlib.import_module(f"fdn.sync.{_HOMES[name]}"), name)
+    globals()[name] = getattr(importlib.import_module(_HOMES[name]), name)
     return globals()[name]

@@ -267,7 +267,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
     # -- the driver
 
     def _subscribe_durably(self, pattern: str, handler: Any, **options: Any) -> Any:
-        from fdn.sync.durable import subscribe_client
+        from fdn.services.streams.consumers.blocking import subscribe_client
 
         return subscribe_client(self, pattern, handler, **options)
 

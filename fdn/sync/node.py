@@ -40,8 +40,8 @@ if TYPE_CHECKING:
 
     from fdn import Config, DurableEvent
     from fdn.face_types import BlockingLiveConfig, BlockingNodeVerbs, NodeOptions
+    from fdn.services.streams.consumers.blocking import BlockingDurableSubscription
     from fdn.services.streams.consumers.moments import Moment
-    from fdn.sync.durable import BlockingDurableSubscription
     from fdn.sync.port import BlockingPort
 else:
     BlockingNodeVerbs = object
@@ -239,7 +239,7 @@ class Node(BlockingNodeVerbs):
         """
         options: dict[str, Any] = {"payload": payload, "queue": queue, "policy": policy, "queue_max": queue_max}
         if durable or since is not None or backoff is not None:
-            from fdn.sync.durable import subscribe_node
+            from fdn.services.streams.consumers.blocking import subscribe_node
 
             options |= {"retries": retries, "durable": durable, "since": since, "backoff": backoff}
             return self._do(lambda: subscribe_node(self._node, pattern, handler, timeout=timeout, **options))

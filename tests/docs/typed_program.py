@@ -83,6 +83,7 @@ def on_threads(node: fdn.sync.Node, client: fdn.sync.Client) -> None:
             assert_type(replayed.payload, Order)
         with face.subscribe("orders.>", payload=Order, durable="billing") as events:
             assert_type(next(events).payload, Order)
+            assert_type(events.handled, int)
         with face.rwlock("catalogue").shared() as hold:
             face.kv.put("k", "v", guard=hold)
         with face.lock("job") as lock:

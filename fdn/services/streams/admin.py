@@ -4,14 +4,26 @@ import asyncio
 import dataclasses
 import logging
 import secrets
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.errors import BadRequest, Conflict, Denied, Error, NoQuorum, NotFound, Overloaded
+from fdn.errors import Conflict, Denied, Error, NoQuorum, NotFound, Overloaded
+from fdn.runtime.responding import answers
 from fdn.services.streams.placement import COPIES_DEFAULT, is_majority, ranked, renamed
 from fdn.services.streams.records import StreamPolicy, StreamRow
+from fdn.services.streams.requests import (
+    AwaitCatalog,
+    CreateStream,
+    DeleteStream,
+    DescribeStream,
+    ListStreams,
+    PurgeStream,
+    RecoverStream,
+    StreamInfo,
+    UpdateStream,
+)
 from fdn.settings.streams import StreamSettings, checked_stream
 
 if TYPE_CHECKING:
@@ -54,35 +66,57 @@ class StreamDeclarations:
             if set(declared.subjects) - set(self._catalog.row(name).policy.subjects)
         }
 
-    async def answer(self, verb: str, fields: Mapping[str, Any]) -> Any:
-        """Answer `ls`, `info`, `create`, `update`, `purge`, `recover` or `delete`."""
+    @answers(ListStreams)
+    async def _list(self, request: ListStreams) -> list[StreamInfo]:
         await self._part.settled()
-        name, after, limit = fields.get("name"), fields.get("after", ""), fields.get("limit")
-        if verb == "ls":
-            if not isinstance(after, str) or not isinstance(limit, int | None):
-                raise BadRequest("fdn.stream.ls takes the text `after` and the number `limit`")
-            names = [name for name in self._catalog.overlapping(">") if name > after]
-            return await asyncio.gather(*map(self._info, names[:limit]))
-        if not isinstance(name, str):
-            raise BadRequest(f"name={name!r}", hint="pass the name of a stream")
-        options = {key: value for key, value in fields.items() if key != "name"}
-        if verb == "create":
-            await self._create(name, _policy(checked_stream(name, options)), replaces=False)
-        elif name not in self._catalog:
+        names = [name for name in self._catalog.overlapping(">") if name > request.after]
+        return await asyncio.gather(*map(self._info, names[: request.limit]))
+
+    @answers(DescribeStream)
+    async def _describe(self, request: DescribeStream) -> StreamInfo:
+        return await self._info(await self._existing(request.name))
+
+    @answers(CreateStream)
+    async def _create_asked(self, request: CreateStream) -> StreamInfo:
+        await self._create(request.name, _policy(checked_stream(request.name, request.settings)), replaces=False)
+        await self._announce(request.name, "created")
+        return await self._info(request.name)
+
+    @answers(UpdateStream)
+    async def _update(self, request: UpdateStream) -> StreamInfo:
+        await self._change(request.name, lambda row: self._changed(row, request.settings), "updated")
+        return await self._info(request.name)
+
+    @answers(RecoverStream)
+    async def _recover(self, request: RecoverStream) -> StreamInfo:
+        await self._change(request.name, self._recovered, "recovered")
+        return await self._info(request.name)
+
+    @answers(PurgeStream)
+    async def _purge_asked(self, request: PurgeStream) -> StreamInfo:
+        await self._purge(await self._existing(request.name))
+        await self._announce(request.name, "purged")
+        return await self._info(request.name)
+
+    @answers(DeleteStream)
+    async def _delete(self, request: DeleteStream) -> None:
+        await self._change(request.name, lambda row: self._changed(row, None), "deleted")
+
+    async def _existing(self, name: str) -> str:
+        await self._part.settled()
+        if name not in self._catalog:
             raise no_such_stream(name)
-        elif verb == "recover":
-            async with self._turn:
-                await self._catalog.declare(name, self._recovered)
-        elif verb == "purge":
-            await self._purge(name)
-        elif verb != "info":
-            async with self._turn:
-                await self._catalog.declare(name, lambda row: self._changed(row, options if verb == "update" else None))
-        if verb != "info":
-            text = f"stream {name} was {verb.removesuffix('e')}ed"
-            self._part.kernel.journal.write("stream", name, text, key=str(self._catalog.serial))
-            await self._tell_members()
-        return None if verb == "delete" else await self._info(name)
+        return name
+
+    async def _change(self, name: str, decide: Callable[[StreamRow], StreamRow], done: str) -> None:
+        await self._existing(name)
+        async with self._turn:
+            await self._catalog.declare(name, decide)
+        await self._announce(name, done)
+
+    async def _announce(self, name: str, done: str) -> None:
+        self._part.kernel.journal.write("stream", name, f"stream {name} was {done}", key=str(self._catalog.serial))
+        await self._tell_members()
 
     async def declare_own(self) -> None:
         """Create or update the streams of the node's settings, and retry while the cluster cannot."""
@@ -184,14 +218,14 @@ class StreamDeclarations:
 
     async def _tell_members(self) -> list[str]:
         """Wait until the members know this node's declarations. Returns the stores that can take a copy."""
-        asked = await self._part.ask_all("fdn.stream.known", {"serial": self._catalog.serial}, timeout_s=_ASK_S)
+        asked = await self._part.ask_all(AwaitCatalog(self._catalog.serial), timeout_s=_ASK_S)
         for name, why in asked.missing.items():
             if why.reason == "failed" and name not in self._warned:
                 self._warned.add(name)
                 _log.warning("streams may miss the events that node %s publishes; upgrade it: %s", name, why.detail)
         return [copy for copy in asked.answers.values() if copy and isinstance(copy, str)]
 
-    async def _info(self, name: str) -> dict[str, Any]:
+    async def _info(self, name: str) -> StreamInfo:
         part = self._part
         try:
             counts = await part.ask(name, "info", None, reply=dict[str, Any], timeout_s=_ASK_S)
@@ -204,7 +238,7 @@ class StreamDeclarations:
             counts["problem"] = ", ".join(filter(None, (counts["problem"], gap)))
         row = self._catalog.row(name)
         policy = _policy(part.kernel.settings.streams[name]) if name in self.pending and not row.uid else row.policy
-        return {
+        fields = {
             "name": name,
             **msgspec.structs.asdict(policy),
             "subjects": list(policy.subjects),
@@ -213,6 +247,7 @@ class StreamDeclarations:
             "epoch": row.epoch,
             **counts,
         }
+        return msgspec.convert(fields, StreamInfo)
 
 
 def _policy(settings: StreamSettings) -> StreamPolicy:

@@ -1,58 +1,28 @@
 """`node.streams` and `client.streams`: create, change, inspect and delete durable streams."""
 
 import builtins
-import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, TypedDict, Unpack
 
-from fdn._dataclass import dataclass
 from fdn.durations import Duration, to_seconds
 from fdn.errors import ConfigError
 from fdn.handle import Handle
 from fdn.port import Port
+from fdn.services.streams.consumers.requests import (
+    UpdateGroup,
+)
+from fdn.services.streams.requests import (
+    CreateStream,
+    DeleteStream,
+    DescribeStream,
+    ListStreams,
+    PurgeStream,
+    RecoverStream,
+    StreamInfo,
+    UpdateStream,
+)
 
 __all__ = ("StreamAdmin", "StreamInfo")
-
-
-@dataclass(frozen=True, slots=True)
-class StreamInfo:
-    """The settings and the state of a durable stream. The counts are 0 if the leader did not answer.
-
-    Attributes:
-        name: The cluster-wide name.
-        subjects: The subjects and patterns that the stream stores.
-        copies: The wanted number of copies; 0 means up to three.
-        keep: The age in seconds at which events are removed; 0 sets no limit.
-        events_max: The number of events that are kept; 0 sets no limit.
-        bytes_max: The size of the events that are kept; 0 sets no limit.
-        dedup_window: The time in seconds during which an event id is remembered.
-        leader: The name of the leading node; empty during a failover.
-        holders: The names of the nodes that store a copy.
-        epoch: The number of leaderships so far.
-        first: The oldest retained sequence number.
-        last: The newest sequence number.
-        events: The number of retained events.
-        bytes: The size of the stored events on one copy.
-        behind: The number of batches that each follower lacks, by node name.
-        problem: What needs an operator's attention; empty for a healthy stream.
-    """
-
-    name: str
-    subjects: Sequence[str]
-    copies: int
-    keep: float
-    events_max: int
-    bytes_max: int
-    dedup_window: float
-    leader: str
-    holders: Sequence[str]
-    epoch: int
-    first: int
-    last: int
-    events: int
-    bytes: int
-    behind: Mapping[str, int]
-    problem: str
 
 
 class _Changes(TypedDict, total=False):
@@ -68,7 +38,7 @@ class StreamAdmin(Handle):
     """Manages the cluster's durable streams: `node.streams`. Changes need a majority of the consensus voters."""
 
     def __init__(self, ask: Port) -> None:
-        self._ask = ask.send
+        self._port = ask
 
     def __repr__(self) -> str:
         return "<durable streams>"
@@ -101,7 +71,7 @@ class StreamAdmin(Handle):
             NoQuorum: Too few members have a `data_dir`, or consensus has no majority.
         """
         limits = {"keep": keep, "events_max": events_max, "bytes_max": bytes_max, "dedup_window": dedup_window}
-        return await self._declare("create", {"name": name, "subjects": subjects, "copies": copies, **limits})
+        return await self._port.ask(CreateStream(name, _sendable({"subjects": subjects, "copies": copies, **limits})))
 
     async def update(self, name: str, **settings: Unpack[_Changes]) -> StreamInfo:
         """Change the given settings, which are those of `create`. Lower limits remove events at once.
@@ -110,7 +80,7 @@ class StreamAdmin(Handle):
             NotFound: There is no such stream.
             Conflict: Another stream stores one of the subjects.
         """
-        return await self._declare("update", {"name": name, **settings})
+        return await self._port.ask(UpdateStream(name, _sendable({**settings})))
 
     async def update_group(
         self, stream: str, group: str, *, pattern: str | None = None, ordered_by: str | None = None
@@ -129,8 +99,7 @@ class StreamAdmin(Handle):
             NotFound: There is no such stream or group.
             BadRequest: No subject of the stream matches `pattern`.
         """
-        change = {"stream": stream, "group": group, "pattern": pattern, "ordered_by": ordered_by}
-        await self._ask("fdn.stream.group.update", change)
+        await self._port.ask(UpdateGroup(stream, group, pattern, ordered_by))
 
     async def purge(self, name: str) -> StreamInfo:
         """Remove all events of a stream, with their ids and retries. Settings, positions and dead letters stay.
@@ -138,7 +107,7 @@ class StreamAdmin(Handle):
         Raises:
             NotFound: There is no such stream.
         """
-        return _info(await self._ask("fdn.stream.purge", {"name": name}))
+        return await self._port.ask(PurgeStream(name))
 
     async def recover(self, name: str) -> StreamInfo:
         """Continue a stream from its running copies, after the permanent loss of a majority.
@@ -149,7 +118,7 @@ class StreamAdmin(Handle):
         Raises:
             NoQuorum: No copy is running.
         """
-        return _info(await self._ask("fdn.stream.recover", {"name": name}))
+        return await self._port.ask(RecoverStream(name))
 
     async def delete(self, name: str) -> None:
         """Delete a stream with its events, positions and dead letters.
@@ -157,7 +126,7 @@ class StreamAdmin(Handle):
         Raises:
             NotFound: There is no such stream.
         """
-        await self._ask("fdn.stream.delete", {"name": name})
+        await self._port.ask(DeleteStream(name))
 
     async def info(self, name: str) -> StreamInfo:
         """Return the settings and the state of a stream.
@@ -165,21 +134,18 @@ class StreamAdmin(Handle):
         Raises:
             NotFound: There is no such stream.
         """
-        return _info(await self._ask("fdn.stream.info", {"name": name}))
+        return await self._port.ask(DescribeStream(name))
 
     async def list(self) -> builtins.list[StreamInfo]:
         """Return all streams, sorted by name."""
         found: builtins.list[StreamInfo] = []
-        while page := await self._ask("fdn.stream.ls", {"after": found[-1].name if found else "", "limit": 500}):
-            found += map(_info, page)
+        while page := await self._port.ask(ListStreams(found[-1].name if found else "", 500)):
+            found += page
         return found
 
-    async def _declare(self, verb: str, fields: dict[str, Any]) -> StreamInfo:
-        for key in ("keep", "dedup_window"):
-            if key in fields and not isinstance(fields[key], str | int | float):
-                fields[key] = to_seconds(key, fields[key], error=ConfigError, longest=None)
-        return _info(await self._ask(f"fdn.stream.{verb}", fields))
 
-
-def _info(fields: Mapping[str, Any]) -> StreamInfo:
-    return StreamInfo(**{field.name: fields[field.name] for field in dataclasses.fields(StreamInfo)})
+def _sendable(settings: dict[str, Any]) -> dict[str, Any]:
+    for key in ("keep", "dedup_window"):
+        if key in settings and not isinstance(settings[key], str | int | float):
+            settings[key] = to_seconds(key, settings[key], error=ConfigError, longest=None)
+    return settings

@@ -14,9 +14,9 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, DeadlineExceeded, Error, Overloaded
+from fdn.services.streams.leader_requests import LeaderRequests
 from fdn.services.streams.messages import Submission
 from fdn.services.streams.records import NewEvent
-from fdn.services.streams.requests import LeaderRequests
 from fdn.transports.errors import LocalProtocolError
 from fdn.transports.parcel import Parcel
 

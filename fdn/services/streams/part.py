@@ -8,7 +8,7 @@ import logging
 import secrets
 import zlib
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol, runtime_checkable
 
 import msgspec
 
@@ -19,10 +19,12 @@ from fdn.errors import BadRequest, ConfigError, Corrupt, DeadlineExceeded, Error
 from fdn.messages.payloads import decode
 from fdn.messages.reporting import FailureLog
 from fdn.parts import PARTS, PartOf
+from fdn.port import A, Request
 from fdn.problems import Problem
 from fdn.runtime.data_plane import Origin, Ticket
 from fdn.runtime.hand_over import PendingMove, StopSafety, is_retiring
 from fdn.runtime.part import Part
+from fdn.runtime.responding import answers, dispatch
 from fdn.runtime.view import NodeState, View
 from fdn.services.streams.admin import StreamDeclarations, no_such_stream
 from fdn.services.streams.catalog import PREFIX, StreamCatalog
@@ -30,6 +32,7 @@ from fdn.services.streams.catch_up import CatalogCatchUp
 from fdn.services.streams.disk import StoreFault, StreamDisk
 from fdn.services.streams.hand_over import pending_moves, safety_of_stop
 from fdn.services.streams.holder import CopyHolder
+from fdn.services.streams.leader_requests import LeaderRequests
 from fdn.services.streams.led import LedStream
 from fdn.services.streams.messages import (
     PROTOCOL,
@@ -47,7 +50,10 @@ from fdn.services.streams.placement import CopyHealth, renamed
 from fdn.services.streams.problems import outage, shortfall, store_fault, store_problems, stream_problems
 from fdn.services.streams.progress import DOUBT, ProgressWatch
 from fdn.services.streams.records import EventPage, NewEvent, StreamRow, node_of
-from fdn.services.streams.requests import LeaderRequests
+from fdn.services.streams.requests import (
+    AwaitCatalog,
+    ReadCatalog,
+)
 from fdn.services.streams.responder import LeaderResponder
 from fdn.services.streams.settings import StreamingSettings
 from fdn.services.streams.store import FILE, StreamStore
@@ -58,7 +64,7 @@ from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
 
-__all__ = ("StreamsPart", "StreamsStats")
+__all__ = ("StreamReader", "StreamsPart", "StreamsStats")
 
 _log = logging.getLogger(__name__)
 _CORE: Final = int(Kind.CORE)
@@ -89,6 +95,17 @@ class StreamsStats:
     messages: int  # protocol messages sent since the start
     syncs: int  # write transactions since the start
     disk_bytes: int  # size of the store
+
+
+@runtime_checkable
+class StreamReader(Protocol):
+    """A part that keeps state beside the streams that this node leads. It imports this module, not the reverse."""
+
+    def on_leading(self, led: LedStream) -> object:
+        """Restore the state of a stream."""
+
+    async def answer_stream(self, led: LedStream, sender: str, request: str, body: msgspec.Raw) -> Any:
+        """Answer a member's request `PART.VERB`."""
 
 
 class StreamsPart(Part):
@@ -207,25 +224,22 @@ class StreamsPart(Part):
         disk = (holder.disk.syncs, holder.disk.used_bytes) if holder else (0, 0)
         return StreamsStats(len(self.catalog), copies, led, self.unfinished(), self._messages_sent, *disk)
 
-    async def answer(self, name: str, payload: Any) -> Any:
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.administer(name, payload), self._loop))
+    async def respond(self, request: Request[A], timeout_s: float | None) -> A:
+        return await dispatch(request, self, self._declarations)
+
+    @answers(AwaitCatalog)
+    async def _await_catalog(self, request: AwaitCatalog) -> str:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_PULL_S):
+                while self.catalog.serial < request.serial:
+                    await self._serial_changed.wait()
+        return self._holder.me if self._holder and self._holder.me in self.health.fit else ""
+
+    @answers(ReadCatalog)
+    async def _read_catalog(self, request: ReadCatalog) -> tuple[int, list[StreamRow], dict[str, tuple[str, ...]]]:
+        return self._catch_up.page(request.after, self._declarations.planned())
 
     # -- for the kernel and for other parts
-
-    async def administer(self, request: str, payload: Any) -> Any:
-        """Answer a system request on the user's loop."""
-        match request.removeprefix("fdn.stream."), {} if payload is None else payload:
-            case "known", {"serial": int(serial)}:
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(_PULL_S):
-                        while self.catalog.serial < serial:
-                            await self._serial_changed.wait()
-                return self._holder.me if self._holder and self._holder.me in self.health.fit else ""
-            case "rows", {"after": str(after)}:
-                return self._catch_up.page(after, self._declarations.planned())
-            case ("ls" | "info" | "create" | "update" | "purge" | "recover" | "delete") as verb, dict(fields):
-                return await self._declarations.answer(verb, fields)
-        raise BadRequest(f"the payload does not fit {request}", hint="docs/spec/0003-streams.md lists the fields")
 
     def store(self, stream: str, subject: str, body: Any, key: str | bytes | None, id: str) -> asyncio.Future[bool]:
         """Queue an event for its stream. See `fdn.events.stream_gate.EventSink`."""
@@ -367,7 +381,7 @@ class StreamsPart(Part):
         return await self.kernel.host.run(self.kernel.consensus.ask_store(request, payload))
 
     async def _ask_for_rows(self, node: str, payload: Any) -> Any:
-        return await self.kernel.host.run(self.kernel.control.ask(node, "fdn.stream.rows", payload, _PULL_S))
+        return await self.kernel.host.run(self.kernel.control.ask(node, ReadCatalog.NAME, payload, _PULL_S))
 
     def _on_row(self, former: StreamRow, row: StreamRow) -> None:
         self.route(row.name)
@@ -550,7 +564,7 @@ class StreamsPart(Part):
             }
         name = request.partition(".")[0]
         part = await self.kernel.load(name) if any(each.name == name for each in PARTS) else None
-        if part is None or not hasattr(part, "answer_stream"):
+        if not isinstance(part, StreamReader):
             raise NotFound(f"the leader of stream {led.name} has no request {request[:100]!r}", hint="upgrade the node")
         return await part.answer_stream(led, sender, request, body)
 
@@ -559,7 +573,7 @@ class StreamsPart(Part):
         if not all(key.startswith("fdn.") for key in led.state):
             with contextlib.suppress(Unreachable):
                 consumers = await self.kernel.load("consumers")
-                if not led.ended:
+                if isinstance(consumers, StreamReader) and not led.ended:
                     consumers.on_leading(led)
 
     def _spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:

@@ -1,108 +1,144 @@
-"""Sends requests to a stream's leader, and repeats them until some leader answers."""
+"""The `fdn.stream.*` requests that manage streams. `docs/spec/0003-streams.md` lists them."""
 
-import asyncio
-import secrets
-from collections.abc import Callable
-from typing import Any, Final
-
-import msgspec
+from collections.abc import Mapping, Sequence
+from typing import Any, Self
 
 from fdn._dataclass import dataclass
-from fdn.errors import Error, NotLeader, from_wire, may_have_run
-from fdn.services.streams.messages import LeaderAnswer, LeaderRequest
+from fdn.errors import BadRequest
+from fdn.parts import ADMIN, FREE, Permission
+from fdn.port import A, Request, request
+from fdn.services.streams.records import StreamRow
 
-__all__ = ("LeaderRequests",)
-
-_SILENT_S: Final = 1.0  # before the first repetition of an unanswered request
-_SILENT_S_MAX: Final = 8.0
-_REFUSED_S: Final = 0.005  # before the first repetition to a node that does not lead yet
-_REFUSED_S_MAX: Final = 1.0
-_SLOW_BYTES_PER_S: Final = 1024 * 1024
-_encode = msgspec.msgpack.Encoder().encode
-
-
-@dataclass(slots=True)
-class _OpenRequest:
-    message: LeaderRequest
-    done: Callable[[msgspec.Raw | Error], None]
-    node: str = ""
-    sends: int = 0
-    silent_s: float = _SILENT_S
-    refused_s: float = _REFUSED_S
-    timer: asyncio.TimerHandle | None = None
+__all__ = (
+    "AwaitCatalog",
+    "CreateStream",
+    "DeleteStream",
+    "DescribeStream",
+    "ListStreams",
+    "PurgeStream",
+    "ReadCatalog",
+    "RecoverStream",
+    "StreamInfo",
+    "UpdateStream",
+)
 
 
-class LeaderRequests:
-    """A node's open requests. Each caller bounds its own wait, and then calls `cancel`."""
+@dataclass(frozen=True, slots=True)
+class StreamInfo:
+    """The settings and the state of a durable stream. The counts are 0 if the leader did not answer.
 
-    def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        leader_of: Callable[[str], str],
-        send: Callable[[str, LeaderRequest], None],
-        on_unanswered: Callable[[str, str], None] = lambda node, stream: None,
-    ) -> None:
-        self._loop = loop
-        self._leader_of = leader_of
-        self._send = send
-        self._on_unanswered = on_unanswered
-        self._number = secrets.randbits(62)
-        self._open: dict[int, _OpenRequest] = {}
-        self._by_stream: dict[str, dict[int, _OpenRequest]] = {}
+    Attributes:
+        name: The cluster-wide name.
+        subjects: The subjects and patterns that the stream stores.
+        copies: The wanted number of copies; 0 means up to three.
+        keep: The age in seconds at which events are removed; 0 sets no limit.
+        events_max: The number of events that are kept; 0 sets no limit.
+        bytes_max: The size of the events that are kept; 0 sets no limit.
+        dedup_window: The time in seconds during which an event id is remembered.
+        leader: The name of the leading node; empty during a failover.
+        holders: The names of the nodes that store a copy.
+        epoch: The number of leaderships so far.
+        first: The oldest retained sequence number.
+        last: The newest sequence number.
+        events: The number of retained events.
+        bytes: The size of the stored events on one copy.
+        behind: The number of batches that each follower lacks, by node name.
+        problem: What needs an operator's attention; empty for a healthy stream.
+    """
 
-    def begin(self, stream: str, request: str, payload: Any, done: Callable[[msgspec.Raw | Error], None]) -> int:
-        """Send a request, and return its number. `done` is called later, at most once."""
-        number = self._number = self._number + 1
-        entry = _OpenRequest(LeaderRequest(stream, number, request, msgspec.Raw(_encode(payload))), done)
-        self._open[number] = self._by_stream.setdefault(stream, {})[number] = entry
-        self._transmit(entry)
-        return number
+    name: str
+    subjects: Sequence[str]
+    copies: int
+    keep: float
+    events_max: int
+    bytes_max: int
+    dedup_window: float
+    leader: str
+    holders: Sequence[str]
+    epoch: int
+    first: int
+    last: int
+    events: int
+    bytes: int
+    behind: Mapping[str, int]
+    problem: str
 
-    def cancel(self, number: int) -> None:
-        """Stop repeating a request. Idempotent."""
-        if (entry := self._open.pop(number, None)) is not None:
-            others = self._by_stream[entry.message.stream]
-            del others[number]
-            if not others:
-                del self._by_stream[entry.message.stream]
-            if entry.timer is not None:
-                entry.timer.cancel()
 
-    def on_leader(self, stream: str) -> None:
-        """Send a stream's requests to its new leader."""
-        for entry in self._by_stream.get(stream, {}).values():
-            entry.silent_s, entry.refused_s = _SILENT_S, _REFUSED_S
-            self._transmit(entry)
+class _OfStream(Request[A]):
+    name: str
 
-    def on_answer(self, sender: str, answer: LeaderAnswer) -> None:
-        """Take an answer, if it comes from the node that was asked last."""
-        entry = self._open.get(answer.number)
-        if entry is None or entry.node != sender:
-            return
-        error = None if answer.error is None else from_wire(answer.error)
-        if isinstance(error, NotLeader):
-            self._repeat_after(entry, entry.refused_s)
-            entry.silent_s, entry.refused_s = _SILENT_S, min(2 * entry.refused_s, _REFUSED_S_MAX)
-            return
-        self.cancel(answer.number)
-        entry.done(answer.body if error is None else may_have_run(error) if entry.sends > 1 else error)
+    @classmethod
+    def from_payload(cls, payload: Any) -> Self:
+        if isinstance(payload, dict) and not isinstance(payload.get("name"), str):
+            raise BadRequest(f"name={payload.get('name')!r}", hint="pass the name of a stream")
+        return super().from_payload(payload)
 
-    def fail(self, error: Error, stream: str | None = None) -> None:
-        """End the requests of one stream, or of all streams."""
-        for number, entry in list((self._open if stream is None else self._by_stream.get(stream, {})).items()):
-            self.cancel(number)
-            entry.done(error)
 
-    def _transmit(self, entry: _OpenRequest) -> None:
-        entry.node = self._leader_of(entry.message.stream)
-        if entry.node:
-            if entry.silent_s > _SILENT_S:
-                self._on_unanswered(entry.node, entry.message.stream)
-            self._send(entry.node, entry.message)
-            self._repeat_after(entry, entry.silent_s + len(entry.message.body) / _SLOW_BYTES_PER_S)
-            entry.sends, entry.silent_s = entry.sends + 1, min(2 * entry.silent_s, _SILENT_S_MAX)
+class _Declaration(_OfStream[StreamInfo]):
+    """On the wire, the settings stand beside the name. The node checks them as it checks its own settings."""
 
-    def _repeat_after(self, entry: _OpenRequest, seconds: float) -> None:
-        if entry.timer is not None:
-            entry.timer.cancel()
-        entry.timer = self._loop.call_later(seconds, self._transmit, entry)
+    settings: dict[str, Any]
+
+    def to_payload(self) -> Any:
+        payload = super().to_payload()
+        return {**payload["settings"], "name": payload["name"]}
+
+    @classmethod
+    def from_payload(cls, payload: Any) -> Self:
+        if isinstance(payload, dict):
+            settings = {key: value for key, value in payload.items() if key != "name"}
+            payload = {"name": payload.get("name"), "settings": settings}
+        return super().from_payload(payload)
+
+
+# Consensus checks a node's right to change the streams' rows, so a node's own handle needs no further rule.
+@request("fdn.stream.create", ADMIN, trusts_own_node=True)
+class CreateStream(_Declaration):
+    """Creates a stream, unless it exists with these settings."""
+
+
+@request("fdn.stream.update", ADMIN, audited=True, trusts_own_node=True)
+class UpdateStream(_Declaration):
+    """Changes the given settings of a stream."""
+
+
+@request("fdn.stream.purge", ADMIN, audited=True, trusts_own_node=True)
+class PurgeStream(_OfStream[StreamInfo]):
+    """Removes all events of a stream."""
+
+
+@request("fdn.stream.recover", ADMIN, audited=True, trusts_own_node=True)
+class RecoverStream(_OfStream[StreamInfo]):
+    """Continues a stream from its running copies."""
+
+
+@request("fdn.stream.delete", ADMIN, audited=True, trusts_own_node=True)
+class DeleteStream(_OfStream[None]):
+    """Deletes a stream."""
+
+
+@request("fdn.stream.info", ADMIN, trusts_own_node=True)
+class DescribeStream(_OfStream[StreamInfo]):
+    """Asks for the settings and the state of a stream."""
+
+
+@request("fdn.stream.ls", ADMIN, trusts_own_node=True)
+class ListStreams(Request[list[StreamInfo]]):
+    """Asks for the streams whose names follow `after`."""
+
+    after: str = ""
+    limit: int | None = None
+
+
+@request("fdn.stream.known", Permission("write", "fdn.streams/>"))
+class AwaitCatalog(Request[str]):
+    """Waits until a member knows the declaration `serial`. The answer names its store, if that can take a copy."""
+
+    serial: int
+
+
+@request("fdn.stream.rows", FREE)  # a member that cannot learn the streams could publish nothing
+class ReadCatalog(Request[tuple[int, list[StreamRow], dict[str, tuple[str, ...]]]]):
+    """Asks a member for its serial, the rows that follow `after`, and the subjects of its planned streams."""
+
+    after: str

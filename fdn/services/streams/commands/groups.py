@@ -8,17 +8,28 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from fdn.cli.confirmation import confirm
-from fdn.cli.connection import connected
+from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.gathered import clock, echo
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, jsonable, note, printable
 from fdn.errors import BadRequest, DeadlineExceeded, NoQuorum, NotFound, Unreachable
+from fdn.services.streams.consumers.requests import (
+    DeleteGroup,
+    DropDeadLetters,
+    FindStreams,
+    GroupQuery,
+    ListDeadLetters,
+    ListGroups,
+    RetryDeadLetters,
+    ShowDeadLetter,
+    UpdateGroup,
+)
 
 if TYPE_CHECKING:
     from fdn.sync import Client
 
-__all__ = ("GROUP_COLUMNS", "ask_each", "ask_stream", "consumer", "dead", "event_record")
+__all__ = ("GROUP_COLUMNS", "consumer", "dead", "event_record", "groups_of")
 
 GROUP_COLUMNS: Final = (
     *map(Column, ("stream", "group", "pattern")),
@@ -32,16 +43,11 @@ _selection = click.argument("words", metavar="[STREAM[/GROUP[/SEQUENCE]]]", narg
 _yes = click.option("--yes", "-y", "--force", "-f", is_flag=True, help="Do not ask for confirmation.")
 
 
-def ask_stream(client: "Client", verb: str, **fields: Any) -> Any:
-    """Send the request `fdn.stream.VERB`."""
-    return client.call(f"fdn.stream.{verb}", fields, channel="coordination")
-
-
-def ask_each(client: "Client", verb: str, streams: Sequence[str], *, partial: bool) -> Iterator[Any]:
+def groups_of(client: "Client", streams: Sequence[str], *, partial: bool) -> Iterator[dict[str, Any]]:
     """Ask the leader of each stream. With `partial`, a stream without an answer is a note instead of an error."""
     for stream in streams:
         try:
-            yield ask_stream(client, verb, stream=stream)
+            yield from ask(client, ListGroups(stream))
         except (DeadlineExceeded, NoQuorum, Unreachable) as error:
             if not partial:
                 raise
@@ -100,7 +106,7 @@ def update_group(
     if pattern is None and ordered_by is None:
         raise click.UsageError("pass --pattern or --ordered-by")
     with connected(invocation) as client:
-        row = ask_stream(client, "group.update", stream=stream, group=group, pattern=pattern, ordered_by=ordered_by)
+        row = ask(client, UpdateGroup(stream, group, pattern, ordered_by))
     invocation.emit([row], *GROUP_COLUMNS)
 
 
@@ -117,7 +123,7 @@ def remove_group(invocation: Invocation, /, stream: str, group: str, yes: bool) 
     stream, group = _stream_and_group(stream, group)
     with connected(invocation) as client:
         confirm(f"Remove group {group} of stream {stream}, with its position and dead letters?", yes)
-        ask_stream(client, "group.delete", stream=stream, group=group)
+        ask(client, DeleteGroup(stream, group))
     invocation.emit({"stream": stream, "group": group, "removed": True})
 
 
@@ -158,7 +164,7 @@ def show_letter(invocation: Invocation, /, words: tuple[str, ...]) -> None:
         found = _letters(client, words)
         if (total := sum(answer["total"] for _, answer in found)) != 1:
             raise _not_one(words, total)
-        letter = ask_stream(client, "dead.show", **found[0][0])
+        letter = ask(client, ShowDeadLetter(**found[0][0]))
     events = [event_record(opened(letter["stream"], each)) for each in unpack_events(letter.pop("event"))]
     if not events:
         note("note: retention has removed this large payload")
@@ -169,7 +175,7 @@ def show_letter(invocation: Invocation, /, words: tuple[str, ...]) -> None:
         echo("", *letter["traceback"].splitlines())
 
 
-def _add_resolution(verb: str, done: str, line: str) -> None:
+def _add_resolution(verb: str, kind: type[GroupQuery[int]], done: str, line: str) -> None:
     @examples(f"fdn stream dead {verb} orders/billing/17", f"fdn stream dead {verb} orders/billing")
     @dead.command(verb, help=f"{line}\n\nName one letter, or a stream or group for all its letters.")
     @output_options
@@ -185,11 +191,11 @@ def _add_resolution(verb: str, done: str, line: str) -> None:
             found = _letters(client, words)
             if verb == "drop" and found and not found[0][0]["sequence"]:
                 confirm(f"Drop {sum(answer['total'] for _, answer in found)} dead letter(s)?", yes)
-            invocation.emit({done: sum(ask_stream(client, f"dead.{verb}", **query) for query, _ in found)})
+            invocation.emit({done: sum(ask(client, kind(**query)) for query, _ in found)})
 
 
-_add_resolution("retry", "retried", "Deliver dead letters to their group again, with fresh retries.")
-_add_resolution("drop", "dropped", "Remove dead letters. Their events stay in the stream.")
+_add_resolution("retry", RetryDeadLetters, "retried", "Deliver dead letters to their group again, with fresh retries.")
+_add_resolution("drop", DropDeadLetters, "dropped", "Remove dead letters. Their events stay in the stream.")
 
 
 def _stream_and_group(stream: str, group: str) -> tuple[str, str]:
@@ -209,12 +215,12 @@ def _groups(client: "Client", names: list[str]) -> list[dict[str, Any]]:
     if len(names) > 2 or not all(names):
         raise click.UsageError(f"{'/'.join(names)!r}: expected a stream, a group, or both")
     if len(names) == 2:
-        return list(ask_stream(client, "groups", stream=names[0], group=names[1]))
-    streams = ask_stream(client, "find", pattern=">")
+        return ask(client, ListGroups(names[0], names[1]))
+    streams = ask(client, FindStreams(">"))
     if names and names[0] in streams:
         streams, names = names, []
-    answers = ask_each(client, "groups", streams, partial=len(streams) > 1)
-    groups = [row for rows in answers for row in rows if names in ([], [row["group"]])]
+    rows = groups_of(client, streams, partial=len(streams) > 1)
+    groups = [row for row in rows if names in ([], [row["group"]])]
     if names and not groups:
         raise NotFound(f"no stream or group is named {names[0]!r}", hint="`fdn stream consumer ls` lists them")
     return groups
@@ -226,7 +232,7 @@ def _letters(client: "Client", words: Sequence[str], limit: int = 1) -> list[tup
     sequence = int(names.pop()) if names and re.fullmatch("[1-9][0-9]{0,17}", names[-1]) else 0
     groups = [row for row in _groups(client, names) if row["dead"]]
     queries = [{"stream": row["stream"], "group": row["group"], "sequence": sequence} for row in groups]
-    found = [(it, answer) for it in queries if (answer := ask_stream(client, "dead.ls", **it, limit=limit))["total"]]
+    found = [(it, answer) for it in queries if (answer := ask(client, ListDeadLetters(**it, limit=limit)))["total"]]
     if sequence and len(found) != 1:
         raise _not_one(words, len(found))
     return found

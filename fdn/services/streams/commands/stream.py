@@ -11,7 +11,7 @@ import click
 
 from fdn.cli.calling import write_value
 from fdn.cli.confirmation import confirm
-from fdn.cli.connection import connected
+from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.gathered import clock, echo
@@ -19,8 +19,20 @@ from fdn.cli.moment_options import moment_option
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, Output, Printer, note
 from fdn.errors import NoQuorum, NotFound
-from fdn.services.streams.commands.groups import GROUP_COLUMNS, ask_each, ask_stream, consumer, dead, event_record
+from fdn.port import plain
+from fdn.services.streams.commands.groups import GROUP_COLUMNS, consumer, dead, event_record, groups_of
 from fdn.services.streams.commands.match import command as match
+from fdn.services.streams.consumers.requests import (
+    FindStreams,
+)
+from fdn.services.streams.requests import (
+    CreateStream,
+    DeleteStream,
+    DescribeStream,
+    PurgeStream,
+    RecoverStream,
+    UpdateStream,
+)
 from fdn.units import format_duration, format_size
 
 if TYPE_CHECKING:
@@ -93,12 +105,12 @@ def _limits(fields: dict[str, Any]) -> dict[str, float]:
 
 def _exceeded_limit(client: "Client", name: str, fields: dict[str, Any]) -> str:
     """Describe the stored events that the new limits would remove, or return an empty string."""
-    stream, limits = ask_stream(client, "info", name=name), _limits(fields)
-    if 0 < limits.get("events_max", 0) < stream["events"]:
-        return f"{stream['events'] - limits['events_max']} of its {stream['events']} events"
-    if 0 < limits.get("bytes_max", 0) < stream["bytes"]:
-        return f"its oldest events, from {format_size(stream['bytes'])} to {format_size(int(limits['bytes_max']))}"
-    if 0 < (keep_s := limits.get("keep", 0)) < (stream["keep"] or _FOREVER_S):
+    stream, limits = ask(client, DescribeStream(name)), _limits(fields)
+    if 0 < limits.get("events_max", 0) < stream.events:
+        return f"{stream.events - limits['events_max']} of its {stream.events} events"
+    if 0 < limits.get("bytes_max", 0) < stream.bytes:
+        return f"its oldest events, from {format_size(stream.bytes)} to {format_size(int(limits['bytes_max']))}"
+    if 0 < (keep_s := limits.get("keep", 0)) < (stream.keep or _FOREVER_S):
         oldest = next(client.replay(stream=name), None)
         if oldest is not None and oldest.at + keep_s < time.time() + _SOON_S:
             return f"its events that are older than {format_duration(keep_s)}"
@@ -114,7 +126,7 @@ def _exceeded_limit(client: "Client", name: str, fields: dict[str, Any]) -> str:
 def create(invocation: Invocation, /, name: str, **given: Any) -> None:
     """Create a stream. Without subjects, it stores NAME.>."""
     with connected(invocation) as client:
-        made = ask_stream(client, "create", name=name, **{"subjects": [f"{name}.>"], **_fields(**given)})
+        made = ask(client, CreateStream(name, {"subjects": [f"{name}.>"], **_fields(**given)}))
     invocation.emit(made, *_COLUMNS)
 
 
@@ -134,7 +146,7 @@ def update(invocation: Invocation, /, name: str, yes: bool, **given: Any) -> Non
     with connected(invocation) as client:
         if not yes and sys.stdin.isatty() and (lost := _exceeded_limit(client, name, fields)):
             confirm(f"Stream {name} will lose {lost}. Go on?", yes)
-        invocation.emit(ask_stream(client, "update", name=name, **fields), *_COLUMNS)
+        invocation.emit(ask(client, UpdateStream(name, fields)), *_COLUMNS)
 
 
 @examples("fdn stream ls", "fdn stream ls -o wide")
@@ -157,9 +169,9 @@ def ls(invocation: Invocation, /) -> None:
 def info(invocation: Invocation, /, name: str) -> None:
     """Show a stream's settings, copies and consumer groups."""
     with connected(invocation) as client:
-        found = ask_stream(client, "info", name=name)
-        groups = [row for rows in ask_each(client, "groups", [name], partial=True) for row in rows]
-    invocation.emit({**found, "groups": groups}, *_COLUMNS)
+        found = ask(client, DescribeStream(name))
+        groups = list(groups_of(client, [name], partial=True))
+    invocation.emit({**plain(found), "groups": groups}, *_COLUMNS)
     if groups and not invocation.is_json:
         echo("")
         invocation.emit(groups, *GROUP_COLUMNS[1:])
@@ -176,7 +188,7 @@ def rm(invocation: Invocation, /, name: str, yes: bool) -> None:
     """Delete a stream with its events, groups and dead letters."""
     with connected(invocation) as client:
         confirm(f"Delete stream {name} with all its events?", yes)
-        ask_stream(client, "delete", name=name)
+        ask(client, DeleteStream(name))
     invocation.emit({"name": name, "deleted": True})
 
 
@@ -191,7 +203,7 @@ def purge(invocation: Invocation, /, name: str, yes: bool) -> None:
     """Remove a stream's events. Its groups and dead letters stay."""
     with connected(invocation) as client:
         confirm(f"Remove all events of stream {name}?", yes)
-        invocation.emit(ask_stream(client, "purge", name=name), *_COLUMNS)
+        invocation.emit(ask(client, PurgeStream(name)), *_COLUMNS)
 
 
 @examples("fdn stream recover orders", "fdn stream recover '*' --yes")
@@ -211,12 +223,12 @@ def recover(invocation: Invocation, /, name: str, yes: bool) -> int:
         which = "each stream" if name == "*" else f"stream {name}"
         confirm(f"Give up the events that only the unavailable copies of {which} hold?", yes)
         if name != "*":
-            invocation.emit(ask_stream(client, "recover", name=name), *_COLUMNS)
+            invocation.emit(ask(client, RecoverStream(name)), *_COLUMNS)
             return ExitCode.OK
         rows, status = [], ExitCode.OK
         for stream in client.streams.list():
             try:
-                rows.append(ask_stream(client, "recover", name=stream.name))
+                rows.append(ask(client, RecoverStream(stream.name)))
             except NoQuorum as error:
                 note(f"stream {stream.name} is not recovered: {error.message}")
                 status = ExitCode.DEGRADED
@@ -260,7 +272,7 @@ def get(invocation: Invocation, /, name: str, sequence: int) -> None:
 def replay(invocation: Invocation, /, source: str, count: int | None, raw: bool, **options: Any) -> None:
     """Print stored events. With --json, each event is one line."""
     with connected(invocation, reconnect=True) as client:
-        is_name = "." not in source and source not in "*>" and source in ask_stream(client, "find", pattern=">")
+        is_name = "." not in source and source not in "*>" and source in ask(client, FindStreams(">"))
         events = client.replay(stream=source, **options) if is_name else client.replay(source, **options)
         for event in map(event_record, itertools.islice(events, count)):
             if raw:

@@ -6,19 +6,26 @@ import itertools
 import logging
 import traceback
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
 from fdn.context import loop_time
 from fdn.errors import Error
 from fdn.failures import printable
 from fdn.log_ring import clipped
+from fdn.port import A, Port, Request
 from fdn.runtime.redaction import redacted
 from fdn.services.streams.consumers.event import unpack_events
-from fdn.services.streams.consumers.messages import POLL_S, StreamAccess, is_passing
 from fdn.services.streams.consumers.options import DurableOptions
+from fdn.services.streams.consumers.requests import (
+    POLL_S,
+    EventOutcome,
+    PullEvents,
+    SettleEvents,
+    is_passing,
+)
 from fdn.services.streams.records import StoredEvent
 
-__all__ = ("UNBEGUN_S", "EventRun", "GroupFeed")
+__all__ = ("UNBEGUN_S", "ConsumerIdentity", "EventRun", "GroupFeed")
 
 _log = logging.getLogger("fdn.services.consumers.feed")
 UNBEGUN_S: Final = 1.0  # for which a consumer keeps events that it has not begun
@@ -27,6 +34,16 @@ _RETRY_PAUSE_S: Final = 0.5
 _PATIENCE_S_MAX: Final = 45.0
 _TRACEBACK_CHARACTERS_MAX: Final = 6000
 _REPORT_CHARACTERS_MAX: Final = 300_000  # a request takes 2 MiB
+
+
+class ConsumerIdentity(NamedTuple):
+    """The first fields of each request of a consumer."""
+
+    stream: str
+    pattern: str
+    group: str
+    id: int
+    consumer: str
 
 
 class EventRun(NamedTuple):
@@ -42,7 +59,6 @@ class GroupFeed:
     """The membership of one consumer in one stream's group.
 
     Args:
-        identity: The fields that name the stream, the group and the consumer in each request.
         wanted: Returns the number of events to pull.
         on_runs: Takes the events of one pull.
 
@@ -53,17 +69,17 @@ class GroupFeed:
 
     def __init__(
         self,
-        access: StreamAccess,
+        port: Port,
         options: DurableOptions,
-        identity: dict[str, Any],
+        identity: ConsumerIdentity,
         wanted: Callable[[], int],
         on_runs: Callable[[list[EventRun]], None],
     ) -> None:
-        self.stream: str = identity["stream"]
+        self.stream = identity.stream
         self.problem = ""
         self._patience_s = POLL_S
         self.room = asyncio.Event()
-        self._access, self._options, self._identity = access, options, identity
+        self._port, self._options, self._identity = port, options, identity
         self._wanted, self._on_runs = wanted, on_runs
         self._holding: dict[int, int] = {}  # by pull, the number of events whose outcome the leader has not confirmed
         self._outcomes: list[tuple[int, int, str, str, str]] = []
@@ -101,10 +117,10 @@ class GroupFeed:
                         while not self._wanted():
                             self.room.clear()
                             await self.room.wait()
-            pull = {"number": number, "count": self._wanted(), "holding": list(self._holding)}
+            pull = PullEvents(*self._identity, number, self._wanted(), set(self._holding))
             asked_at = loop_time()
             try:
-                answer = await self._ask("fdn.stream.pull", pull, POLL_S)
+                answer = await self._ask(pull, POLL_S)
             except Error as error:
                 await self._outlast(error)
                 continue  # with the same number, which finds the events of a late answer
@@ -128,9 +144,11 @@ class GroupFeed:
         """Send one batch of outcomes. Returns whether another request is needed."""
         sizes = itertools.accumulate(16 + len(each[3]) + len(each[4]) for each in self._outcomes)
         batch = self._outcomes[: sum(size <= _REPORT_CHARACTERS_MAX for size in sizes)]
-        report = {"outcomes": batch, "retries": self._options.retries, "backoff_s": self._options.backoff_s}
+        outcomes, leave = cast("list[EventOutcome]", batch), leave and len(batch) == len(self._outcomes)
         try:
-            await self._ask("fdn.stream.settle", {**report, "leave": leave and len(batch) == len(self._outcomes)})
+            await self._ask(
+                SettleEvents(*self._identity, outcomes, self._options.retries, self._options.backoff_s, leave)
+            )
         except Error as error:
             await self._outlast(error)
             return True
@@ -140,10 +158,10 @@ class GroupFeed:
                 self._holding[outcome[1]] = left
         return bool(self._outcomes)
 
-    async def _ask(self, request: str, fields: dict[str, Any], wait_s: float = 0.0) -> Any:
+    async def _ask(self, request: Request[A], wait_s: float = 0.0) -> A:
         began = loop_time()
         try:
-            answer = await self._access.ask(request, self._identity | fields, self._patience_s + wait_s)
+            answer = await self._port.ask(request, self._patience_s + wait_s)
         finally:  # with a fixed timeout, an overloaded leader would only see repeated requests
             self._patience_s = min(max(POLL_S, 3 * (loop_time() - began - wait_s)), _PATIENCE_S_MAX)
         if self.problem:

@@ -15,7 +15,7 @@ import msgspec
 from fdn.errors import Error, NotFound, Overloaded, Unreachable
 from fdn.services.streams.consumers.event import has_field, order_key
 from fdn.services.streams.consumers.group import DurableGroup, UnackedEvent
-from fdn.services.streams.consumers.messages import POLL_S, PullEvents, SettleEvents
+from fdn.services.streams.consumers.requests import POLL_S, PulledEvents, PullEvents, SettleEvents
 from fdn.services.streams.consumers.settings import ConsumerSettings
 from fdn.services.streams.consumers.store import DeadLetter, GroupStore
 from fdn.services.streams.records import StoredEvent, overlap
@@ -95,7 +95,7 @@ class GroupHost:
         """Whether a consumer has pulled within `consumers.timeout_s`, and has not left."""
         return bool(self._consumers)
 
-    async def pull(self, pull: PullEvents) -> dict[str, Any]:
+    async def pull(self, pull: PullEvents) -> PulledEvents:
         """Wait for events, and answer with them and with the attempt numbers of each run."""
         began = self._loop.time()
         if pull.consumer not in self._consumers and len(self._consumers) >= self._settings.group_consumers_max:

@@ -10,18 +10,26 @@ import msgspec
 from fdn.errors import BadRequest, Conflict, NotFound, Overloaded
 from fdn.messages.subjects import valid_pattern, valid_queue
 from fdn.problems import Problem
-from fdn.runtime.request_fields import read
+from fdn.runtime.responding import answers
 from fdn.services.streams.consumers.backlogs import GroupWatch
 from fdn.services.streams.consumers.event import mentions
 from fdn.services.streams.consumers.group import DurableGroup, GroupPosition
 from fdn.services.streams.consumers.host import GroupHost, answer_bytes_max
-from fdn.services.streams.consumers.messages import (
+from fdn.services.streams.consumers.requests import (
     POLL_S,
+    DeleteGroup,
+    DropDeadLetters,
     GroupQuery,
     JoinGroup,
+    ListDeadLetters,
+    ListGroups,
+    PulledEvents,
     PullEvents,
     ReadEvents,
+    ReadPage,
+    RetryDeadLetters,
     SettleEvents,
+    ShowDeadLetter,
     UpdateGroup,
 )
 from fdn.services.streams.consumers.store import GroupStore
@@ -60,32 +68,29 @@ class LedGroups:
             letter = functools.partial(self._store.letter, host.name)
             yield from watch.problems(host.describe(), host.dead_sequences(), letter, now, wall)
 
-    async def answer(self, verb: str, payload: Any) -> Any:
-        """Answer the request `fdn.stream.VERB` with plain values."""
-        match verb:
-            case "read":
-                return await self._read(read(payload, ReadEvents))
-            case "join":
-                return await self._join(read(payload, JoinGroup))
-            case "pull":
-                pull = read(payload, PullEvents)
-                return await self._joined(pull).pull(pull)
-            case "settle":
-                report = read(payload, SettleEvents)
-                return await self._joined(report).settle(report)
-            case "group.update":
-                return await self._update(read(payload, UpdateGroup))
-        query = read(payload, GroupQuery)
-        hosts = [self._host(name) for name in ([query.group] if query.group else sorted(self.hosts))]
-        if verb == "groups":
-            for host in hosts:
-                await host.measure_lag()
-            return [host.describe() for host in hosts]
-        if verb == "group.delete":
-            self._host(query.group).close()
-            del self.hosts[query.group]
-            return await asyncio.shield(self._store.delete(query.group))
-        return await self._answer_dead(verb, query, hosts)
+    @answers(PullEvents)
+    async def _pull(self, pull: PullEvents) -> PulledEvents:
+        return await self._joined(pull).pull(pull)
+
+    @answers(SettleEvents)
+    async def _settle(self, report: SettleEvents) -> None:
+        await self._joined(report).settle(report)
+
+    @answers(ListGroups)
+    async def _list(self, query: ListGroups) -> list[dict[str, Any]]:
+        hosts = self._selected(query)
+        for host in hosts:
+            await host.measure_lag()
+        return [host.describe() for host in hosts]
+
+    @answers(DeleteGroup)
+    async def _delete(self, query: DeleteGroup) -> None:
+        self._host(query.group).close()
+        del self.hosts[query.group]
+        await asyncio.shield(self._store.delete(query.group))
+
+    def _selected(self, query: GroupQuery) -> list[GroupHost]:
+        return [self._host(name) for name in ([query.group] if query.group else sorted(self.hosts))]
 
     def _on_commit(self) -> None:
         for host in self.hosts.values():
@@ -116,6 +121,7 @@ class LedGroups:
             hint=f"choose another name, or keep the group's position and change it with `{update}`",
         )
 
+    @answers(UpdateGroup)
     async def _update(self, update: UpdateGroup) -> dict[str, Any]:
         host = self._host(update.group)
         pattern = host.position.pattern if update.pattern is None else valid_pattern(update.pattern)
@@ -125,7 +131,8 @@ class LedGroups:
         await host.redefine(pattern, host.position.ordered_by if update.ordered_by is None else update.ordered_by)
         return host.describe()
 
-    async def _read(self, query: ReadEvents) -> dict[str, Any]:
+    @answers(ReadEvents)
+    async def _read(self, query: ReadEvents) -> ReadPage:
         pattern, words = valid_pattern(query.pattern), set(query.about)
         page = await self._led.read(query.start, since=query.since, pattern=pattern, wait_s=POLL_S * query.wait)
         found = [it for it in page.events if mentions(it, words)] if words else page.events
@@ -134,6 +141,7 @@ class LedGroups:
             page.next = found[-1].sequence + 1
         return {"events": events, "next": page.next, "first": page.first, "last": page.last, "uid": self._led.uid}
 
+    @answers(JoinGroup)
     async def _join(self, join: JoinGroup) -> int:
         led, name = self._led, valid_queue(join.group)
         if not name:
@@ -162,29 +170,38 @@ class LedGroups:
         await host.save()
         return host.position.id
 
-    async def _answer_dead(self, verb: str, query: GroupQuery, hosts: list[GroupHost]) -> Any:
-        def selected(host: GroupHost) -> list[int]:
-            return [each for each in host.dead_sequences() if query.sequence in (0, each)]
+    @answers(ListDeadLetters)
+    async def _list_letters(self, query: ListDeadLetters) -> dict[str, Any]:
+        letters = self._letters(query)
+        total, end = len(letters), query.offset + query.limit
+        if query.newest:  # a group buries its events roughly in order, so the last ones of each group suffice
+            hosts = self._selected(query)
+            letters = [(host.name, each) for host in hosts for each in _dead_sequences(host, query)[-end:]]
+            letters.sort(key=lambda each: (self._store.letter(*each).at, each[1]), reverse=True)
+        return {"total": total, "letters": [self._row(*each) for each in letters[query.offset : end]]}
 
-        letters = [(host.name, sequence) for host in hosts for sequence in selected(host)]
-        if verb == "dead.ls":
-            total, end = len(letters), query.offset + query.limit
-            if query.newest:  # a group buries its events roughly in order, so the last ones of each group suffice
-                letters = [(host.name, sequence) for host in hosts for sequence in selected(host)[-end:]]
-                letters.sort(key=lambda each: (self._store.letter(*each).at, each[1]), reverse=True)
-            return {"total": total, "letters": [self._row(*each) for each in letters[query.offset : end]]}
-        if not letters and (query.sequence or verb == "dead.show"):
+    @answers(ShowDeadLetter)
+    async def _show_letter(self, query: ShowDeadLetter) -> dict[str, Any]:
+        place = self._letters(query, needs_one=True)[0]
+        row, letter = self._row(*place), self._store.letter(*place)
+        found = [letter.event] if letter.event else (await self._led.read(letter.sequence, limit=1)).events
+        event = msgspec.msgpack.encode([each for each in found if each.sequence == letter.sequence])
+        return {**row, "traceback": letter.traceback, "event": event}
+
+    @answers(RetryDeadLetters, DropDeadLetters)
+    async def _resolve_letters(self, query: RetryDeadLetters | DropDeadLetters) -> int:
+        count = len(self._letters(query, needs_one=bool(query.sequence)))
+        for host in self._selected(query):
+            if sequences := _dead_sequences(host, query):
+                await host.resolve(sequences, retry=isinstance(query, RetryDeadLetters))
+        return count
+
+    def _letters(self, query: GroupQuery, *, needs_one: bool = False) -> list[tuple[str, int]]:
+        letters = [(host.name, each) for host in self._selected(query) for each in _dead_sequences(host, query)]
+        if needs_one and not letters:
             hint = "`fdn stream dead ls` lists the dead letters"
             raise NotFound(f"event {query.sequence} of stream {self._led.name} is not a dead letter", hint=hint)
-        if verb == "dead.show":
-            row, letter = self._row(*letters[0]), self._store.letter(*letters[0])
-            found = [letter.event] if letter.event else (await self._led.read(letter.sequence, limit=1)).events
-            event = msgspec.msgpack.encode([each for each in found if each.sequence == letter.sequence])
-            return {**row, "traceback": letter.traceback, "event": event}
-        for host in hosts:
-            if sequences := selected(host):
-                await host.resolve(sequences, retry=verb == "dead.retry")
-        return len(letters)
+        return letters
 
     def _row(self, group: str, sequence: int) -> dict[str, Any]:
         stream, letter = self._led.name, self._store.letter(group, sequence)
@@ -192,6 +209,10 @@ class LedGroups:
             name: getattr(letter, name) for name in ("sequence", "subject", "at", "attempts", "consumer", "error")
         }
         return {"id": f"{stream}/{group}/{sequence}", "stream": stream, "group": group, **fields}
+
+
+def _dead_sequences(host: GroupHost, query: GroupQuery) -> list[int]:
+    return [each for each in host.dead_sequences() if query.sequence in (0, each)]
 
 
 def _includes(pattern: str, other: str) -> bool:

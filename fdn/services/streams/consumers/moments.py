@@ -1,25 +1,25 @@
 """Resolves the `since=` and `until=` arguments, which may name an entry of the cluster's journal."""
 
 from fdn.moments import Moment, read_moment, search_journal
-from fdn.services.streams.consumers.messages import StreamAccess
+from fdn.port import Port
 
 __all__ = ("Moment", "read_moment", "resolve_moment")
 
 
-async def resolve_moment(name: str, value: Moment, access: StreamAccess) -> float:
+async def resolve_moment(name: str, value: Moment, port: Port) -> float:
     """Return the seconds since 1970 of any moment.
 
     Raises:
         BadRequest: `value` names no moment.
         NotFound: No member has the journal entry.
     """
-    moment = read_moment(name, value, access.wall())
+    moment = read_moment(name, value, port.wall())
     if not isinstance(moment, str):
         return moment
     search = search_journal(name, moment)
     try:
         query = next(search)
         while True:
-            query = search.send(await access.ask("fdn.journal.read", query, access.timeout_s))
+            query = search.send(await port.send("fdn.journal.read", query))
     except StopIteration as found:
         return float(found.value)

@@ -7,8 +7,8 @@ from fdn.durations import Duration, to_seconds
 from fdn.errors import BadRequest, ConfigError
 from fdn.messages.rerun_pauses import subscription_retries
 from fdn.messages.subjects import valid_pattern, valid_queue
-from fdn.services.streams.consumers.messages import PULL_EVENTS_MAX
 from fdn.services.streams.consumers.moments import Moment, read_moment
+from fdn.services.streams.consumers.requests import PULL_EVENTS_MAX
 
 __all__ = ("DurableOptions", "durable_options")
 

@@ -4,20 +4,28 @@ import asyncio
 import contextlib
 import itertools
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from fdn._dataclass import dataclass
-from fdn.errors import BadRequest, ConfigError, DeadlineExceeded, NotFound, NotLeader
+from fdn.durations import Duration, to_seconds
+from fdn.errors import ConfigError, DeadlineExceeded, NotFound, NotLeader
 from fdn.keys.acts import acts_of
 from fdn.messages.subjects import valid_pattern
+from fdn.parts import typed_request
+from fdn.port import A, Port, Request
 from fdn.problems import Problem
 from fdn.runtime.part import Part
+from fdn.runtime.responding import dispatch
 from fdn.services.streams.consumers.handling import event_handler, payload_handler
 from fdn.services.streams.consumers.leader import LedGroups
-from fdn.services.streams.consumers.messages import POLL_S, StreamAccess
 from fdn.services.streams.consumers.options import durable_options
+from fdn.services.streams.consumers.requests import (
+    POLL_S,
+    FindStreams,
+    LeaderQuery,
+)
 from fdn.services.streams.consumers.subscription import DurableSubscription
 
 if TYPE_CHECKING:
@@ -27,6 +35,9 @@ if TYPE_CHECKING:
     from fdn.services.streams.led import LedStream
 
 __all__ = ("ConsumerStats", "ConsumersPart")
+
+_PREFIX: Final = "fdn.stream."
+_AT_LEADER: Final = "consumers."  # replaces the prefix between a node and a stream's leader
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +54,7 @@ class ConsumersPart(Part):
 
     def __init__(self, kernel: "Kernel", declared: "PartOf") -> None:
         super().__init__(kernel, declared)
-        self.access = StreamAccess(self._ask, asyncio.sleep, kernel.wall, kernel.settings.calls.timeout_s)
+        self.port: Port = _OwnPort(self)
         self._led: dict[LedStream, LedGroups] = {}
         self._subscriptions: dict[DurableSubscription[Any], None] = {}
         self._unstarted: list[DurableSubscription[Any]] = []
@@ -121,9 +132,14 @@ class ConsumersPart(Part):
         found = (_problem_of(each, self.kernel.identity.name) for each in (*failed, *self._subscriptions))
         return [*filter(None, found), *(each for groups in self._led.values() for each in groups.problems())]
 
-    async def answer(self, name: str, payload: Any) -> Any:
-        work = self._ask(name, payload, 2 * POLL_S)
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self.kernel.loop))
+    async def respond(self, request: Request, timeout_s: float | None) -> Any:
+        streams = await self.kernel.load("streaming")
+        if isinstance(request, FindStreams):
+            await streams.settled()
+            return sorted(streams.overlapping(valid_pattern(request.pattern)))
+        assert isinstance(request, LeaderQuery)
+        name = request.NAME.replace(_PREFIX, _AT_LEADER)
+        return await streams.ask(request.stream, name, request, timeout_s=timeout_s or 2 * POLL_S)
 
     def on_leading(self, led: "LedStream") -> LedGroups:
         """Return the groups of a stream that this node leads. The first call restores them."""
@@ -136,26 +152,14 @@ class ConsumersPart(Part):
 
     async def answer_stream(self, led: "LedStream", sender: str, request: str, body: msgspec.Raw) -> Any:
         """Answer a member's request to a stream that this node leads."""
-        verb, payload = request.removeprefix("consumers."), msgspec.msgpack.decode(body)
-        if verb == "find" or f"fdn.stream.{verb}" not in self.declared.requests:
+        name, payload = request.replace(_AT_LEADER, _PREFIX, 1), msgspec.msgpack.decode(body)
+        found = typed_request(name)
+        if found is None or not issubclass(found[1], LeaderQuery):
             raise NotFound(f"a stream's leader does not answer {request[:200]!r}")
-        self._check(sender, f"fdn.stream.{verb}", payload)
-        answer = await self.on_leading(led).answer(verb, payload)
-        self._check(sender, f"fdn.stream.{verb}", payload)  # the rules may have changed during a long wait
+        self._check(sender, name, payload)
+        answer = await dispatch(found[1].from_payload(payload), self.on_leading(led))
+        self._check(sender, name, payload)  # the rules may have changed during a long wait
         return answer
-
-    async def _ask(self, request: str, payload: Any, timeout_s: float) -> Any:
-        kernel, verb = self.kernel, request.removeprefix("fdn.stream.")
-        if verb == request:
-            return await kernel.host.run(kernel.control.requests.answer_here(request, payload))
-        field = "pattern" if verb == "find" else "stream"
-        if not isinstance(payload, dict) or not isinstance(payload.get(field), str):
-            raise BadRequest(f"the request has no {field}", hint=f"expected a map with the text `{field}`")
-        streams = await kernel.load("streaming")
-        if verb == "find":
-            await streams.settled()
-            return sorted(streams.overlapping(valid_pattern(payload[field])))
-        return await streams.ask(payload[field], f"consumers.{verb}", payload, reply=Any, timeout_s=timeout_s)
 
     def _check(self, member: str, request: str, payload: Any) -> None:
         if (object_to := self.kernel.events.object_to) is not None:
@@ -181,7 +185,7 @@ class ConsumersPart(Part):
             )
         consumer = f"{kernel.identity.node}/{kernel.identity.generation}/{kernel.rng.getrandbits(40):x}"
         subscription = DurableSubscription[Any](
-            self.access, checked, consumer, handler, payload, self._on_closed, self._subscriptions, is_declared
+            self.port, checked, consumer, handler, payload, self._on_closed, self._subscriptions, is_declared
         )
         self._subscriptions[subscription] = None
         return subscription
@@ -194,6 +198,31 @@ class ConsumersPart(Part):
             self._failed[subscription.durable] = subscription
             text = f"durable subscription {subscription.durable} to {subscription.pattern} has stopped"
             self.kernel.journal.write("stream", subscription.durable, text, cause=subscription.problem, level="error")
+
+
+class _OwnPort(Port):
+    """The port of the node's own subscriptions. It works until the part closes, and copies no batch of events."""
+
+    def __init__(self, part: ConsumersPart) -> None:
+        super().__init__()
+        self._part, self._kernel = part, part.kernel
+
+    async def ask(self, request: Request[A], timeout: Duration | None = None) -> A:
+        answer: A = await self._part.respond(request, to_seconds("timeout", timeout) or self.timeout_s)
+        return answer
+
+    async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
+        return await self._kernel.host.run(self._kernel.control.requests.answer_here(name, payload))
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    def wall(self) -> float:
+        return self._kernel.wall()
+
+    @property
+    def timeout_s(self) -> float:
+        return self._kernel.settings.calls.timeout_s
 
 
 def _problem_of(subscription: DurableSubscription[Any], node: str) -> Problem | None:

@@ -5,7 +5,9 @@ import heapq
 import logging
 import math
 from collections.abc import AsyncIterator, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
 
 from fdn.client.decoded import Decoded
 from fdn.context import loop_time
@@ -14,8 +16,14 @@ from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.subjects import valid_pattern
 from fdn.port import Port
 from fdn.services.streams.consumers.event import DurableEvent, opened, unpack_events
-from fdn.services.streams.consumers.messages import POLL_S, StreamAccess, is_passing
 from fdn.services.streams.consumers.moments import Moment, resolve_moment
+from fdn.services.streams.consumers.requests import (
+    POLL_S,
+    FindStreams,
+    ReadEvents,
+    ReadPage,
+    is_passing,
+)
 from fdn.services.streams.records import StoredEvent
 
 if TYPE_CHECKING:
@@ -37,15 +45,15 @@ class ReplayCursor:
     """
 
     def __init__(
-        self, access: StreamAccess, stream: str, pattern: str, start: int, since: float, about: Sequence[str] = ()
+        self, port: Port, stream: str, pattern: str, start: int, since: float, about: Sequence[str] = ()
     ) -> None:
         self.stream = stream
         self.events: collections.deque[StoredEvent] = collections.deque()
         self.end: int | None = None
-        self._access = access
+        self._port = port
         self._next = start  # 0 is the oldest retained event
-        self._query = {"stream": stream, "pattern": pattern, "since": since, "about": list(about)}
-        self._uid = None
+        self._query = ReadEvents(stream, pattern, since=since, about=list(about))
+        self._uid: str | None = None
 
     async def fill(self, *, wait: bool = False, outage_s: float = _OUTAGE_S) -> bool:
         """Fetch until there are events or the end is reached. Returns whether there are events.
@@ -68,26 +76,26 @@ class ReplayCursor:
             self.events.extend(events if page["next"] <= end + 1 else (it for it in events if it.sequence <= end))
         return bool(self.events)
 
-    async def _fetch(self, wait: bool, outage_s: float) -> Any:
-        access, ends_at = self._access, loop_time() + outage_s
-        query = {**self._query, "start": self._next or 1, "wait": wait}
+    async def _fetch(self, wait: bool, outage_s: float) -> ReadPage:
+        port, ends_at = self._port, loop_time() + outage_s
+        query = replace(self._query, start=self._next or 1, wait=wait)
         while True:
             try:
-                return await access.ask("fdn.stream.read", query, access.timeout_s + POLL_S * wait)
+                return await port.ask(query, port.timeout_s + POLL_S * wait)
             except Error as error:
                 if not is_passing(error) or self._uid is None or loop_time() >= ends_at:
                     raise
                 _log.warning("the replay of stream %s waits: %s", self.stream, error)
-                await access.sleep(1.0)
+                await port.sleep(1.0)
 
 
-async def find_streams(access: StreamAccess, pattern: str) -> list[str]:
+async def find_streams(port: Port, pattern: str, timeout_s: float | None = None) -> list[str]:
     """Return the names of the streams that can hold subjects of `pattern`.
 
     Raises:
         NotFound: There is no such stream.
     """
-    names: list[str] = await access.ask("fdn.stream.find", {"pattern": pattern}, access.timeout_s)
+    names = await port.ask(FindStreams(pattern), timeout_s)
     if not names:
         hint = f"declare a stream, for example with `fdn stream create NAME --subjects '{pattern}'`"
         if "." not in pattern and pattern not in "*>":
@@ -125,22 +133,21 @@ async def replay(
         NotFound: No stream stores `pattern`, or retention has removed the next event.
         BadRequest: An argument is invalid, or a payload does not fit.
     """
-    access = StreamAccess(port.send, port.sleep, port.wall, port.timeout_s)
     valid_pattern(pattern)
     if from_sequence is not None and (type(from_sequence) is not int or from_sequence < 1):
         raise BadRequest(f"from_sequence={from_sequence!r}", hint="expected a whole number, 1 or more")
     if speed is not None and (type(speed) not in (int, float) or not speed > 0):
         raise BadRequest(f"speed={speed!r}", hint="expected a number above 0; 1 is real time, and None is full speed")
     decoder = PLAIN if payload is None else decoder_for(payload)  # type: ignore[arg-type]
-    since_at = 0.0 if since is None else await resolve_moment("since", since, access)
-    until_at = math.inf if until is None else await resolve_moment("until", until, access)
-    names = [stream] if stream else await find_streams(access, pattern)
+    since_at = 0.0 if since is None else await resolve_moment("since", since, port)
+    until_at = math.inf if until is None else await resolve_moment("until", until, port)
+    names = [stream] if stream else await find_streams(port, pattern)
     if from_sequence and len(names) > 1:
         raise BadRequest(f"from_sequence is ambiguous: {pattern!r} spans {len(names)} streams", hint="pass stream=")
-    cursors = [ReplayCursor(access, name, pattern, from_sequence or 0, since_at) for name in names]
+    cursors = [ReplayCursor(port, name, pattern, from_sequence or 0, since_at) for name in names]
     outage_s, origin = math.inf if follow else _OUTAGE_S, None
     while True:
-        is_last = not follow or access.wall() > until_at
+        is_last = not follow or port.wall() > until_at
         heads = [
             (cursor.events[0].time, place)
             for place, cursor in enumerate(cursors)
@@ -152,7 +159,7 @@ async def replay(
             cursor = cursors[place]
             if speed:
                 origin = origin or (at, loop_time())
-                await access.sleep(max(0.0, origin[1] + (at - origin[0]) / speed - loop_time()))
+                await port.sleep(max(0.0, origin[1] + (at - origin[0]) / speed - loop_time()))
             stored = cursor.events.popleft()
             try:
                 event = opened(cursor.stream, stored, decoder)
@@ -169,4 +176,4 @@ async def replay(
         for cursor in cursors:
             cursor.end = None
         if heads or len(cursors) > 1:
-            await access.sleep(_FOLLOW_PAUSE_S)
+            await port.sleep(_FOLLOW_PAUSE_S)

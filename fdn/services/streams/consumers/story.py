@@ -10,11 +10,14 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, Error
-from fdn.port import Port
+from fdn.port import A, Port, Request
 from fdn.services.streams.consumers.event import DurableEvent, opened, traced_meta
-from fdn.services.streams.consumers.messages import StreamAccess
 from fdn.services.streams.consumers.moments import Moment, resolve_moment
 from fdn.services.streams.consumers.replay import ReplayCursor
+from fdn.services.streams.consumers.requests import (
+    FindStreams,
+    ListDeadLetters,
+)
 
 __all__ = ("story",)
 
@@ -31,8 +34,7 @@ async def story(port: Port, key: str, since: Moment, limit: int) -> dict[str, An
         raise BadRequest("the key is empty", hint="pass a trace id, or a value such as an order number")
     if found := re.fullmatch(r"00-([0-9a-f]{32})-[0-9a-f]{16}-[0-9a-f]{2}", key):
         key = found[1]
-    access = StreamAccess(port.send, port.sleep, port.wall, port.timeout_s)
-    search = _Search(access, await resolve_moment("since", since, access), limit)
+    search = _Search(port, await resolve_moment("since", since, port), limit)
     events = await search.events([key])
     spans = await search.spans(key, [event.trace_id for event in events])
     if traces := {*(span["trace_id"] for span in spans), *(event.trace_id for event in events)} - {key, ""}:
@@ -44,15 +46,15 @@ async def story(port: Port, key: str, since: Moment, limit: int) -> dict[str, An
 
 
 class _Search:
-    def __init__(self, access: StreamAccess, since: float, limit: int) -> None:
-        self._access, self.since, self._limit = access, since, limit
+    def __init__(self, port: Port, since: float, limit: int) -> None:
+        self._port, self.since, self._limit = port, since, limit
         self.missing: dict[str, Any] = {}
         self.is_cut = False
 
     async def events(self, words: list[str]) -> list[DurableEvent[Any]]:
         events = []
-        for stream in await self._ask("the streams", "fdn.stream.find", pattern=">") or ():
-            cursor, name = ReplayCursor(self._access, stream, ">", 0, self.since, words), f"stream {stream}"
+        for stream in await self._ask("the streams", FindStreams(">")) or ():
+            cursor, name = ReplayCursor(self._port, stream, ">", 0, self.since, words), f"stream {stream}"
             newest = collections.deque(cursor.events, self._limit + 1)
             try:
                 while name not in self.missing and await cursor.fill(outage_s=0.0):
@@ -63,9 +65,9 @@ class _Search:
         return sorted(events, key=lambda event: event.at)[-self._limit - 1 :]
 
     async def spans(self, key: str, traces: list[str]) -> list[_Row]:
-        timeout_s, traces = min(self._access.timeout_s, 3600.0), list(dict.fromkeys(traces))
+        timeout_s, traces = min(self._port.timeout_s, 3600.0), list(dict.fromkeys(traces))
         query = {"key": key, "trace_ids": traces[-_TRACES_MAX:], "timeout_s": timeout_s * 0.4}
-        answer = await self._access.ask("fdn.trace.story", query, 2 * timeout_s)
+        answer = await self._port.send("fdn.trace.story", query, 2 * timeout_s)
         self.missing |= answer["missing"]
         self.is_cut |= answer["truncated"] or len(traces) > _TRACES_MAX
         return list(answer["spans"])
@@ -74,15 +76,15 @@ class _Search:
         rows = []
         for event in events:
             place = {"stream": event.stream, "sequence": event.sequence}
-            listed = await self._ask(f"stream {event.stream}", "fdn.stream.dead.ls", **place)
+            listed = await self._ask(f"stream {event.stream}", ListDeadLetters(event.stream, sequence=event.sequence))
             for letter in listed["letters"] if listed else ():
                 told = {"at": letter["at"], "node": letter["consumer"], "error": f"{letter['id']}: {letter['error']}"}
                 rows.append({**place, **told, "kind": "dead", "target": event.subject, "trace_id": event.trace_id})
         return rows
 
-    async def _ask(self, source: str, request: str, **payload: Any) -> Any:
+    async def _ask(self, source: str, request: Request[A]) -> A | None:
         try:
-            return None if source in self.missing else await self._access.ask(request, payload, self._access.timeout_s)
+            return None if source in self.missing else await self._port.ask(request)
         except Error as error:
             self.missing[source] = {"reason": "failed", "detail": str(error)}
             return None

@@ -20,12 +20,19 @@ from fdn.exits import ends_task
 from fdn.failures import release_frames
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.reporting import FailureLog
+from fdn.port import Port
 from fdn.services.streams.consumers.event import DurableEvent, opened
-from fdn.services.streams.consumers.feed import UNBEGUN_S, EventRun, GroupFeed
-from fdn.services.streams.consumers.messages import POLL_S, PULL_EVENTS_MAX, StreamAccess, is_passing
+from fdn.services.streams.consumers.feed import UNBEGUN_S, ConsumerIdentity, EventRun, GroupFeed
 from fdn.services.streams.consumers.moments import resolve_moment
 from fdn.services.streams.consumers.options import DurableOptions
 from fdn.services.streams.consumers.replay import find_streams
+from fdn.services.streams.consumers.requests import (
+    POLL_S,
+    PULL_EVENTS_MAX,
+    JoinGroup,
+    ReadEvents,
+    is_passing,
+)
 from fdn.services.streams.records import StoredEvent
 
 __all__ = ("DurableSubscription", "StoredHandler")
@@ -61,7 +68,7 @@ class DurableSubscription(Generic[T]):
 
     def __init__(
         self,
-        access: StreamAccess,
+        port: Port,
         options: DurableOptions,
         consumer: str,
         handler: StoredHandler | None,
@@ -73,7 +80,7 @@ class DurableSubscription(Generic[T]):
         self.pattern, self.durable = options.pattern, options.group
         self.handled = self.failed = 0
         self.error: Exception | None = None
-        self._access, self._options, self._consumer = access, options, consumer
+        self._port, self._options, self._consumer = port, options, consumer
         self._handler, self._on_closed = handler, on_closed
         self._siblings = siblings  # the subscriptions that share the node's loop and memory
         self._decoder = PLAIN if payload is None else decoder_for(payload)
@@ -204,7 +211,7 @@ class DurableSubscription(Generic[T]):
     async def _open(self, timeout_s: float | None) -> None:
         """Join the groups, and start. Raises the errors that `_start` only logs."""
         try:
-            await self._join(self._access._replace(timeout_s=timeout_s or self._access.timeout_s))
+            await self._join(timeout_s or None)
         except BaseException:
             await self._abort()
             raise
@@ -272,27 +279,26 @@ class DurableSubscription(Generic[T]):
 
     # -- streams
 
-    async def _join(self, access: StreamAccess) -> None:
+    async def _join(self, timeout_s: float | None = None) -> None:
         options, from_end = self._options, self._since is None and self._options.since == "now"
         if self._since is None:
-            self._since = 0.0 if options.since is None else await resolve_moment("since", options.since, access)
-        for stream in await find_streams(access, self.pattern):
+            self._since = 0.0 if options.since is None else await resolve_moment("since", options.since, self._port)
+        for stream in await find_streams(self._port, self.pattern, timeout_s):
             if stream not in self._feeds:
-                identity = {"stream": stream, "pattern": self.pattern, "group": self.durable}
-                join = {**identity, "ordered_by": options.ordered_by, "since": None if from_end else self._since}
-                uid = await self._uid_of(stream, access)
-                identity |= {
-                    "id": await access.ask("fdn.stream.join", join | {"adapt": self._is_declared}, access.timeout_s),
-                    "consumer": f"{self._consumer}-{next(self._joins)}",  # each feed numbers its pulls from 1
-                }
-                self._feeds[stream] = GroupFeed(self._access, options, identity, self._wanted, self._on_runs)
+                since = None if from_end else self._since
+                join = JoinGroup(stream, self.pattern, self.durable, options.ordered_by, since, self._is_declared)
+                uid = await self._uid_of(stream, timeout_s)
+                group_id = await self._port.ask(join, timeout_s)
+                consumer = f"{self._consumer}-{next(self._joins)}"  # each feed numbers its pulls from 1
+                identity = ConsumerIdentity(stream, self.pattern, self.durable, group_id, consumer)
+                self._feeds[stream] = GroupFeed(self._port, options, identity, self._wanted, self._on_runs)
                 self._spawn(self._read(self._feeds[stream], uid), self._tasks)
                 self._has_joined = True
 
-    async def _uid_of(self, stream: str, access: StreamAccess) -> str:
+    async def _uid_of(self, stream: str, timeout_s: float | None = None) -> str:
         """Return what tells a stream from a later stream with its name."""
-        beyond_the_end = {"stream": stream, "pattern": self.pattern, "start": 2**62}
-        return str((await access.ask("fdn.stream.read", beyond_the_end, access.timeout_s))["uid"])
+        beyond_the_end = ReadEvents(stream, self.pattern, start=2**62)
+        return (await self._port.ask(beyond_the_end, timeout_s))["uid"]
 
     async def _join_forever(self) -> None:
         """Wait for the first stream, and notice the streams that are created later, or created again."""
@@ -303,7 +309,7 @@ class DurableSubscription(Generic[T]):
                         await self._rejoin.wait()
             self._rejoin.clear()
             try:
-                await self._join(self._access)
+                await self._join()
             except Error as error:
                 self._on_unjoined(error)
             else:
@@ -354,7 +360,7 @@ class DurableSubscription(Generic[T]):
     async def _exists(self, stream: str, uid: str) -> bool:
         while True:
             try:
-                return await self._uid_of(stream, self._access) == uid
+                return await self._uid_of(stream) == uid
             except NotFound:
                 return False
             except Error as error:

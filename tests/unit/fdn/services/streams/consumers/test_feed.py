@@ -37,17 +37,17 @@ async def test_keys_stay_in_order_and_nothing_runs_twice_when_the_leader_dies():
 async def test_a_consumer_makes_progress_with_a_leader_slower_than_its_first_timeout():
     async with ordering(events=[1]) as cluster:
         part, seen = await cluster[0]._parts.load("consumers"), []
-        access = part.access
+        ask = part.port.ask
 
-        async def ask_slowly(request, payload, timeout_s):
-            answer = await access.ask(request, payload, timeout_s)
-            if request.endswith("pull"):
+        async def ask_slowly(request, timeout_s=None):
+            answer = await ask(request, timeout_s)
+            if request.NAME.endswith("pull"):
                 await asyncio.sleep(min(12, timeout_s))
                 if timeout_s < 12:
                     raise fdn.DeadlineExceeded("overloaded")
             return answer
 
-        part.access = access._replace(ask=ask_slowly)
+        part.port.ask = ask_slowly
         subscription = await cluster[0].subscribe("orders.>", collect(seen), durable="billing")
         await cluster.advance(11)
         assert subscription.problem == "overloaded"

@@ -66,13 +66,13 @@ async def test_a_subscription_follows_its_streams_and_says_when_it_stops(caplog)
 async def test_a_slow_link_does_not_shrink_the_batches():
     async with ordering(events=range(500)) as cluster:
         part = await cluster[0]._parts.load("consumers")
-        access = part.access
+        ask = part.port.ask
 
         async def ask_slowly(*request):
             await asyncio.sleep(0.5)
-            return await access.ask(*request)
+            return await ask(*request)
 
-        part.access = access._replace(ask=ask_slowly)
+        part.port.ask = ask_slowly
         subscription = await cluster[0].subscribe("orders.>", collect([]), durable="billing")
         await cluster.advance(6)
         assert subscription.handled == 500

@@ -7,11 +7,12 @@ import functools
 import inspect
 import threading
 from collections.abc import Awaitable, Callable
-from typing import Any, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
+from fdn.client.port import ClientPort
 from fdn.durations import NO_LIMIT_S, Duration
 from fdn.errors import ConfigError
-from fdn.services.streams.consumers.clients import client_access, client_subscription
+from fdn.services.streams.consumers.clients import client_subscription
 from fdn.services.streams.consumers.event import DurableEvent
 from fdn.services.streams.consumers.subscription import DurableSubscription
 from fdn.sync.workers import WorkerThreads
@@ -24,6 +25,15 @@ T = TypeVar("T")
 class BlockingDurableSubscription(Generic[T]):
     """Blocking form of `fdn.DurableSubscription`. Read it from one thread; any thread may close it."""
 
+    pattern: str
+    durable: str
+    handled: int
+    failed: int
+    error: Exception | None
+    pending: int
+    closed: bool
+    problem: str
+
     def __init__(self, subscription: DurableSubscription[T], threads: WorkerThreads) -> None:
         self._subscription = subscription
         self._ended: concurrent.futures.Future[Any] = concurrent.futures.Future()
@@ -31,10 +41,12 @@ class BlockingDurableSubscription(Generic[T]):
         self._watching.add_done_callback(lambda _: threads.end())
         self._watching.add_done_callback(self._ended.set_result)
 
-    def __getattr__(self, name: str) -> Any:
-        if name in ("pattern", "durable", "handled", "failed", "error", "pending", "closed", "problem"):
-            return getattr(self._subscription, name)
-        raise AttributeError(name)
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> Any:
+            if name in BlockingDurableSubscription.__annotations__:
+                return getattr(self._subscription, name)
+            raise AttributeError(name)
 
     def __repr__(self) -> str:
         return f"<blocking {self._subscription!r}>"
@@ -113,8 +125,8 @@ def subscribe_client(client: Any, pattern: str, handler: Any, **options: Any) ->
 
     async def run() -> None:
         try:
-            access = client_access(functools.partial(_on_thread, threads, client.call), client.timeout)
-            inner = await client_subscription(access, lambda _: None, pattern, _threaded(handler, threads), **options)
+            port = _ThreadedPort(client, threads)
+            inner = await client_subscription(port, lambda _: None, pattern, _threaded(handler, threads), **options)
         except Exception as error:
             threads.end()
             opened.set_exception(error)
@@ -127,6 +139,21 @@ def subscribe_client(client: Any, pattern: str, handler: Any, **options: Any) ->
 
     threading.Thread(target=asyncio.run, args=(run(),), name=f"fdn-durable-{pattern}", daemon=True).start()
     return opened.result()
+
+
+class _ThreadedPort(ClientPort):
+    """Lets an event loop use a blocking client."""
+
+    def __init__(self, client: Any, threads: WorkerThreads) -> None:
+        super().__init__(client)
+        self._threads = threads
+
+    async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
+        call = self.client.call
+        return await _on_thread(self._threads, call, name, payload, timeout=timeout_s, channel="coordination")
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
 
 
 def _threaded(handler: Any, threads: WorkerThreads) -> Callable[..., Awaitable[Any]] | None:

@@ -1,8 +1,8 @@
 import asyncio
 
 from fdn.errors import NotLeader, to_wire
+from fdn.services.streams.leader_requests import LeaderRequests
 from fdn.services.streams.messages import LeaderAnswer
-from fdn.services.streams.requests import LeaderRequests
 from fdn.testing import virtual
 
 
