@@ -9,9 +9,10 @@ import click
 from fdn.cli.output import note, printable
 
 if TYPE_CHECKING:
+    from fdn.port import A, Request
     from fdn.sync import Client
 
-__all__ = ("ask_cluster", "clock", "echo", "milliseconds", "note_missing", "print_frames")
+__all__ = ("ask_cluster", "ask_members", "clock", "echo", "milliseconds", "note_missing", "print_frames")
 
 
 def ask_cluster(client: "Client", request: str, *, extra_s: float = 0.0, **fields: Any) -> Any:
@@ -19,6 +20,11 @@ def ask_cluster(client: "Client", request: str, *, extra_s: float = 0.0, **field
     timeout_s = min(float(client.timeout), 3600.0)
     payload = {"timeout_s": timeout_s * 0.4, **fields}
     return client.call(request, payload, channel="coordination", timeout=timeout_s + extra_s)
+
+
+def ask_members(client: "Client", request: "Request[A]") -> "A":
+    """Send a typed request that the node passes on, as `ask_cluster` does."""
+    return request.read_answer(ask_cluster(client, request.NAME, **request.to_payload()))
 
 
 def note_missing(answer: Mapping[str, Any], told: set[str] | None = None) -> None:

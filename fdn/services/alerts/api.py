@@ -1,34 +1,21 @@
 """`node.problems` and `client.problems`: read and follow the cluster's list of problems."""
 
 from collections.abc import AsyncIterator
-from typing import Annotated, Final
-
-import msgspec
+from typing import Final
 
 from fdn.durations import Duration, to_seconds
 from fdn.errors import DeadlineExceeded, Unreachable
 from fdn.handle import Handle
-from fdn.parts import ADMIN
-from fdn.port import Port, Request, request
+from fdn.port import Port
 from fdn.problems import ProblemList
+from fdn.services.alerts.requests import (
+    ListProblems,
+)
 
-__all__ = ("ListProblems", "ProblemReader")
+__all__ = ("ProblemReader",)
 
 _WAIT_MAX_S: Final = 10.0
 _FAILURES_MAX: Final = 5
-
-
-@request("fdn.alerts.problems", ADMIN)
-class ListProblems(Request[ProblemList]):
-    """Asks for the list of problems.
-
-    Attributes:
-        wait_s: How long to wait for new evidence if the node's evidence is old.
-        evaluate: Whether to start the evaluation of alerts in a cluster without a notifier.
-    """
-
-    wait_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] = 4.0
-    evaluate: bool = False
 
 
 class ProblemReader(Handle):

@@ -20,6 +20,10 @@ from fdn.runtime.part import Part
 from fdn.runtime.view import View
 from fdn.services.alerts import outages
 from fdn.services.alerts.listing import AlertStanding, listed, merged
+from fdn.services.alerts.requests import (
+    ListAlerts,
+    ReadVitals,
+)
 from fdn.services.alerts.roles import succession
 from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.symptoms import symptoms
@@ -104,8 +108,8 @@ class ProblemBoard:
         """Ask the living members for their vitals, and judge the answers."""
         kernel, members = self._kernel, outages.members_by_name(self._kernel.control.last_view)
         living = sorted(it.node for it in members.values() if it.status == "alive")
-        query = {"services": sorted({*services, *self.instances()}), "witnesses": living[:_WITNESSES]}
-        asked = await self._part.ask_all("fdn.alerts.vitals", query, members=living, timeout_s=_TIMEOUT_S)
+        query = ReadVitals(tuple(sorted({*services, *self.instances()})), tuple(living[:_WITNESSES]))
+        asked = await self._part.ask_all(query, members=living, timeout_s=_TIMEOUT_S)
         dead = {it.node: name for name, it in members.items() if it.status == "dead"}
         just_lost = [
             dead[node] for node, age_s in kernel.control.gone_s().items() if node in dead and age_s < _JUST_LOST_S
@@ -193,6 +197,6 @@ class ProblemBoard:
             self._standing = AlertStanding()
         else:
             with contextlib.suppress(Error, msgspec.ValidationError):  # an alert that cannot be read is not resolved
-                answer = await control.requests.answer_here("fdn.alerts.ls", {"with_services": True})
+                answer = await control.requests.answer_here(ListAlerts.NAME, ListAlerts(True).to_payload())
                 self._standing = msgspec.convert(answer, AlertStanding)
         self._ended_at["alerts"] = self._now()

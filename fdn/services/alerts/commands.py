@@ -7,12 +7,20 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from fdn.cli.connection import connected
+from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.gathered import clock, echo
 from fdn.cli.moment_options import moment_option, wall_time
 from fdn.cli.options import Invocation, long_duration, output_options, target_options
 from fdn.cli.output import Column, note, printable
+from fdn.services.alerts.requests import (
+    AckAlerts,
+    AlertHistory,
+    ListAlerts,
+    OperatorQuery,
+    SilenceAlerts,
+    TryOutputs,
+)
 from fdn.text import unquote
 
 if TYPE_CHECKING:
@@ -41,7 +49,7 @@ def ls(invocation: Invocation, /) -> None:
 
     Each alert has its reason and a command to run next. An alert that another one explains is a line below it.
     """
-    answer = _ask(invocation, "ls")
+    answer = _ask(invocation, ListAlerts())
     notes = [f"no answer from {name} ({why})" for name, why in answer["missing"].items() if why != "dead"]
     notes += [f"the output {name} fails: {error}" for name, error in answer["outputs"].items() if error]
     notes += [f"the alert {name} cannot fire: {problem}" for name, problem in answer["problems"].items()]
@@ -75,7 +83,7 @@ def ack(invocation: Invocation, /, match: str, comment: str, close: bool) -> Non
 
     MATCH is an alert's id, name, node or service, and may contain *.
     """
-    answer = _ask(invocation, "ack", match=unquote(match), by=_user(), comment=comment, close=close)
+    answer = _ask(invocation, AckAlerts(unquote(match), _user(), comment, close=close))
     invocation.emit(answer["alerts"], *map(Column, ("id", "state", "acked_by", "text")))
 
 
@@ -97,12 +105,12 @@ def silence(invocation: Invocation, /, match: str | None, for_s: float | None, e
         raise click.UsageError("give either --for or --end")
     if match is not None:
         seconds = 0 if end else 3600 if for_s is None else for_s
-        answer = _ask(invocation, "silence", match=unquote(match), for_s=seconds, by=_user(), comment=comment)
+        answer = _ask(invocation, SilenceAlerts(unquote(match), _user(), comment, for_s=seconds))
         note(f"note: open alerts that match: {len(answer['alerts'])}")
     elif end or for_s is not None or comment:
         raise click.UsageError("give MATCH; '*' selects all alerts")
     else:
-        answer = _ask(invocation, "ls")
+        answer = _ask(invocation, ListAlerts())
     invocation.emit(answer["silences"], Column("match"), Column("until", show=_time), Column("by"), Column("comment"))
 
 
@@ -120,7 +128,7 @@ def try_outputs(invocation: Invocation, /) -> int:
     from fdn.services.alerts.outputs import trial_event
 
     run = checked_outputs(invocation.load().settings).senders.get("command")
-    outputs = _ask(invocation, "test")["outputs"]
+    outputs = _ask(invocation, TryOutputs())["outputs"]
     if run is not None:
         try:
             run(trial_event(time.time()))
@@ -151,7 +159,7 @@ def history(invocation: Invocation, /, match: str, since: str | None, limit: int
     """
     with connected(invocation) as client:
         oldest = wall_time(client, "--since", since) or 0.0
-    events = _ask(invocation, "history", match=unquote(match), since=oldest, limit=limit)["history"]
+    events = _ask(invocation, AlertHistory(unquote(match), oldest, limit))["history"]
     if len(events) == limit:
         note(f"note: the last {limit} entries are shown; --limit shows more")
     for event in () if invocation.is_json else events:
@@ -173,10 +181,10 @@ def checked_outputs(settings: "Settings") -> "AlertOutputs":
     return AlertOutputs(settings.section("alerts"), settings.cluster, time.time)
 
 
-def _ask(invocation: Invocation, verb: str, **fields: Any) -> Any:
+def _ask(invocation: Invocation, query: OperatorQuery) -> dict[str, Any]:
     with connected(invocation) as client:
-        timeout_s = invocation.timeout_s + (_TEST_S if verb == "test" else 0)
-        answer = client.call(f"fdn.alerts.{verb}", fields, channel="coordination", timeout=timeout_s)
+        timeout_s = invocation.timeout_s + (_TEST_S if isinstance(query, TryOutputs) else 0)
+        answer = ask(client, query, timeout=timeout_s)
     if not answer["notifier"]:
         note(
             'note: no notifier runs, so alerts are evaluated only on request; set alerts.notify = "always" or an output'

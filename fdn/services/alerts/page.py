@@ -5,7 +5,13 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from fdn.durations import to_seconds
-from fdn.services.dashboard.details.queries import Parameters, SystemAsk, given, selection
+from fdn.services.alerts.requests import (
+    AckAlerts,
+    AlertHistory,
+    ListAlerts,
+    SilenceAlerts,
+)
+from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed, given, selection
 
 __all__ = ("ACTIONS", "FEEDS")
 
@@ -15,7 +21,7 @@ _ROWS_MAX: Final = 200
 async def alerts(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The worst open alerts in their order, the silences, and the history of the selected range."""
     start, end = selection(parameters)
-    state, past = await asyncio.gather(ask("fdn.alerts.ls", {}), ask("fdn.alerts.history", {"limit": _ROWS_MAX}))
+    state, past = await asyncio.gather(ask_typed(ask, ListAlerts()), ask_typed(ask, AlertHistory(limit=_ROWS_MAX)))
     rows = [row for row in past["history"] if start <= row["at"] <= end]
     return {
         "alerts": {alert["id"]: alert | {"order": index} for index, alert in enumerate(state["alerts"][:_ROWS_MAX])},
@@ -28,13 +34,13 @@ async def alerts(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
 
 async def acknowledge(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
     """Acknowledge the alerts that fit `match`, or `close` them."""
-    await ask("fdn.alerts.ack", {"match": fields["match"], "by": fields["actor"], **given(fields, "comment", "close")})
+    await ask_typed(ask, AckAlerts(fields["match"], fields["actor"], **given(fields, "comment", "close")))
 
 
 async def silence(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
     """Silence the alerts that fit `match` for a `duration`. A duration of 0 ends the silence."""
-    request = {"match": fields["match"], "for_s": to_seconds("duration", fields["duration"]), "by": fields["actor"]}
-    await ask("fdn.alerts.silence", request | given(fields, "comment"))
+    for_s = to_seconds("duration", fields["duration"], required=True)
+    await ask_typed(ask, SilenceAlerts(fields["match"], fields["actor"], for_s=for_s, **given(fields, "comment")))
 
 
 FEEDS: Final = {"alerts": alerts}

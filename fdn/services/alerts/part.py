@@ -6,17 +6,26 @@ The part runs on the control plane, so it works while user code blocks the user'
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
-
-import msgspec
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from fdn.errors import DeadlineExceeded, Unreachable
-from fdn.problems import Problem
+from fdn.problems import Problem, ProblemList
 from fdn.runtime.part import Part
-from fdn.runtime.request_fields import read
+from fdn.runtime.responding import answers, dispatch
 from fdn.runtime.view import View
-from fdn.services.alerts.api import ListProblems
 from fdn.services.alerts.reporter import VitalsReporter
+from fdn.services.alerts.requests import (
+    BY_MAX,
+    AckAlerts,
+    AlertChange,
+    AlertHistory,
+    ListAlerts,
+    ListProblems,
+    OperatorQuery,
+    ReadVitals,
+    SilenceAlerts,
+    TryOutputs,
+)
 from fdn.services.alerts.roles import succession
 from fdn.transports.offload import offload
 
@@ -27,16 +36,8 @@ if TYPE_CHECKING:
 __all__ = ("AlertsPart",)
 
 _T = TypeVar("_T")
-_BY_MAX: Final = 100
 _FORWARD_S: Final = 3.5
 _TEST_S: Final = 65.0  # above the longest `output_timeout_s`
-
-
-class _Asked(msgspec.Struct):
-    local: bool = False
-    by: Annotated[str, msgspec.Meta(max_length=_BY_MAX)] = ""
-    services: frozenset[str] = frozenset()
-    witnesses: frozenset[str] = frozenset()
 
 
 class AlertsPart(Part):
@@ -82,29 +83,35 @@ class AlertsPart(Part):
         if self._notifier is not None:
             await self._notifier.close()
 
-    async def answer(self, name: str, payload: Any) -> Any:
-        kernel, verb, asked = self.kernel, name.rpartition(".")[2], read(payload, _Asked)
-        if verb == "vitals":
-            return await self._reporter.report(asked.services, asked.witnesses)
-        if verb == "problems":
-            query, board = ListProblems.from_payload(payload), await self._load_board()
-            if self._is_closed:
-                raise Unreachable("this node stops", hint="ask another node")
-            return await board.ls(query.wait_s, evaluates=query.evaluate)
-        if verb in ("ack", "silence"):
-            payload = {**(payload or {}), "by": self.signed(asked.by, is_forwarded=asked.local)[:_BY_MAX]}
-        nodes = [] if asked.local else succession(self.records(kernel.control.last_view))[:2]
+    @answers(ReadVitals)
+    async def _read_vitals(self, query: ReadVitals) -> Any:
+        return await self._reporter.report(frozenset(query.services), frozenset(query.witnesses))
+
+    @answers(ListProblems)
+    async def _list_problems(self, query: ListProblems) -> ProblemList:
+        board = await self._load_board()
+        if self._is_closed:
+            raise Unreachable("this node stops", hint="ask another node")
+        return await board.ls(query.wait_s, evaluates=query.evaluate)
+
+    @answers(ListAlerts, AlertHistory, AckAlerts, SilenceAlerts, TryOutputs)
+    async def _ask_notifier(self, query: OperatorQuery) -> dict[str, Any]:
+        kernel = self.kernel
+        if isinstance(query, AlertChange):
+            query.by = self.signed(query.by, is_forwarded=query.local)[:BY_MAX]
+        nodes = [] if query.local else succession(self.records(kernel.control.last_view))[:2]
+        query.local = True
         for node in nodes:
             if node == kernel.identity.node:
                 break
-            may_go_on = verb in ("ls", "history") and node != nodes[-1]  # the standby has a copy
+            may_go_on = isinstance(query, ListAlerts | AlertHistory) and node != nodes[-1]  # the standby has a copy
             with contextlib.suppress(*((Unreachable, DeadlineExceeded) if may_go_on else ())):
-                timeout_s = _TEST_S if verb == "test" else _FORWARD_S
-                return await kernel.control.ask(node, name, {**(payload or {}), "local": True}, timeout_s)
+                timeout_s = _TEST_S if isinstance(query, TryOutputs) else _FORWARD_S
+                return query.read_answer(await kernel.control.ask(node, query.NAME, query.to_payload(), timeout_s))
         notifier = await self._load_notifier()
         if not self._settings.may_notify and not self._is_closed:
             notifier.begin()
-        return await self._answer_operator(notifier, verb, payload, kernel.identity.name, kernel.wall())
+        return await dispatch(query, self._operator_answers(notifier, kernel.identity.name, kernel.wall()))
 
     async def _load_board(self) -> "ProblemBoard":
         def load() -> "ProblemBoard":  # most members never import these modules
@@ -122,9 +129,9 @@ class AlertsPart(Part):
 
         def load() -> "Notifier":
             from fdn.services.alerts.notifier import Notifier
-            from fdn.services.alerts.requests import answer_operator
+            from fdn.services.alerts.operator_answers import OperatorAnswers
 
-            self._answer_operator = answer_operator
+            self._operator_answers = OperatorAnswers
             return Notifier(self, self._settings)
 
         async with self._loading:

@@ -1,82 +1,96 @@
-"""The requests of operators, answered by the node that evaluates: ls, history, ack, silence and test."""
+"""The `fdn.alerts.*` requests, which `docs/spec/0001-wire.md` lists."""
 
-import asyncio
-import contextlib
 from typing import Annotated, Any, Final
 
 import msgspec
 
 from fdn.durations import NO_LIMIT_S
-from fdn.runtime.request_fields import read
-from fdn.services.alerts.ledger import AlertSilence
-from fdn.services.alerts.notifier import Notifier
-from fdn.services.alerts.roles import NotifierRole
+from fdn.parts import ADMIN
+from fdn.port import Request, request
+from fdn.problems import ProblemList
 
-__all__ = ("answer_operator",)
+__all__ = (
+    "BY_MAX",
+    "AckAlerts",
+    "AlertChange",
+    "AlertHistory",
+    "ListAlerts",
+    "ListProblems",
+    "OperatorQuery",
+    "ReadVitals",
+    "SilenceAlerts",
+    "TryOutputs",
+)
 
-_FIRST_ROUND_S: Final = 3.0
+BY_MAX: Final = 100
 _Match = Annotated[str, msgspec.Meta(min_length=1, max_length=400)]
 
 
-class _History(msgspec.Struct):
+@request("fdn.alerts.problems", ADMIN)
+class ListProblems(Request[ProblemList]):
+    """Asks for the list of problems.
+
+    Attributes:
+        wait_s: How long to wait for new evidence if the node's evidence is old.
+        evaluate: Whether to start the evaluation of alerts in a cluster without a notifier.
+    """
+
+    wait_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] = 4.0
+    evaluate: bool = False
+
+
+@request("fdn.alerts.vitals", ADMIN)
+class ReadVitals(Request[Any]):
+    """Asks a member for its `Vitals`. Each of the `witnesses` adds what it has recorded about the other members."""
+
+    services: tuple[str, ...] = ()
+    witnesses: tuple[str, ...] = ()
+
+
+class OperatorQuery(Request[dict[str, Any]], kw_only=True):
+    """A request that the notifier answers. A member passes it on to the notifier with `local` set."""
+
+    local: bool = False
+
+
+@request("fdn.alerts.ls", ADMIN)
+class ListAlerts(OperatorQuery):
+    """Asks for the open alerts and the silences."""
+
+    with_services: bool = False
+
+
+@request("fdn.alerts.history", ADMIN)
+class AlertHistory(OperatorQuery):
+    """Asks for the newest events of the matching alerts, from `since` on."""
+
     match: _Match = "*"
     since: float = 0.0
     limit: Annotated[int, msgspec.Meta(ge=1)] = 100
 
 
-class _Listing(msgspec.Struct):
-    with_services: bool = False
+@request("fdn.alerts.test", ADMIN, audited=True)
+class TryOutputs(OperatorQuery):
+    """Sends a test notification to every output."""
 
 
-class _Change(msgspec.Struct):
+class AlertChange(OperatorQuery):
+    """A change of the matching alerts. With keys, the node puts the key's name before `by`."""
+
     match: _Match
-    by: Annotated[str, msgspec.Meta(max_length=100)] = ""
+    by: Annotated[str, msgspec.Meta(max_length=BY_MAX)] = ""
     comment: Annotated[str, msgspec.Meta(max_length=300)] = ""
+
+
+@request("fdn.alerts.ack", ADMIN, audited=True)
+class AckAlerts(AlertChange):
+    """Acknowledges alerts, or ends them with `close`."""
+
     close: bool = False
+
+
+@request("fdn.alerts.silence", ADMIN, audited=True)
+class SilenceAlerts(AlertChange):
+    """Holds back notifications for `for_s`. 0 ends the silence."""
+
     for_s: Annotated[float, msgspec.Meta(ge=0, le=NO_LIMIT_S)] = 3600.0
-
-
-async def answer_operator(notifier: Notifier, verb: str, payload: Any, node: str, now: float) -> dict[str, Any]:
-    """Answer `fdn.alerts.VERB` on the node named `node`.
-
-    Raises:
-        BadRequest: The payload does not fit.
-        NotFound: The alert or silence does not exist.
-    """
-    answer: dict[str, Any] = {"notifier": node if notifier.settings.may_notify else ""}
-    if verb == "test":
-        return answer | {"outputs": await notifier.delivery.test()}
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(_FIRST_ROUND_S):
-            await notifier.has_looked.wait()
-    ledger = notifier.store.ledger
-    if verb == "history":
-        query = read(payload, _History)
-        events = (
-            each for each in ledger.history.values() if each.at >= query.since and each.alert.matches(query.match)
-        )
-        return answer | {"history": msgspec.to_builtins(sorted(events, key=lambda it: it.at)[-query.limit :])}
-    alerts = ledger.listed()
-    if verb == "ls" and read(payload, _Listing).with_services:
-        answer["services"] = dict(ledger.services)
-    elif verb != "ls":
-        change, known = read(payload, _Change), set(ledger.history)
-        by = change.by or "operator"
-        if verb == "ack":
-            alerts = ledger.acknowledge(change.match, by, change.comment, now, close=change.close)
-        else:
-            silence = AlertSilence(change.match, now + change.for_s, by, change.comment)
-            ledger.silence(silence, now, notifier.settings.alerts_max)
-            alerts = [each for each in alerts if each.matches(change.match)]
-        await notifier.commit(known)
-        answer["stored"] = not notifier.store.is_dirty
-    return answer | {
-        "alerts": [msgspec.to_builtins(each) | {"silenced": ledger.is_silenced(each, now)} for each in alerts],
-        "silences": [msgspec.to_builtins(each) for each in ledger.silences.values() if each.until > now],
-        "perhaps_twice": notifier.role is NotifierRole.ALONE,
-        "outputs": dict(notifier.delivery.errors),
-        "problems": dict(notifier.evaluator.problems),
-        "evaluated_at": notifier.evaluated_at,
-        "missing": notifier.evaluator.board.missing,
-        "closed": [each.id for each in ledger.alerts.values() if each.state == "closed"],
-    }

@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from fdn.durations import to_seconds
 from fdn.errors import BadRequest, Conflict
-from fdn.port import plain
 from fdn.services.config.requests import (
     ConfigDrift,
     ConfigHistory,
@@ -48,7 +47,7 @@ async def config(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
 
 async def releases(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The newest releases."""
-    return {"releases": _as_text(plain(await ask_typed(ask, ConfigHistory())))}
+    return {"releases": _as_text(await ask(ConfigHistory.NAME, {}))}
 
 
 async def drift(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:

@@ -2,7 +2,8 @@
 
 from typing import Any, Final
 
-from fdn.services.dashboard.details.queries import Parameters, SystemAsk, given, selection
+from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed, given, selection
+from fdn.services.traces.requests import GetTrace, ListErrors, ListTraces
 
 __all__ = ("ACTIONS", "FEEDS")
 
@@ -13,8 +14,11 @@ _SEARCHED_MAX: Final = 1000  # newest rows in which a selected range is looked f
 async def traces(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The newest kept traces of the selected range, filtered by `only`, `target` and `prefix`."""
     start, end = selection(parameters)
-    query = {"limit": _SEARCHED_MAX if start else _ROWS_MAX, **given(parameters, "only", "target", "prefix")}
-    answer = await ask("fdn.trace.ls", query)
+    query: dict[str, Any] = {
+        "limit": _SEARCHED_MAX if start else _ROWS_MAX,
+        **given(parameters, "only", "target", "prefix"),
+    }
+    answer = await ask_typed(ask, ListTraces(**query))
     rows = [row for row in answer["traces"] if start <= row["at"] <= end]
     shown, is_cut = {row["trace_id"]: row for row in rows[:_ROWS_MAX]}, len(answer["traces"]) == query["limit"]
     return {"traces": shown, "truncated": is_cut or len(rows) > _ROWS_MAX, "missing": answer["missing"]}
@@ -22,13 +26,13 @@ async def traces(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
 
 async def trace(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The trace `id`."""
-    return {**await ask("fdn.trace.get", {"trace_id": parameters["id"]}), "answered": None}
+    return {**await ask_typed(ask, GetTrace(parameters["id"])), "answered": None}
 
 
 async def errors(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     """The failures of `target`, grouped by their line. A range selects groups, and leaves their counts whole."""
     start, end = selection(parameters)
-    answer = await ask("fdn.trace.errors", given(parameters, "target"))
+    answer = await ask_typed(ask, ListErrors(**given(parameters, "target")))
     groups = [row | {"nodes": None} for row in answer["groups"] if start <= row["last_at"] and row["first_at"] <= end]
     return {"groups": groups, **given(answer, "truncated", "missing")}
 

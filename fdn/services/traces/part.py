@@ -6,7 +6,7 @@ import contextlib
 import logging
 import re
 from collections.abc import Collection, Iterable
-from typing import Annotated, Any, Final, Literal, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -16,8 +16,9 @@ from fdn.errors import BadRequest, NotFound, Unreachable
 from fdn.messages.spans import Symptom
 from fdn.runtime.gathering import ClusterQuery, gather
 from fdn.runtime.part import Part
-from fdn.runtime.request_fields import read
+from fdn.runtime.responding import answers
 from fdn.services.traces.receivers import possible_receivers
+from fdn.services.traces.requests import GetTrace, ListErrors, ListTraces, ReadSpans, TraceListing, TraceStory
 from fdn.services.traces.search import RingSearch
 from fdn.services.traces.store import TraceStore, TraceSummary
 from fdn.services.traces.tree import SpanRecord, assemble, flatten
@@ -44,36 +45,9 @@ class TraceStats:
     skipped: int  # symptoms above `traces.kept_per_method`
 
 
-class _SpansQuery(ClusterQuery):
-    keys: list[bytes | int]  # trace ids and call ids
-    kept: bool = False
-    receivers: bool = False
-    behind: str = ""  # the member whose records are wanted, when the asked node is its relay
-
-
 class _SpansAnswer(NamedTuple):
     records: list[SpanRecord]
     receivers: list[str]  # members that may have received the node's casts and events
-
-
-class _GetQuery(ClusterQuery):
-    trace_id: str
-    records: bool = False
-
-
-class _StoryQuery(ClusterQuery):
-    key: Annotated[str, msgspec.Meta(min_length=1)]
-    trace_ids: tuple[str, ...] = ()
-
-
-class _ListQuery(ClusterQuery):
-    only: Literal["", "slow", "errors"] = ""
-    target: str = ""
-    prefix: str = ""
-    limit: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 20
-
-    def covers(self, target: str) -> bool:
-        return not self.target or f"{target}.".startswith(f"{self.target}.")
 
 
 class _GroupRow(msgspec.Struct):
@@ -115,22 +89,6 @@ class TracesPart(Part):
         entries = self._ring.entries
         ring_s = self.kernel.loop.time() - sum(entries[0][1:3]) if entries else 0.0
         return TraceStats(ring_s, sum(1 for _ in self._store), self._store.bytes, self._ring.skipped)
-
-    async def answer(self, name: str, payload: Any) -> Any:
-        if name == "fdn.trace.spans":
-            return await self._spans(read(payload, _SpansQuery))
-        if name == "fdn.trace.get":
-            return await self._get(read(payload, _GetQuery))
-        if name == "fdn.trace.story":
-            return await self._story(read(payload, _StoryQuery))
-        query = read(payload, _ListQuery)
-        if query.local:
-            if self._ring.symptoms:
-                self._caught_up.clear()
-            with contextlib.suppress(TimeoutError):  # a list includes the call that has just failed
-                async with asyncio.timeout(query.timeout_s / 2):
-                    await self._caught_up.wait()
-        return await (self._list(query) if name == "fdn.trace.ls" else self._errors(query))
 
     # -- keeping
 
@@ -203,7 +161,7 @@ class TracesPart(Part):
             due = {node: new for node, each in wanted.items() if node not in missing and (new := each - asked[node])}
             if not due:
                 break
-            step = _SpansQuery(list(set().union(*due.values())), kept, timeout_s=query.timeout_s)
+            step = ReadSpans(list(set().union(*due.values())), kept, timeout_s=query.timeout_s)
             step.receivers = len(nodes) < nodes_max
             answers, unanswered = await self._ask_for_spans(step, sorted(due))
             missing |= unanswered
@@ -224,13 +182,13 @@ class TracesPart(Part):
             found.update([callers[root.call_id] for root in _roots(found) if root.call_id in callers])
         return traces, {"answered": sorted(asked.keys() - missing.keys()), "missing": missing}
 
-    async def _ask_for_spans(self, query: _SpansQuery, nodes: list[str]) -> tuple[dict[str, Any], dict[str, Any]]:
+    async def _ask_for_spans(self, query: ReadSpans, nodes: list[str]) -> tuple[dict[str, Any], dict[str, Any]]:
         """Ask each member directly, or through the relay of its route. Returns the answers and the missing members."""
         members = self.kernel.control.last_view.members.values()
         relays = {it.name: it.via[0] for it in members if len(it.via) == 1 and it.name in nodes}
         steps = [msgspec.structs.replace(query, nodes=[node for node in nodes if node not in relays])]
         steps += [msgspec.structs.replace(query, nodes=[relay], behind=node) for node, relay in relays.items()]
-        results = await asyncio.gather(*(gather(self, "fdn.trace.spans", step, _SpansAnswer) for step in steps))
+        results = await asyncio.gather(*(gather(self, ReadSpans.NAME, step, _SpansAnswer) for step in steps))
         answers, missing = dict[str, Any](), dict[str, Any]()
         for step, (found, coverage) in zip(steps, results, strict=True):
             answers |= {step.behind or node: records for node, records in found.items()}
@@ -245,10 +203,11 @@ class TracesPart(Part):
 
     # -- requests
 
-    async def _spans(self, query: _SpansQuery) -> _SpansAnswer:
+    @answers(ReadSpans)
+    async def _spans(self, query: ReadSpans) -> _SpansAnswer:
         if query.behind:
             onward = msgspec.structs.replace(query, nodes=[query.behind], behind="", timeout_s=query.timeout_s * 0.8)
-            answers, coverage = await gather(self, "fdn.trace.spans", onward, _SpansAnswer)
+            answers, coverage = await gather(self, ReadSpans.NAME, onward, _SpansAnswer)
             if not answers:
                 raise Unreachable(f"the relay got no spans{_unanswered(coverage)}")
             return _SpansAnswer(*answers.popitem()[1])
@@ -262,13 +221,14 @@ class TracesPart(Part):
             receivers = possible_receivers(self.kernel.control.last_view, casts, events)
         return _SpansAnswer(records[: max(_RECORDS_MAX, 2 * self._settings.trace_spans_max)], receivers)
 
-    async def _get(self, query: _GetQuery) -> dict[str, Any]:
+    @answers(GetTrace)
+    async def _get(self, query: GetTrace) -> dict[str, Any]:
         given = re.fullmatch(r"(?:00-)?([0-9a-f]{4,32})(?:-[0-9a-f]{16}-[0-9a-f]{2})?", query.trace_id.strip().lower())
         if given is None:
             raise BadRequest(f"{query.trace_id[:80]!r} is not a trace id", hint="pass 4 to 32 hex digits")
         trace_id = given[1]
         if len(trace_id) < 32:
-            listed = await self._list(_ListQuery(prefix=trace_id, timeout_s=query.timeout_s))
+            listed = await self._list(ListTraces(prefix=trace_id, timeout_s=query.timeout_s))
             rows = listed["traces"]
             if len(rows) != 1:
                 kind = BadRequest if rows else NotFound
@@ -287,11 +247,11 @@ class TracesPart(Part):
         truncated = len(records) == self._settings.trace_spans_max
         return {"trace_id": trace_id, **assemble(records), "truncated": truncated, **coverage}
 
-    async def _story(self, query: _StoryQuery) -> Any:
-        """Find the spans that mention the key, and then the whole traces of these spans and of `trace_ids`."""
+    @answers(TraceStory)
+    async def _story(self, query: TraceStory) -> Any:
         if query.local:
             return await self._search.find([query.key])
-        answers, coverage = await gather(self, "fdn.trace.story", query, list[SpanRecord])
+        answers, coverage = await gather(self, query.NAME, query, list[SpanRecord])
         found = {record for records in answers.values() for record in records}
         ids = {query.key, *query.trace_ids, *(record.trace_id for record in found)}
         keys: set[bytes | int] = {bytes.fromhex(each) for each in ids if re.fullmatch("[0-9a-f]{32}", each)}
@@ -303,16 +263,28 @@ class TracesPart(Part):
         truncated = max(len(records), len(untraced)) >= self._settings.trace_spans_max
         return {"spans": spans, "truncated": truncated, "missing": coverage["missing"] | later["missing"]}
 
-    async def _list(self, query: _ListQuery) -> Any:
+    async def _catch_up(self, query: TraceListing) -> None:
+        """Let a list include the call that has just failed."""
+        if self._ring.symptoms:
+            self._caught_up.clear()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(query.timeout_s / 2):
+                await self._caught_up.wait()
+
+    @answers(ListTraces)
+    async def _list(self, query: ListTraces) -> Any:
         if query.local:
+            await self._catch_up(query)
             return _listed((kept.summary for kept in self._store), query), self._ring.skipped
-        answers, coverage = await gather(self, "fdn.trace.ls", query, tuple[list[TraceSummary], int])
+        answers, coverage = await gather(self, query.NAME, query, tuple[list[TraceSummary], int])
         rows = _listed((row for found, _ in answers.values() for row in found), query)
         skipped = sum(skipped for _, skipped in answers.values())
         return {"traces": rows, "skipped": skipped, "truncated": len(rows) == query.limit, **coverage}
 
-    async def _errors(self, query: _ListQuery) -> Any:
+    @answers(ListErrors)
+    async def _errors(self, query: ListErrors) -> Any:
         if query.local:
+            await self._catch_up(query)
             return [
                 _GroupRow(
                     **msgspec.structs.asdict(await self._search.with_code(group.failure)),
@@ -326,7 +298,7 @@ class TracesPart(Part):
                 for kind, group in self._ring.groups.copy().items()
                 if query.covers(group.target)
             ]
-        answers, coverage = await gather(self, "fdn.trace.errors", query, list[_GroupRow])
+        answers, coverage = await gather(self, query.NAME, query, list[_GroupRow])
         groups: dict[object, _GroupRow] = {}
         for row in sorted((row for rows in answers.values() for row in rows), key=lambda row: -row.last_at):
             # Hosts may install the same code in different folders.
@@ -355,7 +327,7 @@ def _is_whole(records: Collection[SpanRecord]) -> bool:
     return bool(records) and has_parents and sides["call.out"] == sides["call.in"]
 
 
-def _listed(rows: Iterable[TraceSummary], query: _ListQuery) -> list[TraceSummary]:
+def _listed(rows: Iterable[TraceSummary], query: ListTraces) -> list[TraceSummary]:
     """Filter and order summaries. Of the copies of one trace, the longest describes it."""
     causes = {"slow": {"slow", "deadline"}, "errors": {"error", "deadline"}}.get(query.only)
     merged: dict[str, TraceSummary] = {}

@@ -6,9 +6,10 @@ import click
 
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
-from fdn.cli.gathered import ask_cluster, clock, note_missing
+from fdn.cli.gathered import ask_members, clock, note_missing
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, note
+from fdn.services.traces.requests import ListErrors
 
 __all__ = ("command",)
 
@@ -39,7 +40,7 @@ def command(invocation: Invocation, /, target: str, limit: int) -> None:
     The most recent group comes first. TARGET selects a service or method. `fdn trace show` opens a group's trace.
     """
     with connected(invocation) as client:
-        answer = ask_cluster(client, "fdn.trace.errors", target=target, limit=limit)
+        answer = ask_members(client, ListErrors(target=target, limit=limit))
     note_missing(answer)
     if len(answer["groups"]) == limit:
         note(f"note: the first {limit} groups are shown; --limit shows more")

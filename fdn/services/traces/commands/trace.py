@@ -3,16 +3,17 @@
 import contextlib
 import dataclasses
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import click
 
 from fdn.cli.connection import connected
 from fdn.cli.examples import examples
-from fdn.cli.gathered import ask_cluster, clock, echo, milliseconds, note_missing, print_frames
+from fdn.cli.gathered import ask_members, clock, echo, milliseconds, note_missing, print_frames
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, Output, Printer, note
 from fdn.errors import NotFound
+from fdn.services.traces.requests import GetTrace, ListTraces
 
 __all__ = ("command",)
 
@@ -44,7 +45,7 @@ def command() -> None:
     """Show the traces of slow and failed calls."""
 
 
-def _add_list(name: str, only: str, line: str) -> None:
+def _add_list(name: str, only: Literal["", "slow", "errors"], line: str) -> None:
     @examples(f"fdn trace {name}", f"fdn trace {name} orders --limit 5 --json")
     @command.command(name, help=f"{line}\n\nTARGET selects the traces that pass through a service or method.")
     @output_options
@@ -54,7 +55,7 @@ def _add_list(name: str, only: str, line: str) -> None:
     @click.pass_obj
     def listing(invocation: Invocation, /, target: str, limit: int) -> None:
         with connected(invocation) as client:
-            answer = ask_cluster(client, "fdn.trace.ls", only=only, target=target, limit=limit)
+            answer = ask_members(client, ListTraces(only=only, target=target, limit=limit))
         note_missing(answer)
         if answer["skipped"]:
             note(f"note: {answer['skipped']} symptoms were above the quota (traces.kept_per_method)")
@@ -82,7 +83,7 @@ def show(invocation: Invocation, /, trace_id: str, also: tuple[str, ...]) -> Non
     with #. QUEUED is time in the mailbox, WAITING is time in further calls, and WORKING is the handler's own time.
     """
     with connected(invocation) as client:
-        trace = ask_cluster(client, "fdn.trace.get", trace_id=trace_id, records=bool(also))
+        trace = ask_members(client, GetTrace(trace_id=trace_id, records=bool(also)))
     note_missing(trace)
     if also:
         _add_clusters(invocation, trace, also)
@@ -115,17 +116,15 @@ def export(invocation: Invocation, /, trace_ids: tuple[str, ...]) -> None:
 
     told: set[str] = set()
     with connected(invocation) as client:
-        traces = [ask_cluster(client, "fdn.trace.get", trace_id=each) for each in trace_ids]
+        traces = [ask_members(client, GetTrace(trace_id=each)) for each in trace_ids]
         if not trace_ids:
-            kept = ask_cluster(client, "fdn.trace.ls", limit=100)
+            kept = ask_members(client, ListTraces(limit=100))
             note_missing(kept, told)
             if len(kept["traces"]) == 100:
                 note("note: the newest 100 traces are exported; name further traces by their ids")
             for row in kept["traces"]:
                 with contextlib.suppress(NotFound):  # a newer trace has replaced it
-                    traces.append(
-                        ask_cluster(client, "fdn.trace.get", trace_id=row["trace_id"], nodes=kept["answered"])
-                    )
+                    traces.append(ask_members(client, GetTrace(trace_id=row["trace_id"], nodes=kept["answered"])))
     for trace in traces:
         note_missing(trace, told)
     Printer(invocation.output if invocation.is_json else Output.JSON).emit(to_otlp(traces))
@@ -142,7 +141,7 @@ def _add_clusters(invocation: Invocation, trace: dict[str, Any], contexts: tuple
     for context in contexts:
         with connected(dataclasses.replace(invocation, context=context, join=(), env=env)) as client:
             try:
-                other = ask_cluster(client, "fdn.trace.get", trace_id=trace["trace_id"], records=True)
+                other = ask_members(client, GetTrace(trace_id=trace["trace_id"], records=True))
             except NotFound:
                 note(f"note: {context} has no span of this trace")
                 continue

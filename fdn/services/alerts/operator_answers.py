@@ -1,0 +1,86 @@
+"""Answers the requests of operators, on the node that evaluates."""
+
+import asyncio
+import contextlib
+from collections.abc import Iterable
+from typing import Any, Final
+
+import msgspec
+
+from fdn.runtime.responding import answers
+from fdn.services.alerts.ledger import Alert, AlertLedger, AlertSilence
+from fdn.services.alerts.notifier import Notifier
+from fdn.services.alerts.requests import (
+    AckAlerts,
+    AlertHistory,
+    ListAlerts,
+    SilenceAlerts,
+    TryOutputs,
+)
+from fdn.services.alerts.roles import NotifierRole
+
+__all__ = ("OperatorAnswers",)
+
+_FIRST_ROUND_S: Final = 3.0
+
+
+class OperatorAnswers:
+    """The answers of the node named `node`, at the time `now`."""
+
+    def __init__(self, notifier: Notifier, node: str, now: float) -> None:
+        self._notifier, self._now = notifier, now
+        self._head: dict[str, Any] = {"notifier": node if notifier.settings.may_notify else ""}
+
+    @answers(TryOutputs)
+    async def _try_outputs(self, query: TryOutputs) -> dict[str, Any]:
+        return self._head | {"outputs": await self._notifier.delivery.test()}
+
+    @answers(AlertHistory)
+    async def _history(self, query: AlertHistory) -> dict[str, Any]:
+        history = (await self._ledger()).history.values()
+        events = (each for each in history if each.at >= query.since and each.alert.matches(query.match))
+        return self._head | {"history": msgspec.to_builtins(sorted(events, key=lambda it: it.at)[-query.limit :])}
+
+    @answers(ListAlerts)
+    async def _list(self, query: ListAlerts) -> dict[str, Any]:
+        ledger = await self._ledger()
+        services = {"services": dict(ledger.services)} if query.with_services else {}
+        return self._listing(ledger, ledger.listed()) | services
+
+    @answers(AckAlerts)
+    async def _acknowledge(self, change: AckAlerts) -> dict[str, Any]:
+        ledger = await self._ledger()
+        known = set(ledger.history)
+        alerts = ledger.acknowledge(
+            change.match, change.by or "operator", change.comment, self._now, close=change.close
+        )
+        await self._notifier.commit(known)
+        return self._listing(ledger, alerts) | {"stored": not self._notifier.store.is_dirty}
+
+    @answers(SilenceAlerts)
+    async def _silence(self, change: SilenceAlerts) -> dict[str, Any]:
+        ledger = await self._ledger()
+        known, alerts = set(ledger.history), [each for each in ledger.listed() if each.matches(change.match)]
+        silence = AlertSilence(change.match, self._now + change.for_s, change.by or "operator", change.comment)
+        ledger.silence(silence, self._now, self._notifier.settings.alerts_max)
+        await self._notifier.commit(known)
+        return self._listing(ledger, alerts) | {"stored": not self._notifier.store.is_dirty}
+
+    async def _ledger(self) -> AlertLedger:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_FIRST_ROUND_S):
+                await self._notifier.has_looked.wait()
+        return self._notifier.store.ledger
+
+    def _listing(self, ledger: AlertLedger, alerts: Iterable[Alert]) -> dict[str, Any]:
+        notifier, now = self._notifier, self._now
+        return self._head | {
+            "alerts": [msgspec.to_builtins(each) | {"silenced": ledger.is_silenced(each, now)} for each in alerts],
+            "silences": [msgspec.to_builtins(each) for each in ledger.silences.values() if each.until > now],
+            "perhaps_twice": notifier.role is NotifierRole.ALONE,
+            "outputs": dict(notifier.delivery.errors),
+            "problems": dict(notifier.evaluator.problems),
+            "evaluated_at": notifier.evaluated_at,
+            "missing": notifier.evaluator.board.missing,
+            "closed": [each.id for each in ledger.alerts.values() if each.state == "closed"],
+        }

@@ -1,0 +1,62 @@
+"""The `fdn.trace.*` requests, which `docs/spec/0001-wire.md` lists. With `local`, an answer has the members' form."""
+
+from typing import Annotated, Any, Literal
+
+import msgspec
+
+from fdn.parts import ADMIN
+from fdn.port import Request, request
+from fdn.runtime.gathering import ClusterQuery
+
+__all__ = ("GetTrace", "ListErrors", "ListTraces", "ReadSpans", "TraceListing", "TraceStory")
+
+_Report = dict[str, Any]
+
+
+@request("fdn.trace.spans", ADMIN)
+class ReadSpans(ClusterQuery, Request[Any]):
+    """Asks a member for the records of some traces."""
+
+    keys: list[bytes | int]  # trace ids and call ids
+    kept: bool = False
+    receivers: bool = False
+    behind: str = ""  # the member whose records are wanted, when the asked node is its relay
+
+
+@request("fdn.trace.get", ADMIN)
+class GetTrace(ClusterQuery, Request[_Report]):
+    """Asks for the tree of one trace, by its id or by the start of its id."""
+
+    trace_id: str
+    records: bool = False
+
+
+@request("fdn.trace.story", ADMIN)
+class TraceStory(ClusterQuery, Request[_Report]):
+    """Asks for the spans that mention `key`, and for the whole traces of these spans and of `trace_ids`."""
+
+    key: Annotated[str, msgspec.Meta(min_length=1)]
+    trace_ids: tuple[str, ...] = ()
+
+
+class TraceListing(ClusterQuery, Request[_Report]):
+    """The filters of both listings."""
+
+    only: Literal["", "slow", "errors"] = ""
+    target: str = ""
+    prefix: str = ""
+    limit: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 20
+
+    def covers(self, target: str) -> bool:
+        """Return whether `target` belongs to the selected service or method."""
+        return not self.target or f"{target}.".startswith(f"{self.target}.")
+
+
+@request("fdn.trace.ls", ADMIN)
+class ListTraces(TraceListing):
+    """Asks for the kept traces."""
+
+
+@request("fdn.trace.errors", ADMIN)
+class ListErrors(TraceListing):
+    """Asks for the errors, grouped by exception and place."""
