@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from threading import get_ident
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
@@ -68,6 +68,7 @@ from fdn.transports.wire.handshake import Identity
 
 if TYPE_CHECKING:
     from fdn.access import Access
+    from fdn.kernel import KernelNode
 
 __all__ = ("Assembly", "TransportFactory")
 
@@ -487,10 +488,12 @@ class Assembly:
                 load=parts.load,
                 started=parts.get,
                 problems=parts.problems,
+                access=self._access,
                 allows=None if self._access is None else self._access.permissions.allows,
                 control=self._control,
                 consensus=self._consensus,
-                node=self,
+                node=cast("KernelNode", self),
+                parts=parts,
                 injected=self._injected,
                 data=self._data,
                 caller=self._caller,

@@ -3,7 +3,7 @@
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
 
 import msgspec
 
@@ -20,11 +20,59 @@ from fdn.runtime.data_plane import DataPlane
 from fdn.runtime.facts import Fact
 from fdn.runtime.identity import NodeIdentity
 from fdn.runtime.journal import Journal
+from fdn.runtime.part import Part
+from fdn.runtime.part_host import PartHost
 from fdn.runtime.plane_thread import PlaneHost
 from fdn.runtime.view import View
 from fdn.settings import Settings
 
-__all__ = ("Kernel",)
+if TYPE_CHECKING:
+    from fdn.access import Access
+    from fdn.coordination.election import Election
+    from fdn.coordination.kv import Kv
+    from fdn.events.queue import Gap
+    from fdn.events.subscriptions import Event, Subscription
+    from fdn.handlers.draining import DrainReport
+    from fdn.metrics.api import Metrics
+    from fdn.registry.service import Registry
+    from fdn.verbs.members import NodeStats
+
+__all__ = ("Kernel", "KernelNode", "PartLoader")
+
+_Part = TypeVar("_Part", bound=Part)
+
+
+class PartLoader(Protocol):
+    """Returns another part, started. Name it by its class: a name from `fdn.parts` gives only a `Part`."""
+
+    @overload
+    async def __call__(self, part: type[_Part], /) -> _Part: ...
+    @overload
+    async def __call__(self, part: str, /) -> Part: ...
+
+
+class KernelNode(Protocol):
+    """The members of `fdn.Node` that parts use. The class itself is a layer above this module."""
+
+    @property
+    def endpoint(self) -> str: ...
+    @property
+    def registry(self) -> "Registry": ...
+    @property
+    def metrics(self) -> "Metrics": ...
+    @property
+    def kv(self) -> "Kv": ...
+
+    def election(self, name: str) -> "Election": ...
+
+    async def stats(self) -> "NodeStats": ...
+
+    async def drain(self) -> "DrainReport": ...
+
+    async def subscribe(self, pattern: str, *, policy: str, queue_max: int) -> "Subscription[Event[Any] | Gap]": ...
+
+    def _config_holder(self) -> Any:
+        """Return the configuration's state, which the node reads before any part starts."""
 
 
 class Kernel(msgspec.Struct, frozen=True, kw_only=True):
@@ -43,9 +91,10 @@ class Kernel(msgspec.Struct, frozen=True, kw_only=True):
     journal: Journal
     audit: Callable[..., None] | None  # `AuditLog.write`; None for a node without keys
     loop_lag: HistogramMetric  # of the user's loop
-    load: Callable[[str], Awaitable[Any]]  # returns another part by name, started
+    load: PartLoader
     started: Callable[[str], Any]  # returns another part by name if it has started, or None
     problems: Callable[[str], Awaitable[list[Any]]]  # returns each `Problem` that the parts of one plane report
+    access: "Access | None"  # the keys and their rules; None without keys
     allows: Callable[[str, str, str], bool] | None  # whether a peer may do an act to a subject; None without keys
 
     # The control plane's loop.
@@ -53,7 +102,8 @@ class Kernel(msgspec.Struct, frozen=True, kw_only=True):
     consensus: LazyConsensus
 
     # The user's loop.
-    node: Any  # the `fdn.Node`, which is a layer above this module
+    node: KernelNode
+    parts: PartHost
     injected: Mapping[type, object]  # values that handlers get by annotation
     data: DataPlane
     caller: Caller

@@ -269,7 +269,7 @@ PARTS: Final = [
         requests=_each("fdn.metrics", "query read adopt", ADMIN),
         routes={"/metrics": "public"},
         history=("metrics",),
-        exports=("fdn.services.metrics.process",),
+        exports=("fdn.services.metrics.part", "fdn.services.metrics.process"),
     ),
     PartOf(
         "traces",

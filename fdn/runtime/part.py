@@ -125,9 +125,9 @@ class Part:
         """
         from fdn.runtime.control_requests import asking
 
-        if isinstance(requester := asking.get(), str):
+        if isinstance(requester := asking.get(), str) or self.kernel.access is None:
             return claimed
-        key = self.kernel.node._access.keyring.authorized.owner(requester)
+        key = self.kernel.access.keyring.authorized.owner(requester)
         if is_forwarded and key is not None and key.role == "node":
             return claimed
         return f"{key.name if key else 'a revoked key'} ({claimed})".removesuffix(" ()")

@@ -44,6 +44,7 @@ class PartHost:
 
     def __init__(self, parts: Iterable[PartOf]) -> None:
         self.declared = {each.name: each for each in parts}
+        self._by_class = {each.module: name for name, each in self.declared.items()}
         self._by_protocol = {protocol: name for name, each in self.declared.items() for protocol in each.protocols}
         self._started: Mapping[str, Part] = {}
         self._loading: dict[str, asyncio.Task[Part]] = {}
@@ -84,13 +85,14 @@ class PartHost:
         """Return a part that has started, or None."""
         return self._started.get(name)
 
-    async def load(self, name: str) -> Any:
-        """Return a part. Its first use imports and starts it.
+    async def load(self, part: "str | type[Part]", /) -> Any:
+        """Return a part by name or class. Its first use imports and starts it.
 
         Raises:
             Unreachable: The node stops.
             Error: The part's start failed. Every later use raises the same error.
         """
+        name = part if isinstance(part, str) else self._by_class[f"{part.__module__}:{part.__name__}"]
         if name in self._started:
             return self._started[name]
         if name in self._closed:

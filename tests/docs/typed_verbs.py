@@ -4,6 +4,7 @@ from typing import Any, assert_type
 
 import fdn
 import fdn.sync
+from fdn.kernel import KernelNode
 
 
 async def types_of_subscriptions(node: fdn.Node) -> None:
@@ -40,3 +41,7 @@ async def types_of_client_verbs(client: fdn.Client, blocking: fdn.sync.Client) -
     assert_type(blocking.members(), tuple[fdn.Member, ...])
     with blocking.semaphore("a", 2):
         blocking.semaphore("a", "two")  # type: ignore[arg-type]
+
+
+def what_parts_see(node: fdn.Node) -> KernelNode:
+    return node

@@ -18,6 +18,7 @@ from fdn.services.alerts.ledger import Alert, AlertFinding, AlertLedger, finding
 from fdn.services.alerts.matches import PatternAlerts
 from fdn.services.alerts.rules import MetricRule, load_rules
 from fdn.services.alerts.settings import AlertSettings
+from fdn.services.metrics.part import MetricsPart
 
 if TYPE_CHECKING:
     from fdn.services.alerts.part import AlertsPart
@@ -98,7 +99,7 @@ class AlertEvaluator:
     async def _read_rule(self, rule: MetricRule) -> None:
         try:
             async with self._queries:
-                result = await (await self._kernel.load("metrics")).query(rule.query)
+                result = await (await self._kernel.load(MetricsPart)).query(rule.query)
             found, seen = rule.judge(result.series)
         except Error as error:
             self._note(rule.entry.name, ([], lambda alert: True), error.message)

@@ -18,6 +18,7 @@ from fdn.runtime.request_fields import read
 from fdn.runtime.view import View
 from fdn.services.dashboard.collector import OverviewCollector
 from fdn.services.dashboard.samples import NodeSample, SampleQuery, usage_of
+from fdn.services.metrics.part import MetricsPart
 from fdn.transports.offload import offload
 
 if TYPE_CHECKING:
@@ -89,7 +90,7 @@ class DashboardPart(Part):
         return work() if self.kernel.host.loop is self.kernel.loop else await offload(work)
 
     async def _sample(self, query: SampleQuery) -> bytes:
-        kernel, me, metrics = self.kernel, self.kernel.identity.node, await self.kernel.load("metrics")
+        kernel, me, metrics = self.kernel, self.kernel.identity.node, await self.kernel.load(MetricsPart)
         now, cursor = kernel.wall(), query.cursors.get(me, 0)
         asked = MetricsQuery(
             _TRAFFIC + (_ALWAYS_STORED if query.step_s else _RESOURCES),

@@ -84,7 +84,7 @@ class RetirementPart(Part):
 
     async def _answer(self, action: str) -> RetirementStatus | Sequence[str]:
         if action == "risks":
-            risks: Sequence[str] = await self.kernel.node._parts.risks_of_stop()
+            risks: Sequence[str] = await self.kernel.parts.risks_of_stop()
             return risks
         if action == "cancel":
             await self._call_off()
@@ -131,7 +131,7 @@ class RetirementPart(Part):
 
     async def _hand_over(self) -> None:
         """Empty the parts, the last in the list first: they need consensus for their moves."""
-        parts, loop = self.kernel.node._parts, self.kernel.loop
+        parts, loop = self.kernel.parts, self.kernel.loop
         for name in reversed(parts.declared):
             moved_at = loop.time()
             while pending := await parts.hand_over(name):

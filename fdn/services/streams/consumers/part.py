@@ -27,6 +27,7 @@ from fdn.services.streams.consumers.requests import (
     LeaderQuery,
 )
 from fdn.services.streams.consumers.subscription import DurableSubscription
+from fdn.services.streams.part import StreamsPart
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
@@ -75,7 +76,7 @@ class ConsumersPart(Part):
         for (group, pattern, order), (other_group, other, other_order) in itertools.combinations(declared, 2):
             if group != other_group:
                 continue
-            streams = await self.kernel.load("streaming")
+            streams = await self.kernel.load(StreamsPart)
             with contextlib.suppress(DeadlineExceeded):
                 await streams.settled()
             for stream in set(streams.overlapping(pattern)).intersection(streams.overlapping(other)):
@@ -133,7 +134,7 @@ class ConsumersPart(Part):
         return [*filter(None, found), *(each for groups in self._led.values() for each in groups.problems())]
 
     async def respond(self, request: Request, timeout_s: float | None) -> Any:
-        streams = await self.kernel.load("streaming")
+        streams = await self.kernel.load(StreamsPart)
         if isinstance(request, FindStreams):
             await streams.settled()
             return sorted(streams.overlapping(valid_pattern(request.pattern)))
