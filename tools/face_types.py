@@ -30,10 +30,10 @@ _HEAD: Final = '''"""The types of the members that `fdn.faces` and `fdn.sync.blo
 `python3 -m tools docs --write` generates this file. Change the asyncio classes instead.
 """'''
 _RENAMED: Final = {"__aenter__": "__enter__", "__aexit__": "__exit__", "__aiter__": "__iter__", "aclose": "close"}
-_TWINS: Final[dict[object, str]] = {  # classes whose blocking forms are written by hand
-    fdn.ClientStream: "ClientStream",
-    fdn.ClientSubscription: "ClientSubscription",
-    fdn.DurableSubscription: "BlockingDurableSubscription",
+_TWINS: Final = {  # classes whose blocking forms are written by hand
+    "ClientStream": "ClientStream",
+    "ClientSubscription": "ClientSubscription",
+    "DurableSubscription": "BlockingDurableSubscription",
 }
 _ATTRIBUTES: Final = (property, functools.cached_property)
 _Function = ast.FunctionDef | ast.AsyncFunctionDef
@@ -162,8 +162,8 @@ class _StubWriter:
 
     def _class_or_name(self, module: str, name: str, blocks: bool, takes_handles: bool) -> str:
         value = _value(module, name) if blocks or takes_handles else None
-        if blocks and value in _TWINS:
-            return self._imported("fdn.sync", _TWINS[value])
+        if blocks and name in _TWINS:
+            return self._imported("fdn.sync", _TWINS[name])
         if inspect.isclass(value) and issubclass(value, Handle):
             return self._blocking_class(value)
         if blocks and inspect.isclass(value) and issubclass(value, collections.abc.AsyncIterator):

@@ -14,8 +14,8 @@ import msgspec
 from fdn.errors import BadRequest
 from fdn.keys.sealed import ROWS, masked
 from fdn.parts import PartOf
-from fdn.problems import Problem
 from fdn.port import Request, plain
+from fdn.problems import Problem
 from fdn.runtime.control_requests import asking
 from fdn.runtime.hand_over import PendingMove, StopSafety, heirs, no_heir
 from fdn.runtime.part import Part

@@ -1,0 +1,74 @@
+import msgspec
+import pytest
+
+import fdn
+from fdn.keys.acts import acts_of, is_audited
+from fdn.parts import PARTS, Requests, typed_request
+from fdn.services.config.requests import SetConfig
+from fdn.services.streams.requests import CreateStream, ListStreams
+from fdn.sync.blocking import at_once
+from fdn.testing import Cluster, virtual
+
+TYPED = [part.requests for part in PARTS if isinstance(part.requests, Requests)]
+
+
+def test_a_request_keeps_its_shape_on_the_wire_and_omits_defaults():
+    for request, payload in [
+        (ListStreams(), {}),
+        (SetConfig({"a.b": 1}, why="slow"), {"values": {"a.b": 1}, "why": "slow"}),
+        (CreateStream("orders", {"keep": "1d"}), {"name": "orders", "keep": "1d"}),
+    ]:
+        assert request.to_payload() == payload
+        assert type(request).from_payload(payload) == request
+
+
+def test_a_misfit_names_its_request():
+    with pytest.raises(fdn.BadRequest, match=r"fdn\.stream\.ls cannot be sent"):
+        ListStreams(object()).to_payload()
+    with pytest.raises(fdn.BadRequest, match="takes a map of after, limit"):
+        ListStreams.from_payload({"after": 5})
+    with pytest.raises(fdn.Error, match=r"the answer to fdn\.stream\.ls cannot be read"):
+        ListStreams().read_answer([{"name": "orders"}])
+
+
+def test_the_class_of_a_request_gives_its_permission():
+    assert [*acts_of("fdn.config.reveal", {"path": "shop.key"})] == [("admin", "secrets.shop.key")]
+    assert [*acts_of("fdn.stream.pull", {"pattern": "a.>"})] == [("subscribe", "a.>")]
+    assert [*acts_of("fdn.stream.unknown", {})] == [("admin", "stream.unknown")]
+    assert (is_audited("fdn.stream.delete"), is_audited("fdn.stream.info")) == (True, False)
+
+
+def test_each_request_has_its_prefix_a_name_of_its_own_and_a_type_that_can_be_read():
+    for requests in TYPED:
+        for name, kind in requests.kinds.items():
+            assert typed_request(name)[1] is kind
+            msgspec.inspect.type_info(kind)
+
+
+@virtual
+async def test_a_node_answers_every_declared_request():
+    async with Cluster(1) as cluster:
+        node = cluster[0]
+        await node.streams.create("orders", "orders.>")
+        fields = {"stream": "orders", "pattern": "orders.>", "group": "g", "id": 1, "consumer": "c", "name": "none"}
+        fields |= {"number": 1, "count": 0, "holding": [], "outcomes": [], "serial": 0, "after": "", "op": "state"}
+        fields |= {"match": "*", "keys": [], "trace_id": "abcd", "key": "k"}
+        for name, kind in (each for requests in TYPED for each in requests.kinds.items()):
+            payload = {key: fields[key] for key in kind.__struct_fields__ if key in fields}
+            try:
+                await node.ask(node.name, name, payload, timeout=60)
+            except fdn.Error as error:
+                refusal = (type(error), error.message)
+            else:
+                continue
+            assert refusal[0] in (fdn.NotFound, fdn.BadRequest, fdn.ConfigError, fdn.Conflict), (name, refusal)
+            assert not any(text in refusal[1] for text in ("not answer", "cannot be read")), (name, refusal)
+
+
+def test_a_handle_that_waits_for_a_loop_fails_loudly_on_a_blocking_face():
+    class Suspends:
+        def __await__(self):
+            yield
+
+    with pytest.raises(RuntimeError, match="may await only its port"):
+        at_once(Suspends())
