@@ -109,7 +109,7 @@ def _nested_deadline(scope: NestedScope) -> float:
     return min(inherited, scope.until) if inherited and scope.until else inherited or scope.until
 
 
-NestedScope.deadline_at = property(_nested_deadline)  # type: ignore[assignment,misc]  # a Struct's body cannot hide a field
+NestedScope.deadline_at = property(_nested_deadline)  # type: ignore[assignment]  # a Struct's body cannot hide a field
 lifted_with: Final[dict[int, Callable[[], None]]] = {}  # by the id of a scope: what `end_deadline` also calls
 scope_var: contextvars.ContextVar[Scope | None] = contextvars.ContextVar("fdn_scope", default=None)
 # Set in the context of every service and worker: see `fdn.handlers.callees`.
@@ -138,7 +138,8 @@ def current_scope() -> Scope | None:
 def end_deadline(scope: Scope | None) -> None:
     """Lift the deadline of a call that has its reply, for the tasks and threads that its handler leaves running."""
     if scope is not None:
-        if type(scope) is NestedScope and type(scope := scope.call) is not Scope:
+        if type(scope) is NestedScope:
+            end_deadline(scope.call if type(scope.call) is Scope else None)
             return
         _force_setattr(scope, "deadline_at", 0.0)
         if lifted_with and (lift := lifted_with.get(id(scope))) is not None:
@@ -148,7 +149,8 @@ def end_deadline(scope: Scope | None) -> None:
 def nested(outer: Scope | None, **changes: Any) -> NestedScope:
     """Return a changed copy of a scope, whose inherited deadline ends with that of `outer`."""
     if type(outer) is not NestedScope:
-        outer = NestedScope() if outer is None else NestedScope(*msgspec.structs.astuple(outer), call=outer)
+        fields: tuple[Any, ...] = () if outer is None else (*msgspec.structs.astuple(outer), 0.0, outer)
+        outer = NestedScope(*fields)
     return msgspec.structs.replace(outer, **changes)
 
 

@@ -149,6 +149,9 @@ PLANS = {
     "stream purge": Plan(("old", "--yes"), before=(("stream", "create", "old"),), missing=("nobody", "--yes")),
     "stream get": Plan(("audit", "1"), before=STORED, missing=("nobody", "1")),
     "stream replay": Plan(("audit", "--count", "1"), before=STORED, missing=("nobody",)),
+    "stream consumer update": Plan(
+        ("audit", "mail", "--ordered-by", "user"), before=CONSUMED, missing=("nobody", "mail", "--ordered-by", "user")
+    ),
     "stream consumer rm": Plan(("audit", "mail", "--yes"), before=CONSUMED, missing=("nobody", "mail", "--yes")),
     **dict.fromkeys(("stream consumer ls", "stream dead ls"), Plan(missing=("nobody",))),
     **dict.fromkeys(("stream dead retry", "stream dead drop"), Plan(("--all",), missing=("nobody",))),
