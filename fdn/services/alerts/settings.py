@@ -18,7 +18,7 @@ KINDS: Final = (
     *("node_unwell", "crash_loop", "node_flapping", "loop_stalls", "leader_changes"),
     *("group_behind", "group_without_consumer", "dead_letters"),
     *("subscription_stopped", "subscription_waiting", "subscription_starting"),
-    *("stream_copies", "stream_majority", "store_damaged", "store_hanging", "store_full"),
+    *("stream_copies", "stream_majority", "store_damaged", "store_hanging", "store_full", "rule_refused"),
     *("store_rolled_back", "stream_diverged", "stream_rolled_back"),
     *("queue_backlog", "queue_failed_items", "lock_held", "timer_failing", "events_dropped", "subscription_failing"),
 )
