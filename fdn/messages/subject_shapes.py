@@ -36,26 +36,29 @@ class SubjectShapes:
     """The shapes that one table of subjects has learned."""
 
     def __init__(self) -> None:
-        self._shapes: list[str] = []
-        self._expressions: list[str] = []
-        self._matcher = re.compile("(?!)")
+        self._expressions: dict[str, str] = {}  # by shape, the newest first
+        self._matcher = re.compile("(?!)"), list[str]()  # replaced whole, for readers on other threads
 
     def fold(self, subject: str) -> str:
         """Return the name under which a subject counts."""
-        if found := self._matcher.fullmatch(subject):
-            return self._shapes[(found.lastindex or 1) - 1]
+        matcher, shapes = self._matcher
+        if found := matcher.fullmatch(subject):
+            return shapes[(found.lastindex or 1) - 1]
         return without_ids(subject)
 
     def learn_numbers(self, subject: str, names: Collection[str]) -> list[str]:
-        """Learn a shape if many `names` differ from `subject` only in tokens with digits. Return those names."""
+        """Learn a shape if many `names` differ from `subject` only in tokens with digits. Return the candidates."""
         tokens = subject.split(".")
         digits = re.compile(_expression(["*" if it == "*" or has_digit(it) else it for it in tokens], numbers=True))
         family = [name for name in names if digits.fullmatch(name)] if has_digit(subject) else []
-        if len(family) < _SIBLINGS_MAX and not any("*" in name for name in family):
+        if len(family) < _SIBLINGS_MAX:  # few subjects vary, so only a known id in the same place counts
+            family = [name for name in family if "*" in name and _differs_in_ids(name, tokens)][:1]
+        if not family:
             return []
-        columns = zip(tokens, *(name.split(".") for name in family), strict=True)
+        columns = list(zip(tokens, *(name.split(".") for name in family), strict=True))
         shape = [column[0] if len(set(column)) == 1 else "*" for column in columns]
-        return family if self._learn(shape, numbers=True) else []
+        is_learned = self._learn(shape, numbers=True)
+        return [name for name in names if digits.fullmatch(name)] if is_learned else []
 
     def learn_words(self, counts: Mapping[str, int]) -> list[str]:
         """Learn the shape of the largest family in a full table of messages by subject. Return the family's names."""
@@ -73,12 +76,17 @@ class SubjectShapes:
         return [name for name in family if counts[name] <= _BUSY_FACTOR * max(1, median)]
 
     def _learn(self, shape: list[str], *, numbers: bool) -> bool:
-        if len(self._shapes) >= _SHAPES_MAX:
+        if len(self._expressions) >= _SHAPES_MAX:
             return False
-        self._shapes.append(".".join(shape))
-        self._expressions.append(f"({_expression(shape, numbers=numbers)})")
-        self._matcher = re.compile("|".join(self._expressions))
+        expression = _expression(shape, numbers=numbers)
+        older = {name: it for name, it in self._expressions.items() if not re.fullmatch(expression, name)}
+        self._expressions = {".".join(shape): expression} | older
+        self._matcher = re.compile("|".join(f"({it})" for it in self._expressions.values())), list(self._expressions)
         return True
+
+
+def _differs_in_ids(shape: str, tokens: list[str]) -> bool:
+    return all(it in ("*", token) for it, token in zip(shape.split("."), tokens, strict=True))
 
 
 def _expression(shape: list[str], *, numbers: bool) -> str:

@@ -18,6 +18,7 @@ class MetricsSettings:
     messages: bool = True
 
     # Methods or subjects recorded by name, for each kind of message and direction. Further ones count as "(other)".
+    # Subjects that differ only in an id count as one.
     targets_max: int = within(500, 1, 100_000)
 
     # Metrics that the program may declare through `node.metrics`.

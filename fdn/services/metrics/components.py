@@ -3,6 +3,7 @@
 import collections
 import heapq
 import operator
+import re
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -164,7 +165,7 @@ def recorded_readings(kernel: "Kernel") -> Readings:
     failures = MetricValues("counter", {}, "Calls, casts and events that failed, counted from 0 for Prometheus.")
     retries = MetricValues("counter", {}, "Further tries of outgoing calls.")
     if kernel.recorder.is_on:  # `increase` needs a sample before the first failure
-        subjects = [it for it in kernel.recorder.tables["event.in"].declared.copy() if "*" not in it and ">" not in it]
+        subjects = [it for it in kernel.recorder.tables["event.in"].declared.copy() if not re.search(r"[*>\d]", it)]
         methods = kernel.dispatcher.targets()
         for kind, targets in (("call", methods), ("cast", methods), ("event", subjects)):
             failures.series |= {(("kind", kind), ("direction", "in"), ("target", it)): 0 for it in targets}

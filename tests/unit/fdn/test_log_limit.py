@@ -38,6 +38,14 @@ def test_a_place_that_writes_without_end_is_silenced_for_the_rest_of_the_minute(
     assert written(limit, "fdn.a") == []
     now.append(1061.0)
     assert written(limit, "fdn.a", "fdn.a") == ["fdn.a says 0 (3 like this were not written)", "fdn.a says 1"]
+    limit.flush()
+
+
+def test_held_back_lines_are_reported_without_a_further_line(now: list[float], caplog) -> None:
+    limit = LogLimit()
+    written(limit, *["fdn.a"] * 5)
+    limit.flush()
+    assert caplog.messages == ["2 log lines of fdn.a.py:7 were not written"]
 
 
 def test_what_others_write_is_theirs(now: list[float]) -> None:

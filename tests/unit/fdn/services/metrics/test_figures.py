@@ -91,6 +91,7 @@ def test_each_restart_counts_once_in_the_history(tmp_path):
         (lambda n: f"user.{n}.seen", "user.*.seen"),
         (lambda n: f"v1.order.o-{n}.item.{n % 977}", "v1.order.*.item.*"),
         (lambda n: f"job.{uuid.UUID(int=n * 0x9E3779B97F4A7C15F39CC0605CEDC835 % 2**128)}", "job.*"),
+        (lambda n: f"rack.{n // 40}.slot.{n % 40}", "rack.*.slot.*"),
         (lambda n: f"user.{WORDS[n]}.seen", "user.*.seen"),
         (lambda n: f"{WORDS[n]}.sent.{WORDS[-n]}", "*.sent.*"),
     ],
@@ -101,6 +102,11 @@ def test_ids_cost_no_series_and_no_message_is_lost(subject, shape):
         table[name].untimed += 1
     assert {name: it.read().count for name, it in table.meters.items()} == {shape: 1200, **dict.fromkeys(names, 1)}
     assert table[subject(7)].target == subject(7)  # for the span
+
+
+def test_a_version_beside_an_id_keeps_its_series():
+    table = MeterTable("event.out", 500, float, SpanRing())
+    assert [table[it].target for it in ("v1.a.4711", "v2.a.4712", "v2.a.7")] == ["v1.a.*", "v2.a.*", "v2.a.*"]
 
 
 def test_subjects_without_ids_keep_their_series_and_a_subscription_has_room():
