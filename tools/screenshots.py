@@ -35,6 +35,8 @@ def incident(phase_s: float) -> Iterator[ProcessCluster]:
         time.sleep(1.5 * phase_s)
         cluster.start(app="tools.shop_app:faulty", names=["back-3"])
         time.sleep(phase_s)
+        with cluster[0].client() as client:  # as an open page does, so that the charts keep the dead node's values
+            client.call("fdn.dashboard.overview", {"wait_s": 5}, channel="coordination")
         cluster["back-2"].kill()
         time.sleep(phase_s)
         yield cluster
@@ -45,9 +47,11 @@ def write(root: Path) -> str:
     written: list[str] = []
 
     def photograph(name: str, height: int, scheme: str = "light") -> None:
-        browser.emulate(1280, height, scheme, scale=1.5)
+        """A height of 0 takes the whole page."""
+        browser.emulate(1280, height or 800, scheme, scale=1.5)
         time.sleep(3)  # for a round of samples
         browser.wait(DRAWN)
+        browser.emulate(1280, height or browser.evaluate("document.documentElement.scrollHeight"), scheme, scale=1.5)
         written.append(f"docs/images/{name}.png")
         (root / written[-1]).write_bytes(browser.screenshot())
 
@@ -58,11 +62,11 @@ def write(root: Path) -> str:
         browser.open(url)
         time.sleep(3)
         browser.wait(DRAWN)
-        photograph("dashboard", browser.evaluate("document.documentElement.scrollHeight"))
+        photograph("dashboard", 0)
         browser.open(f"{url}#service?name=payments")
         time.sleep(3)
         browser.drag(".plot", 0.56, 0.98)
-        photograph("dashboard-service", 1060, "dark")
+        photograph("dashboard-service", 1240, "dark")
         browser.open(f"{url}#traces?only=errors")
         browser.open(browser.wait("document.querySelector('[aria-label=traces] td a').href"))
         photograph("dashboard-trace", 640)

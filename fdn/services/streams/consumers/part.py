@@ -180,6 +180,7 @@ class ConsumersPart(Part):
     ) -> DurableSubscription[Any]:
         kernel, checked = self.kernel, durable_options(pattern, handler, **options)
         kernel.events.check_room(pattern, len(self._subscriptions))
+        kernel.recorder.tables["event.in"].declare(pattern)
         if handler is not None:
             handler = (
                 event_handler(handler, payload, kernel) if takes_event else payload_handler(handler, pattern, kernel)
