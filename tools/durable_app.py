@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import fdn
 
-__all__ = ("FROZEN", "publisher", "store", "subscriber")
+__all__ = ("FROZEN", "Soak", "publisher", "store", "subscriber")
 
 FROZEN: Final = ".frozen"  # while DATA_DIR.frozen exists, every SQLite statement in DATA_DIR blocks
 _KEYS: Final = 8  # for each publisher, with one event under way each
@@ -20,6 +20,12 @@ _FAILS_EVERY: Final = 50
 
 publisher = fdn.App("publisher")
 subscriber = fdn.App("subscriber")
+
+
+class Soak(fdn.Config):
+    """A section whose release makes each storing node write `config.json`."""
+
+    step: int = 0
 
 
 def store() -> fdn.App:

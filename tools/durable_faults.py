@@ -47,6 +47,7 @@ class StreamFaults:
         with self.stores[0].client() as client:
             client.streams.create("orders", ["orders.>"], copies=3, dedup_window="10m")
             client.eventual.counter("soaks").add(1)  # creates copies.sqlite
+        self._command("config", "set", "soak.step=1")
         (settings := cluster.folder / "subscriber.toml").write_text("[streaming]\nstores = false\n")
         self.subscribers = cluster.start(
             2, "--config", str(settings), app=f"{_APPS}:subscriber", names=("billing1", "billing2")
@@ -169,14 +170,19 @@ class StreamFaults:
 
     def _replace(self, old: NodeProcess) -> None:
         self.stores += self._cluster.start(1, app=f"{_APPS}:store", names=[next(self._names)])
-        done = self._cluster.command("retire", old.name, "--yes", "--join", self.stores[-1].endpoint, timeout_s=_MEND_S)
-        if done.returncode:
-            raise AssertionError(f"fdn retire {old.name} has failed: {done.stderr}")
+        self._command("retire", old.name, "--yes")
         old.kill()
         shutil.rmtree(self.folder_of(old))
         self.stores.remove(old)
 
-    # -- looking
+    # -- the operator's tools
+
+    def _command(self, *words: str) -> None:
+        done = self._cluster.command(
+            *words, "--timeout", "2m", "--join", self.stores[-1].endpoint, timeout_s=2 * _MEND_S
+        )
+        if done.returncode:
+            raise AssertionError(f"fdn {' '.join(words)} has failed: {done.stderr}")
 
     def _file_names(self) -> list[str]:
         """Return a pattern for each kind of file that has content."""
