@@ -83,7 +83,8 @@ class StreamFaults:
                         file.unlink()
                     node.start()
             is_fed = len(info.holders) == 3 and max(info.behind.values(), default=0) < 100
-            return not info.problem and is_fed and self._log_holders() >= {node.id for node in self.stores}
+            is_well = all("reports diverged" in it for it in info.problem.split(", ") if it)  # the end counts incidents
+            return is_well and is_fed and self._log_holders() >= {node.id for node in self.stores}
 
         eventually("the stream and consensus have three working copies", is_whole, _MEND_S)
 
@@ -137,7 +138,7 @@ class StreamFaults:
         self._lose_writes(intact, restored, lagging, put_back)
 
     def _lose_writes(
-        self, intact: NodeProcess, victim: NodeProcess, lagging: NodeProcess, harm: Callable[[], None]
+        self, intact: NodeProcess, victim: NodeProcess, lagging: NodeProcess, harm: Callable[[], object]
     ) -> None:
         time.sleep(2 * _TRAFFIC_S)
         _kill(intact, victim)
