@@ -300,7 +300,7 @@ def verdict(found: dict[str, Any]) -> dict[str, Any]:
     figure_error = max((it["figure_error"] or 0.0 for it in faults.values()), default=0.0)
     is_quiet = "quiet_days" not in found or found["quiet_days"]["false_per_week"] <= 1
     is_ok = not any(totals.values()) and figure_error <= _FIGURE_ERROR_MAX and is_quiet
-    quiet = {name: found[name] for name in _QUIET if name in found}
+    quiet: dict[str, Any] = {name: found[name] for name in _QUIET if name in found}
     return {"faults": faults, **quiet, **totals, "figure_error": figure_error, "ok": is_ok}
 
 

@@ -119,10 +119,10 @@ class AlertsPart(Part):
 
             return ProblemBoard(self, self._settings, self._compute)
 
-        if self._board is None:
-            async with self._loading:
-                self._board = self._board or await self._compute(load)
-        return self._board
+        async with self._loading:
+            if self._board is None:
+                self._board = await self._compute(load)
+            return self._board
 
     async def _load_notifier(self) -> "Notifier":
         await self._load_board()

@@ -68,7 +68,7 @@ def _print(found: ProblemList) -> None:
             echo(f"  also: {each.sentence} ({each.id})")
             continue
         marks = each.alert and f"alert {each.alert}", each.acked_by and f"acknowledged by {each.acked_by}"
-        facts = f"since {clock(each.since).rpartition('.')[0]}", *marks, each.silenced and "silenced"
+        facts = f"since {clock(each.since).rpartition('.')[0]}", *marks, "silenced" * each.silenced
         echo(f"{each.level}  {each.id}  {', '.join(filter(None, facts))}", f"  {each.sentence}")
         echo(*(f"  {label} {text}" for label, text in (("why: ", each.reason), ("look:", each.look)) if text))
     if not found:

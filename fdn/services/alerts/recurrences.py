@@ -29,7 +29,8 @@ _DROPS_S: Final = 30.0
 
 def crash_loops(me: str, entries: Sequence[JournalEntry], members: int, now: float) -> Iterator[Problem]:
     """Find the members that crash again and again, or that are declared dead and return without a restart."""
-    crashes, silences = collections.defaultdict(list), collections.defaultdict(list)
+    crashes: dict[str, list[float]] = collections.defaultdict(list)
+    silences: dict[str, list[float]] = collections.defaultdict(list)
     for entry in entries:
         if entry.kind == "member" and entry.cause in (AFTER_CRASH, AFTER_SILENCE):
             (crashes if entry.cause == AFTER_CRASH else silences)[entry.subject].append(entry.at)

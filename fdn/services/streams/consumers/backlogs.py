@@ -39,7 +39,7 @@ class GroupWatch:
             samples.add(now, row[field])
         yield from self._behind(row, now)
         # An old event that is retried and fails again is only in the samples. They lack what came before the first.
-        new = len(dead) - bisect.bisect_left(dead, wall - _NEW_S, key=lambda sequence: letter(sequence).at)
+        new: float = len(dead) - bisect.bisect_left(dead, wall - _NEW_S, key=lambda sequence: letter(sequence).at)
         rise, span_s = self._dead.rise(_NEW_S)
         new, span_s = (rise, span_s) if not new and span_s < 2 * _NEW_S else (new, _NEW_S)
         if new > 0 and dead:
