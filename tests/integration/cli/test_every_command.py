@@ -150,7 +150,7 @@ PLANS = {
     "stream get": Plan(("audit", "1"), before=STORED, missing=("nobody", "1")),
     "stream replay": Plan(("audit", "--count", "1"), before=STORED, missing=("nobody",)),
     "stream consumer update": Plan(
-        ("audit", "mail", "--ordered-by", "user"), before=CONSUMED, missing=("nobody", "mail", "--ordered-by", "user")
+        ("audit", "mail", "--pattern", "audit.>"), before=CONSUMED, missing=("nobody", "mail", "--pattern", "audit.>")
     ),
     "stream consumer rm": Plan(("audit", "mail", "--yes"), before=CONSUMED, missing=("nobody", "mail", "--yes")),
     **dict.fromkeys(("stream consumer ls", "stream dead ls"), Plan(missing=("nobody",))),
