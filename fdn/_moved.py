@@ -176,7 +176,7 @@ CLASSES: Final = {
     "transports.answers": {"Answers": "ListenerSender", "Outcome": "SendOutcome"},
     "transports.assembly": {"Assembly": "Reassembly", "Refusal": "TransferRefusal"},
     "transports.bulk": {"Piece": "TransferChunk"},
-    "transports.shm.handles": {"Received": "ReceivedHandle"},
+    "transports.shm.handles": {"Handle": "SegmentHandle", "Received": "ReceivedHandle"},
     "transports.shm.pool": {"Pool": "SegmentPool"},
     "transports.shm.probe": {"Probe": "ProbeFile"},
     "transports.zmq.reactor": {"Pump": "SocketPump"},

@@ -30,7 +30,6 @@ from fdn.client.decoded import Decoded
 from fdn.client.inbox import ClientEvent
 from fdn.client.kv import ClientChange, ClientRow, ClientTxnResult
 from fdn.client.kv import T as T__
-from fdn.client.port import ClientPort
 from fdn.consensus.machine import Add, Compare, Delete, Get, Guard, KeyChange, KeyValue, Put, TxnResult
 from fdn.coordination.election import Leader
 from fdn.coordination.kv import Consistency, Guarding
@@ -51,7 +50,6 @@ from fdn.metrics.api import CounterMetric, GaugeMetric, MetricFamily
 from fdn.metrics.histogram import HistogramMetric
 from fdn.metrics.query import MetricsResult
 from fdn.moments import Moment as Moment_
-from fdn.port import Port
 from fdn.problems import ProblemList
 from fdn.registry.check import Looking
 from fdn.registry.index import Change
@@ -247,7 +245,7 @@ class BlockingNodeVerbs:
     @property
     def eventual(self) -> BlockingEventual:
         """CRDT counters, sets and maps, which stay writable during a partition."""
-    def facts(self) -> Generator[Fact, None, None]:
+    def facts(self) -> Generator[Fact]:
         """Iterate over changes of members and links until the node stops. A slow reader gets `FactsMissed`."""
     def flush(self, timeout: Duration | None = ...) -> int:
         """Wait until every message sent with `delivery=` is acknowledged or abandoned."""
@@ -374,7 +372,7 @@ class BlockingNodeVerbs:
         speed: float | None = ...,
         follow: bool = ...,
         payload: TypeForm[Decoded] | None = ...,
-    ) -> Generator[DurableEvent[Decoded], None, None]:
+    ) -> Generator[DurableEvent[Decoded]]:
         """Iterate over stored events, up to the end that each stream has when the iteration starts."""
     def retire(
         self, *, timeout: Duration | None = ..., progress: Callable[[Sequence[PendingMove]], object] | None = ...
@@ -476,7 +474,7 @@ class BlockingClientVerbs:
         speed: float | None = ...,
         follow: bool = ...,
         payload: TypeForm[Decoded] | None = ...,
-    ) -> Generator[DurableEvent[Decoded], None, None]:
+    ) -> Generator[DurableEvent[Decoded]]:
         """Iterate over stored events, up to the end that each stream has when the iteration starts."""
     def rwlock(
         self,
@@ -576,7 +574,7 @@ class BlockingElection:
         """Release `hold` as the end of an `async with` block does. Pass the block's exception as `error`."""
     def leader(self) -> Leader | None:
         """Return the current leader from a linearizable read, or None."""
-    def observe(self) -> Generator[Leader | None, None, None]:
+    def observe(self) -> Generator[Leader | None]:
         """Yield the current leader or None, and each change. A short leadership may be skipped."""
 
 class BlockingEventual:
@@ -710,7 +708,7 @@ class BlockingKv:
         timeout: Duration | None = ...,
     ) -> TxnResult:
         """Run an atomic transaction. Conditions and operations may also be dicts, as `fdn kv txn` takes them."""
-    def watch(self, key: str = ..., *, prefix: bool = ..., since: int = ...) -> Generator[KeyChange, None, None]:
+    def watch(self, key: str = ..., *, prefix: bool = ..., since: int = ...) -> Generator[KeyChange]:
         """Iterate over the changes of a key or prefix."""
     def wait(
         self, key: str, wanted: Callable[[KeyValue | None], bool], *, timeout: Duration | None = ...
@@ -783,7 +781,7 @@ class BlockingMetrics:
 class BlockingProblemReader:
     def ls(self, *, timeout: Duration | None = ...) -> ProblemList:
         """Return what is wrong now, the worst first. The result is false while all is well."""
-    def watch(self, *, interval: Duration = ...) -> Generator[ProblemList, None, None]:
+    def watch(self, *, interval: Duration = ...) -> Generator[ProblemList]:
         """Yield the list now, and again whenever a problem begins, ends, or changes its level, cause or alert."""
 
 class BlockingQueue:
@@ -799,7 +797,7 @@ class BlockingQueue:
     ) -> None: ...
     def end(self, hold: BlockingHold, error: BaseException | None = ...) -> None:
         """End an `async with` block. An error puts the item back, or sets it aside after its last try."""
-    def __iter__(self) -> Generator[BlockingHold, None, None]:
+    def __iter__(self) -> Generator[BlockingHold]:
         """Yield each item, and wait through idle times and outages. The iteration ends when the node drains."""
     def put(self, value: bytes | str, *, timeout: Duration | None = ...) -> int:
         """Append an item, and return its increasing number."""
@@ -828,7 +826,7 @@ class BlockingRegistry:
         """Return the instances of `service` in any health, sorted by node id. An unknown service has none."""
     def find(self, match: str) -> tuple[Instance, ...]:
         """Return the matching instances of all services, ranked by availability, preferences, health and load."""
-    def watch(self, service: str = ...) -> Generator[Change, None, None]:
+    def watch(self, service: str = ...) -> Generator[Change]:
         """Iterate over the current instances of `service`, then over each change. An empty name selects all."""
     def register(
         self,
@@ -921,7 +919,7 @@ class BlockingClusterConfig(Generic[_C_]):
     now: _C_
     def get(self) -> _C_:
         """Return a snapshot of the values that a node runs. A client gets the secrets masked."""
-    def watch(self) -> Generator[_C_, None, None]:
+    def watch(self) -> Generator[_C_]:
         """Yield the current snapshot, then the newest snapshot after each change. The watch survives node failures."""
     def set(
         self,
@@ -1075,7 +1073,7 @@ class BlockingClientKv:
         timeout: Duration | None = ...,
     ) -> ClientTxnResult:
         """Run a transaction. Its result has `succeeded`, `rows`, `count` and `revision`. See `fdn.Kv.txn`."""
-    def watch(self, key: str = ..., *, prefix: bool = ..., since: int = ...) -> Generator[ClientChange, None, None]:
+    def watch(self, key: str = ..., *, prefix: bool = ..., since: int = ...) -> Generator[ClientChange]:
         """Iterate over the changes of a key or prefix. The watch survives reconnects. See `fdn.Kv.watch`."""
     def wait(
         self, key: str, wanted: Callable[[ClientRow | None], bool], *, timeout: Duration | None = ...
@@ -1086,7 +1084,7 @@ class BlockingLiveConfig(Generic[_C_]):
     now: _C_
     def get(self) -> _C_:
         """Return `now`."""
-    def watch(self) -> Generator[_C_, None, None]:
+    def watch(self) -> Generator[_C_]:
         """Yield the current snapshot, then the newest snapshot after each change, until the node stops."""
     def set(
         self,
@@ -1139,7 +1137,7 @@ class BlockingHold:
     @property
     def guard(self) -> Guard:
         """The fencing condition that `kv.put(..., guard=hold)` sends with a write."""
-    def states(self) -> Generator[LeaseState, None, None]:
+    def states(self) -> Generator[LeaseState]:
         """Yield the current state and each change, up to `expired`."""
     def wait_lost(self) -> None:
         """Wait until the hold is lost or released."""

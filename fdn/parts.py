@@ -169,6 +169,7 @@ PARTS: Final = [
         protocols=("fdn.raft", "fdn.consensus", "fdn.detour", "fdn.acknowledged"),
         stores=("consensus*",),
         exports=(
+            "fdn.coordination.claim_ages",
             "fdn.coordination.decider",
             "fdn.coordination.desired",
             "fdn.coordination.paging",
@@ -317,10 +318,13 @@ PARTS: Final = [
         needed=lambda kernel: "alerts" in kernel.settings.parts and kernel.settings.section("alerts").may_notify,
         settings=("fdn.services.alerts.settings:AlertSettings",),
         commands={
-            "alerts": ("fdn.services.alerts.commands", "List, acknowledge, silence and test the cluster's alerts."),
-            "problems": ("fdn.services.alerts.problem_command", "List what is wrong in the cluster now."),
+            "alerts": (
+                "fdn.services.alerts.commands.alerts",
+                "List, acknowledge, silence and test the cluster's alerts.",
+            ),
+            "problems": ("fdn.services.alerts.commands.problems", "List what is wrong in the cluster now."),
         },
-        validate="fdn.services.alerts.commands:checked_outputs",
+        validate="fdn.services.alerts.commands.alerts:checked_outputs",
         page="fdn.services.alerts.page",
         requests=Requests("fdn.alerts.", "fdn.services.alerts.requests"),
         handle={"problems": "fdn.services.alerts.api:ProblemReader"},

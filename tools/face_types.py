@@ -56,7 +56,7 @@ def stub() -> str:
     writer.handles += {fdn.LiveConfig} - {*writer.handles}  # a hand-written verb returns it
     classes += map(writer.handle, writer.handles)  # the list grows
     text = "\n".join([_HEAD, *writer.imports(), *classes])
-    for command in (("check", "--select", "I", "--fix"), ("format",)):
+    for command in (("check", "--select", "F401,I,UP", "--fix"), ("format",)):
         ruff = [sys.executable, "-m", "ruff", *command, "--quiet", "--stdin-filename", PATH, "-"]
         text = subprocess.run(ruff, input=text, stdout=subprocess.PIPE, text=True, check=True, timeout=60).stdout
     return text

@@ -209,7 +209,7 @@ class LazyConsensus:
         return object_to is None or object_to("admin", "upgrade.confirm") is None
 
     def decide(self, key: str, value: str, timeout_s: float, done: Callable[[int, str], None]) -> None:
-        """Have a majority agree on a value; see `fdn.runtime.control_interface.Decider`."""
+        """Have a majority agree on a value; see `fdn.runtime.control_interface.TopologyDecider`."""
         if self.identity.cluster_id:
             self.keep(self._loop.create_task(self._decide(key, value, timeout_s, done)))
         else:

@@ -13,7 +13,7 @@ from fdn.runtime.view import View
 from fdn.topologies import plumtree, records, relay, swim, switching
 from fdn.transports.transport import ConnectionStats, ListenerStats
 
-__all__ = ("ControlLayer", "ControlPlaneStats", "DataPlaneSide", "Decider")
+__all__ = ("ControlLayer", "ControlPlaneStats", "DataPlaneSide", "TopologyDecider")
 
 
 class DataPlaneSide(Protocol):
@@ -63,7 +63,7 @@ class ControlLayer(Protocol):
         """The cluster looks like this now."""
 
 
-class Decider(Protocol):
+class TopologyDecider(Protocol):
     """The control plane's way to consensus."""
 
     def __call__(self, key: str, value: str, timeout_s: float, done: Callable[[int, str], None]) -> None:

@@ -18,7 +18,7 @@ from fdn.runtime.advising import Advising
 from fdn.runtime.broadcasting import BROADCAST, Broadcasting
 from fdn.runtime.cluster_view import make_view
 from fdn.runtime.control_bulk import BULK, BULK_FEATURE, ControlBulk
-from fdn.runtime.control_interface import ControlLayer, ControlPlaneStats, DataPlaneSide, Decider
+from fdn.runtime.control_interface import ControlLayer, ControlPlaneStats, DataPlaneSide, TopologyDecider
 from fdn.runtime.control_links import ControlLinks
 from fdn.runtime.control_requests import ControlRequests
 from fdn.runtime.duplicates import DuplicateWatch, lives_elsewhere
@@ -33,7 +33,7 @@ from fdn.runtime.own_record import OwnRecord
 from fdn.runtime.pump import CorePump, Driven
 from fdn.runtime.route_driver import RELAY, RELAY_FEATURE, RouteDriver
 from fdn.runtime.sessions import Session
-from fdn.runtime.stall_watch import Stall
+from fdn.runtime.stall_watch import LoopStall
 from fdn.runtime.view import EMPTY_VIEW, NodeRecord, Standing, View
 from fdn.runtime.view_pacer import ViewPacer
 from fdn.settings import Settings
@@ -121,7 +121,7 @@ class ControlPlane:
         self._driven: dict[str, Driven[Any]] = {}
         self._own = OwnRecord(settings.data, loop, data_side, self._publish_record)
         self.layers: list[ControlLayer] = []
-        self.decider: Decider = lambda key, value, timeout_s, done: done(0, "")
+        self.decider: TopologyDecider = lambda key, value, timeout_s, done: done(0, "")
         sender = MemberSender(self._claims, self.links, self.bulk)
         self.send, self.send_core = sender.send, sender.send_core
         self._joiner = Joiner(identity.node, settings, self._claims, self._pump, self.links.dial, self.record_version)
@@ -194,7 +194,7 @@ class ControlPlane:
         return self._own.is_well
 
     @property
-    def stalls(self) -> list[Stall]:
+    def stalls(self) -> list[LoopStall]:
         """The latest blocks of the user's loop, oldest first."""
         return list(self._own.watch.stalls)
 
@@ -318,7 +318,7 @@ class ControlPlane:
         self._own.on_beat()
 
     def decide(self, key: str, value: str, timeout_s: float, done: Callable[[int, str], None]) -> None:
-        """Have a majority agree on a value; see `Decider`."""
+        """Have a majority agree on a value; see `TopologyDecider`."""
         self.decider(key, value, timeout_s, done)
 
     def pin(self, nodes: Collection[str]) -> None:

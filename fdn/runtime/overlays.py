@@ -54,7 +54,7 @@ class OverlaysOwner(Protocol):
         """A member's name."""
 
     def decide(self, key: str, value: str, timeout_s: float, done: Decided) -> None:
-        """Have a majority agree on a value; see `fdn.runtime.control_interface.Decider`."""
+        """Have a majority agree on a value; see `fdn.runtime.control_interface.TopologyDecider`."""
 
 
 class Overlays:

@@ -11,12 +11,12 @@ from typing import Final, NamedTuple
 from fdn.runtime.view import NodeState
 from fdn.topologies.swim import Tick
 
-__all__ = ("Stall", "StallAction", "StallWatch")
+__all__ = ("LoopStall", "StallAction", "StallWatch")
 
 _STALLS_MAX: Final = 200
 
 
-class Stall(NamedTuple):
+class LoopStall(NamedTuple):
     """One block of the user's loop: its start, its length, and the blocking code."""
 
     at: float
@@ -52,7 +52,7 @@ class StallWatch:
         self.state = NodeState.SERVING
         self.last_lag_s = 0.0
         self.worst_lag_s = 0.0
-        self.stalls: collections.deque[Stall] = collections.deque(maxlen=_STALLS_MAX)
+        self.stalls: collections.deque[LoopStall] = collections.deque(maxlen=_STALLS_MAX)
 
     def handle(self, input: Tick, now: float) -> list[StallAction]:
         """Look at the time."""
@@ -88,7 +88,7 @@ class StallWatch:
     def note_stall(self, where: str, now: float) -> None:
         """Record the block under way, once."""
         if self._asked_at is not None and not (self.stalls and self.stalls[-1].at == self._asked_at):
-            self.stalls.append(Stall(self._asked_at, self.lag_s(now), where))
+            self.stalls.append(LoopStall(self._asked_at, self.lag_s(now), where))
 
     def lag_s(self, now: float) -> float:
         """Seconds that the beat under way has waited; 0.0 if none is."""

@@ -11,7 +11,16 @@ import msgspec
 
 from fdn.transports.shm.segment import Segment, segment_of
 
-__all__ = ("HANDLE_BYTES", "Handle", "Lender", "ReceivedHandle", "as_handles", "handle_frames", "read_handle", "weight")
+__all__ = (
+    "HANDLE_BYTES",
+    "Lender",
+    "ReceivedHandle",
+    "SegmentHandle",
+    "as_handles",
+    "handle_frames",
+    "read_handle",
+    "weight",
+)
 
 HANDLE_BYTES: Final = 64  # about; what one weighs in a queue
 _WEIGHT: Final = 4
@@ -30,7 +39,7 @@ class Lender(Protocol):
         """The connection has ended."""
 
 
-class Handle:
+class SegmentHandle:
     """An attachment in a segment, that waits to leave."""
 
     __slots__ = ("length", "offset", "segment")
@@ -66,13 +75,13 @@ class ReceivedHandle:
 
 
 def as_handles(attachments: Sequence[Any]) -> tuple[list[Any], list[int]]:
-    """The attachments with a `Handle` in place of those that lie in a segment, and where in the list those are."""
+    """The attachments with a `SegmentHandle` in place of those that lie in a segment, and their positions."""
     parts: list[Any] = []
     places: list[int] = []
     for place, part in enumerate(attachments):
         segment = segment_of(part)
         if segment is not None and not segment.is_lost:  # logind's RemoveIPC unlinks files that are in use
-            parts.append(Handle(segment, _offset(segment, part), len(part)))
+            parts.append(SegmentHandle(segment, _offset(segment, part), len(part)))
             places.append(place)
         else:
             parts.append(part)
@@ -83,7 +92,7 @@ def handle_frames(attachments: Iterable[Any], lender: Lender) -> list[Any]:
     """The attachments as frames: the moment of departure, from which on the segments are lent."""
     return [
         _encode((lender.lend(part.segment), part.segment.name, part.offset, part.length))
-        if type(part) is Handle
+        if type(part) is SegmentHandle
         else part
         for part in attachments
     ]
@@ -98,7 +107,7 @@ def weight(attachments: Iterable[Any]) -> int:
     return sum(
         min(part.length // _WEIGHT, _WEIGHT_BYTES_MAX)
         for part in attachments
-        if type(part) is Handle or type(part) is ReceivedHandle
+        if type(part) is SegmentHandle or type(part) is ReceivedHandle
     )
 
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from fdn.problems import Problem
 from fdn.runtime.journal import AFTER_CRASH, AFTER_SILENCE, JournalEntry
-from fdn.runtime.stall_watch import Stall
+from fdn.runtime.stall_watch import LoopStall
 from fdn.runtime.trends import Samples, counted, is_recurring, rough_duration
 from fdn.services.alerts.trends import GAP_MAX_S
 from fdn.units import format_duration
@@ -79,7 +79,7 @@ def leader_changes(entries: Sequence[JournalEntry], now: float) -> Iterator[Prob
         )
 
 
-def loop_stalls(me: str, stalls: Sequence[Stall], now: float) -> Iterator[Problem]:
+def loop_stalls(me: str, stalls: Sequence[LoopStall], now: float) -> Iterator[Problem]:
     """Find repeated stalls of this member's event loop. `now` is on the clock of the stalls."""
     counted_stalls = [it for it in stalls if now - it.at < _STALLS_S]
     if len(counted_stalls) < _STALLS_MIN:

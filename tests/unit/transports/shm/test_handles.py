@@ -8,8 +8,8 @@ from fdn.transports.errors import SegmentUnavailable
 from fdn.transports.parcel import EXT_BODY, EXT_BUFFER, Parcel, lay_out, whole
 from fdn.transports.shm.handles import (
     HANDLE_BYTES,
-    Handle,
     ReceivedHandle,
+    SegmentHandle,
     as_handles,
     handle_frames,
     read_handle,
@@ -40,7 +40,7 @@ def test_what_lies_in_a_segment_becomes_a_handle_and_the_rest_stays(pool):
     buffers: list[Any] = [b"plain", view, view[7:100], array[5000:6000].data, memoryview(b"x")]
     parts, places = as_handles(buffers)
     assert places == [1, 2, 3]
-    assert [(part.offset, part.length) for part in parts if isinstance(part, Handle)] == [
+    assert [(part.offset, part.length) for part in parts if isinstance(part, SegmentHandle)] == [
         (0, segment.nbytes),
         (7, 93),
         (5000, 1000),

@@ -7,7 +7,7 @@ import pytest
 
 import fdn
 from fdn.runtime.journal import AFTER_CRASH, AFTER_SILENCE, JournalEntry
-from fdn.runtime.stall_watch import Stall
+from fdn.runtime.stall_watch import LoopStall
 from fdn.runtime.trends import Backlog
 from fdn.services.alerts.recurrences import crash_loops, leader_changes, loop_stalls
 from fdn.services.dashboard.verdicts import lost_instances, status_of
@@ -211,7 +211,7 @@ def test_faults_that_come_and_go_are_counted(journal, found):
     [(3, 1, 14, True), (3, 1, 40, False), (100, 0.6, 401, False), (100, 3, 401, True)],
 )
 def test_stalls_count_while_they_recur(gap_s, lag_s, now, is_listed):
-    found = list(loop_stalls("n1", [Stall(gap_s * number, lag_s, "shop.py:7") for number in range(5)], now))
+    found = list(loop_stalls("n1", [LoopStall(gap_s * number, lag_s, "shop.py:7") for number in range(5)], now))
     assert ["shop.py:7" in each.reason for each in found] == [True] * is_listed
 
 

@@ -1,0 +1,3 @@
+"""The commands `fdn alerts` and `fdn problems`."""
+
+__all__ = ()
