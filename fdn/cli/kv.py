@@ -163,7 +163,7 @@ def ls(invocation: Invocation, /, prefix: str, consistency: str) -> None:
     "since",
     type=_revision,
     metavar="REVISION",
-    default="0",
+    default=0,
     help="Begin with the changes of this revision, in place of new ones.",
 )
 @click.argument("prefix", default="")
