@@ -136,6 +136,7 @@ class ShopCluster:
         wrong, errors, streak = result.setdefault("wrong", []), [], 0
         base, began, crashed_at = self._backlog(name), time.time(), 0.0
         self._begin(name)
+        planted = time.time()  # a command takes a moment
         while time.time() - began < _PATIENCE_S:
             page, now = self._look(), time.time()
             sentence, first = page["status"]["sentence"], next(iter(page["needs"]), "")
@@ -144,7 +145,7 @@ class ShopCluster:
             streak = (streak + 1) * bool(first and not self._is_true(name, first, sentence))
             wrong += [sentence] * (streak == _LOOKS_MIN)
             figures = " ".join([sentence, *(text for need in page["needs"].values() for text in need["below"])])
-            if now - began > _STEADY_S and (error := self._share_error(name, figures, now, began)) is not None:
+            if now - planted > _STEADY_S and (error := self._share_error(name, figures, now, planted)) is not None:
                 errors.append(error)
             fired = [it for it in self._read_sent()[known:] if it["event"] == "firing"]
             told = next((it for it in fired if re.fullmatch(fault.problem, it["alert"]["id"])), None)
@@ -159,11 +160,11 @@ class ShopCluster:
             if name in ("consumer_behind", "queue_grows"):
                 stated, true = next(iter(told["alert"]["numbers"].values())), self._backlog(name) - base
                 errors.append(abs(stated - true) / true)
-        errors += filter(None, (self._share_error(name, it["text"], it["at"], began) for it in fired))
+        errors += filter(None, (self._share_error(name, it["text"], it["at"], planted) for it in fired))
         cured = time.time()
         self._cure(name)
         while time.time() - cured < _PATIENCE_S and result["headline_cleared_s"] is None:
-            if self._look()["status"]["level"] == "ok":
+            if self._look()["status"]["sentence"].startswith("All is well"):
                 result["headline_cleared_s"] = round(time.time() - cured, 1)
         fired = [it for it in self._read_sent()[known:] if it["event"] == "firing"]
         wrong += [it["text"] for it in fired if not (fault.notifies and self._is_true(name, it["alert"]["id"], ""))]
@@ -349,6 +350,7 @@ def _run_cluster(names: list[str]) -> dict[str, Any]:
                 _say(f"planting {name}")
                 found[name] = shop.suffer(name)
                 _say(f"{name}: {found[name]}")
+                time.sleep(_STEADY_S)  # so that the next fault begins in a window of its own
             else:
                 found[name] = idle if name == "idle" else shop.roll()
         shop.await_resolved()

@@ -36,6 +36,7 @@ _INTERVAL_S: Final = 1.0
 _MEMBERS_PER_S: Final = 100
 _STALE_S: Final = 3.0  # beyond the interval, after which a reader waits for the next round
 _FORGET_S: Final = 15.0  # beyond the interval, after which evidence no longer speaks for the present
+_HELD_S: Final = 6.0  # for which a member's last answer stands in for one that is late
 _WITNESSES: Final = 5
 _JUST_LOST_S: Final = 45.0  # for which calls that were sent to a dead member still fail
 _ELECTION_S: Final = 1.5  # for which a missing leader is no problem yet
@@ -70,6 +71,7 @@ class ProblemBoard:
         self._judged_at = -math.inf
         self._collected_at = 0.0
         self._is_first = True
+        self._heard: dict[str, tuple[float, Vitals]] = {}
         self.vitals: dict[str, Vitals] = {}
         self.missing: dict[str, str] = {}
 
@@ -115,13 +117,19 @@ class ProblemBoard:
             dead[node] for node, age_s in kernel.control.gone_s().items() if node in dead and age_s < _JUST_LOST_S
         ]
 
+        now, alive = self._now(), {name for name, it in members.items() if it.status == "alive"}
+
         def judge() -> tuple[dict[str, Vitals], list[Problem]]:
             vitals = {}
             for name, answer in asked.answers.items():
                 with contextlib.suppress(msgspec.ValidationError):
                     vitals[name] = msgspec.convert(answer, Vitals)
             reported = [replace(it, sources=(name,)) for name, each in vitals.items() for it in each.problems]
-            vitals = {name: each for name, each in vitals.items() if not each.is_late}
+            fresh = {name: (now, each) for name, each in vitals.items() if not each.is_late}
+            held = {name: it for name, it in self._heard.items() if name in alive and now - it[0] < _HELD_S}
+            reported += [replace(it, sources=(name,)) for name in held.keys() - vitals for it in held[name][1].problems]
+            self._heard = held | fresh
+            vitals = {name: each for name, (_, each) in self._heard.items()}
             return vitals, merged([*symptoms(vitals, self._settings, kernel.wall(), just_lost), *reported])
 
         self.vitals, self._reported = await self._compute(judge)

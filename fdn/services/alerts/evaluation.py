@@ -17,7 +17,7 @@ from fdn.services.alerts.board import ProblemBoard
 from fdn.services.alerts.ledger import Alert, AlertFinding, AlertLedger, finding_of
 from fdn.services.alerts.matches import PatternAlerts
 from fdn.services.alerts.rules import MetricRule, load_rules
-from fdn.services.alerts.settings import AlertSettings
+from fdn.services.alerts.settings import KINDS, AlertSettings
 from fdn.services.metrics.part import MetricsPart
 
 if TYPE_CHECKING:
@@ -79,9 +79,10 @@ class AlertEvaluator:
             sources = tuple(name for name in alert.sources if name not in members or members[name].status != "left")
             if alert.sources and not sources:
                 return f"service_gone:{alert.service}" in ids
-            if alert.is_rule:  # if this node has no such rule, the next notifier may have it
-                judgement = self._judged.get(alert.name)
-                return judgement is None or judgement[1](msgspec.structs.replace(alert, sources=sources))
+            if alert.is_rule and alert.name in self._judged:
+                return self._judged[alert.name][1](msgspec.structs.replace(alert, sources=sources))
+            if alert.is_rule and alert.name not in KINDS:  # this node has no such rule; the next notifier may have it
+                return True
             if alert.name == "node_gone":
                 return alert.node not in members
             if alert.id == "consensus:margin":

@@ -28,6 +28,7 @@ _CRITICAL_BURN: Final = 5.0
 _SETTLE_S: Final = 5.0  # before an alert fires, so that the present window lies within the fault
 _FAST_BURN_S: Final = 20.0  # for which the fastest burn rate must last in the present window alone
 _SLOW_BURN_S: Final = 1800.0
+_OF_LOSS: Final = ("Unreachable", "DeadlineExceeded")  # a handler passes these on when its callee's node has died
 _WORSE_FACTOR: Final = 3.0
 _SLOWER_MIN_S: Final = 0.02
 _MORE_ERRORS_MIN: Final = 0.05
@@ -187,7 +188,7 @@ def _failing_services(
             causes=(
                 f"service_gone:{service}",
                 *callees,
-                *(f"node_gone:{name}" for name in just_lost if present.at_callers),
+                *(f"node_gone:{name}" for name in just_lost if present.at_callers or failures.error in _OF_LOSS),
             ),
         )
 

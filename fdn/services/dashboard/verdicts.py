@@ -185,7 +185,7 @@ def _possible_cause(problem: Problem, changes: Sequence[_Change], services: Coll
                 versions.add(version)
         if is_cause and -_CAUSE_AFTER_S <= age_s <= _CAUSE_BEFORE_S:
             found = change
-        elif found is not None and found["kind"] == change["kind"] == "config" and _is_undoing(change) and age_s > 0:
+        elif found is not None and found["kind"] == change["kind"] == "config" and _is_undoing(change):
             found = None
     return found
 
