@@ -55,6 +55,7 @@ def back_up(node, folder, pattern="*"):
     return put_back
 
 
+@pytest.mark.long(keep_one_in=3)
 @pytest.mark.parametrize("evidence", ["mark", "origin", "row"])
 @virtual
 async def test_a_copy_that_has_gone_back_in_time_does_not_count_until_it_has_caught_up(evidence, tmp_path):
