@@ -179,7 +179,8 @@ def _resolve(module: str, name: str) -> Any:
         return getattr(sys.modules[module], name)
     for node in ast.walk(_source(module)[1]):
         if isinstance(node, ast.ImportFrom) and node.module and any(each.name == name for each in node.names):
-            return getattr(importlib.import_module(node.module), name)
+            is_stub = node.module == "fdn.face_types"
+            return None if is_stub else getattr(importlib.import_module(node.module), name)
     return None
 
 
