@@ -3,6 +3,8 @@
 A member is made at its first use, so it costs no import before. `fdn/face_types.pyi` holds the generated types.
 """
 
+from __future__ import annotations  # evaluating them would slow the start of a script
+
 import functools
 from collections.abc import Callable
 from typing import Any

@@ -1,5 +1,7 @@
 """The coordination verbs that nodes and clients share. Each imports its class at the first use."""
 
+from __future__ import annotations  # evaluating them would slow the start of a script
+
 import functools
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
@@ -44,7 +46,7 @@ class SharedVerbs:
         delay: Duration = 0.0,
         timeout: Duration | None = None,
         prefer_writers: bool = False,
-    ) -> "RwLock":
+    ) -> RwLock:
         """Return a read-write lock. `lock(name)` is the exclusive side of `rwlock(name)`.
 
         Args:
@@ -61,7 +63,7 @@ class SharedVerbs:
 
     def semaphore(
         self, name: str, permits: int, *, take: int = 1, ttl: Duration | None = None, timeout: Duration | None = None
-    ) -> "Semaphore":
+    ) -> Semaphore:
         """Return a cluster-wide semaphore for `async with`.
 
         Args:
@@ -78,7 +80,7 @@ class SharedVerbs:
 
     def election(
         self, name: str, *, value: bytes | str = b"", ttl: Duration | None = None, timeout: Duration | None = None
-    ) -> "Election":
+    ) -> Election:
         """Return a leader election. `async with` waits for the leadership. On a client, `observe` polls every 250 ms.
 
         Args:
@@ -94,7 +96,7 @@ class SharedVerbs:
 
     def barrier(
         self, name: str, parties: int, *, party: str = "", ttl: Duration | None = None, timeout: Duration | None = None
-    ) -> "Barrier":
+    ) -> Barrier:
         """Return a reusable barrier.
 
         Args:
@@ -112,7 +114,7 @@ class SharedVerbs:
 
     def queue(
         self, name: str, *, ttl: Duration | None = None, timeout: Duration | None = None, tries: int = TRIES
-    ) -> "Queue":
+    ) -> Queue:
         """Return a durable job queue.
 
         Args:
@@ -127,13 +129,13 @@ class SharedVerbs:
 
         return Queue(self._claim_service, name, ttl=ttl, timeout=timeout, tries=tries)
 
-    def counter(self, name: str) -> "Counter":
+    def counter(self, name: str) -> Counter:
         """Return a cluster-wide atomic counter."""
         from fdn.coordination.counter import Counter
 
         return Counter(self._store, name)
 
-    def sequence(self, name: str, *, block: int = 100) -> "Sequence":
+    def sequence(self, name: str, *, block: int = 100) -> Sequence:
         """Return a generator of unique numbers. It draws from `counter(name)`.
 
         Args:
@@ -145,13 +147,13 @@ class SharedVerbs:
 
         return Sequence(self._store, name, block)
 
-    def latch(self, name: str, count: int) -> "Latch":
+    def latch(self, name: str, count: int) -> Latch:
         """Return a latch that opens after `count` countdowns. All users must pass one `count`."""
         from fdn.coordination.latch import Latch
 
         return Latch(self._store, name, count)
 
-    def gate(self, name: str) -> "Gate":
+    def gate(self, name: str) -> Gate:
         """Return a gate that blocks waiters while it is closed."""
         from fdn.coordination.latch import Gate
 
@@ -159,7 +161,7 @@ class SharedVerbs:
 
     def quorum(
         self, name: str, replicas: Collection[str], *, r: int = 0, w: int = 0, sloppy: bool = False
-    ) -> "QuorumRegisters":
+    ) -> QuorumRegisters:
         """Return leaderless registers with quorum reads and writes.
 
         Args:
@@ -175,7 +177,7 @@ class SharedVerbs:
         return QuorumRegisters(self._ask_node, name, replicas, r=r, w=w, sloppy=sloppy)
 
     @functools.cached_property
-    def eventual(self) -> "Eventual":
+    def eventual(self) -> Eventual:
         """CRDT counters, sets and maps, which stay writable during a partition."""
         from fdn.coordination.eventual import Eventual
 

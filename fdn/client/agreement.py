@@ -1,5 +1,7 @@
 """The verbs that both clients share. Each client writes `call`, `cast` and `publish` itself, for speed."""
 
+from __future__ import annotations  # evaluating them would slow the start of a script
+
 import contextlib
 import functools
 import os
@@ -57,7 +59,7 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         ) -> Any:
             """Call a service. Each client implements this method."""
 
-    def _held(self, steps: "ClaimSteps", timeout: Duration | None) -> _Claim:
+    def _held(self, steps: ClaimSteps, timeout: Duration | None) -> _Claim:
         """Wrap the steps in this client's claim class."""
         raise NotImplementedError
 
@@ -100,7 +102,7 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         return self._held(self._claim_steps(kind, name, ttl, fields), timeout)
 
     @functools.cached_property
-    def _port(self) -> "ClientPort":
+    def _port(self) -> ClientPort:
         from fdn.client.port import ClientPort
 
         return ClientPort(self)
@@ -128,7 +130,7 @@ class AgreeingDriver(Driver, Generic[_Claim]):
         return members_of([row for row in rows if not only or row[only]])
 
     @functools.cached_property
-    def _claim_service(self) -> "ClientClaimService":
+    def _claim_service(self) -> ClientClaimService:
         from fdn.client.claim_service import ClientClaimService
 
         return ClientClaimService(self)
@@ -140,14 +142,14 @@ class AgreeingDriver(Driver, Generic[_Claim]):
 
         return ClientKv(lambda steps: resolved(self._do(steps)), self._verbs, self._clock)
 
-    def _claim_steps(self, kind: str, name: str, ttl: Duration | None, fields: dict[str, Any]) -> "ClaimSteps":
+    def _claim_steps(self, kind: str, name: str, ttl: Duration | None, fields: dict[str, Any]) -> ClaimSteps:
         from fdn.client.claims import ClaimSteps
 
         ttl_s = _TTL_S if ttl is None else to_seconds("ttl", ttl, longest=TTL_S_MAX)
         clock = self._clock if self._in_memory else _since_boot
         return ClaimSteps(self._verbs, clock, f"{os.uname().nodename} pid {self._pid}", kind, name, ttl_s, fields)
 
-    async def _acquire(self, steps: "ClaimSteps", timeout: float | None) -> bool:
+    async def _acquire(self, steps: ClaimSteps, timeout: float | None) -> bool:
         """Open a session, keep renewing it, and wait for a turn. A failure leaves nothing behind."""
         steps.in_use, opened, got = True, False, False
         try:
@@ -183,8 +185,8 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
         key: str | bytes | None = None,
         priority: int = 0,
         match: str | None = None,
-        returns: "TypeForm[Decoded] | None" = None,
-    ) -> "ClientStream[Decoded]":
+        returns: TypeForm[Decoded] | None = None,
+    ) -> ClientStream[Decoded]:
         """Call a streaming handler, and iterate over its items: `async for item in client.stream(...)`.
 
         Args:
@@ -224,28 +226,28 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
     async def subscribe(
         self,
         pattern: str,
-        handler: Callable[["ClientEvent[Decoded]"], Any] | None = None,
+        handler: Callable[[ClientEvent[Decoded]], Any] | None = None,
         *,
-        payload: "TypeForm[Decoded] | None" = None,
+        payload: TypeForm[Decoded] | None = None,
         queue: str = "",
         retries: int | None = None,
         timeout: Duration | None = None,
-    ) -> "ClientSubscription[Decoded]": ...
+    ) -> ClientSubscription[Decoded]: ...
 
     @overload
     async def subscribe(
         self,
         pattern: str,
-        handler: Callable[["DurableEvent[Decoded]"], Any] | None = None,
+        handler: Callable[[DurableEvent[Decoded]], Any] | None = None,
         *,
-        payload: "TypeForm[Decoded] | None" = None,
+        payload: TypeForm[Decoded] | None = None,
         queue: str = "",
         retries: int | None = None,
         timeout: Duration | None = None,
         durable: str,
-        since: "Moment | None" = None,
+        since: Moment | None = None,
         backoff: Duration | None = None,
-    ) -> "DurableSubscription[Decoded]": ...
+    ) -> DurableSubscription[Decoded]: ...
 
     async def subscribe(
         self,
@@ -257,9 +259,9 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
         retries: int | None = None,
         timeout: Duration | None = None,
         durable: str = "",
-        since: "Moment | None" = None,
+        since: Moment | None = None,
         backoff: Duration | None = None,
-    ) -> "ClientSubscription | DurableSubscription[Any]":
+    ) -> ClientSubscription | DurableSubscription[Any]:
         """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`.
 
         A slow reader loses the oldest events. The next event's `missed` counts them.
@@ -297,7 +299,7 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
         return float(await resolved(self._do(self._verbs.ping(channel, timeout))))
 
     @functools.cached_property
-    def kv(self) -> "ClientKv":
+    def kv(self) -> ClientKv:
         """The cluster's key-value store: `client.kv.put("color", "red")`."""
         from fdn.client.kv import ClientKv
 
@@ -318,15 +320,15 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
         lock = RwLock(self._claim_service, f"fdn.once/{name}", ttl=ttl, timeout=timeout).exclusive()
         return once(self._store, lock, name, lambda: resolved(work()))
 
-    def members(self) -> "Coroutine[object, None, tuple[Member, ...]]":
+    def members(self) -> Coroutine[object, None, tuple[Member, ...]]:
         """Ask the connected node for all members that it remembers. Return `fdn.Member` objects, sorted by name."""
         return self._members()
 
-    def reachable(self) -> "Coroutine[object, None, tuple[Member, ...]]":
+    def reachable(self) -> Coroutine[object, None, tuple[Member, ...]]:
         """Ask the connected node for the members that it can reach."""
         return self._members("reachable")
 
-    def neighbours(self) -> "Coroutine[object, None, tuple[Member, ...]]":
+    def neighbours(self) -> Coroutine[object, None, tuple[Member, ...]]:
         """Ask the connected node for the members to which it has direct links."""
         return self._members("neighbour")
 
@@ -335,7 +337,7 @@ class ClientVerbs(AgreeingDriver["ClientClaim"], SharedVerbs, ClientHandles):
         protocol: Callable[..., _T],
         name: str,
         *,
-        retry: "Retry | int | None" = None,
+        retry: Retry | int | None = None,
         timeout: Duration | None = None,
         match: str | None = None,
     ) -> _T:

@@ -4,6 +4,8 @@ It watches the sockets' descriptors with the running loop; `asyncio` itself is i
 importing this costs a script nothing.
 """
 
+from __future__ import annotations  # evaluating them would slow the start of a script
+
 import atexit
 import contextlib
 import os
@@ -49,7 +51,7 @@ if TYPE_CHECKING:
 __all__ = ("Client", "ClientService")
 
 T = TypeVar("T")
-_open: "weakref.WeakSet[Client]" = weakref.WeakSet()
+_open: weakref.WeakSet[Client] = weakref.WeakSet()
 
 
 class Client(ClientVerbs):
@@ -110,7 +112,7 @@ class Client(ClientVerbs):
             keys=self._keys,
         )
 
-    async def __aenter__(self) -> "Client":
+    async def __aenter__(self) -> Client:
         await self.connect()
         return self
 
@@ -171,12 +173,12 @@ class Client(ClientVerbs):
         items: Iterable[Any] | AsyncIterable[Any] | None = None,
         timeout: Duration | None = None,
         headers: Mapping[str, str] | None = None,
-        retry: "Retry | int | None" = None,
+        retry: Retry | int | None = None,
         channel: str = "data",
         key: str | bytes | None = None,
         priority: int = 0,
         match: str | None = None,
-        returns: "TypeForm[Decoded]" = UNTYPED,
+        returns: TypeForm[Decoded] = UNTYPED,
     ) -> Decoded:
         """Call a service anywhere in the cluster, and return the result.
 
@@ -255,7 +257,7 @@ class Client(ClientVerbs):
         delivery: str | None = None,
         id: str | None = None,
         durable: bool = False,
-    ) -> "Published | None":
+    ) -> Published | None:
         """Publish an event to all subscribers of `subject`, in order. The default delivery is at most once.
 
         With `delivery="at_least_once"` or `"effectively_once"`, the call waits until a node has accepted the event.
@@ -286,7 +288,7 @@ class Client(ClientVerbs):
         version: str = "",
         capabilities: Collection[str] = (),
         concurrency: int = 64,
-    ) -> "ClientService":
+    ) -> ClientService:
         """Serve one function to the whole cluster through the connected node.
 
         Args:
@@ -326,7 +328,7 @@ class Client(ClientVerbs):
 
         return subscribe_durably(self, pattern, handler, **options)
 
-    def _held(self, steps: "ClaimSteps", timeout: Duration | None) -> "ClientClaim":
+    def _held(self, steps: ClaimSteps, timeout: Duration | None) -> ClientClaim:
         from fdn.client.held import ClientClaim
 
         return ClientClaim(self, steps, timeout)
@@ -352,7 +354,7 @@ class Client(ClientVerbs):
             steps.close()
             self._pump_soon()
 
-    async def _wait(self, loop: "asyncio.AbstractEventLoop", wait: Wait) -> None:
+    async def _wait(self, loop: asyncio.AbstractEventLoop, wait: Wait) -> None:
         """Send what is to be sent, and return when the signal fires, or the time has come."""
         future = loop.create_future()
 
@@ -381,7 +383,7 @@ class Client(ClientVerbs):
         finally:
             self._pump_soon()
 
-    def _bind(self) -> "asyncio.AbstractEventLoop":
+    def _bind(self) -> asyncio.AbstractEventLoop:
         import asyncio
 
         if self._pid != os.getpid():
@@ -472,7 +474,7 @@ class Client(ClientVerbs):
         if task is not None:
             task.cancel()
 
-    async def _serve(self, handler: "Handler", job: ClientJob) -> None:
+    async def _serve(self, handler: Handler, job: ClientJob) -> None:
         try:
             answer = handler.call(job, self._requests(job) if handler.takes_items else None)
             if handler.is_generator:
@@ -507,7 +509,7 @@ class Client(ClientVerbs):
 
     # -- request streams
 
-    def _feed(self, pending: Pending, items: Iterable[Any] | AsyncIterable[Any]) -> "asyncio.Task[None]":
+    def _feed(self, pending: Pending, items: Iterable[Any] | AsyncIterable[Any]) -> asyncio.Task[None]:
         assert self._loop is not None
         return self._loop.create_task(self._feed_all(pending, items), name="fdn-client-items")
 
@@ -527,7 +529,7 @@ class Client(ClientVerbs):
         self._now(self._verbs.forget, pending)
 
 
-def _terminate(loop: "asyncio.AbstractEventLoop", context: Any) -> "asyncio.Future[None]":
+def _terminate(loop: asyncio.AbstractEventLoop, context: Any) -> asyncio.Future[None]:
     """End a ZeroMQ context on a thread, because that waits for unsent messages."""
     from fdn.transports.offload import EXECUTOR
 

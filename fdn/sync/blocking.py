@@ -1,5 +1,7 @@
 """The one adapter of both blocking faces: it turns coroutines, async iterators and handles into blocking forms."""
 
+from __future__ import annotations  # evaluating them would slow the start of a script
+
 import contextlib
 import functools
 import threading
@@ -151,10 +153,11 @@ def add_blocking_forms(
         # Unless the face caches the attribute itself, the asyncio object's cache holds it.
         target = member.__get__ if function is not member and attribute is property else function
 
-        @functools.wraps(function, assigned=("__name__",), updated=())
         def blocking(self: Any, /, *arguments: Any, **options: Any) -> Any:
             return call(self, name, target, *arguments, **options)
 
+        blocking.__code__ = blocking.__code__.replace(co_name=name)  # errors and tracebacks name the verb
+        functools.update_wrapper(blocking, function, assigned=("__name__",), updated=())
         blocking.__doc__ = f"Blocking form of `{of}.{name}`."
         if function is not member:
             return attribute(blocking)
@@ -166,7 +169,7 @@ def add_blocking_forms(
             add_lazily(face, name, functools.partial(make, name))
 
 
-def blocking_proxy(verb: "Callable[Concatenate[Any, Any, _Options], Any]") -> "_ProxyVerb[_Options]":
+def blocking_proxy(verb: Callable[Concatenate[Any, Any, _Options], Any]) -> _ProxyVerb[_Options]:
     """Let a face's `proxy` also take one method of a Protocol. A type checker can drop the `async` of a method only."""
 
     @functools.wraps(verb)

@@ -4,6 +4,8 @@ A verb runs in the thread that calls it, under the lock, and sends at once; then
 in is taken by the client's own thread, which wakes whoever waits. No event loop anywhere.
 """
 
+from __future__ import annotations  # evaluating them would slow the start of a script
+
 import atexit
 import collections
 import functools
@@ -47,7 +49,7 @@ __all__ = ("Client", "ClientService")
 
 T = TypeVar("T")
 _EXIT_S: Final = 1.0  # what the end of a program may wait for one client
-_open: "weakref.WeakSet[Client]" = weakref.WeakSet()
+_open: weakref.WeakSet[Client] = weakref.WeakSet()
 
 
 class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
@@ -108,7 +110,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
             blocks=True,
         )
 
-    def __enter__(self) -> "Client":
+    def __enter__(self) -> Client:
         self.connect()
         return self
 
@@ -146,12 +148,12 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         items: Iterable[Any] | None = None,
         timeout: Duration | None = None,
         headers: Mapping[str, str] | None = None,
-        retry: "Retry | int | None" = None,
+        retry: Retry | int | None = None,
         channel: str = "data",
         key: str | bytes | None = None,
         priority: int = 0,
         match: str | None = None,
-        returns: "TypeForm[Decoded]" = UNTYPED,
+        returns: TypeForm[Decoded] = UNTYPED,
     ) -> Decoded:
         """Blocking form of `fdn.Client.call`: call a service anywhere in the cluster, and return the result."""
         convert: Callable[[Any], Decoded] | None = None if returns is None else converter(returns)
@@ -207,7 +209,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         delivery: str | None = None,
         id: str | None = None,
         durable: bool = False,
-    ) -> "Published | None":
+    ) -> Published | None:
         """Blocking form of `fdn.Client.publish`: publish an event to all subscribers of `subject`."""
         wishes = meta_of(key, priority)
         if delivery is not None or id is not None or durable:
@@ -223,7 +225,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         version: str = "",
         capabilities: Collection[str] = (),
         concurrency: int = 8,
-    ) -> "ClientService":
+    ) -> ClientService:
         """Blocking form of `fdn.Client.serve`. The handler is a function or generator, and runs on a thread.
 
         Annotate a parameter as `Iterator` for a request stream.
@@ -251,7 +253,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         protocol: Any,
         name: str,
         *,
-        retry: "Retry | int | None" = None,
+        retry: Retry | int | None = None,
         timeout: Duration | None = None,
         match: str | None = None,
     ) -> Any:
@@ -271,7 +273,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
 
         return subscribe_client(self, pattern, handler, **options)
 
-    def _held(self, steps: "ClaimSteps", timeout: Duration | None) -> "ClientClaim":
+    def _held(self, steps: ClaimSteps, timeout: Duration | None) -> ClientClaim:
         from fdn.sync.claims import ClientClaim
 
         return ClientClaim(self, steps, timeout)
@@ -366,7 +368,7 @@ class Client(AgreeingDriver["ClientClaim"], BlockingClientVerbs):
         if self._pid != os.getpid():
             raise Error("this client was made before a fork", hint="make a new one in the child")
 
-    def _end(self) -> "Waiter | None":
+    def _end(self) -> Waiter | None:
         """Under the lock: give everything up; what is left is the thread, which ends soon."""
         self._verbs.closed = True
         self._core.close()
