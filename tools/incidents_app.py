@@ -75,8 +75,8 @@ def stock(number: int) -> None:
 
 @shop.service("payments")
 async def payments(number: int, node: fdn.Node) -> None:
-    """Take 20 ms, or 400 ms on a slow instance."""
-    await asyncio.sleep(0.4 if "slow" in _planted else 0.02)
+    """Take 50 ms, or 1 s on a slow instance."""
+    await asyncio.sleep(1.0 if "slow" in _planted else 0.05)
     if node.config(Payments).now.bank != "primary" and number % 10 < 7:
         raise ConnectionError("the bank does not answer")
     if "retry_storm" in _planted and number % 20 in (0, 2, 4, 7, 9, 11, 13, 15, 18):

@@ -32,6 +32,7 @@ _OF_LOSS: Final = ("Unreachable", "DeadlineExceeded")  # a handler passes these 
 _WORSE_FACTOR: Final = 3.0
 _SLOWER_MIN_S: Final = 0.02
 _MORE_ERRORS_MIN: Final = 0.05
+_SLOW_ALERT_FACTOR: Final = 12.0  # healthy services have spells below this, in surges and nightly batches
 _FRESH_S: Final = 60.0  # of a batch that speaks for its instance's present speed
 _RETRIES_MIN: Final = 20
 _RETRY_SHARE_MIN: Final = 0.15  # of first tries
@@ -255,6 +256,7 @@ def _slow(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mapping[str, V
             yield Problem(
                 kind="service_slow",
                 subject=service,
+                level="warning" if median_s >= _SLOW_ALERT_FACTOR * usual_s else "notice",
                 sentence=f"{service} is {median_s / usual_s:,.0f} times slower than usual on all instances "
                 f"in the last {rough_duration(span_s)}",
                 reason=f"{method} has a median of {format_duration(median_s)}, and usually {format_duration(usual_s)}",
