@@ -204,7 +204,7 @@ def test_every_page_shows_its_data_is_accessible_and_fits_a_phone(page, shop):
         assert page.violations() == [], fragment
         page.emulate(360, 740)
         page.wait("document.documentElement.scrollWidth === 360")
-        page.wait("[...document.querySelectorAll('.scroll')].every(it => it.scrollWidth <= it.clientWidth + 1)")
+        page.wait("[...document.querySelectorAll('.scroll > table')].every(it => it.scrollWidth <= 336)")
         page.wait(
             "[...document.querySelectorAll('nav [aria-current]')].every(it => it.getBoundingClientRect().right <= 360)"
         )
