@@ -10,6 +10,7 @@ from fdn.testing import ProcessCluster
 
 DRAWN = "!!document.querySelector('h1') && !document.querySelector('[aria-busy]')"
 
+_SETTLED = "/6 of 7 nodes/.test(document.body.innerText) && !/Comparing/.test(document.body.innerText)"
 _NODES = {"front": ["web-1", "web-2"], "back": ["back-1", "back-2"], "billing": ["billing"], "customers": ["edge"]}
 _SETTINGS = '[dashboard]\nlisten = "127.0.0.1:0"\n[streams.orders]\nsubjects = ["orders.>"]\n'
 
@@ -50,7 +51,7 @@ def write(root: Path) -> str:
         """A height of 0 takes the whole page."""
         browser.emulate(1280, height or 800, scheme, scale=1.5)
         time.sleep(3)  # for a round of samples
-        browser.wait(DRAWN)
+        browser.wait(f"{DRAWN} && {_SETTLED}")
         browser.emulate(1280, height or browser.evaluate("document.documentElement.scrollHeight"), scheme, scale=1.5)
         written.append(f"docs/images/{name}.png")
         (root / written[-1]).write_bytes(browser.screenshot())

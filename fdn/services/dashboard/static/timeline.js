@@ -36,7 +36,8 @@ export function timeline(overview, concerns = () => true) {
   const changes = ui.rowsOf(overview.changes, ui.newestFirst).filter(concerns).map(neutral);
   const listed = changes.filter(({ at }) => !from || (from <= at && at <= to));
   const hint = !saved && h("span.quiet.wide", "Drag over a range to see what moved");
-  const charts = [plot(overview, changes), incomplete("The charts", overview.timeline.incomplete)];
+  const shown = from && !overview.moved ? { ...overview, figures: {} } : overview; // the range is being read
+  const charts = [plot(shown, changes), incomplete("The charts", overview.timeline.incomplete)];
   const moved = overview.moved ? movedTable(overview.moved) : ui.empty("Comparing…");
   return [
     ui.card("What changed", [charts, changeTable(listed, overview.timeline)], hint),
