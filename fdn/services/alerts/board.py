@@ -40,7 +40,7 @@ _HELD_S: Final = 6.0  # for which a member's last answer stands in for one that 
 _WITNESSES: Final = 5
 _JUST_LOST_S: Final = 45.0  # for which calls that were sent to a dead member still fail
 _ELECTION_S: Final = 1.5  # for which a missing leader is no problem yet
-_RESTART_S: Final = 30.0  # for which a voter that has left in order is not missed
+_RESTART_S: Final = 30.0  # for which a member that has left in order is not missed, and a new one may be slow
 _PROBLEMS_MAX: Final = 500
 
 
@@ -148,16 +148,20 @@ class ProblemBoard:
         kernel, view, now = self._kernel, self._kernel.control.last_view, self._kernel.wall()
         members, instances, consensus = outages.members_by_name(view), self.instances(), kernel.consensus.awake
         here = {name for name, member in members.items() if member.status in ("alive", "suspect")}
+        moves = kernel.journal.recent(("member",), now - _RESTART_S)
+        silent = {name: why for name, why in self._silent.items() if all(it.subject != name for it in moves)}
         found = merged(
             [
                 *outages.consensus_dangers(view, consensus.why_not() if consensus else "", self._settings.gone_s),
                 *outages.gone_services(services, alerting, members, instances, self.vitals, gone_s),
                 *(each for each in self._reported if not each.sources or here.intersection(each.sources)),
                 *outages.gone_nodes(members, gone_s),
-                *outages.unwell_nodes(members, self._silent),
+                *outages.unwell_nodes(members, silent),
                 *outages.impaired_services(members, instances),
             ]
         )
+        if any(it.text == f"{it.subject} left" for it in moves) and not any(it.kind == "node_gone" for it in found):
+            found = [each for each in found if each.kind != "stream_copies"]
         # After a pause without readers, a problem with a known id may be a new one.
         known = self._since if self._now() - self._judged_at < 2 * self._settings.interval_s + _STALE_S else {}
         ages_s = kernel.control.gone_s()
