@@ -45,8 +45,11 @@ class AlertSettings:
     # Command that receives each notification as JSON on standard input. It runs without a shell.
     command: str = ""
 
-    # Kinds of problems that raise an alert. The list of problems always has all kinds.
-    builtin: tuple[str, ...] = KINDS
+    # Kinds of problems that raise an alert. A list with all six default kinds stands for every kind.
+    builtin: tuple[str, ...] = BUILTIN
+
+    # Kinds of problems that never raise an alert. The list of problems always has all kinds.
+    quiet: tuple[str, ...] = ()
 
     # Kinds of problems that raise an alert also at the level `notice`, such as "traffic_stopped".
     notices: tuple[str, ...] = ()
@@ -103,20 +106,13 @@ class AlertSettings:
     pattern_state_max: int = within(100_000, 1, 10_000_000)
 
     def __post_init__(self) -> None:
-        for field in ("builtin", "notices"):
+        for field in ("builtin", "notices", "quiet"):
             names, key = getattr(self, field), f"alerts.{field}"  # the types are checked later
             if isinstance(names, list | tuple) and (unknown := [it for it in names if it not in KINDS]):
                 hint = f"there are {', '.join(KINDS)}"
                 raise ConfigError(f"{key} names the unknown alert {unknown[0]!r}", hint=hint, key=key)
 
     def alerts_for(self, kind: str, level: str) -> bool:
-        """Whether a problem raises an alert. A kind that a later release reports does, unless `builtin` is narrowed."""
-        if level == "notice":
-            return kind in self.notices
-        return kind in (*self.builtin, *self.notices) or (kind not in KINDS and set(KINDS) <= set(self.builtin))
-
-    @property
-    def may_notify(self) -> bool:
-        """Whether this node competes for the notifier's lease."""
-        given = self.webhook, self.alertmanager, self.command, self.rules, self.patterns, self.rules_file
-        return self.notify == "always" or (self.notify == "auto" and any(given))
+        """Whether a problem of this kind and level raises an alert."""
+        is_selected = level != "notice" and (kind in self.builtin or set(BUILTIN) <= set(self.builtin))
+        return kind not in self.quiet and (is_selected or kind in self.notices)

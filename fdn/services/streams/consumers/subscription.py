@@ -68,7 +68,7 @@ class DurableSubscription(Generic[T]):
 
     def __init__(
         self,
-        port: Port,
+        access: Port,
         options: DurableOptions,
         consumer: str,
         handler: StoredHandler | None,
@@ -80,7 +80,7 @@ class DurableSubscription(Generic[T]):
         self.pattern, self.durable = options.pattern, options.group
         self.handled = self.failed = 0
         self.error: Exception | None = None
-        self._port, self._options, self._consumer = port, options, consumer
+        self._port, self._options, self._consumer = access, options, consumer
         self._handler, self._on_closed = handler, on_closed
         self._siblings = siblings  # the subscriptions that share the node's loop and memory
         self._decoder = PLAIN if payload is None else decoder_for(payload)

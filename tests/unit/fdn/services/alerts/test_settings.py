@@ -18,3 +18,9 @@ def test_an_output_makes_a_notifier_unless_that_is_refused():
 def test_an_unknown_builtin_is_refused():
     with pytest.raises(ConfigError, match="node_dead"):
         section(builtin="consensus,node_dead")
+
+
+def test_the_default_alerts_for_every_kind_that_is_not_quiet():
+    kinds = ("node_gone", "lock_held", "crash_loop")
+    assert [section(quiet="lock_held").alerts_for(kind, "warning") for kind in kinds] == [True, False, True]
+    assert [section(builtin="crash_loop").alerts_for(kind, "warning") for kind in kinds] == [False, False, True]
