@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from fdn.runtime.joining import Joining, coordination_endpoint
+from fdn.runtime.joining import VACANT, Joining, coordination_endpoint
 from fdn.runtime.member_claims import is_live
 from fdn.runtime.pump import CorePump
 from fdn.settings import Settings
@@ -14,7 +14,7 @@ from fdn.topologies import swim
 from fdn.topologies.healer import Healer, HealerSettings, SeedAnswered, SeedsAdded, SeedsFound
 from fdn.topologies.identity import NodeId
 from fdn.transports.channel import Channel
-from fdn.transports.transport import ConnectionEvent
+from fdn.transports.transport import ConnectionEvent, EventKind
 from fdn.transports.wire.handshake import Identity, Refused
 
 __all__ = ("Joiner",)
@@ -55,7 +55,7 @@ class Joiner:
         self._answered: dict[str, str] = {}  # the node id behind each seed
 
     def seeds(self) -> dict[str, str] | None:
-        """Return the node that answered last at each address of `join` and of discovery; None before the first look."""
+        """Return the node that answered last, or `VACANT`, for each listed address; None before the first look."""
         if self._found is None:
             return None
         listed = (*map(coordination_endpoint, self._settings.join), *self._found)
@@ -132,8 +132,13 @@ class Joiner:
     def on_seed(self, endpoint: str, outcome: Identity | Refused | ConnectionEvent) -> None:
         if isinstance(outcome, Identity):
             self._feed(SeedAnswered(endpoint, NodeId(outcome.node)))
-            if self._settings.expect and endpoint in (self.seeds() or map(coordination_endpoint, self._settings.join)):
+        if self._settings.expect and endpoint in (self.seeds() or map(coordination_endpoint, self._settings.join)):
+            if isinstance(outcome, Identity):
                 self._answered[endpoint] = outcome.node
+            elif isinstance(outcome, ConnectionEvent) and outcome.kind is EventKind.REFUSED:
+                self._answered[endpoint] = VACANT
+            elif self._answered.get(endpoint) == VACANT:
+                del self._answered[endpoint]
         for joining in self._joinings:
             joining.heard(endpoint, outcome, self._node, self._loop.time())
             if isinstance(outcome, Identity) and self._knows(self._claims.get(NodeId(outcome.node))):

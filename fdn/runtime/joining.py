@@ -11,7 +11,9 @@ from fdn.transports.keys import PEER_LACKS_KEYS
 from fdn.transports.transport import ConnectionEvent, EventKind
 from fdn.transports.wire.handshake import Identity, Refused, RefusedCode
 
-__all__ = ("Joining", "coordination_endpoint")
+__all__ = ("VACANT", "Joining", "coordination_endpoint")
+
+VACANT = "-"  # in place of a node id: nothing listens at the address
 
 # The former holder of our name may have died a moment ago, and our key may have been authorised a moment ago.
 _PATIENCE_S = 2.0

@@ -226,6 +226,10 @@ class ConsensusSettings:
     # `voters_target`.
     witness: bool = False
 
+    # Seconds that `expect` nodes wait for silent addresses in `join` or from discovery before they found without them.
+    # A partition at the first start that lasts longer can give two groups, unless `expect` is above half of all nodes.
+    founding_wait_s: Seconds = duration(30.0, 0.0, 86400.0)
+
     # Seconds that a voter must be dead before a learner replaces it. Lower also replaces voters that are only
     # restarting.
     dead_after_s: Seconds = duration(5.0, 0.1, 86400.0)

@@ -9,8 +9,9 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from fdn.coordination.founding.rule import FoundingRule, obstacle_to_founding
+from fdn.runtime.joining import VACANT
 from fdn.runtime.view import Member, Standing
-from fdn.settings import Settings
+from fdn.settings import ConsensusSettings, Settings
 from tools.sim.faults import Crash, Cut, Fault, Pause, unleash
 from tools.sim.process import Process
 from tools.sim.report import Figures, Scenario, Violation
@@ -21,6 +22,7 @@ __all__ = ("FOUNDING", "TWO_GROUPS")
 TWO_GROUPS: Final = "two groups"
 _FAULTS_S: Final = 40.0  # faults begin within this time
 _FAULT_MAX_S: Final = 25.0  # far longer than a seed waits for survivors
+_WAIT_S: Final = _FAULTS_S + _FAULT_MAX_S  # a partition that outlasts the wait for silent addresses may give two groups
 _CALM_S: Final = 15.0
 _DEAD_S: Final = 3.0
 _TICK_S: Final = 0.25
@@ -35,6 +37,8 @@ class _Deployment:
     expects: bool = False
     surplus: int = 0  # further nodes with the same settings
     lists_surplus: bool = False
+    dead: int = 0  # further addresses in `join`, at which no node ever starts
+    dead_refuse: bool = False
     first_joins: bool = True
     shows_joiners: bool = True  # False: only the wait protects, so the plan has no long freezes
     begins: bool = True
@@ -51,6 +55,17 @@ _DEPLOYMENTS: Final = (
     _Deployment("address list with expect", durable=True, lists_all=True, expects=True),
     _Deployment("expect on more nodes than the list names", durable=True, lists_all=True, expects=True, surplus=4),
     _Deployment("expect on more nodes", durable=True, lists_all=True, expects=True, surplus=4, lists_surplus=True),
+    _Deployment("mostly silent list", durable=True, lists_all=True, expects=True, dead=4),
+    _Deployment(
+        "mostly vacant list",
+        durable=True,
+        lists_all=True,
+        expects=True,
+        surplus=4,
+        lists_surplus=True,
+        dead=8,
+        dead_refuse=True,
+    ),
 )
 
 
@@ -82,6 +97,7 @@ class _Run:
             data_dir=name if self.deployment.durable else "",
             expect=self.expect,
             insecure=True,
+            consensus=ConsensusSettings(founding_wait_s=_WAIT_S),
         )
 
     def check(self) -> None:
@@ -143,6 +159,7 @@ class _Node:
         shown = run.running() if run.deployment.one_host and run.deployment.shows_joiners else ()
         joiners = {node.id: pid for pid, node in enumerate(shown)}
         seeds = {name: name if name in (self.id, *self._heard) else "" for name in run.seeds_of(process.name)}
+        seeds |= {f"dead{it}": VACANT if run.deployment.dead_refuse else "" for it in range(run.deployment.dead)}
         decision = self._rule.decide(
             self.cluster_id, self._members(), joiners, process.now, run.backed.get(self.id, ""), seeds
         )
@@ -209,7 +226,8 @@ def _play(simulation: Simulation, count: int, faults: Sequence[Fault]) -> Figure
     for name in run.names:
         simulation.add(name, lambda process: _Node(run, process))
     unleash(simulation, faults)
-    simulation.run(_FAULTS_S + _FAULT_MAX_S + _CALM_S)
+    waits = run.deployment.dead and not run.deployment.dead_refuse
+    simulation.run(_FAULTS_S + _FAULT_MAX_S + _CALM_S + (_WAIT_S if waits else 0.0))
     outside = [node.id for node in run.running() if not node.cluster_id]
     if run.deployment.begins and outside:
         raise Violation(f"no group ({run.deployment.name}) for {', '.join(outside)}")

@@ -6,7 +6,8 @@ record, until the candidate withdraws. A candidate founds when its backers, itse
 - at least N nodes, and a majority of the nodes with `expect=N` that it knows, and
 - a majority of the addresses in `join` and from discovery. Half of them suffices with the lowest address.
 
-Nodes that share their settings share the addresses, so any two such majorities have a backer in common.
+Nodes that share their settings share the addresses, so any two such majorities have a backer in common. The rule
+passes fewer addresses once it has waited long enough for the others.
 """
 
 from collections.abc import Collection, Mapping
@@ -46,6 +47,14 @@ class FoundingField:
         """Return the first voters, the rightful candidate first."""
         return tuple(sorted(node for node, standing in self._met.items() if not standing.witness))
 
+    def has_enough_nodes(self) -> bool:
+        """Return whether N nodes have met."""
+        return len(self._met) >= self._count
+
+    def unanswered(self) -> set[str]:
+        """Return the addresses at which no living member is known."""
+        return {it for it, node in self._seeds.items() if node not in self._living and not self._abstains(node)}
+
     def backed(self, backs: str, new: str) -> str:
         """Return the candidacy that this node backs next. `new` names a candidacy of its own that it has never used."""
         candidate = _candidate_of(backs)
@@ -84,6 +93,7 @@ class FoundingField:
             return (
                 f"it begins when most of the {len(seeds)} addresses from `join` and discovery have answered; "
                 f"start the nodes at {', '.join(absent[:8])}, or remove those addresses"
+                "; consensus.founding_wait_s limits this wait"
             )
         return ""
 

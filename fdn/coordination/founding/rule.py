@@ -10,11 +10,13 @@ Any other node may merely be cut off from an existing group, so it never founds.
 this module under crashes, freezes and partitions.
 """
 
+import math
 import types
 from collections.abc import Mapping
 
 from fdn._dataclass import dataclass
 from fdn.coordination.founding.candidacy import FoundingField
+from fdn.runtime.joining import VACANT
 from fdn.runtime.view import Member
 from fdn.settings import Settings
 
@@ -76,6 +78,9 @@ class FoundingRule:
         self._started_at = now
         self._met = {me}
         self.obstacle = obstacle_to_founding(settings, joins_only_itself=False)
+        self._vacant_wait_s = settings.links.redial_max_s
+        self._silent_wait_s = settings.consensus.founding_wait_s
+        self._enough_since: float | None = None
 
     def observe(self, members: Mapping[str, Member]) -> None:
         """Remember which members have told this process their cluster id, or that they have none."""
@@ -100,7 +105,7 @@ class FoundingRule:
             joiners: Process ids, by node id, of the nodes on this host whose `join` names this node's address.
             now: Monotonic seconds.
             backs: The candidacy that this node has backed so far.
-            seeds: The node that answered at each address of `join` and of discovery; None before the first look.
+            seeds: The node that answered, or `VACANT`, for each listed address; None before the first look.
         """
         if cluster_id:
             return FoundingDecision(
@@ -138,11 +143,25 @@ class FoundingRule:
     ) -> FoundingDecision:
         if self._me not in members or (me := members[self._me]).standing is None:
             return FoundingDecision("it has not begun: this node is starting", backs=backs)
-        field = FoundingField(me, members, seeds)
+        field = FoundingField(me, members, self._counted(FoundingField(me, members, seeds), seeds, now))
         backs = field.backed(backs, f"{self._me}/{me.incarnation[0]}/{now:.6f}")
         reason = field.lack(backs)
         voters = () if reason else field.voters()
         return FoundingDecision(reason or "it has not begun: this node is opening its log", voters, backs=backs)
+
+    def _counted(self, field: FoundingField, seeds: Mapping[str, str] | None, now: float) -> Mapping[str, str] | None:
+        """Return the addresses that still count. A list may be mostly dead, so the wait for it is bounded."""
+        if not field.has_enough_nodes():
+            self._enough_since = None
+            return seeds
+        if self._enough_since is None:
+            self._enough_since = now
+        unanswered = field.unanswered()
+        # One silent address suggests a partition, and a vacant address may come to life on its other side.
+        are_vacant = seeds is not None and all(seeds[it] == VACANT for it in unanswered)
+        if now - self._enough_since < min(self._silent_wait_s, self._vacant_wait_s if are_vacant else math.inf):
+            return seeds
+        return {address: node for address, node in (seeds or {}).items() if address not in unanswered}
 
 
 def _not_begun(why: str) -> FoundingDecision:

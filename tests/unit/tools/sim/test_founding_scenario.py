@@ -11,6 +11,6 @@ def test_no_deployment_gets_two_groups(capsys):
 
 def test_a_rule_that_only_waits_is_caught(capsys, monkeypatch):
     decide = FoundingRule.decide
-    monkeypatch.setattr(FoundingRule, "decide", lambda rule, own, members, _, now: decide(rule, own, members, {}, now))
+    monkeypatch.setattr(FoundingRule, "decide", lambda rule, own, view, _, *rest: decide(rule, own, view, {}, *rest))
     assert play(["founding", "--seeds", "19", "--no-shrink", "--json"]) == 1
     assert json.loads(capsys.readouterr().out)["two_groups"] == 1

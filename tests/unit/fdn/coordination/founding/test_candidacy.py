@@ -7,8 +7,11 @@ import pytest
 import fdn
 from fdn.consensus.identity import NodeId
 from fdn.consensus.raft import Configuration
+from fdn.coordination.founding.rule import FoundingRule
 from fdn.coordination.log_opening import open_log
 from fdn.runtime.identity import establish
+from fdn.runtime.joining import VACANT
+from fdn.runtime.view import Member, Standing
 from fdn.testing import Cluster, virtual
 
 
@@ -34,9 +37,30 @@ async def test_a_minority_of_the_listed_addresses_waits_and_names_the_others():
         join = [f"memory://n{number}" for number in range(1, 6)]
         first, _ = [await cluster.start(join=join) for _ in range(2)]
         with pytest.raises(fdn.NoQuorum, match="start the nodes at memory://n3"):
-            await first.kv.put("k", "v", timeout=3)
+            await first.kv.put("k", "v", timeout=1)
         await cluster.start(join=join)
         await first.kv.put("k", "v")
+
+
+@virtual
+async def test_a_mostly_vacant_list_founds_within_the_default_timeout():
+    async with Cluster(expect=3) as cluster:
+        join = [f"memory://n{number}" for number in range(1, 8)]
+        nodes = [await cluster.start(join=join) for _ in range(3)]
+        await nodes[0].kv.put("k", "v")
+        nodes += [await cluster.start(join=join) for _ in range(4)]
+        assert (await nodes[-1].kv.get("k")).value == b"v"
+
+
+@pytest.mark.parametrize(
+    ("seeds", "wait_s"),
+    [({"a": VACANT, "b": VACANT}, 2.0), ({"a": VACANT, "b": ""}, 30.0), ({"a": "", "b": ""}, 30.0), (None, 30.0)],
+)
+def test_the_wait_for_dead_addresses_is_bounded(seeds, wait_s):
+    members = {"me": Member("me", "me", "alive", (1, 0), {}, {}, reachable=True, standing=Standing(expect=1))}
+    rule = FoundingRule("me", fdn.Settings(expect=1), 0.0)
+    voters = [rule.decide("", members, {}, 100 + it, "", seeds).voters for it in (0.0, wait_s - 0.1, wait_s)]
+    assert voters == [(), (), ("me",)]
 
 
 @pytest.mark.parametrize("crashes", [False, True])
