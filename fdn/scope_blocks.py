@@ -8,6 +8,7 @@ the outer values, so that every context that still holds the scope stops passing
 import asyncio
 import contextlib
 import contextvars
+import gc
 import inspect
 import sys
 import types
@@ -30,13 +31,13 @@ class ScopeBlock:
         self._inner = inner
         self._revoked_within: list[msgspec.Struct] = []  # the scopes of nested blocks, which are copies of `inner` now
         self._is_open = True
+        self._is_revoked = False
 
     def __enter__(self) -> None:
         self._parent = _open_block(_innermost.get())
         self._tokens = self._variable.set(self._inner), _innermost.set(self)
         # After `break`, asyncio closes an async generator only in a later pass of the loop. It is dropped at once.
-        generator = _async_generator(sys._getframe(1))
-        self._watch = generator and weakref.ref(generator, lambda _: self._revoke())
+        self._watches = [weakref.ref(it, lambda _: self._revoke()) for it in _async_generators(sys._getframe(1))]
 
     def __exit__(self, *exception: object) -> None:
         block = _innermost.get()
@@ -46,13 +47,15 @@ class ScopeBlock:
             with contextlib.suppress(ValueError):  # this context is a copy of the one that began the block
                 self._variable.reset(self._tokens[0])
                 _innermost.reset(self._tokens[1])
-                self._is_open, self._watch = False, None
+                self._is_open, self._watches = False, []
         self._revoke()
 
     def _revoke(self) -> None:
         if not self._is_open:
             return
-        self._is_open, self._watch = False, None
+        self._is_open, self._is_revoked, self._watches = False, True, []
+        while self._parent is not None and self._parent._is_revoked:  # `outer` still has the values of that block
+            self._outer, self._parent = self._parent._outer, self._parent._parent
         scopes = [self._inner, *self._revoked_within]
         for name in self._outer.__struct_fields__:
             for scope in () if isinstance(getattr(type(self._outer), name), property) else scopes:
@@ -67,13 +70,24 @@ def _open_block(block: ScopeBlock | None) -> ScopeBlock | None:
     return block
 
 
-def _async_generator(frame: types.FrameType | None) -> object:
-    """Return the async generator whose body enters the block, directly or through other context managers."""
+def _async_generators(frame: types.FrameType | None) -> list[object]:
+    """Return the async generator whose body enters the block, and the async generators that drive it.
+
+    A dropped generator keeps the generators that it drives until it is closed, so the block watches them all.
+    """
     while frame is not None and (frame.f_code.co_flags & inspect.CO_GENERATOR or frame.f_globals is vars(contextlib)):
         frame = frame.f_back
     if frame is None or not frame.f_code.co_flags & inspect.CO_ASYNC_GENERATOR:
-        return None
-    if hasattr(frame, "f_generator"):  # Python 3.14
-        return frame.f_generator
-    begun = getattr(asyncio._get_running_loop(), "_asyncgens", ())
-    return next((generator for generator in begun if generator.ag_frame is frame), None)
+        return []
+    frames: list[Any] = []
+    while frame is not None:
+        if frame.f_code.co_flags & inspect.CO_ASYNC_GENERATOR:
+            frames.append(frame)
+        frame = frame.f_back
+    if hasattr(frames[0], "f_generator"):  # Python 3.14
+        return [it.f_generator for it in frames]
+    loop = asyncio._get_running_loop()
+    # uvloop shows its set of generators only to the garbage collector.
+    held = [getattr(loop, "_asyncgens", None), *gc.get_referents(loop)]
+    begun = next((it for it in held if isinstance(it, weakref.WeakSet)), ())
+    return [it for it in begun if getattr(it, "ag_frame", None) in frames]

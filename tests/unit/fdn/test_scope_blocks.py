@@ -85,3 +85,28 @@ async def test_an_async_dependency_passes_its_scope_on_and_a_started_task_keeps_
         task = asyncio.create_task(later())
     assert is_clean()
     assert not await task
+
+
+@each_block
+@virtual
+async def test_break_ends_the_blocks_of_nested_generators(block):
+    async def pages():
+        with fdn.headers({"page": "1"}):
+            async for row in rows(block):
+                yield row
+
+    async def managed():
+        async with contextlib.asynccontextmanager(rows_once)():
+            yield
+
+    async def rows_once():
+        with block():
+            yield
+
+    for generator in (pages, managed):
+        async for _ in generator():
+            assert not is_clean()
+            break
+        assert is_clean()
+        await asyncio.sleep(1)
+        assert is_clean()
