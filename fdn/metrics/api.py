@@ -1,5 +1,6 @@
 """`node.metrics`: a program's own counters, gauges and histograms, and queries over the cluster."""
 
+import logging
 import math
 import os
 import re
@@ -28,6 +29,7 @@ __all__ = ("CounterMetric", "GaugeMetric", "MetricFamily", "Metrics", "own_readi
 _NAME: Final = re.compile(r"[a-zA-Z][a-zA-Z0-9_]{0,199}")
 _RESERVED_LABELS: Final = ("node", "le", "quantile")
 _VALUE_CHARACTERS_MAX: Final = 255
+_CHECKED_MAX: Final = 1000
 
 
 class CounterMetric:
@@ -193,6 +195,7 @@ class Metrics(Handle):
         self._run = run
         self._families: dict[str, MetricFamily[Any]] = {}
         self._exported: set[str] = set()
+        self._checked: set[tuple[str, ...]] = set()  # a label, and the names of its query
         self._lock = threading.RLock()
 
     def __repr__(self) -> str:
@@ -277,7 +280,26 @@ class Metrics(Handle):
             query = msgspec.convert(fields, MetricsQuery)
         except msgspec.ValidationError as error:
             raise BadRequest(f"invalid query: {error}", hint="pass names as strings, and durations above 0") from None
-        return await self._run(query)
+        result = await self._run(query)
+        await self._check_labels(query, result)
+        return result
+
+    async def _check_labels(self, query: MetricsQuery, result: MetricsResult) -> None:
+        """Warn once of each label in `by` or `where` that none of the metrics' series has."""
+        given = (query.by or ()) if result.series else query.where
+        labels = [it for it in given if it != "*" and (it, *query.names) not in self._checked]
+        if not labels or set(result.missing.values()) - {"left"} or len(self._checked) >= _CHECKED_MAX:
+            return
+        if not result.series:
+            result = await self._run(msgspec.structs.replace(query, where={}, by=labels, step_s=None))
+        for label in labels if result.series else ():
+            self._checked.add((label, *query.names))
+            if not any(label in it.labels for it in result.series):
+                logging.getLogger("fdn.metrics").warning(
+                    "no series of %s has the label %s; `fdn metrics ls` lists the labels",
+                    ", ".join(query.names) or "any metric",
+                    label,
+                )
 
     def _declare(self, kind: MetricKind, name: str, help: str, labels: Sequence[str] | None) -> Any:
         wanted = (labels,) if isinstance(labels, str) else tuple(labels or ())

@@ -66,3 +66,16 @@ def test_a_node_answers_while_its_loop_is_blocked():
     answers = []
     asyncio.run(main())
     assert answers[0]["series"][0]["value"] == 1
+
+
+@virtual
+async def test_a_query_warns_once_of_a_label_that_no_series_has(caplog):
+    async with Cluster(1) as cluster:
+        metrics = cluster[0].metrics
+        metrics.gauge("jobs", labels=["queue"]).labels("mail").set(1)
+        for _ in range(2):
+            assert not (await metrics.query("jobs", where={"queu": "mail"})).series
+            assert not (await metrics.query("jobs", where={"queue": "post"})).series
+            await metrics.query("jobs", by=["node", "qeue"])
+    warnings = [it.partition(";")[0] for it in caplog.messages if it.startswith("no series")]
+    assert warnings == [f"no series of jobs has the label {label}" for label in ("queu", "qeue")]
