@@ -25,7 +25,7 @@ _LINES_MAX: Final = 10
 _ROW_BYTES_MAX: Final = 900_000  # the key-value store takes 1 MiB
 _NUMBERS_MAX: Final = 12
 _CAUSE_WAIT_S: Final = 20.0  # for a pending cause to fire, and for a dependant to recover after its cause
-_PRESENT: Final = ("severity", "text", "reason", "look", "numbers", "sources", "builtin")
+_PRESENT: Final = ("severity", "text", "reason", "look", "numbers", "sources", "builtin", "labels")
 _OVER: Final = {
     "node_gone": "node {} is no longer gone",
     "service_gone": "service {} has a working instance again",
@@ -56,6 +56,7 @@ class Alert(msgspec.Struct, frozen=True):
     acked_by: str = ""
     numbers: dict[str, float] = {}
     builtin: bool = False
+    labels: dict[str, str] = {}
 
     @property
     def is_rule(self) -> bool:

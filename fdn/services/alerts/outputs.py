@@ -104,7 +104,7 @@ class AlertOutputs:
         """Send alerts, each with the lines of its dependants, to one Alertmanager."""
         body, now = [], self._wall()
         for alert, dependants in alerts:
-            labels = {"alertname": alert.name, "cluster": self._cluster}
+            labels = alert.labels | {"alertname": alert.name, "cluster": self._cluster}
             labels |= {key: it for key in ("severity", "subject", "node", "service") if (it := getattr(alert, key))}
             notes = {"summary": alert.text, "description": "\n".join([alert.reason, *dependants]), "look": alert.look}
             ends_at = now if alert.state in ("resolved", "closed") else now + _VALID_S

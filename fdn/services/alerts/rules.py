@@ -153,7 +153,7 @@ class MetricRule:
     def _finding(self, labels: dict[str, str], stated: str, series: list[MetricSeries]) -> AlertFinding:
         entry, subject = self.entry, ",".join(map("=".join, labels.items()))
         filters = (f"--where={name}={it}" for name, it in (self.query.where | labels).items())
-        return finding(
+        found = finding(
             entry.name,
             subject,
             f"{entry.text or stated} ({subject or 'cluster'})",
@@ -165,6 +165,8 @@ class MetricRule:
             sources=() if self._is_led or self._test is None else {each.labels.get("node", "") for each in series},
             hold_s=self._hold_s,
         )
+        is_whole = found.alert.subject == subject  # the limit of the subject also bounds the labels
+        return found._replace(alert=msgspec.structs.replace(found.alert, labels=labels if is_whole else {}))
 
 
 def load_rules(

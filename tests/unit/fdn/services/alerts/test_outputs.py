@@ -4,8 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 from fdn.errors import ConfigError
+from fdn.metrics.query import MetricSeries
 from fdn.services.alerts import outputs
 from fdn.services.alerts.outputs import AlertOutputs, trial_event
+from fdn.services.alerts.rules import load_rules
 from fdn.services.alerts.settings import AlertSettings
 from tools.alerts import receiving
 
@@ -72,3 +74,13 @@ def test_a_command_gets_text_as_data(tmp_path):
 def test_failures(settings, error):
     with pytest.raises(error):
         send(**settings)
+
+
+def test_alertmanager_gets_the_labels_of_a_rule_below_its_own():
+    [rule], _ = load_rules(AlertSettings(rules=("backlog: jobs > 1 by queue, severity",)))
+    series = MetricSeries(at=0, name="jobs", kind="gauge", labels={"queue": "a,b=c", "severity": "low"}, value=2)
+    [found], _ = rule.judge([series])
+    with receiving() as hook:
+        send(replace(EVENT, alert=found.alert), alertmanager=hook.url)
+    [(_, _, [sent])] = hook.requests
+    assert (sent["labels"]["queue"], sent["labels"]["severity"]) == ("a,b=c", found.alert.severity)
