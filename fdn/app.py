@@ -307,9 +307,9 @@ class App(AppContents):
         run(self, **settings)
 
     def _check_unused(self, what: str, instead: str = "") -> None:
-        if self._read_by:
+        if nodes := self._running_nodes():
             raise ConfigError(
-                f"{what} is declared too late: node {self._read_by[0]} has already started with the app {self.name!r}",
+                f"{what} is declared too late: node {nodes[0]} has already started with the app {self.name!r}",
                 hint="declare it before the start, or stop that node first" + (instead and f", or {instead}"),
             )
 
@@ -318,7 +318,9 @@ def _is_rerun(old: Any, new: Any) -> bool:
     """Return whether `new` redefines `old` at the top level of a notebook or an interactive session."""
     if old is new or not all(inspect.isclass(it) or inspect.isfunction(it) for it in (old, new)):
         return False
-    one, other = (getattr(it, "__code__", None) for it in (old, new))
+    one, other = (getattr(inspect.unwrap(it), "__code__", None) for it in (old, new))
+    if one and one is other:
+        return False  # two turns of a loop
     if one and other and one.co_filename == other.co_filename and one.co_firstlineno != other.co_firstlineno:
         return False  # two functions of one cell
     name, is_interactive = new.__qualname__, not hasattr(sys.modules.get(new.__module__), "__file__")

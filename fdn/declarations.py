@@ -1,9 +1,10 @@
 """The contents of an app, as data. A node reads them; `fdn.app` adds the decorators and `run`."""
 
 import dataclasses
+import os
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
@@ -15,6 +16,9 @@ from fdn.registry.description import Description
 from fdn.runtime.schedule import Schedule
 from fdn.settings import Settings
 from fdn.settings.streams import StreamSettings
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
 
 __all__ = ("AppContents", "Declared", "DeclaredSubscription", "DeclaredTimer", "with_streams")
 
@@ -76,20 +80,25 @@ class AppContents:
         self.lifespans: list[Callable[[Any], AbstractAsyncContextManager[Any]]] = []
         self.interceptors = list(interceptors)
         self.observers = list(observers)
-        self._read_by: list[str] = []  # the running nodes that have read the declarations
+        self._read_by: list[tuple[str, int, AbstractEventLoop]] = []  # started nodes: name, process id and loop
 
     def __repr__(self) -> str:
         services, patterns = [each.name for each in self.services], [each.pattern for each in self.subscriptions]
         return f"<App {self.name!r} services={services} subscriptions={patterns} timers={len(self.timers)}>"
 
-    def _in_use(self, node: str) -> Callable[[], Awaitable[None]]:
+    def _in_use(self, node: str, loop: "AbstractEventLoop") -> Callable[[], Awaitable[None]]:
         """Refuse further declarations, which `node` would never see. Return the function that ends this."""
+        reader = (node, os.getpid(), loop)
 
         async def release() -> None:
-            self._read_by.remove(node)
+            self._read_by.remove(reader)
 
-        self._read_by.append(node)
+        self._read_by.append(reader)
         return release
+
+    def _running_nodes(self) -> list[str]:
+        """Return the nodes that run with this app. A node does not survive a fork or the end of its loop."""
+        return [node for node, pid, loop in self._read_by if pid == os.getpid() and not loop.is_closed()]
 
 
 def with_streams(settings: Settings, apps: Sequence[AppContents]) -> Settings:

@@ -45,7 +45,7 @@ from fdn.settings import Settings
 from fdn.tracing import carry_through_executors
 from fdn.transports.wire.handshake import Identity
 from fdn.verbs.agreement import AgreementVerbs
-from fdn.verbs.config import ConfigVerbs
+from fdn.verbs.config import ConfigVerbs, has_sections
 from fdn.verbs.events import EventVerbs
 from fdn.verbs.members import MemberVerbs, NodeStats
 from fdn.verbs.objects import ObjectVerbs
@@ -130,6 +130,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         )
         self._open_config()
         self._apps = apps
+        self._added: dict[tuple[int, int], object] = {}  # declarations, by their app's place and their identity
         self._lifespans = Lifespans(apps, self, self._begin_stop)
         self._endings: set[asyncio.Task[None]] = set()  # of services that were not accepted
         self._stopped: asyncio.Event | None = None
@@ -173,8 +174,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             await self._assemble(self._identity, self._stop_soon)
             self._closers.append(self._lifespans.leave)
             if not self._lifespans:
-                self._add_services(late=False)
-                await self._add_declared()
+                await self._add_declared(classes=not has_sections())
             if self.settings.joins or self._identity.cluster_id:
                 self._events.gate.hold()
             self._open_requests()
@@ -404,12 +404,10 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         try:
             if self._lifespans:
                 await self._lifespans.enter()
-            self._add_services(late=True)
-            if self._lifespans:
-                await self._add_declared()
+            await self._add_declared()
             if consumers := self._parts.get("consumers"):
                 await consumers.check_declared()
-            self._closers += [app._in_use(self.name) for app in self._apps]
+            self._closers += [app._in_use(self.name, self._loop) for app in self._apps]
             await self._own_services.start(_SETTLE_S)
             self._announcer.is_offering = True
             if self._apps:
@@ -423,21 +421,29 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         for service in (service for app in self._apps for service in app.services):
             self._compare_version(service.name, service.version)
 
-    def _add_services(self, *, late: bool) -> None:
-        """Add the early or the late services. A constructor runs after the lifespans and the cluster's release."""
-        for service in (service for app in self._apps for service in app.services):
-            if late == bool(self._lifespans or isinstance(service.target, type)):
-                self._add_service(**_fields(service))
+    async def _add_declared(self, *, classes: bool = True) -> None:
+        """Add the declarations that this node lacks. A constructor or a lifespan may have made further ones.
 
-    async def _add_declared(self) -> None:
-        for app in self._apps:
-            for wish in app.subscriptions:
+        Args:
+            classes: False postpones the class services, whose constructors may read the cluster's release.
+        """
+        for place, app in enumerate(self._apps):
+
+            def is_new(declared: object, place: int = place) -> bool:
+                known = len(self._added)
+                self._added[place, id(declared)] = declared
+                return len(self._added) > known
+
+            for service in app.services:
+                if (classes or not isinstance(service.target, type)) and is_new(service):
+                    self._add_service(**_fields(service))
+            for wish in filter(is_new, app.subscriptions):
                 wanted = _fields(wish) | {"handler": given(wish.handler, self._injected)}
                 if durability := wanted.pop("durability"):
                     (await self._parts.load("consumers")).declare(**wanted, **durability)
                 else:
                     self._events.add(**wanted, decoder=PLAIN)
-            for timer in app.timers:
+            for timer in filter(is_new, app.timers):
                 (await self._parts.load("timers")).add(**_fields(timer))
 
     def _add_service(

@@ -6,7 +6,7 @@ when all members know it.
 """
 
 import enum
-from typing import Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
 
@@ -95,6 +95,10 @@ class Put(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     value: bytes
     ephemeral: bool = False
 
+    if TYPE_CHECKING:  # `kv.txn` encodes a string before the operation reaches the log
+
+        def __init__(self, key: str, value: bytes | str, ephemeral: bool = False) -> None: ...
+
 
 class Delete(msgspec.Struct, frozen=True, array_like=True, tag=_name):
     """A transaction operation that deletes a key or prefix.
@@ -152,6 +156,12 @@ class Compare(msgspec.Struct, frozen=True, array_like=True):
     operator: Operator
     number: int = ABSENT
     value: bytes = b""
+
+    if TYPE_CHECKING:  # as for `Put`
+
+        def __init__(
+            self, key: str, property: Property, operator: Operator, number: int = ABSENT, value: bytes | str = b""
+        ) -> None: ...
 
 
 class Guard(msgspec.Struct, frozen=True, array_like=True):

@@ -108,7 +108,12 @@ def encode(value: Any) -> bytes:
         BadRequest: MessagePack cannot hold it, or a frame cannot.
     """
     try:
-        packed = _packed(value)
+        try:
+            packed = _packed(value)
+        except BufferError:
+            from fdn.messages.attachments import contiguous
+
+            packed = _packed(contiguous(value))
         if len(packed) > _DEPTH_MAX and not isinstance(value, (bytes, str)) and not is_array(value):
             _check_depth(packed)
     except UnicodeEncodeError as error:
@@ -314,9 +319,11 @@ def _packed(value: Any) -> bytes:
     return packed
 
 
-def _plain(value: Any) -> list[Any]:
+def _plain(value: Any) -> list[Any] | dict[Any, Any]:
     if type(value) is tuple:
         return list(value)
+    if isinstance(value, dict):
+        return dict(value.items())  # a subclass, such as Django's `QueryDict`, may store other values than it shows
     if type(value) is int:
         raise OverflowError("an integer is outside -2**63 to 2**64 - 1; send it as text")
     raise _NotPlain

@@ -33,10 +33,10 @@ class Driver:
         self, seeds: tuple[str, ...], cluster: str | None, timeout: Duration, reconnect: bool, key_file: str | None = ""
     ) -> None:
         may_be_default = bool(seeds) and cluster is DEFAULT_CLUSTER
-        seeds = seeds_of(seeds, os.environ)
+        has_seeds, seeds = bool(seeds), seeds_of(seeds, os.environ)
         timeout = to_seconds("timeout", timeout, required=True)
         self.cluster = cluster = cluster_of(cluster, os.environ)
-        self.key_file = key_file = key_file_of(key_file, os.environ)
+        self.key_file = key_file = key_file_of(key_file, os.environ, seeds if has_seeds else ())
         self._in_memory = seeds[0].startswith("memory://")
         self._clock: Callable[[], float] = time.monotonic
         chance: Callable[[], float] = _chance

@@ -1,6 +1,7 @@
 """The `FDN_*` variables that a client reads for the arguments that its program leaves out."""
 
 import re
+import sys
 from collections.abc import Mapping, Sequence
 from typing import Final
 
@@ -49,6 +50,17 @@ def cluster_of(given: str | None, env: Mapping[str, str]) -> str:
     return given
 
 
-def key_file_of(given: str | None, env: Mapping[str, str]) -> str:
-    """Return the given key file, or else `FDN_KEY_FILE`. An empty path means no key."""
-    return unquote(env.get("FDN_KEY_FILE", "")) if given is None or given is NO_KEY else given
+def key_file_of(given: str | None, env: Mapping[str, str], seeds: Sequence[str] = ()) -> str:
+    """Return the given key file, or else `FDN_KEY_FILE`. An empty path means no key.
+
+    `fdn.Node` reads no variables, so the variable does not apply to `seeds` that are keyless nodes of this process.
+    """
+    if given is not None and given is not NO_KEY:
+        return given
+    named = unquote(env.get("FDN_KEY_FILE", ""))
+    if named and seeds and given is NO_KEY:
+        nodes = list(getattr(sys.modules.get("fdn.node"), "_running", ()))
+        own = {it for node in nodes if not node.settings.key_file for it in (node.endpoint, *node._bound)}
+        if own.issuperset(seeds):
+            return ""
+    return named

@@ -57,7 +57,7 @@ class Handler:
         is_generator: Whether its answer is a stream.
 
     Raises:
-        ConfigError: It takes `*args`, `**kwargs` or two streams, or an annotation cannot be resolved or decoded.
+        ConfigError: It takes `*args`, `**kwargs` or two streams, or an annotation cannot be resolved.
     """
 
     def __init__(self, name: str, function: Callable[..., Any]) -> None:

@@ -4,6 +4,7 @@ They need msgspec, so a client imports this module on first use.
 """
 
 import contextlib
+import logging
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
@@ -11,12 +12,15 @@ import msgspec
 
 from fdn.calls.proxy import make_proxy
 from fdn.errors import BadRequest
-from fdn.messages.payloads import decode, decoder_for, encode, obstacle_of, wire
+from fdn.messages.decodability import undecodable_class
+from fdn.messages.payloads import decode, decoder_for, encode, wire
 from fdn.registry.matching import match_of
 from fdn.runtime.view import Member
 from fdn.tables import TableTuple
 
 __all__ = ("converter_for", "converters_for", "make_proxy", "match_of", "members_of")
+
+_log = logging.getLogger("fdn.client")
 
 
 def converter_for(kind: Any) -> Callable[[Any], Any]:
@@ -26,16 +30,12 @@ def converter_for(kind: Any) -> Callable[[Any], Any]:
 
 
 def converters_for(name: str, kinds: Mapping[str, Any], required: Collection[str]) -> dict[str, Callable[[Any], Any]]:
-    """Return the converters of a handler's parameters. A type that msgspec refuses, such as `A | B`, gets none.
-
-    Raises:
-        ConfigError: No payload can fit a required parameter.
-    """
+    """Return the converters of a handler's parameters. A type that fdn cannot decode, such as `A | B`, gets none."""
     converters = {}
     for parameter, kind in kinds.items():
         with contextlib.suppress(BadRequest, TypeError):
-            if parameter in required and (obstacle := obstacle_of(name, {parameter: kind})):
-                raise obstacle
+            if parameter in required and undecodable_class(kind):
+                _log.warning("handler %s receives %r as plain values: fdn cannot decode %r", name, parameter, kind)
             converters[parameter] = converter_for(kind)
     return converters
 

@@ -21,7 +21,7 @@ from fdn.messages.encoding import array_ext, to_encodable
 from fdn.messages.models import load_model
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, EXT_ARRAY, EXT_BUFFER, Buffer, Parcel, claim, index_of
 
-__all__ = ("TooLarge", "encode_rest", "on_ext", "pack", "unpack")
+__all__ = ("TooLarge", "contiguous", "encode_rest", "on_ext", "pack", "unpack")
 
 _ATTACHMENTS_MAX: Final = 60  # of one payload; what is beyond stays inside. The wire allows 64.
 _LOOKED_AT_MAX: Final = 4096  # values of one payload looked at for parts, so that a million numbers cost no time
@@ -114,10 +114,16 @@ def on_ext(code: int, data: memoryview, take: Callable[[int], Buffer] = _NOTHING
     return msgspec.msgpack.Ext(code, bytes(data))
 
 
+def contiguous(value: Any) -> Any:
+    """Return `value` with a copy of each memoryview that is not contiguous."""
+    return _Packing(attachments_max=0).lighten(value)
+
+
 class _Packing:
     """One value on its way into a parcel."""
 
-    def __init__(self) -> None:
+    def __init__(self, attachments_max: int = _ATTACHMENTS_MAX) -> None:
+        self._attachments_max = attachments_max
         self.attachments: list[Buffer] = []
         self._left = _LOOKED_AT_MAX
 
@@ -127,7 +133,7 @@ class _Packing:
         kind = type(value)
         if kind in _BUFFERS:
             view = _octets(value)
-            if len(view) < ATTACHED_BYTES_MIN or len(self.attachments) >= _ATTACHMENTS_MAX:
+            if len(view) < ATTACHED_BYTES_MIN or len(self.attachments) >= self._attachments_max:
                 return value if kind is not memoryview else view
             return msgspec.msgpack.Ext(EXT_BUFFER, self._attach(view).to_bytes(2, "big"))
         if self._left <= 0 or kind in (int, str, float, bool, type(None)):
@@ -146,7 +152,7 @@ class _Packing:
 
     def encode_rest(self, value: Any) -> Any:
         """As the function of this name, but takes large parts out."""
-        if is_array(value) and value.nbytes >= ATTACHED_BYTES_MIN and len(self.attachments) < _ATTACHMENTS_MAX:
+        if is_array(value) and value.nbytes >= ATTACHED_BYTES_MIN and len(self.attachments) < self._attachments_max:
             return array_ext(value, self._attach)
         if is_array(value) or type(value) is array.array:
             return to_encodable(value)  # a large one is taken out before, unless there are too many

@@ -22,6 +22,7 @@ _BASES: Final[dict[type, Callable[[Any], Any]]] = {
     int: int.__int__,
     float: float.__float__,
     bytes: bytes,
+    bytearray: bytes,
 }
 
 

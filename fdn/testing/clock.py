@@ -8,6 +8,7 @@ import asyncio
 import concurrent.futures
 import contextvars
 import functools
+import math
 import selectors
 import time
 from collections.abc import Awaitable, Callable
@@ -22,6 +23,8 @@ __all__ = ("STARTS_AT", "VirtualLoop", "until", "virtual")
 # that takes depends on what else the machine does.
 _BUSY_S_MAX: Final = 20.0
 _THREAD_S_MAX: Final = 120.0  # for a thread that the loop waits for
+_SAMPLES: Final = 3
+_SAMPLE_S: Final = 60.0
 STARTS_AT: Final = 1000.0
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -37,11 +40,11 @@ class _JumpingSelector(selectors.DefaultSelector):
         self.now = STARTS_AT
         self.threads = 0  # calls in executors that the loop has not heard the end of
         self.needs_real_time: list[Callable[[], object]] = []
-        self._ends_at = time.thread_time() + busy_s_max
+        self.ends_at = time.thread_time() + busy_s_max
         self._checks_from = time.perf_counter() + busy_s_max  # reading processor time costs a system call
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        if time.perf_counter() > self._checks_from and time.thread_time() > self._ends_at:
+        if time.perf_counter() > self._checks_from and time.thread_time() > self.ends_at:
             passed = self.now - STARTS_AT
             raise RuntimeError(
                 f"{self._busy_s_max:g} seconds of work brought no end, at {passed:.3f} virtual ones; "
@@ -86,6 +89,25 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def stand_still(self, seconds: float) -> None:
         """Let time pass in which nothing runs: what the loop sees of a process that was stopped, or not scheduled."""
         self._jumping.now += seconds
+
+    async def simulate(self, seconds: float) -> float:
+        """Sleep, unless the work of that span would exceed `busy_s_max`. Return the seconds that have not passed.
+
+        The cheapest of a few samples predicts the work. The work done here does not count towards `busy_s_max`.
+        """
+        clock, rate = self._jumping, math.inf
+        for _ in range(_SAMPLES):
+            began, sample_s = time.thread_time(), min(_SAMPLE_S, seconds / (_SAMPLES + 1))
+            await asyncio.sleep(sample_s)
+            seconds -= sample_s
+            rate = min(rate, (time.thread_time() - began) / sample_s)
+        left_s = clock.ends_at - time.thread_time()
+        if rate * seconds > left_s:
+            return seconds
+        clock.ends_at += left_s  # a margin for the prediction
+        await asyncio.sleep(seconds)
+        clock.ends_at = time.thread_time() + left_s
+        return 0.0
 
     def keep_real_time(self, needs: Callable[[], object]) -> None:
         """While `needs()` is true and the loop waits for a thread, run the clock at real speed."""

@@ -7,6 +7,7 @@ one seed, so that what went wrong once goes wrong again.
 import asyncio
 import datetime
 import json
+import logging
 import random
 import tempfile
 from collections.abc import Collection, Iterable, Sequence
@@ -26,11 +27,11 @@ from fdn.transports.memory import MemoryNetwork, MemoryTransport
 
 __all__ = ("Cluster", "Which")
 
+_log = logging.getLogger(__name__)
 _SEED_STRIDE: Final = 1_000_003  # apart, so that neighbouring seeds share no node's chance
 _SETTLE_S: Final = 60.0
 _MIDNIGHT: Final = 1_767_225_600.0  # of 1 January 2026, UTC: what the wall clock says when the virtual one starts
-_SIMULATED_S_MAX: Final = 2 * 3600.0  # three nodes need about 20 s of processor time for these
-_SIMULATED_ALONE_S_MAX: Final = 12 * 3600.0
+_ALWAYS_SIMULATED_S: Final = 2 * 3600.0
 _BEFORE_JUMP_S: Final = 30.0  # for elections and failovers that are under way
 _STEP_S: Final = 0.01  # between two jumps, for the messages that a timer has sent
 _PLANES: Final = ("coordination", "data")  # a channel of each
@@ -223,11 +224,15 @@ class Cluster:
     async def advance(self, seconds: Duration) -> None:
         """Run the cluster for `seconds`, with every heartbeat.
 
-        A span above 2 hours would take too long, so it is passed to `skip`. For a single node the limit is 12 hours.
+        If a span above 2 hours would exceed the test's processor time, `advance` logs a warning and calls `skip`.
         """
         seconds = to_seconds("seconds", seconds, required=True)
-        is_long = seconds > (_SIMULATED_S_MAX if len(self._running()) > 1 else _SIMULATED_ALONE_S_MAX)
-        await (self.skip(seconds) if is_long and self._running() else asyncio.sleep(seconds))
+        loop = asyncio.get_running_loop()
+        if seconds <= _ALWAYS_SIMULATED_S or not self._running() or not isinstance(loop, VirtualLoop):
+            await asyncio.sleep(seconds)
+        elif left_s := await loop.simulate(seconds):
+            _log.warning("advance(%g) is too long to simulate; it skips, which leases and sleeps do not see", seconds)
+            await self.skip(left_s)
 
     async def skip(self, seconds: Duration | None = None, *, to: str | datetime.datetime | None = None) -> None:
         """Jump over idle time: `skip("7d")` or `skip(to="04:30")`.

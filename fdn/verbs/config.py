@@ -18,10 +18,15 @@ if TYPE_CHECKING:
     from fdn.services.config.declaring import Config
     from fdn.services.config.holder import ConfigHolder
 
-__all__ = ("ConfigVerbs", "SectionHandles")
+__all__ = ("ConfigVerbs", "SectionHandles", "has_sections")
 
 _log = logging.getLogger(__name__)
 _C = TypeVar("_C", bound="Config")
+
+
+def has_sections() -> bool:
+    """Return whether this program may have subclasses of `fdn.Config`."""
+    return "fdn.services.config.declaring" in sys.modules
 
 
 class SectionHandles(dict[type, Any]):
@@ -88,7 +93,7 @@ class ConfigVerbs(MemberVerbs):
 
     async def _join_config(self) -> None:
         """Get the current release before lifespans and handlers run."""
-        if "fdn.services.config.declaring" in sys.modules and not (self._holders and self._holders[0].tree.release):
+        if has_sections() and not (self._holders and self._holders[0].tree.release):
             await self._events.gate.redialled()
         self._is_joined = True
         if self._holders or any("config" in parts for parts in self._view.parts.values()):

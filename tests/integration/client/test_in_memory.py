@@ -84,4 +84,5 @@ async def test_a_client_reads_the_variables_that_its_hints_name(monkeypatch: pyt
         monkeypatch.setenv("FDN_KEY_FILE", "missing.key")
         with pytest.raises(fdn.ConfigError, match=r"missing\.key"):
             fdn.sync.Client()
+        await fdn.Client(cluster[0].endpoint).close()  # a node of this process, which has not read the variable
         assert fdn.Client(cluster="other", key_file="").cluster == "other"

@@ -1,5 +1,6 @@
 """A declaration that cannot work fails at its decorator."""
 
+import asyncio
 import numbers
 from collections.abc import AsyncIterator
 from typing import Any
@@ -82,8 +83,9 @@ async def test_declarations_that_can_work_are_served_and_no_constructor_runs_ear
         assert await cluster[0].call("shop.double", [2]) == 4
         with pytest.raises(fdn.ConfigError, match="needs the class Plain"):
             cluster[0].serve("s", takes_plain)
-        with pytest.raises(fdn.ConfigError, match="needs the class Plain"):
-            await cluster.client().serve("s", takes_plain)
+        await cluster.client().serve("s", takes_plain)
+        assert "receives 'value' as plain values" in caplog.text
+        assert await cluster[0].call("s", {"a": 1}) is None
 
 
 CELL = """
@@ -114,3 +116,41 @@ async def test_a_notebook_cell_replaces_its_declarations_unless_a_node_runs():
             with pytest.raises(fdn.ConfigError, match="too late: node n1"):
                 declare(lambda node=None: None)
     exec(CELL.format(20), notebook)  # noqa: S102
+
+
+def test_a_loop_in_a_notebook_cell_keeps_every_declaration():
+    app = fdn.App()
+    cell = "for n in range(3):\n    @app.every(5)\n    def tick(n=n): ..."
+    for _ in range(2):
+        exec(cell, {"app": app, "__name__": "notebook"})  # noqa: S102
+        assert len(app.timers) == 3
+
+
+def test_a_node_whose_loop_has_ended_refuses_no_declaration():
+    app, loop = fdn.App(), asyncio.new_event_loop()
+    app._in_use("n1", loop)
+    loop.close()
+    app.service("s")(takes_two)
+
+
+@pytest.mark.parametrize("has_sections", [False, True])
+@virtual
+async def test_a_constructor_may_declare_and_runs_before_the_join_without_sections(
+    has_sections: bool, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("fdn.node.has_sections", lambda: has_sections)
+    app, seen = fdn.App(), []
+
+    @app.service("shop")
+    class Shop:
+        def __init__(self, node: fdn.Node) -> None:
+            seen.append(node._is_joined)
+            app.subscribe("e")(self.take)
+
+        def take(self, number: int) -> None:
+            seen.append(number)
+
+    async with Cluster(1, app=app) as cluster:
+        await cluster[0].publish("e", 5)
+        await cluster.advance(1)
+    assert seen == [has_sections, 5]

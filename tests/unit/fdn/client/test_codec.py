@@ -117,3 +117,21 @@ def test_key_and_priority_travel_as_meta():
 def test_a_key_or_priority_that_cannot_be_is_refused(key: Any, priority: Any):
     with pytest.raises(BadRequest, match=r"key=|priority="):
         wishes_of(key, priority)
+
+
+def test_strided_views_and_subclasses_are_sent_as_the_values_that_they_show():
+    class LastValues(dict[str, Any]):
+        def items(self) -> Any:
+            return [(key, values[-1]) for key, values in super().items()]
+
+    class Octets(bytearray):
+        pass
+
+    view, row = memoryview(b"abcd")[::2], dataclasses.make_dataclass("Row", ["data"])
+    for value, shown in (
+        (view, b"ac"),
+        ([row(view)], [{"data": b"ac"}]),
+        (LastValues(a=[1, 2]), {"a": 2}),
+        (Octets(b"a"), b"a"),
+    ):
+        assert msgpack.unpackb(encode(value)) == shown

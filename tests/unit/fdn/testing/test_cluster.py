@@ -241,3 +241,14 @@ async def test_a_week_is_skipped_with_every_timer_and_expiry_at_its_time():
         for wrong in ({}, {"to": "noon"}, {"to": "2025-01-01"}, {"seconds": -1}):
             with pytest.raises(fdn.BadRequest):
                 await cluster.skip(**wrong)
+
+
+def test_a_long_advance_is_simulated_if_the_processor_time_allows(monkeypatch: pytest.MonkeyPatch):
+    async def sleeps_end() -> None:
+        async with Cluster(2) as cluster:
+            sleep = asyncio.create_task(asyncio.sleep(199))
+            await cluster.advance(200)
+            assert sleep.done()
+
+    monkeypatch.setattr("fdn.testing.cluster._ALWAYS_SIMULATED_S", 100)
+    virtual(sleeps_end)()
