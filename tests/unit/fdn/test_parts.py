@@ -42,7 +42,8 @@ def test_an_idle_node_imports_no_part():
     always = tuple(f"fdn.coordination.{name}" for name in ("lazy_consensus", "founding", "failed_items"))
     always += ("fdn.services.blackbox",)  # every node uses it: a death gives no notice
     owned = {name for name in done.stdout.split() if owner_of(name, PARTS) and not name.startswith(always)}
-    assert owned == {"fdn.coordination"}
+    # The kernel records spans from the start, in a ring whose size is a setting of the traces.
+    assert owned == {"fdn.coordination", "fdn.services.traces", "fdn.services.traces.settings"}
 
 
 def test_a_part_adds_a_checked_section_of_settings(monkeypatch):
