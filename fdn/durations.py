@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 else:
     Duration = float | str  # a program that passes no timedelta does not import datetime
 
-__all__ = ("NO_LIMIT_S", "TTL_S_MAX", "Duration", "read_seconds", "to_seconds")
+__all__ = ("NO_LIMIT_S", "TTL_S_MAX", "Duration", "read_seconds", "refuse_months", "to_seconds")
 
 NO_LIMIT_S: Final = 365 * 86_400.0  # stands for `math.inf`: in milliseconds it fits the wire, and no timer overflows
 TTL_S_MAX: Final = 86_400.0  # the longest session that consensus grants
@@ -35,6 +35,21 @@ def read_seconds(value: Any) -> float:
     if math.isnan(seconds):
         raise ValueError('expected seconds as a number, or a duration such as "250ms", "5s" or "1m30s"')
     return seconds
+
+
+def refuse_months(name: str, value: Duration | None) -> None:
+    """Check an argument for a period that may last months.
+
+    Raises:
+        BadRequest: `value` is text such as "6M", or is no duration.
+    """
+    if isinstance(value, str):
+        from fdn.units import parse_long_duration
+
+        try:
+            parse_long_duration(value)
+        except ValueError as cause:
+            raise BadRequest(f"{name}={value!r}: {cause}") from None
 
 
 @overload

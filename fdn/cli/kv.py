@@ -11,7 +11,7 @@ import click
 from fdn.cli.arguments import value_bytes
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
-from fdn.cli.options import Invocation, duration, output_options, target_options
+from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, Output, Printer, note, printable
 from fdn.coordination.paging import Pager, is_oversized
 from fdn.coordination.rows import ttl_seconds
@@ -87,13 +87,11 @@ def get(invocation: Invocation, /, key: str, consistency: str, raw: bool) -> Non
 @click.option(
     "--revision", type=int, help="Write only if KEY last changed at this revision; 0 requires that KEY does not exist."
 )
-@click.option(
-    "--ttl", type=duration, metavar="DURATION", help="Delete KEY after this time, unless it is written again."
-)
+@click.option("--ttl", metavar="DURATION", help="Delete KEY after this time, unless it is written again.")
 @click.argument("key")
 @click.argument("value")
 @click.pass_obj
-def put(invocation: Invocation, /, key: str, value: str, revision: int | None, ttl: float | None) -> None:
+def put(invocation: Invocation, /, key: str, value: str, revision: int | None, ttl: str | None) -> None:
     """Set KEY to VALUE; - reads it from standard input.
 
     Write -- before a KEY or VALUE that looks like an option. Pass zero bytes through standard input.

@@ -12,7 +12,7 @@ import click
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
-from fdn.cli.options import Invocation, duration, output_options, target_options
+from fdn.cli.options import Invocation, duration, long_duration, output_options, target_options
 from fdn.cli.output import Column, note, printable
 from fdn.errors import NotFound
 from fdn.text import trim, unquote
@@ -62,7 +62,7 @@ def ls(invocation: Invocation, /, names: Sequence[str]) -> int:
 @click.argument("names", nargs=-1)
 @click.option("--where", multiple=True, metavar="LABEL=VALUE", help="Only series with this label; VALUE may contain *.")
 @click.option("--by", multiple=True, metavar="LABELS", help="Keep these labels, such as node; '' merges all series.")
-@click.option("--last", type=duration, help="Read this period from the history, not the totals since each start.")
+@click.option("--last", type=long_duration, help="Read this period from the history, not the totals since each start.")
 @click.option("--step", type=duration, help="Show one row for each step of the period.")
 @click.pass_obj
 def query(
@@ -83,6 +83,8 @@ def query(
     if not all("=" in each for each in where):
         raise click.BadParameter("expected LABEL=VALUE, such as service=orders", param_hint="--where")
     wanted = {trim(label): unquote(value) for label, _, value in (each.partition("=") for each in where)}
+    if len(wanted) < len(where):
+        raise click.BadParameter("a label stands twice; use * to select several values", param_hint="--where")
     kept = [trim(label) for each in by for label in each.split(",") if trim(label)] if by else None
     with connected(invocation) as client:
         result = query_cluster(client, names=names, where=wanted, by=kept, last_s=last, step_s=step)

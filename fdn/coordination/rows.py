@@ -6,7 +6,7 @@ A stored value is bytes. Text is stored as UTF-8, and a typed value as JSON, whi
 from collections.abc import Iterable, Mapping
 from typing import Any, ClassVar, Final, Protocol, TypeAlias
 
-from fdn.durations import NO_LIMIT_S, Duration, to_seconds
+from fdn.durations import NO_LIMIT_S, Duration, refuse_months, to_seconds
 from fdn.errors import BadRequest
 from fdn.raw_values import bytes_of, valid_text
 
@@ -61,6 +61,7 @@ def stored(value: Any) -> bytes:
 
 def ttl_seconds(ttl: Duration | None) -> float | None:
     """Return the seconds of a row's `ttl`, or None for a permanent row."""
+    refuse_months("ttl", ttl)
     seconds = to_seconds("ttl", ttl, longest=None)
     if seconds is not None and (seconds <= 0 or isinstance(ttl, bool)):
         raise BadRequest(f"ttl={ttl!r}", hint="expected a duration above 0, or None for a permanent key")

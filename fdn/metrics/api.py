@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 
 import msgspec
 
-from fdn.durations import Duration, to_seconds
+from fdn.durations import Duration, refuse_months, to_seconds
 from fdn.errors import BadRequest, ConfigError, Overloaded
 from fdn.handle import Handle
 from fdn.metrics.forked import orphan_class
@@ -266,6 +266,7 @@ class Metrics(Handle):
             from fdn.moments import read_moment
 
             until = read_moment("until", until, time.time())
+        refuse_months("last", last)
         fields = {
             "names": names,
             "where": where or {},

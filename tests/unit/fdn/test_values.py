@@ -14,6 +14,7 @@ from fdn.cli.arguments import fields_of, is_field
 from fdn.cli.gathered import clock
 from fdn.cli.root import run
 from fdn.config_file import load
+from fdn.coordination.rows import ttl_seconds
 from fdn.events.patterns.files import NamedSentence
 from fdn.events.patterns.grammar import parse_pattern
 from fdn.moments import read_moment
@@ -104,6 +105,8 @@ PLACES = {
     "retention": {
         "flag": lambda text, _: stream_flag("keep", text),
         "flag of a silence": lambda text, _: flag("alerts", "silence", "--for", text),
+        "flag of a key": lambda text, _: ttl_seconds(flag("kv", "put", "k", "v", "--ttl", text)),
+        "flag of a query": lambda text, _: flag("metrics", "query", "--last", text),
         "file": lambda text, folder: in_file("streams.o.keep", text, folder),
         "variable": lambda text, _: in_variable("streams.o.dedup_window", text),
         "live variable": lambda text, _: live(keep=text).keep.total_seconds(),
@@ -327,3 +330,8 @@ async def test_a_running_node_reports_each_name_that_matches_nothing(tmp_path, m
     assert [it["path"] for it in unread] == ["archiv"]
     assert "did you mean archive?" in caplog.text
     assert "no event has had the field custmer" in caplog.text
+
+
+def test_a_label_that_stands_twice_in_a_query_is_refused(capsys):
+    assert run(["metrics", "query", "jobs", "--where", "queue=a", "--where", "queue=b"]) == 2
+    assert "stands twice" in capsys.readouterr().err
