@@ -116,3 +116,9 @@ class AlertSettings:
         """Whether a problem of this kind and level raises an alert."""
         is_selected = level != "notice" and (kind in self.builtin or set(BUILTIN) <= set(self.builtin))
         return kind not in self.quiet and (is_selected or kind in self.notices)
+
+    @property
+    def may_notify(self) -> bool:
+        """Whether this node competes for the notifier's lease."""
+        given = self.webhook, self.alertmanager, self.command, self.rules, self.patterns, self.rules_file
+        return self.notify == "always" or (self.notify == "auto" and any(given))
