@@ -30,7 +30,7 @@ def from_signal(error: BaseException) -> bool:
     return (
         isinstance(error, KeyboardInterrupt)
         and signal.getsignal(signal.SIGINT) is signal.default_int_handler
-        and entries[-1].tb_frame.f_code.co_code[entries[-1].tb_lasti] != _RAISE
+        and not _is_raise(entries[-1])
     )
 
 
@@ -42,7 +42,9 @@ def ends_task(error: BaseException) -> bool:
     if isinstance(error, asyncio.CancelledError):
         task = asyncio.current_task()
         return task is not None and task.cancelling() > 0
-    return isinstance(error, GeneratorExit) or from_signal(error)
+    if isinstance(error, GeneratorExit):  # closing raises it at an `await`, and a handler at a `raise`
+        return not (entries := _entries(error)) or not _is_raise(entries[-1])
+    return from_signal(error)
 
 
 def run_loop(main: Coroutine[Any, Any, T]) -> T:
@@ -68,6 +70,10 @@ def _entries(error: BaseException) -> list[types.TracebackType]:
         entries.append(entry)
         entry = entry.tb_next
     return entries
+
+
+def _is_raise(entry: types.TracebackType) -> bool:
+    return entry.tb_frame.f_code.co_code[entry.tb_lasti] == _RAISE
 
 
 def _was_given(frame: types.FrameType, interrupted: types.FrameType) -> bool:

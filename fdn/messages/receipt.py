@@ -60,7 +60,7 @@ class Receipt:
 
     def end(self, error: BaseException | None) -> None:
         """Report the end of a handler from its worker task. A cancelled worker gives the message back."""
-        if isinstance(error, GeneratorExit):
+        if isinstance(error, GeneratorExit) and ends_task(error):
             return  # the garbage collector closes a coroutine whose loop has ended
         if error is not None and ends_task(error):
             self.give_back()

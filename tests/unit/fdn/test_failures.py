@@ -53,7 +53,7 @@ def chained():
 
 ERRORS = [
     ValueError, LooksUpAttributes, OwnErrorThatLooksUp, HasNoText, CannotBeCompared, Frozen, chained, StopIteration,
-    asyncio.CancelledError, SystemExit, lambda: ExceptionGroup("several", [LooksUpAttributes()]),
+    asyncio.CancelledError, SystemExit, GeneratorExit, lambda: ExceptionGroup("several", [LooksUpAttributes()]),
 ]  # fmt: skip
 
 
