@@ -272,7 +272,8 @@ def run(arguments: Sequence[str]) -> int:
     if options.clusters < 1 or options.days <= 0:
         parser.error("--clusters and --days must be above 0")
     chosen, began = [name for name in names if name in (options.only or names)], time.monotonic()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, _interrupt)
     lanes = _spread([name for name in chosen if name != "quiet_days"], options.clusters)
     parts = _run_lanes(lanes) if len(lanes) > 1 else [_run_cluster(lane) for lane in lanes]
     found = {name: it for part in parts for name, it in part.items()}
@@ -364,6 +365,13 @@ def _table(result: dict[str, Any]) -> str:
         lines.append(f"{name:<22}" + "".join(f"{'-' if it[key] is None else it[key]:>20}" for key in columns))
         lines += [f"  wrong: {text}" for text in it["wrong"]]
     return "\n".join([*lines, *(f"{key}: {it}" for key, it in result.items() if key != "faults")])
+
+
+def _interrupt(number: int, frame: object) -> None:
+    """End once, so that a second signal cannot cut the clean-up short."""
+    for each in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(each, signal.SIG_IGN)
+    sys.exit(128 + number)
 
 
 def _say(text: str) -> None:
