@@ -161,7 +161,7 @@ def node_client(invocation: Invocation, name: str | None) -> Iterator["Client"]:
 
 def _none_answers(targets: Sequence[str], failures: Sequence[Error]) -> Error:
     for error in failures:
-        if isinstance(error, Unreachable) and "key" not in error.hint and "name server" not in error.hint:
+        if isinstance(error, Unreachable) and not any(it in error.hint for it in ("key", "name server", "event loop")):
             error.hint = _NOBODY_HINT
     if len(failures) == 1:
         return failures[0]

@@ -4,6 +4,7 @@ import asyncio
 import json
 import logging
 import shutil
+import socket
 from pathlib import Path
 
 import pytest
@@ -109,11 +110,14 @@ def test_a_peer_without_keys_is_named_and_its_data_outlasts_turning_keys_on(tmp_
     asyncio.run(scenario())
 
 
-def test_a_stalled_node_is_not_blamed_on_a_firewall() -> None:
+def test_a_stalled_node_is_not_blamed_on_a_firewall(capsys: pytest.CaptureFixture[str]) -> None:
     async def scenario() -> None:
         async with fdn.Node(bind="tcp://127.0.0.1:0") as node:
             with fdn.sync.Client(node.endpoint, timeout=2) as client, pytest.raises(fdn.Error) as caught:
                 client.call("anything")  # blocks the loop that should answer
+            with socket.create_server(("127.0.0.1", 0)) as stopped:  # accepts, like a stopped process
+                assert run(["members", "--join", f"127.0.0.1:{stopped.getsockname()[1]}", "--timeout", "2s"]) == 3
+        assert "its process is stopped" in capsys.readouterr().err
         assert "event loop" in caught.value.hint
         assert "firewall" not in str(caught.value)
 
