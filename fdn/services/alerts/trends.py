@@ -29,7 +29,8 @@ _SLOW_FACTOR: Final = 5.0
 _SLOWER_MIN_S: Final = 0.05
 _USUAL_EVERY_S: Final = 9.0
 _USUAL_COUNT_MIN: Final = 3
-_USUAL_COUNT_MAX: Final = 180
+_USUAL_SPAN_S: Final = 1800.0
+_USUAL_KEPT_MIN: Final = 10  # however old, for a method with few calls
 _SLOW_BECOMES_USUAL_S: Final = 6 * 3600
 
 
@@ -109,19 +110,21 @@ class UsualSpeed:
     """The medians of one method over about half an hour. Slow medians stay out, until they have lasted for hours."""
 
     def __init__(self) -> None:
-        self._medians: collections.deque[float] = collections.deque(maxlen=_USUAL_COUNT_MAX)
+        self._medians: collections.deque[tuple[float, float]] = collections.deque()  # each after its time
         self._added_at = -math.inf
 
     def add(self, now: float, median_s: float) -> float:
         """Take the latest median. Return the usual median if the latest is far above it, and otherwise 0."""
         if now - self._added_at > _SLOW_BECOMES_USUAL_S:
             self._medians.clear()
-        if len(ordered := sorted(self._medians)) >= _USUAL_COUNT_MIN:
+        if len(ordered := sorted(it for _, it in self._medians)) >= _USUAL_COUNT_MIN:
             high_s = ordered[(len(ordered) - 1) * 3 // 4]
             if median_s > max(_SLOW_FACTOR * high_s, high_s + _SLOWER_MIN_S):
                 return max(1e-6, ordered[len(ordered) // 2])
         if now - self._added_at >= _USUAL_EVERY_S:
-            self._medians.append(median_s)
+            self._medians.append((now, median_s))
+            while len(self._medians) > _USUAL_KEPT_MIN and now - self._medians[0][0] > _USUAL_SPAN_S:
+                self._medians.popleft()
             self._added_at = now
         return 0.0
 
