@@ -80,8 +80,8 @@ FAULTS: Final = {
     "bad_release": Fault("error_budget:payments", "payments fails .*; last change: release", cost_s=45),
     "dependency_raises": Fault("error_budget:stock", "stock fails", _SHOPS, cost_s=45),
     "retry_storm": Fault("retry_storm:payments", "retries add .* payments", _SHOPS, also="error_budget:payments"),
-    "kill": Fault("node_gone:n3", "node n3 is dead", also="node_unwell:n3", cost_s=35),
-    "sigstop": Fault("node_gone:n2", "node n2 is dead", also="node_unwell:n2", cost_s=35),
+    "kill": Fault("node_gone:n3", "n3 is dead", also="node_unwell:n3", cost_s=35),
+    "sigstop": Fault("node_gone:n2", "n2 is dead", also="node_unwell:n2", cost_s=35),
     "crash_loop": Fault("crash_loop:n1", "n1 crashed and restarted", also="node_(gone|unwell):n1", cost_s=75),
     "stopped_subscription": Fault("subscription_stopped:mail@n[123]", "subscription mail .* has stopped", cost_s=50),
 }
@@ -218,7 +218,8 @@ class ShopCluster:
 
     def _share_error(self, name: str, text: str, at: float, began: float) -> float | None:
         """Compare a stated error share with the edge's count, in the stated window and since the fault began."""
-        service = "orders" if name == "retry_storm" else ""  # the edge does not see the retries to payments
+        # The edge counts orders. A callee has the same share only if it alone fails, and is not retried.
+        service = "" if name in ("bad_release", "dependency_raises") else "orders"
         if (stated := re.search(service + _SHARE, text)) is None:
             return None
         starts = at - parse_duration(stated[2]), max(began + 2, at - 10)
