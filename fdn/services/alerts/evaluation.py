@@ -87,6 +87,8 @@ class AlertEvaluator:
                 return alert.node not in members
             if alert.id == "consensus:margin":
                 return "consensus:majority" in ids
+            if alert.name == "stream_copies" and f"stream_majority:{alert.subject}" in ids:
+                return True
             if alert.name not in _MEASURED:  # another member takes over the reports of a dead leader or witness
                 sources = tuple(
                     it for it in sources if it == alert.node or self.board.missing.get(it, "dead") != "dead"

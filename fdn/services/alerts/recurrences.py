@@ -1,5 +1,6 @@
 """Faults that come and go, counted from a member's own records: crashes, stalls, elections, dropped events. Pure."""
 
+import bisect
 import collections
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,6 +19,7 @@ MEMORY_S: Final = 900.0  # of crashes; Kubernetes waits up to five minutes befor
 
 _CRASHES_MIN: Final = 3
 _QUIET_S: Final = 30.0
+_TOGETHER_S: Final = 5.0  # between the returns of the members after one cut
 _ELECTIONS_MIN: Final = 4
 _ELECTIONS_S: Final = 300.0
 _HANDOVER_S: Final = 15.0  # between a change of the leader and the departure or start that explains it
@@ -36,6 +38,7 @@ def crash_loops(me: str, entries: Sequence[JournalEntry], members: int, now: flo
             (crashes if entry.cause == AFTER_CRASH else silences)[entry.subject].append(entry.at)
     own = [it for it in entries if it.subject == me and it.kind in ("deployment", "member") and it.actor == me]
     crashes[me] = [after.at for before, after in itertools.pairwise(own) if before.kind == after.kind == "deployment"]
+    silences = _apart(silences, members)
     flapping = {name: times for name, times in silences.items() if is_recurring(times, now, _CRASHES_MIN, _QUIET_S)}
     for name, times in crashes.items():
         if is_recurring(times, now, _CRASHES_MIN, _QUIET_S):
@@ -44,6 +47,17 @@ def crash_loops(me: str, entries: Sequence[JournalEntry], members: int, now: flo
     for name, times in flapping.items() if 2 * len(flapping) <= members else ():  # otherwise this member is cut off
         what, reason = "was declared dead and returned", "its process runs on, so its host or its network pauses"
         yield _repeated("node_flapping", name, what, reason, times, now, "deaths")
+
+
+def _apart(returns: Mapping[str, list[float]], members: int) -> dict[str, list[float]]:
+    """Leave out the returns of most members at once, because they show that this member was cut off."""
+    moments = sorted((at, name) for name, times in returns.items() for at in times)
+
+    def is_apart(at: float) -> bool:
+        first, last = (bisect.bisect(moments, (edge, "")) for edge in (at - _TOGETHER_S, at + _TOGETHER_S))
+        return 2 * len({name for _, name in moments[first:last]}) <= members
+
+    return {name: list(filter(is_apart, times)) for name, times in returns.items()}
 
 
 def _repeated(kind: str, name: str, what: str, reason: str, times: list[float], now: float, unit: str) -> Problem:
@@ -125,7 +139,7 @@ class DroppedEvents:
                     subject=f"{pattern}@{self._me}",
                     sentence=f"the subscription to {pattern} on {self._me} dropped {counted(dropped, 'event')} "
                     f"in the last {rough_duration(span_s)}",
-                    reason="its reader is too slow; speed it up, raise `queue_max`, or choose the policy `block`",
+                    reason="its reader is too slow; speed it up, raise `queue_max`, or choose the policy `wait`",
                     look=f"fdn metrics query fdn_events_dropped_total --where node={self._me} --last 10m --step 30s",
                     numbers={"dropped_events": dropped, "window_s": round(span_s, 1)},
                     node=self._me,

@@ -102,8 +102,8 @@ class MetricRule:
         """
         found, seen = [], set[str]()
         for labels, members in self._groups(list(series)).items():
-            holds, stated = self._verdict(members)
-            one = self._finding(dict(labels), stated, members)
+            holds, stated, value = self._verdict(members)
+            one = self._finding(dict(labels), stated, value, members)
             seen.add("" if holds is None else one.alert.id)
             if holds:
                 found.append(one)
@@ -125,15 +125,16 @@ class MetricRule:
             groups[tuple(sorted(kept))].append(each)
         return groups
 
-    def _verdict(self, series: list[MetricSeries]) -> tuple[bool | None, str]:
-        """Return whether the condition holds, or None without evidence, and a sentence with the value."""
+    def _verdict(self, series: list[MetricSeries]) -> tuple[bool | None, str, float]:
+        """Return whether the condition holds, or None without evidence; a sentence; and the value, or NaN."""
         window_s = self.query.last_s or 0.0
+        period = f" in the last {format_duration(window_s)}" if window_s else ""
         if self._test is None:
             present = (
                 not math.isnan(it.value) if it.kind == "gauge" or not window_s else it.value > 0 for it in series
             )
-            period = f" in the last {format_duration(window_s)}" if window_s else ""
-            return not any(present), f"{self._terms[0]._replace(function='')} has no value{period}"
+            lack = "has not grown" if window_s and any(it.kind != "gauge" for it in series) else "has no value"
+            return not any(present), f"{self._terms[0]._replace(function='')} {lack}{period}", math.nan
         sides = [[each for each in series if term.selects(each)] for term in self._terms]
         value, *divisor = (
             term.value(side, window_s) if side else 0.0 if term.function in ("rate", "increase") else math.nan
@@ -142,15 +143,17 @@ class MetricRule:
         if divisor:
             value = value / divisor[0] if value is not None and divisor[0] else math.nan
         if value is None:
-            return False, ""
+            return False, "", math.nan
         value *= _PER_S.get(self._per, 1)
         per = f" per {self._per or 'second'}" if not divisor and self._terms[0].function == "slope" else ""
-        stated = f"{self._test.field} is {value:.6g}{per}"
+        figure = f"{100 * value:.4g}%" if self._test.written.endswith("%") else f"{value:.6g}"
+        is_present = all(not term.function for term in self._terms) and all(it.kind == "gauge" for it in series)
+        stated = f"{self._test.field} is {figure}{per}{'' if is_present else period}"
         if not math.isnan(value) and self._test.passes(value):
-            return True, stated
-        return None if any(map(math.isnan, (value, *(each.value for each in series)))) else False, stated
+            return True, stated, value
+        return None if any(map(math.isnan, (value, *(each.value for each in series)))) else False, stated, value
 
-    def _finding(self, labels: dict[str, str], stated: str, series: list[MetricSeries]) -> AlertFinding:
+    def _finding(self, labels: dict[str, str], stated: str, value: float, series: list[MetricSeries]) -> AlertFinding:
         entry, subject = self.entry, ",".join(map("=".join, labels.items()))
         filters = (f"--where={name}={it}" for name, it in (self.query.where | labels).items())
         found = finding(
@@ -166,7 +169,10 @@ class MetricRule:
             hold_s=self._hold_s,
         )
         is_whole = found.alert.subject == subject  # the limit of the subject also bounds the labels
-        return found._replace(alert=msgspec.structs.replace(found.alert, labels=labels if is_whole else {}))
+        figures = {"value": value, "window_s": self.query.last_s or math.nan}
+        numbers = {name: float(it) for name, it in figures.items() if math.isfinite(it)}
+        alert = msgspec.structs.replace(found.alert, labels=labels if is_whole else {}, numbers=numbers)
+        return found._replace(alert=alert)
 
 
 def load_rules(

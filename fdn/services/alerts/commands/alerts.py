@@ -65,7 +65,9 @@ def ls(invocation: Invocation, /) -> None:
             echo(f"  also: {alert['text']} ({alert['id']})")
             continue
         echo(f"{alert['state']}  {alert['severity']}  {alert['id']}  {_standing(alert)}", f"  {alert['text']}")
-        echo(f"  why:  {alert['reason']}", f"  look: {alert['look']}")
+        if alert["reason"]:
+            echo(f"  why:  {alert['reason']}")
+        echo(f"  look: {alert['look']}")
     if not answer["alerts"]:
         echo("no alerts")
 

@@ -13,6 +13,7 @@ from fdn.services.alerts.recurrences import crash_loops, leader_changes, loop_st
 from fdn.services.dashboard.verdicts import lost_instances, status_of
 from fdn.settings import ConsensusSettings
 from fdn.testing import Cluster, virtual
+from tests.unit.fdn.services.alerts.watching import states
 
 _CALM = ConsensusSettings(heartbeat_interval_s=1, election_timeout_s=3, hold_warn_s=20)  # fewer messages to simulate
 
@@ -100,6 +101,20 @@ async def test_the_windows_survive_a_restart(tmp_path):
         assert await ids(node) == ["service_slow:pay"]  # only the earlier run knows the usual speed
         vitals = await node.ask(node.id, "fdn.alerts.vitals", {"services": ["pay"]})
         assert vitals["errors"][0]["windows"][1][0] == pytest.approx(4 * 72, abs=5)
+
+
+@virtual
+async def test_the_alert_of_a_missing_copy_stays_open_while_the_stream_has_no_majority():
+    alerts = {"notify": "always", "resolve_s": 2, "builtin": ["stream_copies", "stream_majority"]}
+    async with Cluster(3, parts={"alerts": alerts}, consensus=_CALM) as cluster:
+        await cluster.advance(20)
+        await cluster[0].streams.create("orders", ["orders.>"])
+        cluster.kill(2)
+        await cluster.advance(30)
+        assert await states(cluster[0]) == {"stream_copies:orders": "firing"}
+        cluster.kill(1)
+        await cluster.advance(45)
+        assert await states(cluster[0]) == {"stream_copies:orders": "unknown", "stream_majority:orders": "firing"}
 
 
 @virtual
@@ -195,6 +210,11 @@ def entries(kind, subject, times, text="", cause=""):
         (entries("member", "n2", [780, 790], cause=AFTER_CRASH), []),
         (entries("member", "n2", [770, 780, 790], cause=AFTER_SILENCE), ["node_flapping:n2"]),
         ([it for name in ("n2", "n3") for it in entries("member", name, [770, 780, 790], cause=AFTER_SILENCE)], []),
+        (  # this member was cut off, and once lost only n2
+            entries("member", "n2", [750, 770, 790], cause=AFTER_SILENCE)
+            + entries("member", "n3", [751, 771], cause=AFTER_SILENCE),
+            [],
+        ),
         (entries("deployment", "n1", [760, 770, 780, 790]), ["crash_loop:n1"]),
         (entries("deployment", "n1", [760, 770, 780, 790]) + entries("member", "n1", [775], "n1 left"), []),
         (entries("leader", "n2", [730, 750, 770, 790]), ["leader_changes"]),

@@ -52,6 +52,21 @@ def test_a_bad_ratio_slope_or_absence_is_refused(text):
         load_rules(AlertSettings(rules=(f"r: {text}",)))
 
 
+@pytest.mark.parametrize(
+    ("when", "kind", "value", "text", "numbers"),
+    [
+        ("m > 1", "gauge", 3, "m is 3", {"value": 3}),
+        ("m > 5%", "gauge", 0.125, "m is 12.5%", {"value": 0.125}),
+        ("increase(m) > 1 over 20s", "counter", 3, "increase(m) is 3 in the last 20s", {"value": 3, "window_s": 20}),
+        ("absent(m) over 20s", "counter", 0, "m has not grown in the last 20s", {"window_s": 20}),
+    ],
+)
+def test_a_rule_names_its_window_and_gives_its_figures_as_fields(when, kind, value, text, numbers):
+    [rule], _ = load_rules(AlertSettings(rules=(f"r: {when} by cluster",)))
+    [found], _ = rule.judge([MetricSeries(at=0, name="m", kind=kind, labels={"node": "a"}, value=value)])
+    assert (found.alert.text, found.alert.numbers) == (f"{text} (cluster)", numbers)
+
+
 @virtual
 async def test_rules_express_a_ratio_a_slope_and_an_absence():
     rules = [
