@@ -16,7 +16,7 @@ def test_pages_are_up_to_date():
 def test_there_is_no_page_too_many():
     held = {str(path.relative_to(ROOT)) for path in (ROOT / reference.FOLDER).iterdir()}
     generated = {path for path in held if (ROOT / path).read_text(encoding="utf-8").startswith("<!-- Made from")}
-    assert generated == {*reference.pages()}
+    assert generated == {path for path in reference.pages() if path.startswith(reference.FOLDER)}
 
 
 def test_writes_what_it_compares(tmp_path: Path):

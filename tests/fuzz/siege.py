@@ -63,6 +63,8 @@ class _Faults(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         if record.exc_info and record.exc_info[1] is not None:
+            if record.name == "fdn.messaging.reporting" and record.exc_info[2] is None:
+                return  # a refused cast is logged with an error that nothing has raised
             self.found.append("".join(traceback.format_exception(record.exc_info[1])))
 
 
