@@ -38,32 +38,32 @@ class ClientRow(AttributeDict):
     """A row as a client receives it: a dict with the fields of `fdn.KeyValue`, which are also attributes."""
 
     __slots__ = ()
-    key: str
-    value: bytes
-    created: int
-    modified: int
-    version: int
-    session: int
+    key: str  # the key
+    value: bytes  # the stored bytes
+    created: int  # the revision that created the key
+    modified: int  # the revision of the last write
+    version: int  # the number of writes since creation
+    session: int  # the session that owns an ephemeral key, or 0
 
 
 class ClientChange(AttributeDict):
     """A change as a client receives it: a dict with the fields of `fdn.KeyChange`, which are also attributes."""
 
     __slots__ = ()
-    revision: int
-    key: str
-    now: ClientRow | None
-    before: ClientRow | None
+    revision: int  # the revision of the change
+    key: str  # the key
+    now: ClientRow | None  # the new row; None after a deletion
+    before: ClientRow | None  # the previous row; None for a new key
 
 
 class ClientTxnResult(AttributeDict):
     """A client's result of a transaction: a dict with the fields of `fdn.TxnResult`, which are also attributes."""
 
     __slots__ = ()
-    succeeded: bool
-    rows: list[list[ClientRow]]
-    count: int
-    revision: int
+    succeeded: bool  # whether all conditions held
+    rows: list[list[ClientRow]]  # the rows of each operation
+    count: int  # the number of keys that the operations found
+    revision: int  # the store's revision after the transaction
 
 
 class ClientKv(Handle):

@@ -194,7 +194,7 @@ def _counts_here(error: Error, activity: str, scope: Scope | None, now: float) -
     if not is_handler:
         state["_is_counted"] = True
     call = getattr(scope, "call", scope)  # outside the handler's own `deadline` blocks
-    inherited_at = call.deadline_at if call is not None and getattr(call, "call_id", 0) else 0.0
+    inherited_at = call.deadline_at if call is not None and getattr(call, "call_id", None) else 0.0
     if isinstance(error, DeadlineExceeded) and 0 < inherited_at <= now + _DEADLINE_SLACK_S:
         return False  # the caller that has set the deadline counts its expiry
     # A node that cancels a handler at the deadline leaves the count to the caller.

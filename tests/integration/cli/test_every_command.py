@@ -92,6 +92,7 @@ PLANS = {
     "alerts test": Plan(),
     "alerts history": Plan(),
     "problems": Plan(),
+    "problems --watch": Plan(interrupted=130),
     "metrics ls": Plan(missing=("nobody",)),
     "metrics query": Plan(("fdn_swim_members",), missing=("nobody",)),
     "metrics export": Plan(missing=("nobody",)),

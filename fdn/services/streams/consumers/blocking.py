@@ -25,14 +25,14 @@ T = TypeVar("T")
 class BlockingDurableSubscription(Generic[T]):
     """Blocking form of `fdn.DurableSubscription`. Read it from one thread; any thread may close it."""
 
-    pattern: str
-    durable: str
-    handled: int
-    failed: int
-    error: Exception | None
-    pending: int
-    closed: bool
-    problem: str
+    pattern: str  # the subject or pattern
+    durable: str  # the name of the group
+    handled: int  # events that this consumer has finished
+    failed: int  # runs that raised, and payloads that did not fit
+    error: Exception | None  # the reason why the subscription has stopped by itself
+    pending: int  # events that this consumer holds and has not finished
+    closed: bool  # whether the subscription has ended
+    problem: str  # the reason why the subscription gets no events, or empty
 
     def __init__(self, subscription: DurableSubscription[T], threads: WorkerThreads) -> None:
         self._subscription = subscription
