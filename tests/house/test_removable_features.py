@@ -25,7 +25,7 @@ async def main():
             async with fdn.Client(first.endpoint) as client:
                 print(await client.call("hello.greet", "Bob"))
                 await client.publish("greeted", "Bob")
-            for command in ("members", "top --once"):
+            for command in ("members", "top --once" if "problems" in COMMANDS else "info"):  # top reads the problems
                 assert await asyncio.to_thread(run, [*command.split(), "--join", first.endpoint]) == 0
 
 asyncio.run(main())
