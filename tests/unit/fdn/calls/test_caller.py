@@ -95,7 +95,7 @@ async def test_what_does_not_fit_is_a_bad_request_on_either_side():
                 await node.call(f"math.add{where}", Add(1), returns=str)
             with pytest.raises(fdn.BadRequest, match="cannot be sent"):
                 await node.call(f"math.echo{where}", object())
-        with pytest.raises(fdn.BadRequest, match="returns=7: .* use plain types"):
+        with pytest.raises(fdn.BadRequest, match=r"returns=7: .* use plain types"):
             await node.call("math.nothing", returns=7)  # type: ignore[arg-type]
         with pytest.raises(fdn.BadRequest, match="cannot be sent"):
             await node.cast("math.echo", object())

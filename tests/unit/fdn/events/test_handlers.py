@@ -181,7 +181,7 @@ async def test_failures_are_counted_and_told_and_end_nothing(caplog: pytest.LogC
         await ours.wait_idle()
         assert ours.failed == 4
         await ours.close()
-        assert "the last of orders.eu: Traceback" in caplog.text
+        assert "the last of orders.eu: KeyError: 1\nTraceback" in caplog.text
 
 
 @virtual

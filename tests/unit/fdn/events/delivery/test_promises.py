@@ -52,7 +52,7 @@ def test_at_least_once():
 
 
 def test_at_least_once_is_not_kept_without_retransmission():
-    assert broken(lambda seed: at_least_once(seed, retransmits=False)) > 90
+    assert broken(lambda seed: at_least_once(seed, retransmits=False)) > 0.9 * len(SEEDS)
 
 
 def group(seed: int, **knobs: Any) -> bool:
@@ -88,7 +88,7 @@ def test_a_group_takes_over_what_a_dead_member_had_not_acknowledged():
 
 
 def test_a_group_loses_messages_when_nobody_takes_over():
-    assert broken(lambda seed: group(seed, reroutes=False)) > 50
+    assert broken(lambda seed: group(seed, reroutes=False)) > 0.5 * len(SEEDS)
 
 
 def effectively_once(seed: int, **knobs: Any) -> bool:
@@ -161,7 +161,7 @@ def test_there_is_no_order_without_it(monkeypatch: pytest.MonkeyPatch):
         return taken and Transmission(taken.consignment, Tag(taken.tag.stream, taken.tag.floor, 0))
 
     monkeypatch.setattr(Sender, "take", blind)
-    assert broken(ordered_by_key) > 90
+    assert broken(ordered_by_key) > 0.9 * len(SEEDS)
 
 
 def causal(seed: int, label: str = "cart") -> bool:
@@ -209,7 +209,7 @@ def test_causal():
 
 
 def test_there_is_no_causal_order_without_its_clocks():
-    assert broken(lambda seed: causal(seed, label="")) > 80
+    assert broken(lambda seed: causal(seed, label="")) > 0.8 * len(SEEDS)
 
 
 def deadline(seed: int, *, drops: bool = True) -> bool:
@@ -243,7 +243,7 @@ def test_deadline():
 
 
 def test_what_has_no_deadline_comes_late():
-    assert broken(lambda seed: deadline(seed, drops=False)) > 90
+    assert broken(lambda seed: deadline(seed, drops=False)) > 0.9 * len(SEEDS)
 
 
 def void(message: Message) -> None:
