@@ -199,11 +199,11 @@ def _whole(written: str) -> int:
 
 
 def _seconds(written: str) -> float:
-    """Read `wait` as Consul does: a Go duration, with the default for zero or less. A bare number is in seconds."""
-    if not written.strip("0123456789.+- "):
-        written = f"{written or 0}s"
+    """Read `wait` as a Go duration, as Consul does. A bare number is in seconds, and zero or less ends soon."""
     if not written:
         return _WAIT_S
+    if not written.strip("0123456789.+- "):
+        written = f"{written}s"
     if not _DURATION.fullmatch(written):
         raise ConsulRefusal(400, "Invalid wait time")
     seconds = sum(float(number) * _SECONDS[unit] for number, unit in _DURATION_PART.findall(written))

@@ -41,6 +41,7 @@ ARGUMENTS = {
     "target": "echo", "stream.target": "items", "node": "n1", "request": "fdn.node.ping", "pattern": "news",
     "key": "k", "value": "v", "wanted": lambda row: True, "permits": 1, "parties": 1, "count": 1,
     "replicas": ["n1"], "kind": "lock", "work": echo, "protocol": Proxied,
+    "update.key": "n", "update.kind": int, "update.function": lambda row: 1,
 }  # fmt: skip
 
 
@@ -84,6 +85,10 @@ async def use(root, owner, name, **given):
         await use(root, result, "acquire")
 
 
+def takes_text(parameter):
+    return any(word in str(parameter.annotation) for word in ("str", "Duration"))  # some annotations are strings
+
+
 async def walk(root):
     owners = [root, root.kv, getattr(root, "topology", None), await invoke(root, "subscribe")]
     owners += [await invoke(root, name) for name in CLAIMS if hasattr(root, name)]
@@ -91,11 +96,11 @@ async def walk(root):
     for owner in owners:
         for name, function in methods_of(type(owner)):
             for parameter in durations_of(function):
-                assert "str" in str(parameter.annotation), f"{function.__qualname__}({parameter})"
+                assert takes_text(parameter), f"{function.__qualname__}({parameter})"
                 for value in BAD:
                     with pytest.raises((fdn.BadRequest, fdn.ConfigError), match=f"{parameter.name}="):
                         await use(root, owner, name, **{parameter.name: value})
-                for value in GOOD:
+                for value in () if name == "retire" else GOOD:  # the walk needs its node
                     await use(root, owner, name, **{parameter.name: value})
                 walked.add(f"{name}.{parameter.name}")
     assert walked >= {"call.timeout", "flush.timeout", "subscribe.timeout"}
@@ -122,7 +127,7 @@ def test_every_exported_function_declares_text_for_its_durations():
     exported = [getattr(module, name) for module in (fdn, fdn.sync, fdn.testing) for name in module.__all__]
     functions = [each for each in exported if inspect.isfunction(each)]
     functions += [method for each in exported if inspect.isclass(each) for _, method in methods_of(each)]
-    assert not [(each, one) for each in functions for one in durations_of(each) if "str" not in str(one.annotation)]
+    assert not [(each, one) for each in functions for one in durations_of(each) if not takes_text(one)]
 
 
 def test_settings_and_options_take_text():
