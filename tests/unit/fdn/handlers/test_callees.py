@@ -12,15 +12,6 @@ async def stock(n: int) -> int:
     return n
 
 
-@app.service("orders")
-class Orders:
-    def __init__(self) -> None:
-        self.tasks: set[asyncio.Task[object]] = set()
-
-    async def place(self, node: fdn.Node, n: int) -> int:
-        return await node.call("stock", n)
-
-
 def test_nothing_is_noted_outside_of_a_service_and_never_too_much():
     note_callee("math.add")
     held: set[str] = set()
