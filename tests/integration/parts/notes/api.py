@@ -1,9 +1,8 @@
 """`node.notes` and `client.notes`."""
 
-from fdn.services.notes.requests import ListNotes, SetNote
-
 from fdn.handle import Handle
 from fdn.port import Port
+from fdn.services.notes.requests import ListNotes, SetNote
 
 __all__ = ("Notes",)
 

@@ -1,11 +1,11 @@
 """`fdn note`."""
 
 import click
-from fdn.services.notes.requests import SetNote
 
 from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, target_options
+from fdn.services.notes.requests import SetNote
 
 __all__ = ("command",)
 

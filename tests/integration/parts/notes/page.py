@@ -2,9 +2,8 @@
 
 from typing import Any, Final
 
-from fdn.services.notes.requests import ListNotes
-
 from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed
+from fdn.services.notes.requests import ListNotes
 
 __all__ = ("ACTIONS", "FEEDS")
 

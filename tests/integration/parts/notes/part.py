@@ -4,10 +4,9 @@ import dataclasses
 from pathlib import Path
 from typing import Any
 
-from fdn.services.notes.requests import ListNotes, SetNote
-
 from fdn.runtime.part import Part
 from fdn.runtime.responding import answers
+from fdn.services.notes.requests import ListNotes, SetNote
 from fdn.transports.offload import offload
 
 __all__ = ("NotesPart", "NotesStats")
