@@ -276,13 +276,17 @@ def _worse(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mapping[str, 
         # Without the worst value, these are the medians of the siblings of any instance that is above them.
         usual_s = statistics.median_low(sorted(it.median_s for it in batches.values())[:-1])
         usual_ratio = statistics.median_low(sorted(it.errors / it.calls for it in batches.values())[:-1])
+        oldest_s = max(it.age_s + it.span_s / 2 for it in batches.values())
         for node, batch in batches.items():
+            # When all instances slow down, the newest batch shows it first. So its predecessor must agree.
+            is_ahead = batch.earlier_s > 0 and batch.age_s + batch.span_s / 2 < oldest_s
+            median_s = min(batch.median_s, batch.earlier_s) if is_ahead else batch.median_s
             service, tolerated = batch.service, batch.calls * max(_WORSE_FACTOR * usual_ratio, _MORE_ERRORS_MIN)
             if batch.errors > tolerated + 4 * math.sqrt(tolerated):  # four standard deviations
                 how, look, kinds = "fails more often", ["errors", service], ("service_gone", "error_budget")
                 reason = f"fails {batch.errors / batch.calls:.1%} there, and {usual_ratio:.1%} elsewhere"
                 numbers = {"error_share": batch.errors / batch.calls, "siblings_error_share": usual_ratio}
-            elif batch.median_s > max(_WORSE_FACTOR * usual_s, usual_s + _SLOWER_MIN_S):
+            elif median_s > max(_WORSE_FACTOR * usual_s, usual_s + _SLOWER_MIN_S):
                 how, kinds = "is slower", ("error_budget", "service_slow")
                 look = ["service", "stats", service, "--by", "node", "--last", "5m"]
                 reason = (

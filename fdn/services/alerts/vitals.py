@@ -82,6 +82,7 @@ class CallBatch(msgspec.Struct):
         usual_s: The method's earlier median, if `median_s` is far above it; otherwise 0.
         age_s: Seconds since the batch ended.
         span_s: Seconds that the batch took.
+        earlier_s: The median of the batch before it; 0 if there is none.
     """
 
     service: str
@@ -91,6 +92,7 @@ class CallBatch(msgspec.Struct):
     usual_s: _Amount = 0.0
     age_s: _Amount = 0.0
     span_s: _Amount = 0.0
+    earlier_s: _Amount = 0.0
 
 
 class Exhaustion(msgspec.Struct):
@@ -280,7 +282,8 @@ class VitalsTracker:
         if calls >= _BATCH_CALLS and span_s >= self._batch_min_s:
             median_s = durations.since(method.durations).quantile(0.5) or 0.0
             usual_s, failed = method.speed.add(now, median_s), errors - method.errors
-            method.batch = CallBatch(self._services[target], calls, failed, median_s, usual_s, 0.0, span_s)
+            earlier_s = method.batch.median_s if method.batch else 0.0
+            method.batch = CallBatch(self._services[target], calls, failed, median_s, usual_s, 0.0, span_s, earlier_s)
             if now - self.sampled_at > GAP_MAX_S:  # its calls may be long past
                 method.batch = None
             method.durations, method.errors, method.batch_at = durations, errors, now
