@@ -34,6 +34,7 @@ _SLOWER_MIN_S: Final = 0.02
 _MORE_ERRORS_MIN: Final = 0.05
 _SLOW_ALERT_FACTOR: Final = 12.0  # healthy services have spells below this, in surges and nightly batches
 _FRESH_S: Final = 60.0  # of a batch that speaks for its instance's present speed
+_CATCH_UP_S: Final = 15.0  # from the start of a batch, until the siblings' batches show a common change
 _RETRIES_MIN: Final = 20
 _RETRY_SHARE_MIN: Final = 0.15  # of first tries
 _RETRY_HOLD_S: Final = 20.0
@@ -276,11 +277,10 @@ def _worse(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mapping[str, 
         # Without the worst value, these are the medians of the siblings of any instance that is above them.
         usual_s = statistics.median_low(sorted(it.median_s for it in batches.values())[:-1])
         usual_ratio = statistics.median_low(sorted(it.errors / it.calls for it in batches.values())[:-1])
-        oldest_s = max(it.age_s + it.span_s / 2 for it in batches.values())
         for node, batch in batches.items():
-            # When all instances slow down, the newest batch shows it first. So its predecessor must agree.
-            is_ahead = batch.earlier_s > 0 and batch.age_s + batch.span_s / 2 < oldest_s
-            median_s = min(batch.median_s, batch.earlier_s) if is_ahead else batch.median_s
+            # When all instances slow down within a batch, only some medians tip over. So its predecessor must agree.
+            is_young = batch.earlier_s > 0 and batch.age_s + batch.span_s < _CATCH_UP_S
+            median_s = min(batch.median_s, batch.earlier_s) if is_young else batch.median_s
             service, tolerated = batch.service, batch.calls * max(_WORSE_FACTOR * usual_ratio, _MORE_ERRORS_MIN)
             if batch.errors > tolerated + 4 * math.sqrt(tolerated):  # four standard deviations
                 how, look, kinds = "fails more often", ["errors", service], ("service_gone", "error_budget")

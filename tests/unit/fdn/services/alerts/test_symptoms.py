@@ -54,7 +54,7 @@ def test_nodes_on_one_disk_share_one_notification():
 
 @pytest.mark.parametrize(("earlier_s", "age_s", "is_worse"), [(0.05, 0, False), (1.0, 0, True), (0.05, 9, True)])
 def test_an_instance_is_not_blamed_for_being_the_first_to_show_a_common_slowness(earlier_s, age_s, is_worse):
-    sibling = CallBatch("shop", 40, 0, 0.05, age_s=4, span_s=6, earlier_s=0.05)
+    sibling = CallBatch("shop", 40, 0, 0.05, span_s=6, earlier_s=0.05)
     slow = CallBatch("shop", 40, 0, 1.0, age_s=age_s, span_s=6, earlier_s=earlier_s)
     found = judge(Vitals(batches={"shop.buy": each}) for each in (slow, sibling, sibling))
     assert [each.id for each in found] == ["instance_worse:shop@n0"] * is_worse
