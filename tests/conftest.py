@@ -23,6 +23,8 @@ os.environ.setdefault("ERL_AFLAGS", "+sbwt none +sbwtdcpu none +sbwtdio none")
 # The same examples each time, and none is too slow: `--hypothesis-profile=default` looks for new ones.
 hypothesis.settings.load_profile("ci")
 pytest_plugins = ["fdn.testing.plugin", "tests.hosts.table", "tests.interop.table"]
+# These files hold `own_interfaces`. On one worker, none of them waits for another.
+SHARE_A_LOCK = ("integration/dashboard/", "integration/test_pods.py")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -48,7 +50,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         items[:] = [item for item in items if item not in left_out]
     for file, tests in itertools.groupby(items, lambda item: item.path):
         path = file.relative_to(Path(__file__).parent)
-        group = pytest.mark.xdist_group("hosts" if path.parts[0] == "hosts" else str(path))
+        shared = "hosts" if path.parts[0] == "hosts" else "interfaces" if str(path).startswith(SHARE_A_LOCK) else ""
+        group = pytest.mark.xdist_group(shared or str(path))
         for item in tests:
             item.add_marker(group)
 

@@ -32,7 +32,7 @@ def browse(east, west):
         "proxy_set_header Authorization 'Bearer of-a-sign-on-proxy';",
         "/wiki/": "default_type text/plain; return 200 $http_cookie;",
     }
-    with own_interfaces(), nginx(locations, "large_client_header_buffers 4 64k;") as proxy, Browser() as tab:
+    with nginx(locations, "large_client_header_buffers 4 64k;") as proxy, Browser() as tab:
         for path, name in (("east", "bob"), ("east", "ada"), ("west", "eve")):
             if name == "bob":
                 tab.open(f"{proxy.url}/{path}/?token={token(name)}")
@@ -61,4 +61,5 @@ def test_each_cluster_keeps_its_sign_in_and_takes_actions(tmp_path):
         ):
             await asyncio.to_thread(browse, east.url, west.url)
 
-    asyncio.run(main())
+    with own_interfaces():  # first, because the wait for this lock can outlast the servers
+        asyncio.run(main())
