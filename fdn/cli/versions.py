@@ -15,13 +15,13 @@ __all__ = ("confirmed_version", "names_by_version", "warn_of_old_members", "warn
 
 _LIVING: Final = ("alive", "suspect")
 _WARNED: Final = "fdn.old_members"
-# What a member of 30fc6cd does in place of obeying, by command.
+# The behaviour of a member of 30fc6cd that ignores a command, by command.
 _IGNORED_BY_30FC6CD: Final = {
     "stream": "acknowledges published events and stores none",
     "config": "applies no live configuration, and shows its stored secrets to every reader of `fdn kv`",
     "alerts": "reports no symptoms to the alerts",
 }
-# What a member of any 0.1.0 does in place of obeying, by command.
+# The behaviour of any member of 0.1.0 that ignores a command, by command.
 _IGNORED_BY_0_1: Final = {
     "stream purge": "keeps the purged events' ids and retries while it leads the stream",
     "retire": "takes no eventual data over, and does not move the streams that it leads",

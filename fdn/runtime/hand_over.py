@@ -41,7 +41,7 @@ class RetireReport(msgspec.Struct, frozen=True):
 
 
 class StopSafety(msgspec.Struct, frozen=True):
-    """What the cluster loses if a node stops now, one sentence for each loss. It is true if there is none."""
+    """The cluster's losses if a node stops now, one sentence for each. It is true if there is none."""
 
     risks: tuple[str, ...] = ()
 

@@ -1,4 +1,4 @@
-"""What parts need to judge their recent past: samples over time, growth, repeated events, and their wording. Pure."""
+"""Tools that judge a part's recent past: samples over time, growth, repeated events, and their wording. Pure."""
 
 import bisect
 import itertools

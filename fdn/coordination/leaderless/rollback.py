@@ -1,4 +1,4 @@
-"""What a node does after `copies.sqlite` has lost writes, or may have.
+"""A node's recovery after `copies.sqlite` has lost writes, or may have.
 
 Its eventual data gets a new writer, so that a counter's new part cannot replace the lost one. Its registers count for
 no read until it has fetched them from all other replicas. It learns the replicas of a name from the next read.

@@ -17,7 +17,7 @@ _SOURCES_MAX: Final = 10
 
 
 class AlertStanding(msgspec.Struct):
-    """What the list takes from the answer to `fdn.alerts.ls`. An earlier release sends no `services`."""
+    """The fields that the list takes from the answer to `fdn.alerts.ls`. An earlier release sends no `services`."""
 
     alerts: list[Alert] = []
     silences: list[AlertSilence] = []

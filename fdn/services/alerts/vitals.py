@@ -1,4 +1,4 @@
-"""What a member reports to a node that makes the list of problems.
+"""A member's report to the node that makes the list of problems.
 
 Each member keeps its own windows and trends, so every asking node gets the same evidence. A member samples only when
 asked, and fills a gap in its samples from its history of metrics.

@@ -1,4 +1,4 @@
-"""What a node's copies mean for its retirement and its stop. The streams' leaders do the moving: see `placement`."""
+"""The effect of a node's copies on its retirement and its stop. The streams' leaders do the moving: see `placement`."""
 
 import contextlib
 from typing import TYPE_CHECKING, Final
