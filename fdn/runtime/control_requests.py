@@ -213,9 +213,11 @@ class ControlRequests:
         task = self._loop.create_task(self._answer_later(session, envelope, payload, result))
         self._tasks.add(task)
         self._of_owner[session.owner] += 1
-        task.add_done_callback(lambda task: self._done(session.owner, task))
+        task.add_done_callback(lambda task: self._done(session.owner, task, result))
 
-    def _done(self, owner: bytes | str, task: "asyncio.Task[None]") -> None:
+    def _done(self, owner: bytes | str, task: "asyncio.Task[None]", result: Awaitable[Any]) -> None:
+        if inspect.iscoroutine(result):
+            result.close()  # a task that is cancelled before its first step never awaits it
         self._tasks.discard(task)
         self._of_owner[owner] -= 1
         if not self._of_owner[owner]:

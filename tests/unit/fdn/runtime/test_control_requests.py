@@ -321,3 +321,12 @@ async def test_closing_ends_both_directions():
     assert cancelled == ["answer"]
     assert desk.listener.sent == []
     await desk.requests.close()
+
+
+@virtual
+async def test_an_answer_that_has_not_begun_at_the_close_is_closed():
+    desk, answer = Desk(), asyncio.sleep(1)
+    desk.requests.answers["fdn.test"] = lambda payload: answer
+    desk.requests.on_envelope(desk.session(), Envelope(Kind.CALL, "fdn.test", 9, body=NOTHING))
+    await desk.requests.close()
+    assert answer.cr_frame is None
