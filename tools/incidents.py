@@ -183,6 +183,7 @@ class ShopCluster:
                     break
                 if time.time() - cured > _PATIENCE_S:
                     result["never_resolved"] = alert
+                    _say(f"{alert} was not resolved:\n{self._command('alerts', 'history')}")
                     break
                 time.sleep(0.5)
 
@@ -255,10 +256,11 @@ class ShopCluster:
     def _ask(self, request: str, payload: Any) -> Any:
         return self._client.call(request, payload, channel="coordination")
 
-    def _command(self, *words: str) -> None:
+    def _command(self, *words: str) -> str:
         target = "--join", self._cluster["edge"].endpoint, "--timeout", "30s"
         if (done := self._cluster.command(*words, *target)).returncode:
             raise AssertionError(f"fdn {' '.join(words)} failed: {done.stderr}")
+        return done.stdout
 
 
 def run(arguments: Sequence[str]) -> int:

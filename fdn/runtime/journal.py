@@ -87,6 +87,12 @@ class Journal:
             self._append(entry)
         self.on_written()
 
+    def forget_key(self, kind: str, subject: str) -> None:
+        """Record the subject's next entry even if it repeats the last key."""
+        with self._lock:
+            if (last := self._last.get((kind, subject))) is not None:
+                self._last[kind, subject] = msgspec.structs.replace(last, key="")
+
     def entries(self, after_hlc: int = 0) -> list[JournalEntry]:
         """Return the entries after a hybrid logical time, oldest first."""
         found: list[JournalEntry] = []
@@ -124,7 +130,7 @@ class Journal:
         self._last[entry.kind, entry.subject] = entry
         if len(ring) == ring.maxlen:
             oldest = ring[0] if ring else entry
-            if self._last[oldest.kind, oldest.subject] is oldest:
+            if self._last[oldest.kind, oldest.subject].hlc == oldest.hlc:
                 del self._last[oldest.kind, oldest.subject]
         ring.append(entry)
 

@@ -50,6 +50,7 @@ class JournalPart(Part):
         if self.declared.needed(kernel):
             file = JournalFile(Path(kernel.settings.data_dir, "journal.v1.jsonl"), kernel.journal)
             await offload(file.load)
+            kernel.journal.forget_key("member", kernel.identity.name)  # this run's departure is no repeat of the last
             self._file = file
             kernel.journal.on_written = self._on_written
 
