@@ -24,6 +24,7 @@ __all__ = ("MetricRule", "load_rules")
 _T = TypeVar("_T")
 _WINDOW_S: Final = 60.0
 _SLOPE_WINDOW_S: Final = 300.0
+_ABSENT_HOLD_S: Final = 60.0  # a cluster that starts has no series yet
 _STEP_S: Final = 10.0  # of the history
 _PER_S: Final = {"second": 1, "minute": 60, "hour": 3600, "day": 86400}
 _ZERO_WHEN_ABSENT: Final = ("fdn_queue_", "fdn_lock_")  # the leader reports them while the queue or lock is in use
@@ -59,7 +60,7 @@ class MetricRule:
                 self._per = reader.word("|".join(_PER_S)) or reader.fail(f"one of {', '.join(_PER_S)}")
         elif len(terms) > 1:
             reader.fail("no ratio with absent")
-        self._hold_s, self._by, where = 0.0, tuple[str, ...](), {}
+        self._hold_s, self._by, where = 0.0 if self._test else _ABSENT_HOLD_S, tuple[str, ...](), {}
         window_s = None if functions <= {"", "min", "max", "absent"} else _WINDOW_S
         window_s = _SLOPE_WINDOW_S if "slope" in functions else window_s
         clauses, start = dict[str, tuple[int, int]](), reader.position

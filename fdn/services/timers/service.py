@@ -23,6 +23,7 @@ from fdn.messages.spans import SpanRing
 from fdn.problems import Problem
 from fdn.runtime.part_stats import TimersStats
 from fdn.runtime.schedule import Schedule
+from fdn.runtime.trends import counted, rough_duration
 
 __all__ = ("Timers", "TimersStats")
 
@@ -33,6 +34,7 @@ _STEP_S: Final = 1.0  # a smaller step back is waited out
 _SET_BACK_S: Final = 3600.0  # after a smaller step back, no job at a fixed time is repeated
 _RUNS_JUDGED: Final = 10
 _FAILURES_MIN: Final = 3
+_HANGING_S: Final = 300.0  # of one run that has made the timer skip the next
 _FAILING_HOLD_S: Final = 30.0  # a frequent timer gets further tries, and a daily one does not
 
 
@@ -203,6 +205,16 @@ class _Timer:
 
     def problem(self, node: str) -> Problem | None:
         """Judge the last runs. A singleton timer that has moved to another node is judged there."""
+        facts: dict[str, Any] = {"subject": f"{self._name}@{node}", "look": f"fdn logs {node}", "node": node}
+        if (missed := self.missed()) and (age_s := self._clock() - self._begins_at) > _HANGING_S:
+            return Problem(
+                kind="timer_failing",
+                sentence=f"a run of timer {self._name} on {node} has not ended after {rough_duration(age_s)}",
+                reason=f"the timer has skipped {counted(missed, 'run')} meanwhile",
+                numbers={"skipped_runs": missed, "running_s": round(age_s, 1)},
+                hold_s=_FAILING_HOLD_S,
+                **facts,
+            )
         errors = [each for each in self._errors if each]
         in_a_row = len(list(itertools.takewhile(bool, reversed(self._errors))))
         is_frequent = len(errors) >= _FAILURES_MIN and any(list(self._errors)[-_FAILURES_MIN:])
@@ -212,13 +224,11 @@ class _Timer:
         which = "its last run" if runs == 1 else f"{failed} of its last {runs} runs"
         return Problem(
             kind="timer_failing",
-            subject=f"{self._name}@{node}",
             sentence=f"timer {self._name} on {node} failed in {which}",
             reason=f"it raised {errors[-1]}",
-            look=f"fdn logs {node}",
             numbers={"failed_runs": failed, "total_runs": runs},
-            node=node,
             hold_s=_FAILING_HOLD_S,
+            **facts,
         )
 
     def idle_s(self) -> float:

@@ -293,3 +293,19 @@ def test_an_instance_on_a_dead_node_counts_until_another_replaces_it():
 def test_a_silenced_problem_needs_no_person_and_is_not_called_well():
     found = fdn.ProblemList([fdn.Problem(kind="node_gone", sentence="node n2 is dead", silenced=True)])
     assert status_of(found, {}, {}, []) == {"level": "warn", "sentence": "Silenced alerts cover 1 fault."}
+
+
+@virtual
+async def test_a_timer_that_hangs_is_listed_until_its_run_ends():
+    app, released = fdn.App("shop"), asyncio.Event()
+
+    @app.every(60)
+    async def report():
+        await released.wait()
+
+    async with Cluster(1, app=app) as cluster:
+        await cluster.advance(400)
+        assert await ids(cluster[0]) == [f"timer_failing:{report.__qualname__}@n1"]
+        released.set()
+        await cluster.advance(20)
+        assert await ids(cluster[0]) == []
