@@ -205,6 +205,7 @@ class App(AppContents):
         jitter: Duration = 0.0,
         at_once: bool = False,
         singleton: bool = False,
+        catch_up: bool = True,
     ) -> Callable[[H], H]:
         """Declare a periodic timer that runs on every node with this app.
 
@@ -219,8 +220,8 @@ class App(AppContents):
             jitter: The maximum random delay of each run.
             at_once: Also run when the node starts.
             singleton: Run on exactly one node, which `fdn election ls` shows. A successor takes over
-                `consensus.session_ttl_s` after a failure, with a new phase; use `cron` for fixed times. Losing the
-                majority cancels the current run.
+                `consensus.session_ttl_s` after a failure. Losing the majority cancels the current run.
+            catch_up: With `singleton`, make up a run that an outage prevented or interrupted, once.
 
         Raises:
             ConfigError: `period`, `cron`, `timezone` or `jitter` is invalid.
@@ -246,7 +247,7 @@ class App(AppContents):
 
         def declare(handler: H) -> H:
             name = str(getattr(handler, "__qualname__", handler))
-            timer = DeclaredTimer(name, handler, schedule, jitter_s, at_once, singleton)
+            timer = DeclaredTimer(name, handler, schedule, jitter_s, at_once, singleton, catch_up)
             self._check_unused(f"the timer {name}")
             check_timer(timer)
             self.timers[:] = [*(it for it in self.timers if not _is_rerun(it.handler, handler)), timer]

@@ -64,6 +64,7 @@ class DeclaredTimer:
     jitter_s: float
     at_once: bool
     singleton: bool = False
+    catch_up: bool = True
 
 
 class AppContents:

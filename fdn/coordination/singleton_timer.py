@@ -1,10 +1,10 @@
-"""What one node of the cluster does for all, for as long as it is the one."""
+"""A timer that runs on exactly one node of the cluster."""
 
 import asyncio
 import functools
 import inspect
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from fdn.coordination.claims import Hold
@@ -36,9 +36,9 @@ class SingletonTimer:
         self._campaign: asyncio.Task[None] | None = None
         self._runs: set[asyncio.Task[Any]] = set()
 
-    def begin(self) -> None:
-        """Stand for election from now on."""
-        self._campaign = asyncio.create_task(self._lead(), name=f"fdn-singleton-timer-{self._name}")
+    def begin(self, take_over: Callable[[Hold], Awaitable[None]] | None = None) -> None:
+        """Stand for election from now on. After each win, no run begins until `take_over` has returned."""
+        self._campaign = asyncio.create_task(self._lead(take_over), name=f"fdn-singleton-timer-{self._name}")
 
     async def close(self) -> None:
         """Lead no more. Idempotent."""
@@ -49,6 +49,10 @@ class SingletonTimer:
     def is_ours(self) -> bool:
         """Whether this node may begin anything of it now."""
         return self._hold is not None and self._hold.state is LeaseState.SAFE
+
+    def is_held(self) -> bool:
+        """Whether this node has the lease, also while it cannot reach the majority."""
+        return self._hold is not None
 
     def bound(self, handler: Callable[..., Any]) -> Callable[..., Any]:
         """The same function; while it runs, it is cancelled if another node may soon lead."""
@@ -66,13 +70,15 @@ class SingletonTimer:
 
         return run
 
-    async def _lead(self) -> None:
+    async def _lead(self, take_over: Callable[[Hold], Awaitable[None]] | None) -> None:
         while True:
             try:
-                self._hold = await self._election().acquire()
+                hold = await self._election().acquire()
                 _log.info("this node now runs the singleton timer %s", self._name)
-                await self._hold.wait_lost()
-                hold = self._hold
+                if take_over is not None:
+                    await take_over(hold)
+                self._hold = hold
+                await hold.wait_lost()
                 self._end_runs()
                 _log.warning("this node no longer runs the singleton timer %s; another node may take over", self._name)
                 await hold.release()

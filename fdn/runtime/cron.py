@@ -52,6 +52,9 @@ class Cron:
                 hint='expected minute, hour, day of month, month and day of week: "*/5 * * * *"',
             ) from error
 
+    def __str__(self) -> str:
+        return f"{self._expression} {self._zone}"
+
     def first(self, now: float) -> float:
         return next(self._ticks(now))
 

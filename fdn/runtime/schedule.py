@@ -45,6 +45,9 @@ class Interval:
             )
         self.period_s = period_s
 
+    def __str__(self) -> str:
+        return f"every {self.period_s:g}s"
+
     def first(self, now: float) -> float:
         return now + self.period_s
 

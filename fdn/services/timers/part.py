@@ -1,7 +1,7 @@
 """Timers as a part of a node. The first timer that an app declares loads it."""
 
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TYPE_CHECKING, Any, Final
 
 from fdn.parts import PartOf
 from fdn.problems import Problem
@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 
 __all__ = ("TimersPart",)
 
+_PROGRESS_PERIOD_S_MIN: Final = 2.0  # a more frequent timer would spend its time on writes, and soon runs again anyway
+
 
 class TimersPart(Part):
     """Runs the timers of the node's apps, and an election for each singleton timer."""
@@ -25,17 +27,25 @@ class TimersPart(Part):
         self._timers = Timers(
             identity.name, identity.node, kernel.loop, kernel.wall, kernel.rng, kernel.injected, kernel.recorder.spans
         )
-        self._singletons: list[SingletonTimer] = []
+        self._singletons: list[tuple[SingletonTimer, Callable[[Any], Awaitable[None]] | None]] = []
 
-    def add(self, name: str, singleton: bool, **options: Any) -> None:
+    def add(self, name: str, singleton: bool, catch_up: bool = True, **options: Any) -> None:
         """Add a timer before the node is ready. The arguments are the fields of `fdn.app.DeclaredTimer`."""
-        if singleton:
-            from fdn.coordination.singleton_timer import SingletonTimer  # here, because it imports consensus
+        if not singleton:
+            self._timers.add(name, **options)
+            return
+        from fdn.coordination.singleton_timer import SingletonTimer  # here, because it imports consensus
+        from fdn.services.timers.progress import TimerProgress
 
-            timer = SingletonTimer(name, lambda: self.kernel.node.election(f"fdn.every/{name}"))
-            self._singletons.append(timer)
-            options |= {"handler": timer.bound(options["handler"]), "may_run": timer.is_ours}
-        self._timers.add(name, **options)
+        kernel, schedule = self.kernel, options["schedule"]
+        leader = SingletonTimer(name, lambda: kernel.node.election(f"fdn.every/{name}"))
+        options |= {"handler": leader.bound(options["handler"]), "may_run": leader.is_ours}
+        due = schedule.first(kernel.wall())
+        if catch_up and schedule.first(schedule.first(due)) - due >= 2 * _PROGRESS_PERIOD_S_MIN:
+            progress = TimerProgress(name, str(schedule), lambda: kernel.node.kv, lambda: kernel.identity.is_confirmed)
+            options |= {"progress": progress, "may_wait": leader.is_held}
+        timer = self._timers.add(name, **options)
+        self._singletons.append((leader, timer.take_over if timer.progress else None))
 
     def idle_s(self) -> float:
         return self._timers.idle_s()
@@ -45,8 +55,8 @@ class TimersPart(Part):
 
     def on_ready(self) -> None:
         self._timers.start()
-        for timer in self._singletons:
-            timer.begin()
+        for leader, take_over in self._singletons:
+            leader.begin(take_over)
 
     async def drain(self) -> None:
         await self._timers.drain()
@@ -55,8 +65,8 @@ class TimersPart(Part):
         return self.stats().running
 
     async def close(self) -> None:
-        for timer in self._singletons:
-            await timer.close()
+        for leader, _ in self._singletons:
+            await leader.close()
         await self._timers.close()
 
     def problems(self) -> Iterable[Problem]:

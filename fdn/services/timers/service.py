@@ -7,12 +7,13 @@ and counted, and the next one comes as planned.
 import asyncio
 import collections
 import contextvars
+import datetime
 import inspect
 import itertools
 import logging
 import random
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from fdn.context import Context, Scope, new_span, new_trace, scope_var
 from fdn.exits import ends_task
@@ -25,6 +26,10 @@ from fdn.runtime.part_stats import TimersStats
 from fdn.runtime.schedule import Schedule
 from fdn.runtime.trends import counted, rough_duration
 
+if TYPE_CHECKING:
+    from fdn.coordination.kv import Guarding
+    from fdn.services.timers.progress import TimerProgress
+
 __all__ = ("Timers", "TimersStats")
 
 _log = logging.getLogger("fdn.runtime.timers")
@@ -32,6 +37,7 @@ _log = logging.getLogger("fdn.runtime.timers")
 _RECHECK_S: Final = 60.0
 _STEP_S: Final = 1.0  # a smaller step back is waited out
 _SET_BACK_S: Final = 3600.0  # after a smaller step back, no job at a fixed time is repeated
+_LEASE_RECHECK_S: Final = 0.5
 _RUNS_JUDGED: Final = 10
 _FAILURES_MIN: Final = 3
 _HANGING_S: Final = 300.0  # of one run that has made the timer skip the next
@@ -78,8 +84,12 @@ class Timers:
         jitter_s: float = 0.0,
         at_once: bool = False,
         may_run: Callable[[], bool] = lambda: True,
-    ) -> None:
-        """Have `handler` run by `schedule` from `start` on, but for the times when `may_run` says no.
+        may_wait: Callable[[], bool] = lambda: False,
+        progress: "TimerProgress | None" = None,
+    ) -> "_Timer":
+        """Run `handler` by `schedule` from `start` on.
+
+        A run that `may_run` refuses is dropped, unless `may_wait` lets it wait. `progress` stores each finished run.
 
         Raises:
             ConfigError: It takes something that nobody can give it.
@@ -104,9 +114,10 @@ class Timers:
             return handler(**given, **dict.fromkeys(contexts, context))
 
         meter = Meter("timer.in", name, self._loop.time, self._spans)
-        self._timers.append(
-            _Timer(name, call, schedule, jitter_s, at_once, may_run, self._loop, clock, self._rng, meter)
-        )
+        timer = _Timer(name, call, schedule, jitter_s, at_once, may_run, self._loop, clock, self._rng, meter)
+        timer.may_wait, timer.progress, timer.wall = may_wait, progress, self._wall
+        self._timers.append(timer)
+        return timer
 
     def start(self) -> None:
         """Begin. Each runs for the first time when it is first due, or now if it is to run at once."""
@@ -155,6 +166,10 @@ class Timers:
 class _Timer:
     """One timer. Its task is the run that is under way; between two runs it has none."""
 
+    may_wait: Callable[[], bool]
+    progress: "TimerProgress | None"
+    wall: Callable[[], float]
+
     def __init__(
         self,
         name: str,
@@ -191,12 +206,47 @@ class _Timer:
         now = self._clock()
         self._plan(now if self._at_once else self._schedule.first(now))
 
-    def stop(self) -> bool:
-        """Begin no further run. Returns whether one is under way."""
-        self._stopped = True
+    async def take_over(self, hold: "Guarding") -> None:
+        """Continue from the stored progress. Any number of missed runs collapse into one, which begins now."""
+        assert self.progress is not None
+        if self.task is not None:  # a run of this node's former term is still ending
+            await asyncio.wait([self.task])
+        row = await self.progress.read(hold)
+        if self._stopped:
+            return
+        if row is None:
+            await self.progress.write(self._on_wall(self._due))
+            return
+        due = row.due if self._schedule.by_wall_clock else row.due - self.wall() + self._clock()
+        when = datetime.datetime.fromtimestamp(row.due, datetime.UTC).isoformat(timespec="seconds")
+        if row.is_made_up:
+            self.n_skipped += 1
+            _log.warning("timer %s: the run due at %s was interrupted while it was made up", self._name, when)
+            due = self._schedule.after(due, due)[0]
+        if due > self._clock():
+            due = min(due, self._schedule.first(self._schedule.first(self._clock())))  # the former clock may be wrong
+            if row.is_made_up:
+                await self.progress.write(self._on_wall(due))
+        else:
+            missed = self._schedule.after(due, self._clock())[1]
+            self.n_skipped += missed
+            _log.warning("timer %s makes up the run due at %s, and skips %d later runs", self._name, when, missed)
+            await self.progress.write(self.wall(), is_made_up=True)
+            due = self._clock()
+        if not self.stop_waiting():
+            self._plan(due)
+
+    def stop_waiting(self) -> bool:
+        """Cancel the planned run. Returns whether the timer has stopped."""
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None
+        return self._stopped
+
+    def stop(self) -> bool:
+        """Begin no further run. Returns whether one is under way."""
+        self._stopped = True
+        self.stop_waiting()
         return self.task is not None
 
     def missed(self) -> int:
@@ -244,6 +294,9 @@ class _Timer:
                 self._begins_at -= seconds
             self._wait()
 
+    def _on_wall(self, at: float) -> float:
+        return at if self._schedule.by_wall_clock else at - self._clock() + self.wall()
+
     def _plan(self, due: float) -> None:
         self._due = due
         self._begins_at = due + self._rng.uniform(0.0, self._jitter_s)
@@ -282,7 +335,10 @@ class _Timer:
             return
         self._last_due = self._due
         if not self._may_run():
-            self._plan(self._schedule.after(self._due, now)[0])
+            if self.may_wait():
+                self._handle = self._loop.call_later(_LEASE_RECHECK_S, self._look)
+            else:
+                self._plan(self._schedule.after(self._due, now)[0])
         else:
             self._handle = None
             self.n_runs += 1
@@ -307,6 +363,8 @@ class _Timer:
             self._errors.append(type(error).__name__)
             self._meter.failed(began, scope_var.get(), "", error)
             log_failure(_log, error, "timer %s failed", self._name, timer=self._name)
+        if self.progress is not None and self.may_wait():  # without the lease, a successor repeats the run
+            await self.progress.write(self._on_wall(self._schedule.after(self._due, self._clock())[0]))
 
     def _ended(self, task: "asyncio.Task[None]") -> None:
         self.task = None

@@ -1,5 +1,7 @@
 import asyncio
 
+import pytest
+
 import fdn
 from fdn.testing import until, virtual
 from tests.unit.fdn.coordination.voters import three_voters
@@ -33,3 +35,36 @@ async def test_one_node_does_it_for_all_and_another_one_when_that_dies() -> None
         cluster.heal()
         await cluster.advance(30)
         assert len(set(runs[-3:])) == 1
+
+
+@pytest.mark.parametrize(
+    ("kills_at_s", "catch_up", "begun", "finished"),
+    [
+        ((25,), True, 1, 1),  # just before the run is due
+        ((32,), True, 2, 1),  # during the run
+        ((40,), True, 1, 1),  # after the run
+        ((25,), False, 0, 0),
+        ((32, None), True, 2, 0),  # also during the made-up run
+    ],
+)
+@virtual
+async def test_a_run_that_an_outage_prevented_is_made_up_once(kills_at_s, catch_up, begun, finished) -> None:
+    app, starts, ends = fdn.App(), [], []
+
+    @app.every(cron="30 0 0 * * *", singleton=True, catch_up=catch_up)
+    async def nightly(node: fdn.Node) -> None:
+        starts.append(node.name)
+        await asyncio.sleep(5)
+        ends.append(node.name)
+
+    async with three_voters(app=app) as cluster:
+        for at_s in kills_at_s:
+            if at_s is None:
+                await until(lambda: len(starts) == 2, "the run is made up")
+            else:
+                await cluster.advance(at_s - cluster.now.second)
+            holder = (await cluster[0].election(f"fdn.every/{nightly.__qualname__}").leader()).node
+            cluster.kill(holder)
+            await cluster.start(holder)
+        await cluster.advance(40)
+        assert (len(starts), len(ends)) == (begun, finished)
