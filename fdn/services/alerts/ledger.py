@@ -247,6 +247,8 @@ class AlertLedger(msgspec.Struct):
             if not is_unknown or now - alert.absent_since >= settings.resolve_s:
                 del self.alerts[alert.id]
             return
+        if alert.state == "firing" and alert.absent_since and 0 <= now - alert.absent_since < settings.resolve_s:
+            return  # it was seen to be over, and a rolling restart must not begin the wait again at each node
         if not 0 < alert.absent_since <= now or is_unknown != (alert.state == "unknown"):
             alert = replace(alert, state="unknown" if is_unknown else "firing", absent_since=now)
             if not is_unknown:

@@ -81,3 +81,10 @@ def test_the_ledger_fits_its_row_and_names_what_it_drops():
     lost = ledger.trim(1)
     assert 0 < len(lost) == 400 - len(due(ledger)) < 400
     assert len(msgspec.json.encode(ledger)) < 2**20
+
+
+def test_a_gap_in_the_evidence_does_not_restart_the_wait_of_an_alert_that_is_over():
+    ledger = update(firing(found("n3")), 110)
+    update(update(ledger, 130, unknown=True), 140)
+    assert not update(ledger, 170).alerts
+    assert [each.event for each in ledger.history.values()] == ["firing", "resolved"]
