@@ -53,6 +53,7 @@ if TYPE_CHECKING:
         RemoteError,
         Unreachable,
         VersionMismatch,
+        WorkerDied,
     )
     from fdn.events.patterns.live import PatternWatch
     from fdn.events.patterns.matcher import PatternMatch
@@ -192,6 +193,7 @@ __all__ = (
     "TxnResult",
     "Unreachable",
     "VersionMismatch",
+    "WorkerDied",
     "carry",
     "current_span",
     "deadline",

@@ -15,7 +15,8 @@
     ├── Overloaded                 1    yes         overloaded
     ├── RemoteError                1                remote
     ├── Unreachable                3    yes         unreachable
-    └── VersionMismatch            3                version_mismatch
+    ├── VersionMismatch            3                version_mismatch
+    └── WorkerDied                 1                worker_died
 
 `.code` is the exit status of the `fdn` command. Retryable means that the same request may succeed later *and* was not
 carried out: a missed deadline is not retryable, because the work may have been done. The table shows class defaults.
@@ -56,6 +57,8 @@ __all__ = (
     "RemoteError",
     "Unreachable",
     "VersionMismatch",
+    "WorkerDied",
+    "WorkerTimeout",
     "from_wire",
     "may_have_run",
     "raised_by_handler",
@@ -252,6 +255,21 @@ class VersionMismatch(Error):
     wire_code = "version_mismatch"
 
 
+class WorkerDied(Error):
+    """A worker process ended during a call, or exceeded its memory limit. The call may have had effects."""
+
+    wire_code = "worker_died"
+
+    @property
+    def exit_code(self) -> int:
+        """The exit status of the process, or the negated number of the signal that killed it."""
+        return int(self.facts.get("exit_code", 0))
+
+
+class WorkerTimeout(DeadlineExceeded):
+    """A call exceeded the time limit of its worker. A caller on another node gets `DeadlineExceeded`."""
+
+
 _BY_WIRE_CODE: Final[Mapping[str, type[Error]]] = {
     cls.wire_code: cls
     for cls in (
@@ -269,6 +287,7 @@ _BY_WIRE_CODE: Final[Mapping[str, type[Error]]] = {
         Overloaded,
         Unreachable,
         VersionMismatch,
+        WorkerDied,
     )
 }
 

@@ -6,12 +6,13 @@ while one works for the loop the clock stands still.
 
 import asyncio
 import concurrent.futures
+import contextlib
 import contextvars
 import functools
 import math
 import selectors
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final, ParamSpec, TypeVar, TypeVarTuple
 
 from fdn.context import clock_var
@@ -112,6 +113,21 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def keep_real_time(self, needs: Callable[[], object]) -> None:
         """While `needs()` is true and the loop waits for a thread, run the clock at real speed."""
         self._jumping.needs_real_time.append(needs)
+
+    @contextlib.contextmanager
+    def hold_clock(self, *, real_speed: bool) -> Iterator[None]:
+        """While the block waits for another process, stop the clock, or run it at real speed."""
+
+        def needs() -> bool:
+            return real_speed
+
+        self._jumping.threads += 1
+        self._jumping.needs_real_time.append(needs)
+        try:
+            yield
+        finally:
+            self._jumping.threads -= 1
+            self._jumping.needs_real_time.remove(needs)
 
     def run_in_executor(
         self, executor: concurrent.futures.Executor | None, func: Callable[[*_Ts], _T], *args: *_Ts

@@ -36,7 +36,10 @@ BY_NAME = {
     "fdn/processes/leash.py": "the one that we were started with",
     "fdn/sync/__init__.py": "a name of ours",
     "fdn/testing/__init__.py": "a name of ours",
+    "fdn/workers/server.py": "the modules of the node's own functions, named over a private socket",
 }
+# A node pickles only for its own worker processes, over a socket pair.
+MAY_IMPORT = {"fdn/workers/pickling.py": {"pickle", "cloudpickle"}}
 SOURCES = [path for package in PACKAGES for path in sorted((ROOT / package).rglob("*.py"))]
 
 
@@ -72,7 +75,8 @@ def run_by_name(path: Path) -> set[str]:
 
 
 def test_no_package_runs_its_input():
-    assert not [path for path in SOURCES if imported(path) & EXECUTES]
+    found = {str(path.relative_to(ROOT)): imported(path) & EXECUTES for path in SOURCES}
+    assert {path: names for path, names in found.items() if names} == MAY_IMPORT
     assert {str(path.relative_to(ROOT)) for path in SOURCES if run_by_name(path)} == set(BY_NAME)
 
 

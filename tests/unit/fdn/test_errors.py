@@ -61,6 +61,7 @@ def crossed(error: BaseException, node: str = "n1-00") -> Error:
         ("RemoteError", 1, False, "remote"),
         ("Unreachable", 3, True, "unreachable"),
         ("VersionMismatch", 3, False, "version_mismatch"),
+        ("WorkerDied", 1, False, "worker_died"),
     ],
 )
 def test_the_tree_is_as_drawn(name: str, code: int, retryable: bool, wire_code: str) -> None:

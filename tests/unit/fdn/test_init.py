@@ -111,6 +111,7 @@ PUBLIC_API = {
     "TxnResult": "fdn.consensus.machine.commands",
     "Unreachable": "fdn.errors",
     "VersionMismatch": "fdn.errors",
+    "WorkerDied": "fdn.errors",
     "carry": "fdn.tracing",
     "current_span": "fdn.tracing",
     "deadline": "fdn.context",

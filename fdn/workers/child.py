@@ -1,0 +1,247 @@
+"""A worker process: it runs one call at a time, and forwards logs, metrics and the node's verbs to its node.
+
+The node sends the pool's function first, and then a `WorkerCall` for each piece of work. The worker answers each
+message with `("result", value)` or `("error", exception)`. Meanwhile it may send `log`, `tell` and `ask`.
+"""
+
+import asyncio
+import contextlib
+import contextvars
+import functools
+import inspect
+import logging
+import os
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from fdn.context import Scope, clock_var, scope_var
+from fdn.errors import BadRequest, ConfigError, Error, RemoteError
+from fdn.workers.pickling import dumps, loads
+from fdn.workers.pipe import WorkerPipe
+
+__all__ = ("CallbackProxy", "MetricProxy", "NodeProxy", "WorkerCall", "flush_output", "work")
+
+_BATCH_MAX: Final = 512  # changes of metrics in one message
+_BATCH_S: Final = 0.1
+
+
+class WorkerCall(NamedTuple):
+    """One piece of work. A `function` of None means the pool's function."""
+
+    function: Callable[..., Any] | None
+    arguments: Sequence[Any]
+    keywords: Mapping[str, Any]
+    scope: Scope | None
+    clock_offset_s: float  # the node's loop time minus the monotonic time
+    levels: dict[str, int]
+
+
+class _NodeLink(logging.Handler):
+    """The worker's connection to its node, for all threads. It is also the only log handler."""
+
+    def __init__(self, pipe: WorkerPipe) -> None:
+        super().__init__()
+        self.pipe = pipe
+        self.pid = os.getpid()
+        self.is_working = False
+        self.asking = threading.Lock()
+        self._told: list[tuple[Any, ...]] = []
+        self._told_at = 0.0
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            if os.getpid() != self.pid:  # a child of the worker must not write to the worker's socket
+                sys.stderr.write(self.format(record) + "\n")
+                return
+            fields = {
+                key: it if isinstance(it, str | int | float | None) else repr(it) for key, it in vars(record).items()
+            }
+            fields |= {"msg": record.getMessage(), "args": None, "exc_info": None}
+            if record.exc_info:
+                fields["exc_text"] = logging.Formatter().formatException(record.exc_info)
+            self.pipe.send(dumps(("log", fields)))
+        except Exception:
+            self.handleError(record)
+
+    def tell(self, key: int, method: str, arguments: Sequence[Any], *, at_once: bool = False) -> None:
+        """Call a method of an object in the node's process, without waiting."""
+        self._told.append((key, method, arguments))
+        if at_once or len(self._told) >= _BATCH_MAX or time.monotonic() - self._told_at > _BATCH_S:
+            self.flush()
+
+    def flush(self) -> None:
+        told, self._told = self._told, []
+        if told and os.getpid() == self.pid:
+            self._told_at = time.monotonic()
+            self.pipe.send(dumps(("tell", told)))
+
+    def ask(self, key: int, method: str, /, *arguments: Any, **keywords: Any) -> Any:
+        """Call a method of an object in the node's process, and return its result."""
+        with self.asking:
+            if not self.is_working or os.getpid() != self.pid:
+                raise Error(f"a worker can use {method} only during a call", hint="finish that work before returning")
+            self.flush()
+            self.pipe.send(dumps(("ask", (key, method, arguments, keywords))))
+            if (message := self.pipe.receive()) is None:
+                os._exit(1)
+        kind, value = loads(message.buffers)
+        if kind == "error":
+            raise value
+        return value
+
+
+_link: _NodeLink
+
+
+class CallbackProxy:
+    """A `Callback` inside a worker."""
+
+    def __init__(self, key: int) -> None:
+        self._key = key
+
+    def __call__(self, *arguments: Any) -> None:
+        """Run the callback on the node's loop, without waiting."""
+        _link.tell(self._key, "function", arguments, at_once=True)
+
+
+class MetricProxy:
+    """`node.metrics`, a family or a metric inside a worker. Changes travel to the node in batches."""
+
+    def __init__(self, key: int) -> None:
+        self._key = key
+        self._handles: dict[str, Any] = {}
+
+    def __getattr__(self, name: str) -> Any:
+        if name in ("inc", "dec", "set", "observe"):
+            return lambda *values, **named: _link.tell(self._key, name, (*values, *named.values()))
+        if name in ("counter", "gauge", "histogram", "labels"):
+            return functools.partial(self._handle, name)
+        raise AttributeError(f"a metric in a worker process has no {name!r}")
+
+    def read(self) -> Any:
+        """Return the node's value."""
+        return _link.ask(self._key, "read")
+
+    @contextlib.contextmanager
+    def time(self) -> Iterator[None]:
+        """Record the seconds that the block takes."""
+        began = time.perf_counter()
+        try:
+            yield
+        finally:
+            self.observe(time.perf_counter() - began)
+
+    def _handle(self, method: str, /, *arguments: Any, **keywords: Any) -> Any:
+        if (key := repr((method, arguments, keywords))) not in self._handles:
+            self._handles[key] = _link.ask(self._key, method, *arguments, **keywords)
+        return self._handles[key]
+
+
+class NodeProxy:
+    """`fdn.Node` inside a worker. `call`, `cast` and `publish` block in a `def`, and are awaited in an `async def`."""
+
+    def __init__(self, key: int, name: str, id: str, metrics: MetricProxy) -> None:
+        self._key, self.name, self.id, self.metrics = key, name, id, metrics
+        self.config = functools.cache(functools.partial(_link.ask, key, "config"))
+
+    def __getattr__(self, name: str) -> Any:
+        if name in ("call", "cast", "publish"):
+            return functools.partial(self._send, name)
+        raise AttributeError(
+            f"node.{name} is not available in a worker process; use name, id, config, metrics, call, cast or publish, "
+            "or connect an fdn.sync.Client"
+        )
+
+    def _send(self, verb: str, /, *arguments: Any, **keywords: Any) -> Any:
+        ask = functools.partial(_link.ask, self._key, verb, *arguments, **keywords)
+        return ask() if asyncio._get_running_loop() is None else asyncio.to_thread(ask)
+
+
+class _CallRunner:
+    """Holds the pool's function, and the event loop for `async def` functions."""
+
+    def __init__(self) -> None:
+        self._function: Any = None
+        self._levels: dict[str, int] = {}
+        self._loop = asyncio.Runner()
+
+    def load(self, buffers: Sequence[bytes | memoryview]) -> None:
+        try:
+            self._function = loads(buffers)
+        except Exception as error:
+            raise ConfigError(
+                f"a worker process cannot load its function: {type(error).__name__}: {error}",
+                hint="define the function in the main script, or in a module that can be imported by its name",
+            ) from error
+        for logger in (logging.root, *logging.root.manager.loggerDict.values()):
+            if isinstance(logger, logging.Logger):  # the node's process has the same handlers
+                logger.handlers, logger.propagate = [], True
+        logging.root.handlers = [_link]
+
+    def call(self, buffers: Sequence[bytes | memoryview]) -> Any:
+        function, arguments, keywords, scope, offset_s, levels = loads(buffers)
+        if levels != self._levels:
+            for name in self._levels | levels:
+                logging.getLogger(name).setLevel(levels.get(name, logging.NOTSET))
+            self._levels = levels
+        scope_var.set(scope)
+        clock_var.set(lambda: time.monotonic() + offset_s)
+        result = (self._function if function is None else function)(*arguments, **keywords)
+        return self._loop.run(result, context=contextvars.copy_context()) if inspect.iscoroutine(result) else result
+
+
+def work(pipe: WorkerPipe) -> None:
+    """Answer the node's messages until it closes the socket."""
+    global _link
+    _link, runner = _NodeLink(pipe), _CallRunner()
+    step: Callable[[Sequence[bytes | memoryview]], Any] = runner.load
+    while (message := pipe.receive()) is not None:
+        _link.is_working = True
+        answer = contextvars.Context().run(_answer, step, message.buffers)
+        if os.getpid() != _link.pid:  # the function has forked, and its child has returned
+            return
+        with _link.asking:
+            _link.is_working = False
+        _link.flush()
+        flush_output()
+        pipe.send(answer)
+        del message, answer  # the shared memory returns to the node
+        step = runner.call
+
+
+def flush_output() -> None:
+    """Write what `print` has buffered, because a worker ends without Python's clean-up."""
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(OSError, ValueError, AttributeError):
+            stream.flush()
+
+
+def _answer(step: Callable[..., Any], buffers: Sequence[bytes | memoryview]) -> list[bytes | memoryview]:
+    try:
+        result = step(buffers)
+    except BaseException as error:
+        return _error_answer(error)
+    try:
+        return dumps(("result", result))
+    except Exception as error:
+        hint = "return plain data, such as numbers, bytes, lists, dataclasses or arrays"
+        return dumps(("error", BadRequest(f"the result cannot leave its worker process: {error}", hint=hint)))
+
+
+def _error_answer(error: BaseException) -> list[bytes | memoryview]:
+    text = "".join(traceback.format_exception(error)).rstrip()
+    if not isinstance(error, Exception) or isinstance(error, StopIteration):  # either would break the node's task
+        error = RuntimeError(f"the function raised {error!r}")
+    try:
+        notes = getattr(error, "__notes__", [])
+        vars(error)["__notes__"] = [*notes, f"In worker process {os.getpid()}:\n{text}"]
+        answer = dumps(("error", error))
+        vars(error)["__notes__"] = notes  # the function may raise the same object again
+    except Exception:
+        name = type(error).__qualname__
+        return dumps(("error", RemoteError(str(error), remote_type=name, remote_traceback=text)))
+    return answer

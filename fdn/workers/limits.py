@@ -1,0 +1,76 @@
+"""The size and the limits of a pool, checked. This module is light, so that a decorator can use it."""
+
+import os
+from typing import Any, NamedTuple
+
+from fdn.durations import Duration, to_seconds
+from fdn.errors import ConfigError
+from fdn.units import parse_size
+
+__all__ = ("PoolLimits", "cores", "pool_limits")
+
+
+class PoolLimits(NamedTuple):
+    """The checked options of a pool. None means no limit."""
+
+    processes: int = 0
+    threads: int = 0
+    timeout: float | None = None
+    memory: int | None = None
+    recycle_after: int | None = None
+
+
+def cores() -> int:
+    """Return the number of cores that this process may use, within its affinity and its cgroup's quota."""
+    count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    try:
+        with open("/sys/fs/cgroup/cpu.max", encoding="ascii") as file:
+            quota, period = map(int, file.read().split())
+    except (OSError, ValueError):
+        return count
+    return min(count, -(-quota // period))
+
+
+def pool_limits(
+    name: str,
+    processes: int | str = 0,
+    threads: int | str = 0,
+    timeout: Duration | None = None,
+    memory: int | str | None = None,
+    recycle_after: int | None = None,
+) -> PoolLimits:
+    """Check the options of the pool `name`. `processes="auto"` means one process for each core.
+
+    Raises:
+        ConfigError: An option is invalid, or needs `processes`.
+    """
+    processes, threads = _count(name, "processes", processes), _count(name, "threads", threads)
+    if processes and threads:
+        raise ConfigError(
+            f"{name}: processes={processes} and threads={threads} exclude each other",
+            hint="use processes for code that computes, and threads for code that waits",
+        )
+    timeout_s = to_seconds("timeout", timeout, error=ConfigError)
+    try:
+        size = None if memory is None else parse_size(memory) if isinstance(memory, str) else int(memory)
+    except (TypeError, ValueError) as error:
+        raise ConfigError(f"{name}: memory={memory!r}: {error}") from None
+    if size is not None and size < 1024 * 1024:
+        raise ConfigError(f"{name}: memory={memory!r} is less than 1MiB", hint='add a unit, such as "512MiB"')
+    if timeout_s is not None and timeout_s <= 0:
+        raise ConfigError(f"{name}: timeout={timeout!r}; expected a duration above 0", hint="pass None for no limit")
+    runs = _count(name, "recycle_after", recycle_after) or None
+    if not processes and (size or runs):
+        option = "memory" if size else "recycle_after"
+        raise ConfigError(f"{name}: {option} applies only to worker processes", hint="add processes=1 or more")
+    return PoolLimits(processes, threads, timeout_s, size, runs)
+
+
+def _count(name: str, option: str, value: Any) -> int:
+    text = str(value or 0).strip().lower()
+    if text == "auto" and option != "recycle_after":
+        return cores()
+    if not text.isdecimal():
+        other = "" if option == "recycle_after" else ', or "auto" for the number of cores'
+        raise ConfigError(f"{name}: {option}={value!r}; expected at least 0, as a whole number{other}")
+    return int(text)

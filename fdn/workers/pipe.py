@@ -1,0 +1,190 @@
+"""Messages between two related processes: a Unix socket for small messages, and shared memory for large ones.
+
+A message is a list of buffers. A large message lies in an anonymous file whose descriptor crosses the socket, so a
+killed process leaves nothing behind. The file's first byte is 1 while the receiver uses it; afterwards the sender
+reuses the file, which saves the kernel's work of allocating pages.
+"""
+
+import collections
+import mmap
+import os
+import socket
+import struct
+import tempfile
+import threading
+import weakref
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+__all__ = ("INLINE_BYTES_MAX", "PipeMessage", "WorkerPipe")
+
+INLINE_BYTES_MAX: Final = 64 * 1024
+_MAPPED_BYTES_MIN: Final = 1024 * 1024  # copying a smaller message is cheaper than mapping it
+_MAPPINGS_MAX: Final = 64  # each mapping holds a descriptor; further messages are copied
+_SPARES_MAX: Final = 2
+_SPARE_BYTES_MAX: Final = 65 * 1024 * 1024
+_ALIGNMENT: Final = 64
+_HEADER: Final = struct.Struct("=IB")  # the bytes that follow, and their kind
+_INLINE, _SHARED, _WITH_DESCRIPTOR = range(3)
+
+
+class PipeMessage(NamedTuple):
+    """The buffers of a received message, and the descriptor that came with it, or -1."""
+
+    buffers: Sequence[bytes | memoryview]
+    descriptor: int = -1
+
+
+class _Mapping(mmap.mmap):
+    """A received file. It returns to its sender when no array refers to it."""
+
+    owner = 0
+
+    def __del__(self) -> None:
+        if self.owner == os.getpid():
+            self[0] = 0
+
+
+_mappings: "weakref.WeakSet[_Mapping]" = weakref.WeakSet()
+
+
+class WorkerPipe:
+    """One end of a connection. Any thread may send; one thread at a time receives.
+
+    Attributes:
+        socket: The blocking socket. Its buffer holds a whole message, so a send to a waiting peer never blocks.
+        is_ended: Whether the peer has closed its end.
+    """
+
+    def __init__(self, connected: socket.socket) -> None:
+        connected.setblocking(True)
+        connected.set_inheritable(False)
+        connected.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 * INLINE_BYTES_MAX)
+        self.socket = connected
+        self.is_ended = False
+        self._received = bytearray()
+        self._descriptors: collections.deque[int] = collections.deque()
+        self._spares: list[int] = []
+        self._sending = threading.RLock()
+
+    def send(self, buffers: Sequence[bytes | memoryview], descriptor: int = -1) -> None:
+        """Send a message. A message with a `descriptor` has one buffer.
+
+        Raises:
+            OSError: The peer is gone, or memory is exhausted.
+        """
+        with self._sending:
+            if self.is_ended:
+                raise BrokenPipeError
+            if descriptor >= 0:
+                self._write(_WITH_DESCRIPTOR, buffers[0], descriptor)
+            elif len(buffers) == 1 and len(buffers[0]) <= INLINE_BYTES_MAX:
+                self._write(_INLINE, buffers[0])
+            else:
+                self._send_shared(buffers)
+
+    def receive(self, *, wait: bool = True) -> PipeMessage | None:
+        """Return the next message. Return None at the end, or without `wait` if no whole message has arrived."""
+        while (message := self._parse()) is None and not self.is_ended:
+            try:
+                flags = 0 if wait else socket.MSG_DONTWAIT
+                data, controls, _, _ = self.socket.recvmsg(INLINE_BYTES_MAX, socket.CMSG_SPACE(64), flags)
+            except BlockingIOError:
+                break
+            except ConnectionError:
+                data, controls = b"", []
+            for _, _, packed in controls:
+                for descriptor in memoryview(packed).cast("i"):
+                    os.set_inheritable(descriptor, False)
+                    self._descriptors.append(descriptor)
+            self._received += data
+            self.is_ended = not data
+        return message
+
+    @property
+    def has_input(self) -> bool:
+        """Whether bytes were read from the socket that `receive` has not returned."""
+        return bool(self._received)
+
+    def close(self) -> None:
+        """Close the socket and the files. Idempotent."""
+        with self._sending:
+            self.is_ended = True
+            self.socket.close()
+            while self._spares:
+                os.close(self._spares.pop())
+            while self._descriptors:
+                os.close(self._descriptors.pop())
+
+    def _write(self, kind: int, data: bytes | memoryview, descriptor: int = -1) -> None:
+        frame = _HEADER.pack(len(data), kind) + data
+        sent = socket.send_fds(self.socket, [frame], [descriptor]) if descriptor >= 0 else 0
+        if sent < len(frame):
+            self.socket.sendall(frame[sent:])
+
+    def _send_shared(self, buffers: Sequence[bytes | memoryview]) -> None:
+        sizes = [len(each) for each in buffers]
+        file = next((each for each in self._spares if os.pread(each, 1, 0) == b"\0"), -1)
+        if file >= 0:
+            self._spares.remove(file)
+        else:
+            file = _anonymous_file()
+        try:
+            os.pwrite(file, b"\1", 0)
+            for buffer, (start, end) in zip(buffers, _places(sizes), strict=True):
+                view, at = memoryview(buffer), start
+                while at < end:
+                    at += os.pwrite(file, view[at - start :], at)
+            self._write(_SHARED, struct.pack(f"={len(sizes)}Q", *sizes), file)
+        finally:
+            if sum(sizes) > _SPARE_BYTES_MAX:
+                os.close(file)
+            else:
+                self._spares.append(file)
+            if len(self._spares) > _SPARES_MAX:
+                os.close(self._spares.pop(0))
+
+    def _parse(self) -> PipeMessage | None:
+        if len(self._received) < _HEADER.size:
+            return None
+        size, kind = _HEADER.unpack_from(self._received)
+        if len(self._received) < (end := _HEADER.size + size):
+            return None
+        data = bytes(self._received[_HEADER.size : end])
+        del self._received[:end]
+        if kind == _INLINE:
+            return PipeMessage([data])
+        if not self._descriptors:
+            raise OSError("a message lost its shared memory, because this process has too many open files")
+        descriptor = self._descriptors.popleft()
+        if kind == _WITH_DESCRIPTOR:
+            return PipeMessage([data], descriptor)
+        try:
+            return PipeMessage(_read_shared(descriptor, memoryview(data).cast("Q").tolist()))
+        finally:
+            os.close(descriptor)
+
+
+def _places(sizes: Sequence[int]) -> Iterator[tuple[int, int]]:
+    start = _ALIGNMENT
+    for size in sizes:
+        yield start, start + size
+        start += size + -size % _ALIGNMENT
+
+
+def _read_shared(file: int, sizes: Sequence[int]) -> list[memoryview]:
+    places = list(_places(sizes))
+    mapping = _Mapping(file, places[-1][1])
+    mapping.owner = os.getpid()
+    view = memoryview(mapping)
+    if sum(sizes) < _MAPPED_BYTES_MIN or len(_mappings) >= _MAPPINGS_MAX:
+        return [memoryview(bytearray(view[start:end])) for start, end in places]
+    _mappings.add(mapping)
+    return [view[start:end] for start, end in places]
+
+
+def _anonymous_file() -> int:
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create("fdn-worker")
+    with tempfile.TemporaryFile() as file:
+        return os.dup(file.fileno())

@@ -1,0 +1,276 @@
+"""A pool of worker processes or threads that runs one function for an event loop.
+
+Workers start on demand. A worker that dies, exceeds a limit or is cancelled fails only its own call, and the next call
+starts a replacement. The pool does not bound its waiting calls: the mailbox or queue in front of it does.
+"""
+
+import asyncio
+import contextlib
+import contextvars
+import functools
+import inspect
+import logging
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Final
+
+import msgspec
+
+from fdn.context import Scope, scope_var
+from fdn.durations import Duration
+from fdn.errors import BadRequest, Cancelled, ConfigError, Error, WorkerDied, WorkerTimeout
+from fdn.units import format_duration, format_size
+from fdn.workers.child import WorkerCall
+from fdn.workers.forkserver import ForkServer
+from fdn.workers.limits import pool_limits
+from fdn.workers.pickling import dumps
+from fdn.workers.process import Callback, LentObjects, WorkerProcess
+
+__all__ = ("Callback", "WorkerPool")
+
+_log = logging.getLogger("fdn.workers")
+_MEMORY_CHECK_S: Final = 0.05
+_CLOSE_S: Final = 5.0
+
+
+class WorkerPool:
+    """Runs `function` in worker processes or on threads. Use it on one event loop, and close it.
+
+    Args:
+        function: Any callable. Each process gets a copy once, so a callable object keeps its state there.
+        processes: The number of worker processes, or "auto" for one on each core.
+        threads: The number of threads, instead of `processes`.
+        timeout: The time limit of a call, from the moment that a worker has it. A thread cannot be stopped.
+        memory: The limit of a process's resident memory.
+        recycle_after: The number of calls after which a process is replaced.
+        name: The pool's name in messages.
+
+    Attributes:
+        size: The number of calls that run at once.
+
+    Raises:
+        ConfigError: An option is invalid.
+    """
+
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        *,
+        processes: int | str = 0,
+        threads: int | str = 0,
+        timeout: Duration | None = None,
+        memory: int | str | None = None,
+        recycle_after: int | None = None,
+        name: str = "",
+    ) -> None:
+        self.function = function
+        self.name = name or getattr(function, "__qualname__", type(function).__qualname__)
+        self.limits = pool_limits(self.name, processes, threads, timeout, memory, recycle_after)
+        self.size = self.limits.processes or self.limits.threads
+        if not self.size:
+            raise ConfigError(f"the pool of {self.name} has no workers", hint="pass processes=N or threads=N")
+        self._slots = asyncio.Semaphore(self.size)
+        self._threads = ThreadPoolExecutor(self.size, f"fdn-{self.name}") if self.limits.threads else None
+        self._server: ForkServer | None = None
+        self._workers: set[WorkerProcess] = set()
+        self._idle: list[WorkerProcess] = []
+        self._modules: set[str] = set()
+        self._lent = LentObjects()
+        self._counts = dict.fromkeys(("waiting", "running", "runs", "started", "died", "timed_out", "recycled"), 0)
+        self._is_closed = False
+
+    async def run(self, /, *arguments: Any, **keywords: Any) -> Any:
+        """Run the pool's function, and return its result or raise its exception. Cancellation kills the process.
+
+        Raises:
+            WorkerDied: The process ended, or exceeded `memory`.
+            WorkerTimeout: The call exceeded `timeout`.
+            BadRequest: An argument or the result cannot be pickled.
+            ConfigError: The function cannot be sent to a process.
+        """
+        return await self.apply(None, arguments, keywords)
+
+    async def apply(
+        self,
+        function: Callable[..., Any] | None,
+        arguments: Sequence[Any] = (),
+        keywords: Mapping[str, Any] | None = None,
+    ) -> Any:
+        """Run another function on the pool's workers, as `run` does. The function is sent with each call."""
+        counts = self._counts
+        counts["waiting"] += 1
+        try:
+            await self._slots.acquire()
+        finally:
+            counts["waiting"] -= 1
+        counts["running"] += 1
+        try:
+            run = self._run_in_process if self._threads is None else self._run_on_thread
+            return await run(function, arguments, keywords or {})
+        except (WorkerDied, WorkerTimeout) as error:
+            counts["died" if isinstance(error, WorkerDied) else "timed_out"] += 1
+            raise
+        finally:
+            counts["running"] -= 1
+            counts["runs"] += 1
+
+    async def warm(self) -> None:
+        """Start all processes now. Raises the errors of `run`."""
+        while self._threads is None and sum(worker.is_usable for worker in self._workers) < self.size:
+            async with self._slots:
+                self._idle.append(await self._start_worker())
+
+    def stats(self) -> dict[str, Any]:
+        """Return the pool's size, its current calls, its totals and the ids of its processes."""
+        return {"size": self.size, **self._counts, "pids": sorted(it.pid for it in self._workers if it.is_usable)}
+
+    async def close(self) -> None:
+        """Kill the processes, and wait for their end. Running and waiting calls raise `Cancelled`. Idempotent."""
+        self._is_closed = True
+        if self._threads is not None:
+            self._threads.shutdown(wait=False, cancel_futures=True)
+        server, self._server = self._server, None
+        try:
+            for worker in self._workers:
+                worker.kill(self._closed_error())
+            if ends := [worker.ended for worker in self._workers if worker.pid]:
+                with _outside_the_loop(is_timed=True):
+                    await asyncio.wait(ends, timeout=_CLOSE_S)
+        finally:
+            if server is not None:
+                server.release()
+
+    def _closed_error(self) -> Error:
+        return Cancelled(f"the workers of {self.name} have stopped", hint="their node is stopping")
+
+    def _timeout_error(self) -> WorkerTimeout:
+        limit = format_duration(self.limits.timeout or 0)
+        return WorkerTimeout(f"{self.name} ran longer than its timeout of {limit}", hint="raise timeout=")
+
+    async def _run_on_thread(self, function: Any, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> Any:
+        if self._is_closed:
+            self._slots.release()
+            raise self._closed_error()
+        call = functools.partial(self.function if function is None else function, *arguments, **keywords)
+        loop = asyncio.get_running_loop()
+        running = loop.run_in_executor(self._threads, contextvars.copy_context().run, _on_thread, call)
+        running.add_done_callback(self._on_thread_done)  # an abandoned thread keeps its slot
+        with contextlib.nullcontext() if self.limits.timeout is None else _outside_the_loop(is_timed=True):
+            await asyncio.wait([running], timeout=self.limits.timeout)
+        if not running.done():
+            raise self._timeout_error()
+        return running.result()
+
+    def _on_thread_done(self, running: "asyncio.Future[Any]") -> None:
+        self._slots.release()
+        if not running.cancelled():
+            running.exception()  # an abandoned call has no reader
+
+    async def _run_in_process(self, function: Any, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> Any:
+        loop, lent, worker = asyncio.get_running_loop(), LentObjects(), None
+        timers: dict[str, asyncio.TimerHandle] = {}
+        try:
+            while self._idle and not self._idle[-1].is_usable:
+                self._idle.pop()
+            call = WorkerCall(function, arguments, keywords, _plain_scope(), 0.0, _log_levels())
+            if not self._idle:
+                self._pack(call, LentObjects())  # names the modules to preload
+            worker = self._idle.pop() if self._idle else await self._start_worker()
+            buffers = self._pack(call._replace(clock_offset_s=loop.time() - time.monotonic()), lent)
+            self._lent.update(lent)
+            if self.limits.timeout is not None:
+                timers["time"] = loop.call_later(self.limits.timeout, lambda: worker.kill(self._timeout_error()))
+            if self.limits.memory is not None:
+                timers["memory"] = loop.call_later(_MEMORY_CHECK_S, self._check_memory, worker, timers)
+            worker.runs += 1
+            with _outside_the_loop(is_timed=True):
+                return await worker.exchange(buffers)
+        finally:
+            for timer in timers.values():
+                timer.cancel()
+            for key in (key for key, it in lent.items() if isinstance(it, Callback)):
+                self._lent.pop(key, None)
+            if worker is not None and worker.is_usable:
+                self._put_back(worker)
+            self._slots.release()
+
+    def _pack(self, call: WorkerCall, lent: LentObjects) -> list[bytes | memoryview]:
+        try:
+            return dumps(tuple(call), lent.replace, self._modules)
+        except Exception as error:
+            raise BadRequest(
+                f"a call of {self.name} cannot be sent to a worker process: {error}",
+                hint="pass plain data, and open connections, files and locks inside the function",
+            ) from error
+
+    async def _start_worker(self) -> WorkerProcess:
+        if self._is_closed:
+            raise self._closed_error()
+        try:
+            buffers = dumps(self.function, self._lent.replace, self._modules)
+        except Exception as error:
+            raise ConfigError(
+                f"{self.name} cannot be sent to a worker process, because of an object that it refers to: {error}",
+                hint="open connections, files and locks inside the function, or move it to an imported module",
+            ) from error
+        self._server = self._server or ForkServer.acquire()
+        worker = WorkerProcess(self.name, self._lent)
+        self._workers.add(worker)
+        worker.ended.add_done_callback(lambda _: self._workers.discard(worker), context=contextvars.Context())
+        try:
+            with _outside_the_loop(is_timed=False):
+                await worker.fork(self._server, self._modules)
+                await worker.exchange(buffers)
+        except BaseException:
+            worker.kill()
+            raise
+        self._counts["started"] += 1
+        return worker
+
+    def _check_memory(self, worker: WorkerProcess, timers: dict[str, asyncio.TimerHandle]) -> None:
+        used, limit = worker.memory_bytes(), self.limits.memory or 0
+        if used <= limit:
+            timers["memory"] = asyncio.get_running_loop().call_later(
+                _MEMORY_CHECK_S, self._check_memory, worker, timers
+            )
+            return
+        message = f"the worker process of {self.name} used {format_size(used)}, above its limit of {format_size(limit)}"
+        worker.kill(WorkerDied(message, hint="raise memory=", exit_code=-9, memory_bytes=used))
+
+    def _put_back(self, worker: WorkerProcess) -> None:
+        """Keep a worker for the next call, unless it is due for recycling."""
+        runs_max, limit = self.limits.recycle_after, self.limits.memory
+        if (runs_max and worker.runs >= runs_max) or (limit and worker.memory_bytes() > 0.8 * limit):
+            _log.debug("recycled worker process %d of %s after %d calls", worker.pid, self.name, worker.runs)
+            self._counts["recycled"] += 1
+            worker.kill()
+        else:
+            self._idle.append(worker)
+
+
+def _outside_the_loop(*, is_timed: bool) -> contextlib.AbstractContextManager[None]:
+    """Keep a virtual clock from jumping while a worker is busy. `is_timed` lets it run at real speed."""
+    hold = getattr(asyncio.get_running_loop(), "hold_clock", None)
+    return contextlib.nullcontext() if hold is None else hold(real_speed=is_timed)
+
+
+def _on_thread(call: Callable[[], Any]) -> Any:
+    try:
+        result = call()
+        return asyncio.run(result) if inspect.iscoroutine(result) else result
+    except (StopIteration, GeneratorExit, SystemExit) as error:  # a future cannot deliver them
+        raise RuntimeError(f"the function raised {error!r}") from error
+
+
+def _plain_scope() -> Scope | None:
+    scope = scope_var.get()
+    if scope is None:
+        return None
+    plain = Scope(*(getattr(scope, name) for name in Scope.__struct_fields__))
+    return msgspec.structs.replace(plain, headers=dict(scope.headers)) if scope.headers else plain
+
+
+def _log_levels() -> dict[str, int]:
+    loggers = list(logging.root.manager.loggerDict.items())
+    return {"": logging.root.level} | {name: level for name, it in loggers if (level := getattr(it, "level", 0))}

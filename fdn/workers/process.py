@@ -1,0 +1,211 @@
+"""The node's side of one worker process, and the objects that a worker uses from afar."""
+
+import asyncio
+import contextlib
+import contextvars
+import inspect
+import logging
+import os
+import signal
+import sys
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, Final
+
+from fdn.errors import BadRequest, Error, WorkerDied
+from fdn.metrics.api import CounterMetric, GaugeMetric, MetricFamily, Metrics
+from fdn.metrics.histogram import HistogramMetric
+from fdn.workers.child import CallbackProxy, MetricProxy, NodeProxy
+from fdn.workers.forkserver import ForkServer
+from fdn.workers.pickling import dumps, loads
+from fdn.workers.pipe import WorkerPipe
+
+__all__ = ("Callback", "LentObjects", "WorkerProcess")
+
+_log = logging.getLogger("fdn.workers")
+_METRICS: Final = (Metrics, MetricFamily, CounterMetric, GaugeMetric, HistogramMetric)
+_COPIED_ON_LOOP_BYTES_MAX: Final = 2 * 1024 * 1024
+_MESSAGES_PER_TURN: Final = 16
+
+
+class Callback:
+    """An argument through which a worker calls `function` on the node's loop, without waiting for it."""
+
+    def __init__(self, function: Callable[..., object]) -> None:
+        self.function = function
+        self._loop = asyncio.get_running_loop()
+
+    def __call__(self, *arguments: Any) -> None:
+        """Schedule the function, from any thread."""
+        self._loop.call_soon_threadsafe(self.function, *arguments)
+
+
+class LentObjects(dict[int, Any]):
+    """The node, metrics and callbacks, by id. They stay in the node's process, and a worker gets proxies."""
+
+    def replace(self, value: Any) -> Any:
+        """Return the reduction of `value` to its proxy, or None if `value` can travel."""
+        key = id(value)
+        reduced: Any
+        if isinstance(value, Callback):
+            reduced = CallbackProxy, (key,)
+        elif isinstance(value, _METRICS):
+            reduced = MetricProxy, (key,)
+        elif isinstance(value, getattr(sys.modules.get("fdn.node"), "Node", ())):
+            reduced = NodeProxy, (key, value.name, value.id, value.metrics)
+        else:
+            return None
+        self[key] = value
+        return reduced
+
+
+class WorkerProcess:
+    """A worker process that answers one message at a time.
+
+    Attributes:
+        pid: The process id, or 0 before the fork.
+        runs: The number of calls that the worker was given.
+        ended: Resolves to the exit code when the process has ended.
+        is_usable: False after the worker was killed or has died.
+    """
+
+    def __init__(self, name: str, lent: LentObjects) -> None:
+        self._name, self._lent = name, lent
+        self._loop = asyncio.get_running_loop()
+        self.pid = self.runs = 0
+        self.ended: asyncio.Future[int] = self._loop.create_future()
+        self.is_usable = True
+        self._pipe: WorkerPipe | None = None
+        self._answer: asyncio.Future[Any] | None = None
+        self._context = contextvars.Context()
+        self._asked: asyncio.Task[None] | None = None
+
+    async def fork(self, server: ForkServer, modules: Collection[str]) -> None:
+        """Order the process from `server`."""
+        try:
+            self._pipe = await server.fork(modules, self._on_report)
+        except BaseException:
+            self._on_report(0, 1)
+            raise
+        self._loop.add_reader(self._pipe.socket, self._read, self._pipe)
+
+    async def exchange(self, buffers: Sequence[bytes | memoryview]) -> Any:
+        """Send a message, and return the worker's result or raise its error. Cancellation kills the worker.
+
+        Raises:
+            WorkerDied: The process ended without an answer.
+        """
+        self._answer, self._context = self._loop.create_future(), contextvars.copy_context()
+        try:
+            if self.ended.done():
+                self._fail(self._death())
+            await self._send(buffers)
+            kind, value = await self._answer
+        except BaseException:
+            self.kill()
+            raise
+        finally:
+            self._answer, self._context = None, contextvars.Context()
+        if kind == "error":
+            raise value
+        return value
+
+    def kill(self, error: Error | None = None) -> None:
+        """Kill the process with the programs that it has started. A running call raises `error`, if one is given."""
+        self.is_usable = False
+        if error is not None:
+            self._fail(error)
+        if self.pid and not self.ended.done():
+            with contextlib.suppress(OSError):
+                os.killpg(self.pid, signal.SIGKILL)
+
+    def memory_bytes(self) -> int:
+        """Return the resident memory of the process, without mapped files and shared memory."""
+        import psutil
+
+        try:
+            found = psutil.Process(self.pid).memory_info()
+        except psutil.Error:
+            return 0
+        return int(found.rss - getattr(found, "shared", 0))
+
+    async def _send(self, buffers: Sequence[bytes | memoryview]) -> None:
+        if self._pipe is None:
+            return
+        with contextlib.suppress(ConnectionError):  # the server reports the worker's death
+            if sum(map(len, buffers)) <= _COPIED_ON_LOOP_BYTES_MAX:
+                self._pipe.send(buffers)
+            else:
+                await self._loop.run_in_executor(None, self._pipe.send, buffers)
+
+    def _read(self, pipe: WorkerPipe, messages_max: int = _MESSAGES_PER_TURN) -> None:
+        if self._pipe is None:
+            return
+        for _ in range(messages_max):
+            try:
+                if (message := pipe.receive(wait=False)) is None:
+                    break
+                kind, value = loads(message.buffers)
+            except Exception as error:
+                hint = "return plain data, such as numbers, bytes, lists, dataclasses or arrays"
+                self.kill(BadRequest(f"a message of the worker of {self._name} cannot be read: {error!r}", hint=hint))
+                continue
+            if kind not in ("result", "error"):
+                self._context.run(self._serve, kind, value)
+            elif self._answer is not None and not self._answer.done():
+                self._answer.set_result((kind, value))
+        else:
+            if pipe.has_input:
+                self._loop.call_soon(self._read, pipe)
+        if pipe.is_ended:
+            self._loop.remove_reader(pipe.socket)
+            self.kill()
+
+    def _serve(self, kind: str, value: Any) -> None:
+        if kind == "log":
+            logging.getLogger(value["name"]).handle(logging.makeLogRecord(value))
+        elif kind == "ask":
+            self._asked = self._loop.create_task(self._reply(*value))
+        else:
+            for key, method, arguments in value:
+                try:
+                    if key in self._lent:  # a callback ends with its call
+                        getattr(self._lent[key], method)(*arguments)
+                except Exception:
+                    _log.exception("a worker of %s called %s%.80r, which failed", self._name, method, arguments)
+
+    async def _reply(self, key: int, method: str, arguments: Sequence[Any], keywords: dict[str, Any]) -> None:
+        try:
+            result = getattr(self._lent[key], method)(*arguments, **keywords)
+            reply = dumps(("result", await result if inspect.isawaitable(result) else result), self._lent.replace)
+        except Exception as error:
+            reply = dumps(("error", error))
+        await self._send(reply)
+
+    def _on_report(self, pid: int, code: int | None) -> None:
+        if code is None:
+            self.pid = pid
+            if not self.is_usable:
+                self.kill()
+            return
+        if not pid:  # the server has died, and only Linux ends its children then
+            self.kill()
+        self.is_usable = False
+        self.ended.set_result(code)
+        if (pipe := self._pipe) is not None:
+            self._read(pipe, 100_000)  # the last log lines, or the answer
+            self._pipe = None
+            self._loop.remove_reader(pipe.socket)
+            pipe.close()
+        if self._asked is not None:
+            self._asked.cancel()
+        self._fail(self._death())
+
+    def _death(self) -> WorkerDied:
+        code = self.ended.result()
+        how = f"was killed by signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exited with code {code}"
+        hint = "check the kernel's log for the out-of-memory killer" if code == -signal.SIGKILL else "check its stderr"
+        return WorkerDied(f"the worker process of {self._name} {how}", hint=hint, exit_code=code)
+
+    def _fail(self, error: Error) -> None:
+        if self._answer is not None and not self._answer.done():
+            self._answer.set_result(("error", error))
