@@ -54,6 +54,7 @@ if TYPE_CHECKING:
         Unreachable,
         VersionMismatch,
         WorkerDied,
+        WorkerTimeout,
     )
     from fdn.events.patterns.live import PatternWatch
     from fdn.events.patterns.matcher import PatternMatch
@@ -194,6 +195,7 @@ __all__ = (
     "Unreachable",
     "VersionMismatch",
     "WorkerDied",
+    "WorkerTimeout",
     "carry",
     "current_span",
     "deadline",

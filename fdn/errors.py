@@ -8,6 +8,7 @@
     ├── Conflict                   8                conflict
     ├── Corrupt                    1                corrupt
     ├── DeadlineExceeded           5                deadline_exceeded    (also a TimeoutError)
+    │   └── WorkerTimeout          5                worker_timeout
     ├── Denied                     7                denied
     ├── NoQuorum                   6    yes         no_quorum
     ├── NotFound                   4                not_found
@@ -267,7 +268,9 @@ class WorkerDied(Error):
 
 
 class WorkerTimeout(DeadlineExceeded):
-    """A call exceeded the time limit of its worker. A caller on another node gets `DeadlineExceeded`."""
+    """A call exceeded the time limit of its worker. The worker process was killed."""
+
+    wire_code = "worker_timeout"
 
 
 _BY_WIRE_CODE: Final[Mapping[str, type[Error]]] = {
@@ -288,6 +291,7 @@ _BY_WIRE_CODE: Final[Mapping[str, type[Error]]] = {
         Unreachable,
         VersionMismatch,
         WorkerDied,
+        WorkerTimeout,
     )
 }
 

@@ -62,6 +62,7 @@ def crossed(error: BaseException, node: str = "n1-00") -> Error:
         ("Unreachable", 3, True, "unreachable"),
         ("VersionMismatch", 3, False, "version_mismatch"),
         ("WorkerDied", 1, False, "worker_died"),
+        ("WorkerTimeout", 5, False, "worker_timeout"),
     ],
 )
 def test_the_tree_is_as_drawn(name: str, code: int, retryable: bool, wire_code: str) -> None:
@@ -73,7 +74,7 @@ def test_the_tree_is_as_drawn(name: str, code: int, retryable: bool, wire_code: 
 
 
 def test_the_table_above_holds_the_whole_tree() -> None:
-    assert len(TREE) == 15
+    assert len(TREE) == 17
 
 
 def test_message_and_hint_are_shown_and_facts_are_kept() -> None:

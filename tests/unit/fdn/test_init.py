@@ -112,6 +112,7 @@ PUBLIC_API = {
     "Unreachable": "fdn.errors",
     "VersionMismatch": "fdn.errors",
     "WorkerDied": "fdn.errors",
+    "WorkerTimeout": "fdn.errors",
     "carry": "fdn.tracing",
     "current_span": "fdn.tracing",
     "deadline": "fdn.context",
