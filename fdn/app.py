@@ -17,12 +17,15 @@ from fdn.events.subscriptions import policy_of
 from fdn.handlers.services import valid_name
 from fdn.messages.rerun_pauses import subscription_retries, valid_retries
 from fdn.messages.subjects import valid_pattern, valid_queue
+from fdn.parts import resolve
 from fdn.registry.check import Looking, checks_of
 from fdn.registry.description import Description
 from fdn.runtime.schedule import Interval, Schedule
 from fdn.settings.streams import checked_stream
 
 if TYPE_CHECKING:
+    import os
+
     from fdn.node import Node
     from fdn.services.streams.consumers.moments import Moment
 
@@ -54,6 +57,7 @@ class App(AppContents):
         subscriptions: The declared subscriptions.
         streams: The declared durable streams, by name.
         timers: The declared timers.
+        models: The declared models and votes.
         lifespans: The declared lifespans.
         interceptors: The app's interceptors.
         observers: The app's observers.
@@ -254,6 +258,98 @@ class App(AppContents):
             return handler
 
         return declare
+
+    def model(
+        self,
+        name: str,
+        *,
+        weights: "str | os.PathLike[str] | None" = None,
+        files: str | Sequence[str] = (),
+        batch_tokens: int = 4096,
+        batch_max: int | None = None,
+        padding: float | str = 0.1,
+        replicas: int | tuple[int, int | None] = (0, None),
+        idle: Duration | None = "10m",
+        version: str = "",
+        share: "float | str | Callable[[Node], float | str] | None" = None,
+        fallback: str = "",
+    ) -> Callable[[T], T]:
+        """Declare a model: a class with `load(weights)` and `run(inputs)`. Callers pass one input to `name`.
+
+        `run` takes a list of inputs, and returns one result for each. A `run` that is a generator yields one item for
+        each input at every step, and callers use `stream`. The optional `size(input)` returns an input's tokens, and
+        the optional `unload()` releases resources.
+
+        Args:
+            name: The dotted name that callers use.
+            weights: A file, a folder, or a repository of the model hub, such as `hf:Xenova/all-MiniLM-L6-v2@main`.
+                `load` gets the local path.
+            files: Patterns of the files to take from `weights`, such as `onnx/model.onnx`. Empty takes all files.
+            batch_tokens: The limit for a batch's count times its longest input. A longer input runs alone.
+            batch_max: The limit for a batch's count. None sets no limit.
+            padding: The share of a batch that may be padding. 1 lets inputs of any length share a batch.
+            replicas: The number of nodes that hold the model, or a pair of the fewest and the most.
+            idle: The time without a call after which a replica unloads. None keeps it loaded.
+            version: The model's version. Several versions can run at once.
+            share: This version's share of the calls, such as `0.1` or `"10%"`, or a function of the node that returns
+                it. Versions without a share divide the rest.
+            fallback: A model or service that answers when this model fails.
+
+        Raises:
+            ConfigError: The class or an option is invalid.
+        """
+        if not isinstance(name, str):
+            raise _bare("model", "embed", name)
+        valid_name(name)
+
+        def declare(target: T) -> T:
+            model = resolve("fdn.services.models.declaration:declare_model")(
+                name,
+                target,
+                weights=weights,
+                files=files,
+                batch_tokens=batch_tokens,
+                batch_max=batch_max,
+                padding=padding,
+                replicas=replicas,
+                idle=idle,
+                version=version,
+                share=share,
+                fallback=fallback,
+            )
+            self._add_model(model)
+            return target
+
+        return declare
+
+    def vote(
+        self, name: str, models: Sequence[str], *, quorum: int | None = None, by: Callable[[Any], Any] | None = None
+    ) -> None:
+        """Declare a service that puts each question to several models or services at once.
+
+        A call returns a map with `answer`, `votes`, `answers` and `errors` as soon as `quorum` answers are equal. It
+        raises `Conflict` if no answer reaches the quorum.
+
+        Args:
+            name: The dotted name that callers use.
+            models: The names of the voters.
+            quorum: The number of equal answers that decides. None means a majority.
+            by: Returns the part of an answer that is compared, such as its label. None compares whole answers.
+
+        Raises:
+            ConfigError: An argument is invalid.
+        """
+        self._add_model(resolve("fdn.services.models.declaration:declare_vote")(valid_name(name), models, quorum, by))
+
+    def _add_model(self, model: Any) -> None:
+        self._check_unused(f"the model {model.name!r}")
+        twin = next((it for it in self.models if (it.name, it.version) == (model.name, model.version)), None)
+        if twin is not None and twin != model and not _is_rerun(twin.target, model.target):
+            raise ConfigError(
+                f"the app {self.name!r} declares the model {model.name!r} twice",
+                hint="give each declaration its own name, or its own version=",
+            )
+        self.models[:] = [*(it for it in self.models if it is not twin), model]
 
     def lifespan(self, function: L) -> L:
         """Declare set-up and tear-down code: an async generator function with one `yield`.

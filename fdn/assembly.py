@@ -501,6 +501,8 @@ class Assembly:
                 dispatcher=self._dispatcher,
                 events=self._events,
                 directory=self._directory,
+                own_services=self._own_services,
+                blobs=self._blobs,
                 view=lambda: self._view,
                 is_ready=self._is_ready,
                 publish_fact=self._facts.publish,

@@ -172,6 +172,7 @@ class Context(msgspec.Struct, frozen=True):
         node_id: The unique id of the node that runs the handler.
         stream: The stream of a durable subscription's event, or empty.
         sequence: The event's number in `stream`, or 0. Use it to recognise a redelivery.
+        key: The `key` of a call or cast, or None.
     """
 
     node: str
@@ -188,6 +189,7 @@ class Context(msgspec.Struct, frozen=True):
     node_id: str = ""
     stream: str = ""
     sequence: int = 0
+    key: str | bytes | None = None
 
     @property
     def node_name(self) -> str:

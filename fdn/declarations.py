@@ -78,6 +78,7 @@ class AppContents:
         self.subscriptions: list[DeclaredSubscription] = []
         self.streams: dict[str, StreamSettings] = {}
         self.timers: list[DeclaredTimer] = []
+        self.models: list[Any] = []  # the part `models` knows their classes
         self.lifespans: list[Callable[[Any], AbstractAsyncContextManager[Any]]] = []
         self.interceptors = list(interceptors)
         self.observers = list(observers)

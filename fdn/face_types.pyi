@@ -65,6 +65,8 @@ from fdn.services.config.api import ClusterConfig
 from fdn.services.config.clients import _C
 from fdn.services.config.model import ValueChange
 from fdn.services.config.requests import ConfigRelease
+from fdn.services.models.api import Models
+from fdn.services.models.requests import ModelInfo
 from fdn.services.streams.api import StreamAdmin, _Changes
 from fdn.services.streams.consumers.event import DurableEvent
 from fdn.services.streams.consumers.moments import Moment
@@ -127,6 +129,9 @@ class NodeOptions(SettingOverrides, total=False):
 
 class NodeHandles:
     @property
+    def models(self) -> Models:
+        """The state of the cluster's models. To use a model, call its name like any service."""
+    @property
     def problems(self) -> ProblemReader:
         """The list of problems that the overview, `fdn doctor` and the alerts show."""
     def replay(
@@ -149,6 +154,9 @@ class NodeHandles:
 class ClientHandles:
     def config(self, section: type[_C]) -> ClusterConfig[_C]:
         """Return a section of the live configuration: `client.config(Shop).now.timeout_s`."""
+    @property
+    def models(self) -> Models:
+        """The state of the cluster's models. To use a model, call its name like any service."""
     @property
     def problems(self) -> ProblemReader:
         """The list of problems that the overview, `fdn doctor` and the alerts show."""
@@ -273,6 +281,9 @@ class BlockingNodeVerbs:
     @property
     def metrics(self) -> BlockingMetrics:
         """This program's own counters, gauges and histograms, and queries over the cluster's metrics."""
+    @property
+    def models(self) -> BlockingModels:
+        """The state of the cluster's models. To use a model, call its name like any service."""
     @property
     def name(self) -> str:
         """The human-readable node name."""
@@ -437,6 +448,9 @@ class BlockingClientVerbs:
         """Return a latch that opens after `count` countdowns. All users must pass one `count`."""
     def members(self) -> tuple[Member, ...]:
         """Ask the connected node for all members that it remembers. Return `fdn.Member` objects, sorted by name."""
+    @property
+    def models(self) -> BlockingModels:
+        """The state of the cluster's models. To use a model, call its name like any service."""
     def neighbours(self) -> tuple[Member, ...]:
         """Ask the connected node for the members to which it has direct links."""
     def once(
@@ -777,6 +791,10 @@ class BlockingMetrics:
         timeout: Duration = ...,
     ) -> MetricsResult:
         """Read metrics from every member, and merge them exactly. The result names the members that are missing."""
+
+class BlockingModels:
+    def ls(self, name: str = ...) -> list[ModelInfo]:
+        """Return each version of each model, or of the model `name`. A silent node is left out."""
 
 class BlockingProblemReader:
     def ls(self, *, timeout: Duration | None = ...) -> ProblemList:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
 
 import msgspec
 
+from fdn.blobs.blobs import Blobs
 from fdn.calls.caller import Caller
 from fdn.calls.stream_calls import StreamCaller
 from fdn.coordination.lazy_consensus import LazyConsensus
@@ -15,6 +16,7 @@ from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.meters import Recorder
 from fdn.metrics.histogram import HistogramMetric
 from fdn.registry.directory import RegistryDirectory
+from fdn.registry.own_services import OwnServices
 from fdn.runtime.control_plane import ControlPlane
 from fdn.runtime.data_plane import DataPlane
 from fdn.runtime.facts import Fact
@@ -65,6 +67,10 @@ class KernelNode(Protocol):
 
     def election(self, name: str) -> "Election": ...
 
+    async def call(self, target: str, payload: Any = None, **options: Any) -> Any: ...
+
+    def stream(self, target: str, payload: Any = None, **options: Any) -> Any: ...
+
     async def stats(self) -> "NodeStats": ...
 
     async def drain(self) -> "DrainReport": ...
@@ -111,6 +117,8 @@ class Kernel(msgspec.Struct, frozen=True, kw_only=True):
     dispatcher: Dispatcher
     events: Events
     directory: RegistryDirectory
+    own_services: OwnServices
+    blobs: Blobs
     view: Callable[[], View]
     is_ready: Callable[[], bool]  # whether the node takes new work
     publish_fact: Callable[[Fact], object]

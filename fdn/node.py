@@ -405,6 +405,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             if self._lifespans:
                 await self._lifespans.enter()
             await self._add_declared()
+            if models := [model for app in self._apps for model in app.models]:
+                (await self._parts.load("models")).add(models)
             if consumers := self._parts.get("consumers"):
                 await consumers.check_declared()
             self._closers += [app._in_use(self.name, self._loop) for app in self._apps]

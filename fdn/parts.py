@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 if TYPE_CHECKING:
     from fdn.port import Request
 
-__all__ = ("ADMIN", "FREE", "PARTS", "PartOf", "Permission", "Requests", "resolve", "typed_request")
+__all__ = ("ADMIN", "FREE", "MEMBERS_ONLY", "PARTS", "PartOf", "Permission", "Requests", "resolve", "typed_request")
 
 
 class Permission(NamedTuple):
@@ -127,6 +127,8 @@ def _each(prefix: str, names: str, permission: Permission) -> dict[str, Permissi
 
 FREE: Final = Permission("")
 ADMIN: Final = Permission("admin")
+# Prefixes of system services that no node forwards for a client, because they lie behind a permission check.
+MEMBERS_ONLY: Final = ("fdn.replica.",)
 
 # Parts close in reverse order. List a part after the parts that it uses.
 PARTS: Final = [
@@ -260,6 +262,21 @@ PARTS: Final = [
         exports=("fdn.services.dependencies.graph",),
     ),
     PartOf("timers", "fdn.services.timers.part:TimersPart", drains_before="calls"),
+    PartOf(
+        "models",
+        "fdn.services.models.part:ModelsPart",
+        settings=("fdn.services.models.settings:ModelSettings",),
+        commands={
+            "model": (
+                "fdn.services.models.commands",
+                "Show the cluster's models: replicas, batch sizes and waiting work.",
+            )
+        },
+        page="fdn.services.models.page",
+        readings="fdn.services.models.readings:model_readings",
+        requests=Requests("fdn.model.", "fdn.services.models.requests"),
+        handle={"models": "fdn.services.models.api:Models"},
+    ),
     PartOf(
         "metrics",
         "fdn.services.metrics.part:MetricsPart",

@@ -20,12 +20,13 @@ from fdn.calls.relay import relay
 from fdn.calls.retry import Retries, Retry
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.context import forwarded_scope, scope_var
-from fdn.errors import BadRequest, Error, Overloaded, Unreachable, to_wire
+from fdn.errors import BadRequest, Denied, Error, Overloaded, Unreachable, to_wire
 from fdn.handlers.jobs import STREAMED
 from fdn.handlers.request_items import RequestItems, announces_items, receive_items, take_item
 from fdn.handlers.stream_flow import REPLY_STREAM, StreamReceiver, StreamSender, Window, read_window
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
+from fdn.parts import MEMBERS_ONLY
 from fdn.runtime.data_plane import Origin, Ticket
 from fdn.runtime.send_options import NO_OPTIONS, SendOptions, options_from_wire
 from fdn.runtime.sessions import Session
@@ -231,6 +232,11 @@ class Gateway:
         timeout_s = envelope.deadline_ms / 1000 or self._default_timeout_s
         scope_var.set(forwarded_scope(envelope.meta, self._loop.time() + timeout_s))
         options = options_from_wire(envelope.meta) or self._no_options
+        if envelope.to.startswith(MEMBERS_ONLY):
+            if sender is not None:
+                denied = Denied(f"only members may call {envelope.to}", hint="call the public name of the service")
+                self._fail(forwarded.origin, envelope.id, denied)
+            return
         if sender is None:
             with contextlib.suppress(Error):  # nobody waits to hear of it
                 if options is None:

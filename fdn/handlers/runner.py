@@ -19,6 +19,7 @@ from fdn.messages.interceptors import Dispatch, Incoming, Interceptor, compose_d
 from fdn.messages.observers import Activity, Observer, end, report_fault
 from fdn.messages.payloads import MISFITS, decode, does_not_fit, encode
 from fdn.messages.receipt import attempt_of
+from fdn.runtime.send_options import key_of
 from fdn.transports.parcel import Parcel
 from fdn.transports.wire.envelope import Envelope
 
@@ -130,6 +131,7 @@ class Runner:
             headers=scope.headers or {},
             redelivered=attempt > 1,
             attempt=attempt,
+            key=key_of(envelope.meta),
         )
 
     async def _run_job(

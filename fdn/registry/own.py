@@ -58,6 +58,11 @@ class OwnInstances:
         self._described[description.service] = description
         self.conditions.pop(description.service, None)
 
+    def redescribe(self, description: Description) -> bool:
+        """Replace a running service's description, and return whether it has changed."""
+        former, self._described[description.service] = self._described.get(description.service), description
+        return former != description
+
     def register(self, offer: Offer, description: Description) -> None:
         """Tell of a service that is not ours, or of the same one anew."""
         self._external[offer.name] = offer

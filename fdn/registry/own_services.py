@@ -88,6 +88,11 @@ class OwnServices:
         standing = self.checking.watch_over(description.service, checks, description.endpoint)
         self._set_standing(description.service, standing)
 
+    def redescribe(self, description: Description) -> None:
+        """Change a running service's labels, and tell the cluster soon."""
+        if self._own.redescribe(description):
+            self._announce_soon()
+
     def end(self, service: str) -> None:
         """A service of ours has ended."""
         self.checking.forget(service)

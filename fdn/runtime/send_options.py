@@ -19,6 +19,7 @@ __all__ = (
     "Key",
     "SendOptions",
     "clusters_of",
+    "key_of",
     "node_of_key",
     "options_from_wire",
     "rank_by",
@@ -127,6 +128,12 @@ def options_from_wire(meta: dict[int, Any] | None) -> SendOptions | None:
         )
     except BadRequest:
         return None
+
+
+def key_of(meta: Mapping[int, Any] | None) -> Key | None:
+    """Return a message's partition key, or None if `meta` holds no valid key."""
+    key = meta.get(MetaKey.PARTITION_KEY) if meta else None
+    return key if key is not None and _is_key(key) else None
 
 
 def reply_ms_of(meta: Mapping[int, Any] | None) -> int:

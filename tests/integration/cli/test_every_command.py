@@ -93,6 +93,7 @@ PLANS = {
     "alerts history": Plan(),
     "problems": Plan(),
     "problems --watch": Plan(interrupted=130),
+    "model ls": Plan(missing=("nobody",)),
     "metrics ls": Plan(missing=("nobody",)),
     "metrics query": Plan(("fdn_swim_members",), missing=("nobody",)),
     "metrics export": Plan(missing=("nobody",)),

@@ -1,0 +1,329 @@
+"""Models as a part of a node. The first model that an app declares loads it, and so does `fdn model ls`."""
+
+import asyncio
+import collections
+import contextlib
+import dataclasses
+import logging
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from fdn.context import Context
+from fdn.errors import ConfigError, Denied, NotFound, Unreachable
+from fdn.handlers.services import Service
+from fdn.parts import PartOf
+from fdn.problems import Problem
+from fdn.registry.description import Description
+from fdn.registry.versions import version_of
+from fdn.runtime.part import Part
+from fdn.runtime.responding import answers
+from fdn.services.models import placement
+from fdn.services.models.declaration import DeclaredModel, DeclaredVote, share_of
+from fdn.services.models.placement import MODEL_LABEL, Placed
+from fdn.services.models.replica import Replica
+from fdn.services.models.requests import (
+    Inference,
+    InferenceReply,
+    ListModels,
+    ModelInfo,
+    ModelList,
+    ReplicaInfo,
+    ReportReplicas,
+    WeightFiles,
+    WeightsWanted,
+)
+from fdn.services.models.router import Router, time_left_s
+from fdn.services.models.votes import hold_vote
+from fdn.services.models.weights import Weights
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("ModelStats", "ModelsPart")
+
+_log = logging.getLogger(__name__)
+_TICK_S: Final = 0.5
+_LEAVING_S: Final = 1.0  # in which the routers learn that a replica leaves
+_FALLBACK_SHOWN_S: Final = 60.0
+
+
+@dataclasses.dataclass(frozen=True)
+class ModelStats:
+    """The replicas of one node, each with the fields of `ReplicaInfo`."""
+
+    replicas: tuple[dict[str, Any], ...]
+
+
+@dataclasses.dataclass
+class _Hosted:
+    """One version of a model on this node, with the state of its scaling."""
+
+    router: Router
+    replica: Replica
+    weights: Weights | None
+    share: float | None = None
+    share_error: str = ""
+    was_held: bool = False  # whether any node has loaded this version since this node started
+    held: int = 0
+    busy_s: float = 0.0
+    left_at: float = 0.0
+
+
+class ModelsPart(Part):
+    """Serves the declared models and votes, and decides twice a second whether this node loads or unloads a model."""
+
+    def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
+        super().__init__(kernel, declared)
+        self._settings = kernel.settings.section("models")
+        self._routers: dict[str, Router] = {}
+        self._hosted: dict[tuple[str, str], _Hosted] = {}
+        self._timer: asyncio.TimerHandle | None = None
+
+    def add(self, declarations: Sequence[DeclaredModel | DeclaredVote]) -> None:
+        """Serve the models and votes of the node's apps, before the node is ready.
+
+        Raises:
+            ConfigError: A name is taken, or two versions of a model do not fit together.
+        """
+        models = [it for it in declarations if isinstance(it, DeclaredModel)]
+        if models and not self._hosted:
+            self._serve("fdn.replica", _ReplicaService(self._find), system=True)
+        for name in dict.fromkeys(it.name for it in models):
+            versions = [it for it in models if it.name == name]
+            if len({it.version for it in versions}) < len(versions) or len({it.streams for it in versions}) > 1:
+                hint = "give each declaration its own version=, and let all or none of them generate items"
+                raise ConfigError(f"the declarations of the model {name!r} do not fit together", hint=hint)
+            router = Router(name, self.kernel)
+            newest = max((it.version for it in versions), key=version_of)
+            self._serve(name, router.stream if versions[0].streams else router.call, version=newest)
+            self._routers[name] = router
+            for model in versions:
+                self._host(model, router)
+            self._publish(name)
+        for vote in declarations:
+            if isinstance(vote, DeclaredVote):
+                self._serve(vote.name, self._voter(vote))
+
+    def on_ready(self) -> None:
+        if self._hosted:
+            self._timer = self.kernel.loop.call_later(_TICK_S, self._tick)
+
+    def skip(self, seconds: float) -> None:
+        for hosted in self._hosted.values():
+            hosted.replica.used_at -= seconds
+            hosted.replica.retry_at -= seconds
+
+    async def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        hosted, self._hosted = self._hosted.values(), {}
+        await asyncio.gather(*(it.close() for each in hosted for it in (each.replica, each.weights) if it))
+
+    def stats(self) -> ModelStats:
+        return ModelStats(tuple(msgspec.structs.asdict(self._info(it)) for it in self._hosted.values()))
+
+    def problems(self) -> Iterator[Problem]:
+        node, now = self.kernel.identity.name, self.kernel.loop.time()
+
+        def problem(kind: str, model: str, version: str, sentence: str, reason: str, **more: Any) -> Problem:
+            subject, look = f"{model}/{version}".removesuffix("/") + f"@{node}", f"fdn model ls {model}"
+            about = {"subject": subject, "look": look, "node": node, "service": model, **more}
+            return Problem(kind=kind, sentence=sentence, reason=reason, **about)
+
+        for (name, version), hosted in self._hosted.items():
+            replica = hosted.replica
+            if replica.error:
+                is_held = any(it.state in ("loaded", "leaving") for it in hosted.router.versions().get(version, ()))
+                sentence, level = f"The {replica.label} failed to load", "warning" if is_held else "critical"
+                yield problem("model_load_failed", name, version, sentence, replica.error, level=level)
+            elif replica.state == "loading" and (age_s := now - replica.loading_since) > self._settings.load_slow_s:
+                sentence = f"The {replica.label} has been loading for {age_s:.0f} s"
+                reason = "its weights are still arriving, or its `load` has not returned"
+                yield problem("model_load_slow", name, version, sentence, reason, numbers={"loading_s": age_s})
+        for name, router in self._routers.items():
+            if now - router.last_fallback[0] < _FALLBACK_SHOWN_S:
+                sentence = f"Calls of the model {name} on {node} went to {router.fallback} in the last minute"
+                numbers = {"total_calls": router.fallbacks}
+                yield problem("model_fallback", name, "", sentence, router.last_fallback[1], numbers=numbers)
+
+    # -- requests
+
+    @answers(ReportReplicas)
+    async def _report(self, request: ReportReplicas) -> list[ReplicaInfo]:
+        return [self._info(hosted) for hosted in self._hosted.values()]
+
+    @answers(ListModels)
+    async def _list(self, request: ListModels) -> ModelList:
+        index = self.kernel.directory.index
+        every = [it for it in index.every() if it.labels.get(MODEL_LABEL) == it.service and it.beyond is None]
+        wanted = [it for it in every if request.name in ("", it.service)]
+        if request.name and not wanted:
+            names = ", ".join(sorted({it.service for it in every})[:20])
+            hint = f"the models are {names}" if names else "declare a model with @app.model"
+            raise NotFound(f"no node declares the model {request.name!r}", hint=hint)
+        if not wanted:
+            return ModelList([])
+        members = {it.node_name for it in wanted}
+        got = await self.ask_all(asked := ReportReplicas(), members=members, timeout_s=request.timeout_s)
+        found = collections.defaultdict[tuple[str, str], list[ReplicaInfo]](list)
+        for replica in (it for answer in got.answers.values() for it in asked.read_answer(answer)):
+            if request.name in ("", replica.model):
+                found[replica.model, replica.version].append(replica)
+        shares = {
+            name: placement.traffic_shares(placement.placements(name, index.instances(name))) for name, _ in found
+        }
+        models = [_summed(found[name, it], shares[name].get(it, 0.0)) for name, it in sorted(found)]
+        return ModelList(models, {name: msgspec.structs.asdict(why) for name, why in got.missing.items()})
+
+    def _info(self, hosted: _Hosted) -> ReplicaInfo:
+        replica, is_first = hosted.replica, hosted.replica is next(iter(hosted.router.replicas.values()))
+        return ReplicaInfo(
+            model=replica.model.name,
+            version=replica.model.version,
+            node=self.kernel.identity.name,
+            state=replica.state,
+            waiting=len(replica.waiting),
+            waiting_tokens=sum(job.size for job in replica.waiting),
+            running=len(replica.running),
+            tokens_per_s=round(1 / replica.unit_s, 1) if replica.unit_s else 0.0,
+            fallbacks=hosted.router.fallbacks if is_first else 0,
+            weights=hosted.weights.origin if hosted.weights else "",
+            error=replica.error,
+            **replica.counts,
+        )
+
+    # -- services
+
+    def _serve(self, name: str, target: Any, **options: Any) -> None:
+        calls = self.kernel.settings.calls  # the replicas' queues are the bound, so that the mailbox hides no work
+        limits = {"concurrency": calls.in_flight_max, "mailbox_max": calls.mailbox_max}
+        self.kernel.dispatcher.add(Service(name, target, **limits, **options))
+
+    def _host(self, model: DeclaredModel, router: Router) -> None:
+        kernel = self.kernel
+        weights = model.weights and Weights(
+            model, model.weights, kernel, lambda: router.versions().get(model.version, ())
+        )
+        fetch = weights.fetch if weights else None
+        replica = Replica(model, self._settings, kernel.identity.name, fetch, lambda: self._publish(model.name))
+        router.replicas[model.version] = replica
+        self._hosted[model.name, model.version] = hosted = _Hosted(router, replica, weights)
+        hosted.share = 0.0 if callable(model.share) else model.share
+
+    def _voter(self, vote: DeclaredVote) -> Callable[..., Any]:
+        async def voter(value: Any, context: Context) -> dict[str, Any]:
+            timeout_s = time_left_s(context)
+            return await hold_vote(
+                vote, lambda it: self.kernel.node.call(it, value, timeout=timeout_s, key=context.key)
+            )
+
+        return voter
+
+    def _find(self, model: str, version: str, caller: str) -> _Hosted:
+        if (hosted := self._hosted.get((model, version))) is None:
+            raise Unreachable(f"node {self.kernel.identity.name} has no version {version!r} of the model {model!r}")
+        allows, routers = self.kernel.allows, self.kernel.directory.index.instances(model)
+        if allows is not None and all(it.node != caller for it in routers) and not allows(caller, "call", model):
+            raise Denied(f"node {caller} may not call the model {model}", hint="`fdn acl ls` lists the rules")
+        return hosted
+
+    # -- scaling
+
+    def _tick(self) -> None:
+        self._timer = self.kernel.loop.call_later(_TICK_S, self._tick)
+        for hosted in self._hosted.values():
+            self._read_share(hosted)
+            self._scale(hosted, self.kernel.loop.time())
+        for name in self._routers:
+            self._publish(name)
+
+    def _scale(self, hosted: _Hosted, now: float) -> None:
+        replica, model, me = hosted.replica, hosted.replica.model, self.kernel.identity.node
+        placed = hosted.router.versions().get(model.version, ())
+        held = sum(it.state in ("loaded", "leaving") for it in placed)
+        step_s = _TICK_S if replica.present > 1 and replica.state == "loaded" else -_TICK_S
+        busy_s = min(max(hosted.busy_s + step_s, 0.0), self._settings.scale_after_s + _TICK_S)
+        hosted.busy_s, hosted.held = busy_s if held == hosted.held else 0.0, held
+        hosted.was_held |= held > 0
+        if replica.state in ("loaded", "leaving"):
+            is_idle = not replica.present and now - replica.used_at >= model.idle_s
+            if not placement.should_leave(me, placed, model.replicas_min, model.replicas_max, is_idle):
+                replica.enter("loaded")
+            elif replica.state == "loaded":
+                hosted.left_at = now
+                replica.enter("leaving")
+            elif not replica.present and now - hosted.left_at >= _LEAVING_S:
+                replica.unload()
+        elif not self.kernel.is_ready():
+            return
+        elif replica.state == "failed":
+            if now >= replica.retry_at:
+                replica.load()
+        elif placement.should_load(me, placed, max(model.replicas_min, not hosted.was_held), model.replicas_max):
+            replica.load()
+
+    def _read_share(self, hosted: _Hosted) -> None:
+        if callable(share := hosted.replica.model.share):
+            try:
+                hosted.share, hosted.share_error = share_of("share", share(self.kernel.node)), ""
+            except Exception as error:
+                if hosted.share_error != repr(error):
+                    _log.exception("%s keeps its share of %s", hosted.replica.label, hosted.share)
+                hosted.share_error = repr(error)
+
+    def _publish(self, name: str) -> None:
+        labels = {MODEL_LABEL: name}
+        for (model, version), hosted in self._hosted.items():
+            if model == name:
+                is_busy = hosted.busy_s >= self._settings.scale_after_s
+                wants = (
+                    hosted.held + 1 if is_busy and hosted.held < len(hosted.router.versions().get(version, ())) else 0
+                )
+                placed = Placed("", version, hosted.replica.state, wants, hosted.share)
+                labels.update([placement.replica_label(placed)])
+        if len(labels) > 1:
+            self.kernel.own_services.redescribe(Description(name, labels))
+
+
+class _ReplicaService:
+    """`fdn.replica`: what routers on other nodes ask of this node's replicas."""
+
+    def __init__(self, find: Callable[[str, str, str], _Hosted]) -> None:
+        self._find = find
+
+    async def run(self, asked: Inference, context: Context) -> InferenceReply:
+        replica = self._find(asked.model, asked.version, context.caller).replica
+        async with contextlib.aclosing(replica.infer(asked, context.caller)) as replies:
+            return await anext(replies)
+
+    async def generate(self, asked: Inference, context: Context) -> AsyncIterator[InferenceReply]:
+        replica = self._find(asked.model, asked.version, context.caller).replica
+        async with contextlib.aclosing(replica.infer(asked, context.caller)) as replies:
+            async for reply in replies:
+                yield reply
+
+    async def weights(self, wanted: WeightsWanted, context: Context) -> WeightFiles:
+        weights = self._find(wanted.model, wanted.version, context.caller).weights
+        return await weights.offer(wanted) if weights else WeightFiles()
+
+
+def _summed(nodes: list[ReplicaInfo], share: float) -> ModelInfo:
+    def total(field: str) -> int:
+        return sum(getattr(node, field) for node in nodes)
+
+    return ModelInfo(
+        name=nodes[0].model,
+        version=nodes[0].version,
+        share=round(share, 4),
+        replicas=sum(node.state in ("loaded", "leaving") for node in nodes),
+        waiting=total("waiting"),
+        waiting_tokens=total("waiting_tokens"),
+        requests=total("requests"),
+        failed=total("failed"),
+        batch_mean=round(total("batched") / max(total("batches"), 1), 2),
+        batch_max=max(node.batch_max for node in nodes),
+        padding=round(1 - total("tokens") / total("padded_tokens"), 4) if total("padded_tokens") else 0.0,
+        nodes=sorted(nodes, key=lambda node: node.node),
+    )

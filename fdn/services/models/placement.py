@@ -1,0 +1,115 @@
+"""Which nodes hold a model, and which replica gets a request. Pure.
+
+Every node ranks the replicas by rendezvous hashing on the model's name. All nodes therefore pick the same next node
+to load, and light traffic gathers on the first replicas, so that the others become idle.
+"""
+
+import collections
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+from fdn._dataclass import dataclass
+from fdn.registry.instance import Instance
+from fdn.runtime.send_options import rank_by
+
+__all__ = (
+    "MODEL_LABEL",
+    "STATES",
+    "Placed",
+    "cost_of",
+    "placements",
+    "replica_label",
+    "should_leave",
+    "should_load",
+    "traffic_shares",
+    "versions_in_order",
+)
+
+MODEL_LABEL: Final = "model"
+STATES: Final = ("loaded", "loading", "leaving", "unloaded", "failed")  # in the order in which they get requests
+_LABEL: Final = "replica"
+_SLOW_FACTOR: Final = 2.0  # smaller differences in speed come from the mix of inputs
+
+
+@dataclass(frozen=True, slots=True)
+class Placed:
+    """One version of a model on one node, as the registry shows it.
+
+    Attributes:
+        wants: The number of replicas that this busy replica asks for, or 0.
+        share: The version's declared share of the traffic, or None.
+    """
+
+    node: str
+    version: str
+    state: str
+    wants: int = 0
+    share: float | None = None
+
+
+def replica_label(placed: Placed) -> tuple[str, str]:
+    """Return the name and value of the label that `placements` reads."""
+    wants = f" wants={placed.wants}" if placed.wants else ""
+    share = "" if placed.share is None else f" share={placed.share:g}"
+    return f"{_LABEL}/{placed.version}".removesuffix("/"), placed.state + wants + share
+
+
+def placements(model: str, instances: Iterable[Instance]) -> dict[str, list[Placed]]:
+    """Return the possible replicas of each version, in rank order. Unwell nodes count only if no node is well."""
+    local = [it for it in instances if it.beyond is None and MODEL_LABEL in it.labels]
+    rank, found = rank_by(model), collections.defaultdict[str, list[Placed]](list)
+    for instance in sorted([it for it in local if it.is_well] or local, key=lambda it: rank(it.node)):
+        for label, text in instance.labels.items():
+            kind, _, version = label.partition("/")
+            state, *words = text.split(" ")
+            if kind == _LABEL and state in STATES:
+                numbers = {name: _number(value) for name, _, value in (word.partition("=") for word in words)}
+                wants = int(numbers.get("wants", 0))
+                found[version].append(Placed(instance.node, version, state, wants, numbers.get("share")))
+    return dict(sorted(found.items()))
+
+
+def traffic_shares(versions: Mapping[str, Sequence[Placed]]) -> dict[str, float]:
+    """Return each version's share of the calls. Versions without a declared share divide the rest by their nodes."""
+    declared = {name: placed[0].share for name, placed in versions.items()}
+    rest = max(0.0, 1 - sum(share or 0 for share in declared.values()))
+    nodes = sum(len(versions[name]) for name, share in declared.items() if share is None)
+    shares = {name: rest * len(versions[name]) / nodes if it is None else it for name, it in declared.items()}
+    total = sum(shares.values())
+    return {name: share / total if total else 1 / len(shares) for name, share in shares.items()}
+
+
+def versions_in_order(shares: Mapping[str, float], point: float) -> list[str]:
+    """Return the version for a point from 0 to 1, then the other versions that have a share."""
+    names = [name for name, share in shares.items() if share]
+    for index, name in enumerate(names):
+        if (point := point - shares[name]) < 0:
+            return names[index:] + names[:index]
+    return names
+
+
+def cost_of(work: float, unit_s: float, best_unit_s: float) -> float:
+    """Return an amount of work in the units of the fastest replica. An unknown speed is 0."""
+    return work * unit_s / best_unit_s if 0 < best_unit_s * _SLOW_FACTOR < unit_s else work
+
+
+def should_load(node: str, placed: Sequence[Placed], fewest: int, most: float) -> bool:
+    """Return whether an unloaded node is next to load: replicas are missing, or most replicas ask for one more."""
+    held = [it for it in placed if it.state in ("loaded", "loading", "leaving")]
+    is_busy = 2 * sum(it.wants > len(held) for it in held) > len(held)
+    missing = min(max(fewest, len(held) + is_busy), most) - len(held)
+    return node in [it.node for it in placed if it.state == "unloaded"][: max(0, int(missing))]
+
+
+def should_leave(node: str, placed: Sequence[Placed], fewest: int, most: float, is_idle: bool) -> bool:
+    """Return whether a loaded replica is to give its memory back."""
+    held = [it.node for it in placed if it.state in ("loaded", "leaving")]
+    return held.index(node) >= (fewest if is_idle else most) if node in held else is_idle
+
+
+def _number(text: str) -> float:
+    try:
+        return number if 0 <= (number := float(text)) < math.inf else 0.0
+    except ValueError:
+        return 0.0

@@ -1,0 +1,380 @@
+"""One version of a model on this node: its life in memory, its queue, and the loop that runs its batches."""
+
+import asyncio
+import collections
+import concurrent.futures
+import contextlib
+import contextvars
+import ctypes
+import gc
+import inspect
+import logging
+import traceback
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from fdn.errors import BadRequest, Error, Overloaded, Unreachable
+from fdn.failures import message_of
+from fdn.messages.payloads import decode, encode, wire
+from fdn.services.models.batching import estimated_size, next_batch
+from fdn.services.models.declaration import DeclaredModel
+from fdn.services.models.placement import cost_of
+from fdn.services.models.requests import Inference, InferenceReply
+from fdn.services.models.settings import ModelSettings
+from fdn.services.models.votes import fingerprint
+
+__all__ = ("Replica",)
+
+_log = logging.getLogger(__name__)
+_SPEED_KEPT: Final = 0.7  # weight of the earlier batches in the measured speed
+_SPEED_STALE_S: Final = 10.0  # after this idle time, a slow replica takes a request and is measured again
+_RETRY_FIRST_S, _RETRY_MAX_S = 2.0, 60.0
+_CAUSES_MAX: Final = 8
+_END: Final = object()
+
+
+class _Job:
+    """One input, and the results that its caller has yet to read."""
+
+    __slots__ = ("changed", "error", "is_over", "items", "size", "value")
+
+    def __init__(self, value: Any) -> None:
+        self.value = value
+        self.size = 0  # measured when the model is loaded
+        self.items: list[Any] = []
+        self.error: BaseException | None = None
+        self.is_over = False
+        self.changed = asyncio.Event()
+
+    def end(self, error: BaseException | None = None) -> None:
+        if not self.is_over:
+            self.is_over, self.error = True, error
+            self.changed.set()
+
+
+class Replica:
+    """Belongs to the user's loop. The class's plain methods run on one thread of their own, except `size`.
+
+    Attributes:
+        state: One of `placement.STATES`.
+        counts: The counters of `ReplicaInfo`, by field.
+        waiting: The requests that wait for a batch, the oldest first.
+        running: The requests of the running batch.
+        used_at: The loop time at which the replica was last loaded or used.
+        error: Why the last load failed, or empty.
+        retry_at: The loop time of the next load after a failure.
+    """
+
+    def __init__(
+        self,
+        model: DeclaredModel,
+        settings: ModelSettings,
+        node_name: str,
+        fetch: Callable[[], Awaitable[Path]] | None,
+        on_change: Callable[[], None],
+    ) -> None:
+        self.model = model
+        self.state = "unloaded"
+        self.counts = collections.Counter[str]()
+        self.waiting: dict[_Job, None] = {}
+        self.running: Sequence[_Job] = ()
+        self.used_at = self.retry_at = self.loading_since = 0.0
+        self.error = ""
+        self.label = f"model {model.name}" + (model.version and f" version {model.version}") + f" on {node_name}"
+        self._settings, self._fetch, self._on_change = settings, fetch, on_change
+        self._decoder, self._streams = model.input_decoder(), model.streams
+        self._loop = asyncio.get_running_loop()
+        self._instance: Any = None
+        self._thread: concurrent.futures.ThreadPoolExecutor | None = None
+        self._is_computing = False
+        self._task: asyncio.Task[None] | None = None
+        self._wake = asyncio.Event()
+        self._is_wanted = False
+        self._senders: dict[_Job, str] = {}
+        self._work = collections.Counter[str]()  # by sender
+        self._seconds = self._tokens = 0.0
+        self._retry_s = _RETRY_FIRST_S
+
+    @property
+    def present(self) -> int:
+        """The number of requests that wait or run."""
+        return len(self._senders)
+
+    @property
+    def unit_s(self) -> float:
+        """The recent seconds per token, or 0 before the first batch."""
+        return self._seconds / self._tokens if self._tokens else 0.0
+
+    def size_of(self, value: Any) -> int | None:
+        """Return the size of a plain input, or None if that needs the model and the model is not loaded.
+
+        Raises:
+            BadRequest: The input does not fit the annotation of `run`.
+        """
+        return self._measure(self._typed(value))
+
+    def load(self) -> None:
+        """Begin to load the model, unless it is loaded or loading."""
+        self._is_wanted = True
+        if self._task is None:
+            self._task = self._loop.create_task(self._live(), name="fdn-model", context=contextvars.Context())
+            self.loading_since = self._loop.time()
+            if self.state != "failed":
+                self.enter("loading")
+
+    def unload(self) -> None:
+        """Give the model's memory back, once no request waits."""
+        self._is_wanted = False
+        self._wake.set()
+
+    def enter(self, state: str) -> None:
+        """Change the state that the cluster sees."""
+        if state != self.state:
+            self.state = state
+            self._on_change()
+
+    async def close(self) -> None:
+        """End the replica. A method that still runs on the thread is not awaited."""
+        self.unload()
+        if (task := self._task) is not None:
+            if self._instance is None or self.running or self.waiting:
+                task.cancel()
+            await asyncio.wait([task])
+
+    async def infer(self, asked: Inference, sender: str) -> AsyncGenerator[InferenceReply, None]:
+        """Yield the result of one input, or each generated item, or one reply that declines.
+
+        Raises:
+            Unreachable: The model failed to load.
+            Overloaded: The queue is full.
+        """
+        if self.state == "failed":
+            raise self._not_loaded()
+        if self.present >= self._settings.requests_max:
+            message = f"{self.label} holds {self.present} requests (models.requests_max)"
+            raise Overloaded(message, hint="call less often, or allow more replicas")
+        job = _Job(self._typed(asked.value))
+        job.size = self._measure(job.value) or 0
+        is_stale = not self.present and self._loop.time() - self.used_at > _SPEED_STALE_S
+        cost = cost_of(self._work.total() + job.size, 0.0 if is_stale else self.unit_s, asked.best_unit_s)
+        if 0 < asked.cost_max < cost and cost > job.size:
+            yield self._reply(job, sender, is_declined=True)
+            return
+        if is_stale:
+            self._seconds = self._tokens = 0.0
+        self.waiting[job], self._senders[job] = None, sender
+        self._work[sender] += job.size
+        self.load()
+        self._wake.set()
+        try:
+            sent = 0
+            while not job.is_over or sent < len(job.items):
+                if sent == len(job.items):
+                    job.changed.clear()
+                    await job.changed.wait()
+                else:
+                    sent += 1
+                    yield self._reply(job, sender, job.items[sent - 1])
+            if job.error is not None:
+                self.counts["failed"] += 1
+                raise job.error
+        finally:
+            self.counts["requests"] += 1
+            job.end()
+            self.waiting.pop(job, None)
+            del self._senders[job]
+            self._work[sender] -= job.size
+            if not self._work[sender]:
+                del self._work[sender]
+            self.used_at = self._loop.time()
+
+    def _reply(self, job: _Job, sender: str, value: Any = None, is_declined: bool = False) -> InferenceReply:
+        return InferenceReply(value, is_declined, job.size, self._work.total() - self._work[sender], self.unit_s)
+
+    def _typed(self, value: Any) -> Any:
+        try:
+            return decode(wire(encode(value)), self._decoder)
+        except BadRequest as error:
+            hint = "pass one input for each call, of the type in the list that `run` takes"
+            raise BadRequest(f"model {self.model.name}: {error.message}", hint=hint) from None
+
+    def _measure(self, value: Any) -> int | None:
+        if not callable(self.model.method("size")):
+            return estimated_size(value)
+        return None if self._instance is None else max(1, round(self._instance.size(value)))
+
+    # -- the life in memory
+
+    async def _live(self) -> None:
+        self._thread = thread = concurrent.futures.ThreadPoolExecutor(1, f"fdn-model-{self.model.name}")
+        try:
+            if await self._load():
+                while self._is_wanted or self.waiting:
+                    if self.waiting:
+                        await self._run_next()
+                    else:
+                        self._wake.clear()
+                        await self._wake.wait()
+                await self._unload()
+        finally:
+            thread.shutdown(wait=not self._is_computing, cancel_futures=True)
+            self._instance = self._task = None
+        if self.waiting:  # a request has arrived during the unloading
+            self.load()
+
+    async def _load(self) -> bool:
+        try:
+            weights = () if self._fetch is None else (await self._fetch(),)
+            instance = await self._invoke(self.model.target)
+            if self.model.method("load") is not None:
+                await self._invoke(instance.load, *weights)
+        except Exception as error:
+            reason = str(error) if isinstance(error, Error) else f"{type(error).__name__}: {message_of(error)}"
+            if (reason := reason[:1000]) != self.error:
+                _log.error("%s failed to load: %s", self.label, reason, exc_info=not isinstance(error, Error))
+            _clear_frames(error)
+            self.error, self.retry_at = reason, self._loop.time() + self._retry_s
+            self._retry_s = min(2 * self._retry_s, _RETRY_MAX_S)
+            while self.waiting:
+                self.waiting.popitem()[0].end(self._not_loaded())
+            self.enter("failed")
+            return False
+        self._instance, self.error, self._retry_s, self.used_at = instance, "", _RETRY_FIRST_S, self._loop.time()
+        self.counts["loads"] += 1
+        for job in [job for job in self.waiting if not job.size]:
+            try:
+                job.size = self._measure(job.value) or 1
+                self._work[self._senders[job]] += job.size
+            except Exception as error:
+                del self.waiting[job]
+                job.end(error)
+        _log.info("%s is loaded after %.1f s", self.label, self.used_at - self.loading_since)
+        self.enter("loaded")
+        return True
+
+    async def _unload(self) -> None:
+        instance, self._instance = self._instance, None
+        self.enter("unloaded")
+        if self.model.method("unload") is not None:
+            try:
+                await self._invoke(instance.unload)
+            except Exception:
+                _log.exception("%s failed to unload", self.label)
+        del instance
+        await self._invoke(_release_memory)
+        _log.info("%s is unloaded", self.label)
+
+    def _not_loaded(self) -> Unreachable:
+        return Unreachable(f"{self.label} failed to load: {self.error}", hint="`fdn model ls` shows each replica")
+
+    async def _invoke(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Run a coroutine function on the loop, and any other function on the model's thread."""
+        if inspect.iscoroutinefunction(function):
+            return await function(*arguments)
+        self._is_computing = True
+        return await self._loop.run_in_executor(self._thread, self._compute, function, arguments)
+
+    def _compute(self, function: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
+        try:
+            return function(*arguments)
+        except (StopIteration, SystemExit, KeyboardInterrupt) as error:  # these would hang a future, or end the loop
+            raise RuntimeError(f"the model raised {error!r}") from error
+        finally:
+            self._is_computing = False
+
+    # -- batches
+
+    async def _run_next(self) -> None:
+        jobs, model = list(self.waiting), self.model
+        chosen = next_batch([job.size for job in jobs], model.batch_tokens, model.batch_max, model.padding)
+        self.running = [jobs[index] for index in chosen]
+        for job in self.running:
+            del self.waiting[job]
+        await self._run_isolating(self.running)
+        self.running = ()
+        await asyncio.sleep(0)  # an `async def run` need not have yielded to the loop
+
+    async def _run_isolating(self, jobs: Sequence[_Job]) -> None:
+        """Run a batch. After an exception, run each half, until the exception belongs to one input."""
+        if not (jobs := [job for job in jobs if not job.is_over]):
+            return
+        padded, began = len(jobs) * jobs[-1].size, self._loop.time()
+        self.counts.update(batches=1, batched=len(jobs), tokens=sum(job.size for job in jobs), padded_tokens=padded)
+        self.counts["batch_max"] = max(self.counts["batch_max"], len(jobs))
+        try:
+            await (self._generate(jobs) if self._streams else self._run(jobs))
+        except Exception as error:
+            _clear_frames(error)
+            if len(jobs) == 1:
+                jobs[0].end(error)
+                return
+        else:
+            self._seconds = self._seconds * _SPEED_KEPT + self._loop.time() - began
+            self._tokens = self._tokens * _SPEED_KEPT + padded
+            return
+        await self._run_isolating(jobs[: len(jobs) // 2])
+        await self._run_isolating(jobs[len(jobs) // 2 :])
+
+    async def _run(self, jobs: Sequence[_Job]) -> None:
+        results = await self._invoke(self._instance.run, [job.value for job in jobs])
+        for job, result in self._paired(jobs, results):
+            if not isinstance(result, Exception):
+                job.items.append(result)
+            job.end(result if isinstance(result, Exception) else None)
+
+    async def _generate(self, jobs: Sequence[_Job]) -> None:
+        steps = self._instance.run([job.value for job in jobs])
+        is_async, position = inspect.isasyncgen(steps), 0
+        try:
+            while not all(job.is_over for job in jobs):
+                step = await (anext(steps, _END) if is_async else self._invoke(next, steps, _END))
+                for job, item in self._paired(jobs, [None] * len(jobs) if step is _END else step):
+                    if not job.is_over:
+                        self._take_item(job, item, position)
+                position += 1
+                if is_async:
+                    await asyncio.sleep(0)
+        finally:
+            if is_async:
+                await steps.aclose()
+            elif not self._is_computing:
+                await self._invoke(steps.close)
+
+    def _take_item(self, job: _Job, item: Any, position: int) -> None:
+        if isinstance(item, Exception):
+            job.end(item)
+        elif position < len(job.items):  # a second run after another input's failure repeats the items that were sent
+            if fingerprint(item) != fingerprint(job.items[position]):
+                message = f"{self.label}: another input broke the batch, and a second run generated other items"
+                job.end(Error(message, hint="yield an exception in the place of a bad input's item", transient=True))
+        elif item is None:
+            job.end()
+        elif position >= self._settings.items_max:
+            job.end(Error(f"{self.label} generated {position} items for one input", hint="raise models.items_max"))
+        else:
+            job.items.append(item)
+            job.changed.set()
+
+    def _paired(self, jobs: Sequence[_Job], results: Any) -> list[tuple[_Job, Any]]:
+        is_list = hasattr(results, "__len__") and not isinstance(results, str | bytes | dict)
+        if not is_list or len(results) != len(jobs):
+            given = f"{len(results)} results" if is_list else f"a {type(results).__name__}"
+            hint = "return or yield a list with one entry for each input"
+            raise Error(f"{self.label}: `run` gave {given} for a batch of {len(jobs)}", hint=hint)
+        return list(zip(jobs, results, strict=True))
+
+
+def _clear_frames(error: BaseException | None) -> None:
+    """Keep an error that somebody stores from holding the model and its batch in memory."""
+    for _ in range(_CAUSES_MAX):
+        if error is not None:
+            traceback.clear_frames(error.__traceback__)
+            error = error.__cause__ or error.__context__
+
+
+def _release_memory() -> None:
+    """Collect the model's cycles, and let glibc return its free pages to the system."""
+    gc.collect()
+    with contextlib.suppress(AttributeError, OSError):
+        ctypes.CDLL(None).malloc_trim(0)

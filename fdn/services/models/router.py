@@ -1,0 +1,233 @@
+"""Serves a model's name on this node: picks a version and a replica for each call, and turns to the fallback.
+
+A router knows its own requests exactly, and learns of other routers' requests from replies. It sends each request with
+the cost of the second-best replica. A replica that has more work than that declines, so stale knowledge costs one
+round trip, and never a long wait.
+"""
+
+import collections
+import contextlib
+import dataclasses
+import math
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from fdn.context import Context, headers
+from fdn.errors import BadRequest, DeadlineExceeded, Error, NotFound, Unreachable
+from fdn.failures import message_of
+from fdn.messages.payloads import decoder_for
+from fdn.runtime.send_options import Key, node_of_key, rank_by
+from fdn.services.models.placement import STATES, Placed, cost_of, placements, traffic_shares, versions_in_order
+from fdn.services.models.replica import Replica
+from fdn.services.models.requests import Inference, InferenceReply
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("Router", "time_left_s")
+
+_TRIED_HEADER: Final = "fdn-fallback-of"
+_DECLINES_MAX: Final = 3
+_FAILURES_MAX: Final = 4  # replicas of one version that a call tries
+_SLACK: Final = 1.25  # a replica declines only if it is clearly worse than the second-best
+_WORK_FRESH_S, _SLOW_FRESH_S = 0.2, 2.0
+_NO_LIMIT_S: Final = 86_400.0
+
+
+@dataclasses.dataclass(slots=True)
+class _Known:
+    """What the router knows of one replica."""
+
+    mine: float = 0.0
+    others: int = 0
+    unit_s: float = 0.0
+    heard_at: float = -math.inf
+
+    def cost(self, size: float, best_unit_s: float, now: float) -> float:
+        age_s = now - self.heard_at
+        work = self.mine + size + (self.others if age_s < _WORK_FRESH_S else 0)
+        return cost_of(work, self.unit_s if age_s < _SLOW_FRESH_S else 0.0, best_unit_s)
+
+
+class Router:
+    """Belongs to the user's loop.
+
+    Attributes:
+        replicas: This node's versions of the model.
+        fallbacks: The number of calls that went to the fallback.
+        last_fallback: The loop time and the cause of the last such call.
+    """
+
+    def __init__(self, name: str, kernel: "Kernel") -> None:
+        self.name = name
+        self.replicas: dict[str, Replica] = {}
+        self.fallbacks = 0
+        self.last_fallback = (-math.inf, "")
+        self._kernel = kernel
+        self._keys_max: int = kernel.settings.section("models").keys_max
+        self._instances: object = None
+        self._versions: dict[str, list[Placed]] = {}
+        self._shares: dict[str, float] = {}
+        self._known: dict[Any, _Known] = collections.defaultdict(_Known)  # by node and version
+        self._homes = collections.OrderedDict[tuple[Key, str], str]()  # the node of each key and version
+        self._mean_size = 1.0
+
+    @property
+    def fallback(self) -> str:
+        """The name of the model's fallback, or empty."""
+        return next((it.model.fallback for it in self.replicas.values() if it.model.fallback), "")
+
+    def versions(self) -> Mapping[str, Sequence[Placed]]:
+        """Return the possible replicas of each version, in rank order."""
+        if (instances := self._kernel.directory.index.instances(self.name)) is not self._instances:
+            self._instances, self._versions = instances, placements(self.name, instances)
+            self._shares = traffic_shares(self._versions)
+            kept = {(it.node, it.version) for placed in self._versions.values() for it in placed}
+            for gone in self._known.keys() - kept:
+                del self._known[gone]
+        return self._versions
+
+    async def call(self, value: Any, context: Context) -> Any:
+        """Return the model's result for one input."""
+        async with contextlib.aclosing(self._answers(value, context, streams=False)) as answers:
+            return await anext(answers)
+
+    async def stream(self, value: Any, context: Context) -> AsyncIterator[Any]:
+        """Yield the items that the model generates for one input."""
+        async with contextlib.aclosing(self._answers(value, context, streams=True)) as answers:
+            async for item in answers:
+                yield item
+
+    async def _answers(self, value: Any, context: Context, streams: bool) -> AsyncGenerator[Any, None]:
+        failure: Exception = Unreachable(f"no node can run the model {self.name}", hint="see `fdn model ls`")
+        has_begun = False
+        for version in self._versions_for(context):
+            try:
+                async with contextlib.aclosing(self._ask_version(version, value, context, streams)) as items:
+                    async for item in items:
+                        has_begun = True
+                        yield item
+                return
+            except Exception as error:
+                if has_begun or isinstance(error, BadRequest | DeadlineExceeded):
+                    raise
+                failure = error
+                if not _has_not_run(error):
+                    break
+        tried = [*context.headers.get(_TRIED_HEADER, "").split(), self.name]
+        if not (fallback := self.fallback) or fallback in tried:
+            raise failure
+        self.fallbacks += 1
+        self.last_fallback = (self._kernel.loop.time(), message_of(failure)[:500])
+        node, marked = self._kernel.node, {_TRIED_HEADER: " ".join(tried)}
+        options = {"timeout": time_left_s(context), "key": context.key}
+        try:
+            if streams:
+                async with node.stream(fallback, value, headers=marked, **options) as answers:
+                    async for item in answers:
+                        yield item
+            else:
+                with headers(marked):
+                    result = await node.call(fallback, value, **options)
+                yield result
+        except NotFound as error:
+            raise NotFound(f"{message_of(failure)}, and its fallback is missing: {error.message}") from error
+
+    def _versions_for(self, context: Context) -> list[str]:
+        versions = self.versions()
+        if (pinned := context.headers.get(f"{self.name}.version")) is not None:
+            if pinned.strip() not in versions:
+                known = ", ".join(map(repr, versions))
+                raise NotFound(f"the model {self.name} has no version {pinned!r}", hint=f"its versions are {known}")
+            return [pinned.strip()]
+        if len(versions) < 2:
+            return list(versions)
+        key = context.key
+        point = self._kernel.rng.random() if key is None else int.from_bytes(rank_by(key)(self.name)) / 2**64
+        return versions_in_order(self._shares, point)
+
+    async def _ask_version(
+        self, version: str, value: Any, context: Context, streams: bool
+    ) -> AsyncGenerator[Any, None]:
+        own = self.replicas.get(version)
+        size = (own and own.size_of(value)) or self._mean_size
+        failures: dict[str, Error] = {}
+        declines = 0
+        while len(failures) < _FAILURES_MAX and (
+            candidates := [it for it in self.versions().get(version, ()) if it.node not in failures]
+        ):
+            node, cost_max, best_unit_s = self._choose(candidates, size, context.key)
+            asked = Inference(self.name, version, value, cost_max if declines < _DECLINES_MAX else 0.0, best_unit_s)
+            known, has_begun, is_declined = self._known[node, version], False, False
+            known.mine += size
+            try:
+                async with contextlib.aclosing(self._send(node, asked, context, streams)) as replies:
+                    async for reply in replies:
+                        known.others, known.unit_s = reply.others, reply.unit_s
+                        known.heard_at = self._kernel.loop.time()
+                        self._mean_size += (max(reply.size, 1) - self._mean_size) / 8
+                        if not (is_declined := reply.is_declined):
+                            has_begun = True
+                            yield reply.value
+                if not is_declined:
+                    return
+                declines += 1
+            except Error as error:
+                if has_begun or not _has_not_run(error):
+                    raise
+                failures[node] = error
+            finally:
+                known.mine = round(known.mine - size, 6)
+        raise next(iter(failures.values()), Unreachable(f"no node has version {version!r} of the model {self.name}"))
+
+    def _choose(self, candidates: Sequence[Placed], size: float, key: Key | None) -> tuple[str, float, float]:
+        """Return the node for a request, with the fields `cost_max` and `best_unit_s` of its `Inference`."""
+        state = min((it.state for it in candidates), key=STATES.index)
+        version, nodes = candidates[0].version, [it.node for it in candidates if it.state == state]
+        if state != "loaded":
+            nodes = nodes[:1]
+        if key is not None:
+            home = self._homes.pop((key, version), "")
+            self._homes[key, version] = home = home if home in nodes else node_of_key(key, nodes)
+            if len(self._homes) > self._keys_max:
+                self._homes.popitem(last=False)
+            return home, 0.0, 0.0
+        if len(nodes) == 1:
+            return nodes[0], 0.0, 0.0
+        known, now = [self._known[node, version] for node in nodes], self._kernel.loop.time()
+        best_unit_s = min((it.unit_s for it in known if it.unit_s), default=0.0)
+        # Among equals, a replica that has never replied comes first, so that its speed becomes known.
+        first, second, *_ = sorted(
+            (it.cost(size, best_unit_s, now), it.heard_at > -math.inf, rank) for rank, it in enumerate(known)
+        )
+        return nodes[first[2]], second[0] * _SLACK, best_unit_s
+
+    def _send(self, node: str, asked: Inference, context: Context, streams: bool) -> AsyncGenerator[Any, None]:
+        if node == self._kernel.identity.node:
+            return self.replicas[asked.version].infer(asked, node)
+        return self._send_away(node, asked, time_left_s(context), streams)
+
+    async def _send_away(
+        self, node: str, asked: Inference, timeout_s: float, streams: bool
+    ) -> AsyncGenerator[InferenceReply, None]:
+        kernel = self._kernel
+        if not streams:
+            with kernel.caller.attempts.begin(node, self.name, None):  # ends the wait for a suspect node
+                decoder = decoder_for(InferenceReply)
+                reply = await kernel.caller.call(f"fdn.replica.run@{node}", asked, timeout_s, decoder, None)
+            yield reply
+            return
+        target = f"fdn.replica.generate@{node}"
+        async with kernel.node.stream(target, asked, returns=InferenceReply, timeout=timeout_s) as replies:
+            async for reply in replies:
+                yield reply
+
+
+def time_left_s(context: Context) -> float:
+    """Return the timeout of a call that continues the caller's call."""
+    return min(max(context.remaining_s(), 0.001), _NO_LIMIT_S)
+
+
+def _has_not_run(error: BaseException) -> bool:
+    """Return whether another replica may take the input. An input that may have killed its node is not passed on."""
+    return isinstance(error, Error) and (error.retryable or bool(error.facts.get("abandoned")))

@@ -1,0 +1,28 @@
+"""The `models` section of the settings."""
+
+from fdn._dataclass import dataclass
+from fdn.settings.fields import Seconds, duration, within
+
+__all__ = ("ModelSettings",)
+
+
+@dataclass(frozen=True)
+class ModelSettings:
+    """`models`: the queues, scaling and weights of the models that this node declares."""
+
+    KEY = "models"
+
+    # Folder for weights that come from other nodes. Empty means `fdn/models` in the user's cache folder.
+    cache_dir: str = ""
+    # Sets of weights that `cache_dir` keeps for each model. The set that was used longest ago is deleted first.
+    cached_max: int = within(4, 1, 1000)
+    # Requests that may wait or run at one replica. Further requests go to another replica, or raise Overloaded.
+    requests_max: int = within(1024, 1, 1_000_000)
+    # Items that a model may generate for one request. A longer stream ends with an error.
+    items_max: int = within(100_000, 1, 100_000_000)
+    # Keys whose replica this node remembers for each model, so that a new replica does not move them.
+    keys_max: int = within(10_000, 0, 10_000_000)
+    # Seconds for which most replicas must hold several requests at once before another node loads the model.
+    scale_after_s: Seconds = duration(2.0, 0.5, 86_400.0)
+    # Seconds after which a load that has not ended is listed as a problem.
+    load_slow_s: Seconds = duration(600.0, 0.1, 86_400.0)

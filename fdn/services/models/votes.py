@@ -1,0 +1,50 @@
+"""A vote: one question goes to several models, and the first answer that a quorum gives is the result."""
+
+import asyncio
+import collections
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+import msgspec
+
+from fdn.errors import Conflict, Error
+from fdn.messages.encoding import to_encodable
+from fdn.services.models.declaration import DeclaredVote
+
+__all__ = ("fingerprint", "hold_vote")
+
+fingerprint: Final = msgspec.msgpack.Encoder(enc_hook=to_encodable, order="deterministic").encode
+
+
+async def hold_vote(vote: DeclaredVote, ask: Callable[[str], Awaitable[Any]]) -> dict[str, Any]:
+    """Ask all models at once. Return as soon as a quorum agrees, and cancel the other calls.
+
+    Raises:
+        Conflict: No answer reached the quorum.
+    """
+    answers: dict[str, Any] = {}
+    errors: dict[str, str] = {}
+    votes = collections.Counter[bytes]()
+    pending = {asyncio.ensure_future(ask(model)): model for model in vote.models}
+    try:
+        while pending:
+            await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            for call in [call for call in pending if call.done()]:
+                model = pending.pop(call)
+                try:
+                    answers[model] = answer = call.result()
+                except Error as error:
+                    errors[model] = str(error)
+                    continue
+                ballot = fingerprint(answer if vote.by is None else vote.by(answer))
+                votes[ballot] += 1
+                if votes[ballot] >= vote.quorum:
+                    return {"answer": answer, "votes": votes[ballot], "answers": answers, "errors": errors}
+    finally:
+        for call in pending:
+            call.cancel()
+        await asyncio.gather(*pending, return_exceptions=True)
+    said = [f"{model} answered {answer!r:.80}" for model, answer in answers.items()]
+    said += [f"{model} failed: {error:.200}" for model, error in errors.items()]
+    message = f"vote {vote.name}: no answer got {vote.quorum} of {len(vote.models)} votes ({'; '.join(said)})"
+    raise Conflict(message, hint="lower quorum=, or compare only a part of each answer with by=")

@@ -1,0 +1,223 @@
+"""A model's weights on this node. They come from a local path, another node, or the model hub, in that order.
+
+Between nodes each file is a blob. For a repository of the hub, the nodes ask the first node in rank order to download.
+"""
+
+import asyncio
+import contextlib
+import contextvars
+import fnmatch
+import logging
+import os
+import shutil
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path, PurePosixPath
+from typing import TYPE_CHECKING, Any, Final
+
+import blake3
+
+from fdn.errors import ConfigError, Conflict, Corrupt, Error, NotFound
+from fdn.messages.blob import Blob
+from fdn.messages.blob_reference import Reference
+from fdn.services.models.declaration import DeclaredModel, WeightSource
+from fdn.services.models.placement import STATES, Placed
+from fdn.services.models.requests import WeightFiles, WeightsWanted
+from fdn.transports.offload import OnDemandExecutor, offload
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("Weights",)
+
+_log = logging.getLogger(__name__)
+_DOWNLOADS: Final = OnDemandExecutor("fdn-model-hub", 4, daemon=True)  # a download must not delay the exit
+_POLL_S: Final = 0.25
+_ASKED_MAX: Final = 64
+
+
+class Weights:
+    """Finds one version's weights for this node, and offers them to other nodes.
+
+    Args:
+        peers: Returns the nodes that declare this version, in rank order.
+
+    Attributes:
+        origin: Where the weights came from: `folder`, `hub`, `cache`, another node's name, or empty.
+    """
+
+    def __init__(
+        self, model: DeclaredModel, source: WeightSource, kernel: "Kernel", peers: Callable[[], Sequence[Placed]]
+    ) -> None:
+        self.origin = ""
+        self._model, self._source, self._kernel, self._peers = model, source, kernel, peers
+        self._identity = [source.text, *source.files]
+        self._path: Path | None = None
+        self._downloading: asyncio.Future[Path] | None = None
+        self._hashing: asyncio.Future[None] | None = None
+        self._offered: tuple[object, dict[str, Blob]] = (None, {})  # the files' sizes and times, and their blobs
+
+    async def fetch(self) -> Path:
+        """Return the local file or folder with the weights.
+
+        Raises:
+            NotFound: No path, node or hub has the weights.
+        """
+        if path := self._here():
+            if not await offload(_listing, path, self._source.files):
+                raise self._no_files(path)
+            return path
+        me, peers = self._kernel.identity.node, self._peers()
+        likely = sorted((it for it in peers if it.node != me), key=lambda it: STATES.index(it.state))
+        asked = [(it.node, False) for it in likely[:_ASKED_MAX]]
+        if self._source.repository and peers and peers[0].node != me:
+            asked.append((peers[0].node, True))
+        for node, download in asked:
+            try:
+                if (offer := await self._ask(node, download)).files:
+                    self._path = await self._copy(node, offer)
+                    return self._path
+            except Error as error:
+                _log.warning("the weights of model %s did not come from node %s: %s", self._model.name, node, error)
+        if self._source.repository:
+            return await asyncio.shield(self._download())
+        message = f"the weights {self._source.path} do not exist, and no other node has them"
+        raise NotFound(message, hint='check the path; for the model hub, write "hf:NAME"')
+
+    async def offer(self, wanted: WeightsWanted) -> WeightFiles:
+        """Answer another node's request for the weights."""
+        if wanted.source != self._identity:
+            return WeightFiles()
+        if (path := self._here()) is None:
+            if wanted.download and self._source.repository:
+                self._download()
+            return WeightFiles(is_pending=self._downloading is not None and not self._downloading.done())
+        listing = await offload(_listing, path, self._source.files)
+        if self._offered[0] != listing:
+            if self._hashing is None:
+                hashing = self._hash(path, listing)
+                self._hashing = self._kernel.loop.create_task(hashing, context=contextvars.Context())
+            task = self._hashing
+            if not (await asyncio.wait([task], timeout=_POLL_S))[0]:
+                return WeightFiles(is_pending=True)
+            self._hashing = None
+            task.result()
+        return WeightFiles({name: blob.reference for name, blob in self._offered[1].items()}, path.is_file())
+
+    async def close(self) -> None:
+        """Abandon a download, and end the hashing."""
+        pending: list[asyncio.Future[Any]] = [it for it in (self._downloading, self._hashing) if it is not None]
+        for future in pending:
+            future.cancel()
+        await asyncio.gather(*pending, return_exceptions=True)
+
+    def _here(self) -> Path | None:
+        if (path := self._source.path) is not None and path.exists():
+            self.origin = "folder"
+            return path
+        return self._path if self._path is not None and self._path.exists() else None
+
+    def _no_files(self, where: object) -> NotFound:
+        matching = f" that matches {', '.join(self._source.files)}" if self._source.files else ""
+        return NotFound(f"{where} has no file{matching}", hint="check weights= and files=")
+
+    async def _hash(self, path: Path, listing: dict[str, tuple[int, int]]) -> None:
+        blobs: dict[str, Blob] = {}
+        is_file = await offload(path.is_file)
+        try:
+            for name in listing:
+                blobs[name] = await self._kernel.blobs.make(path if is_file else path / name)
+            blobs, self._offered = self._offered[1], (listing, blobs)
+        finally:
+            for blob in blobs.values():
+                blob.release()
+
+    # -- from the hub
+
+    def _download(self) -> "asyncio.Future[Path]":
+        if self._downloading is None or self._downloading.done():
+            self._downloading = self._kernel.loop.run_in_executor(_DOWNLOADS, self._snapshot)
+            self._downloading.add_done_callback(lambda it: it.cancelled() or it.exception())  # a peer asks no reason
+        return self._downloading
+
+    def _snapshot(self) -> Path:
+        source = self._source
+        try:
+            from huggingface_hub import snapshot_download
+        except ImportError:
+            message = f"weights={source.text!r} is no local path, and the client of the model hub is not installed"
+            raise ConfigError(message, hint="pip install 'fdn-cluster[models]'") from None
+        patterns = list(source.files) or None
+        path = Path(snapshot_download(source.repository, revision=source.revision, allow_patterns=patterns))
+        if not _listing(path, source.files):
+            raise self._no_files(source.repository)
+        self._path, self.origin = path, "hub"
+        return path
+
+    # -- from another node
+
+    async def _ask(self, node: str, download: bool) -> WeightFiles:
+        while True:
+            wanted = WeightsWanted(self._model.name, self._model.version, self._identity, download)
+            offer: WeightFiles = await self._kernel.node.call(
+                f"fdn.replica.weights@{node}", wanted, returns=WeightFiles
+            )
+            if not offer.is_pending:
+                return offer
+            download = False  # a failed download is not begun again
+            await asyncio.sleep(_POLL_S)
+
+    async def _copy(self, node: str, offer: WeightFiles) -> Path:
+        settings = self._kernel.settings.section("models")
+        digest = blake3.blake3(b"".join(name.encode() + b"\0" + it.id for name, it in sorted(offer.files.items())))
+        cache = Path(
+            settings.cache_dir or Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "fdn/models")
+        )
+        folder, origin = cache / self._model.name / digest.hexdigest(16), "cache"
+        for name, reference in offer.files.items():
+            parts = PurePosixPath(name).parts
+            if not parts or ".." in parts or name.startswith("/") or "\0" in name:
+                raise Corrupt(f"node {node} offers a file named {name!r}", hint="expected a relative path")
+            if await self._save(reference, folder / name):
+                origin = node.rpartition("-")[0]
+        await offload(_keep_newest, folder, settings.cached_max)
+        self.origin = origin
+        return folder / next(iter(offer.files)) if offer.is_file else folder
+
+    async def _save(self, reference: Reference, path: Path) -> bool:
+        """Bring one file into the cache, and return whether it had to travel."""
+        path.parent.mkdir(parents=True, exist_ok=True)
+        while await offload(_digest, path) != reference.id:
+            try:
+                await Blob(reference, self._kernel.blobs).save(path)
+            except Conflict as error:
+                if error.node:
+                    raise
+                await asyncio.sleep(_POLL_S)  # another node of this machine is saving the file
+            else:
+                return True
+        return False
+
+
+def _listing(path: Path, patterns: Iterable[str]) -> dict[str, tuple[int, int]]:
+    """Return the size and time of each file, by relative path. Hidden files and folders are left out."""
+    found = {path.name: path} if path.is_file() else {}
+    for folder, folders, names in os.walk(path):
+        folders[:] = [name for name in folders if not name.startswith(".")]
+        for file in (Path(folder, name) for name in names if not name.startswith(".")):
+            name = file.relative_to(path).as_posix()
+            wanted = (fnmatch.fnmatchcase(name, it + "*" if it.endswith("/") else it) for it in patterns or "*")
+            if any(wanted) and file.is_file():
+                found[name] = file
+    return {name: (file.stat().st_size, file.stat().st_mtime_ns) for name, file in sorted(found.items())}
+
+
+def _digest(path: Path) -> bytes:
+    return blake3.blake3().update_mmap(path).digest() if path.exists() else b""
+
+
+def _keep_newest(folder: Path, count: int) -> None:
+    os.utime(folder)
+    with contextlib.suppress(OSError):  # another node of this machine tidies too
+        others = sorted((it for it in folder.parent.iterdir() if it != folder), key=lambda it: -it.stat().st_mtime)
+        for old in others[count - 1 :]:
+            shutil.rmtree(old)

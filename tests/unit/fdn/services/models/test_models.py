@@ -1,0 +1,341 @@
+"""Models on a cluster in virtual time, with tiny models whose runs take virtual seconds."""
+
+import asyncio
+import collections
+import dataclasses
+import gc
+import random
+import sys
+import threading
+import types
+import weakref
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import fdn
+from fdn.services.models.batching import next_batch
+from fdn.testing import Cluster, virtual
+
+
+def echo_app(batches: list[list[str]] | None = None, *, token_s: float = 0.01, **options: Any) -> fdn.App:
+    """An app whose model answers with its input and an id of its instance."""
+    app = fdn.App()
+
+    @app.model(options.pop("name", "echo"), **options)
+    class Echo:
+        def size(self, text: str) -> int:
+            return len(text)
+
+        async def run(self, texts: list[str]) -> list[tuple[str, int, str]]:
+            if batches is not None:
+                batches.append(texts)
+            await asyncio.sleep(token_s * len(texts) * max(map(len, texts)))
+            if "bad" in texts:
+                raise ValueError("a bad text")
+            return [(text, id(self), options.get("version", "")) for text in texts]
+
+    return app
+
+
+async def states(node: fdn.Node, name: str = "echo") -> list[str]:
+    return sorted(replica.state for model in await node.models.ls(name) for replica in model.nodes)
+
+
+async def model_problems(node: fdn.Node) -> list[str]:
+    return [f"{it.level} {it.id}" for it in await node.problems.ls() if it.kind.startswith("model_")]
+
+
+def test_a_batch_holds_the_oldest_request_and_keeps_its_limits() -> None:
+    rng = random.Random(1)
+    for _ in range(200):
+        sizes = [rng.choice((3, 5, 20, 90, 700)) for _ in range(rng.randint(1, 60))]
+        indexes = next_batch(sizes, 512, 16, 0.1)
+        batch = [sizes[index] for index in indexes]
+        padded = len(batch) * batch[-1]
+        assert 0 in indexes
+        assert batch == sorted(batch)
+        assert len(batch) == 1 or (len(batch) <= 16 and padded <= 512 and padded - sum(batch) <= 0.1 * padded + 16)
+
+
+@virtual
+async def test_a_replica_takes_what_waits_sorted_by_length_and_one_bad_input_fails_alone() -> None:
+    batches: list[list[str]] = []
+    async with Cluster(1, app=echo_app(batches)) as cluster:
+        node, loop = cluster[0], asyncio.get_running_loop()
+        await cluster.advance(2)
+        began = loop.time()
+        await node.call("echo", "a")
+        assert loop.time() - began == pytest.approx(0.01, abs=0.002)
+        busy = asyncio.ensure_future(node.call("echo", "first"))
+        await asyncio.sleep(0.01)
+        texts = ["four", "x" * 90, "bad", "no", "y" * 88, 7]
+        results = await asyncio.gather(*(node.call("echo", text) for text in texts), return_exceptions=True)
+        await busy
+        assert batches[2] == ["no", "bad", "four"]
+        assert batches[-1] == ["y" * 88, "x" * 90]
+        assert [type(it) if isinstance(it, Exception) else it[0] for it in results] == [
+            *("four", "x" * 90, fdn.RemoteError, "no", "y" * 88, fdn.BadRequest)
+        ]
+        [model] = await node.models.ls()
+        assert (model.replicas, model.requests, model.failed, model.batch_max) == (1, 7, 1, 3)
+
+
+@virtual
+async def test_calls_avoid_a_replica_with_much_work_although_another_router_sent_it() -> None:
+    async with Cluster(3, app=echo_app(replicas=3)) as cluster, cluster.client(0) as client:
+        await cluster.advance(3)
+        long = [asyncio.ensure_future(client.call("echo", "x" * 400)) for _ in range(2)]
+        await asyncio.sleep(0.1)
+        short = await asyncio.gather(*(client.call("echo", "ab") for _ in range(30)))
+        assert not any(call.done() for call in long)
+        assert len({it[1] for it in short}) == 1
+        assert len({short[0][1], *(it[1] for it in await asyncio.gather(*long))}) == 3
+
+
+@virtual
+async def test_a_slow_replica_gets_few_calls_and_a_killed_node_fails_none() -> None:
+    async with Cluster(2, app=echo_app(replicas=3, token_s=0.001)) as cluster:
+        await cluster.start("slow", echo_app(replicas=3, token_s=0.02))
+        caller = await cluster.start("caller")
+        await cluster.advance(3)
+
+        async def work() -> None:
+            for _ in range(60):
+                assert (await caller.call("echo", "0123456789", retry=3))[0] == "0123456789"
+
+        await asyncio.gather(*(work() for _ in range(6)))
+        requests = {it.node: it.requests for it in (await caller.models.ls())[0].nodes}
+        assert requests["slow"] < 18, requests
+        working = asyncio.gather(*(work() for _ in range(6)))
+        await asyncio.sleep(0.1)
+        cluster.kill("n1")
+        await working
+
+
+@virtual
+async def test_a_busy_model_grows_while_keys_stay_and_an_idle_one_frees_its_memory() -> None:
+    async with Cluster(4, app=echo_app(replicas=(0, 3), idle="20s")) as cluster:
+        node = cluster[0]
+        await cluster.advance(3)
+        assert await states(node) == ["loaded", "unloaded", "unloaded", "unloaded"]
+        homes = {key: (await node.call("echo", "a", key=key))[1] for key in "abcdefgh"}
+
+        async def work() -> None:
+            for _ in range(25):
+                await node.call("echo", "0123456789")
+
+        await asyncio.gather(*(work() for _ in range(12)))
+        assert await states(node) == ["loaded", "loaded", "loaded", "unloaded"]
+        assert {key: (await node.call("echo", "a", key=key))[1] for key in homes} == homes
+        assert len({(await node.call("echo", "a", key=f"new-{number}"))[1] for number in range(30)}) == 3
+        for _ in range(15):
+            await node.call("echo", "a")
+            await asyncio.sleep(2)
+        assert (await states(node)).count("loaded") == 1
+        await cluster.advance(25)
+        assert await states(node) == ["unloaded"] * 4
+        assert (await node.call("echo", "again"))[0] == "again"
+
+
+@virtual
+async def test_plain_methods_share_one_thread_and_an_unloaded_instance_is_collected() -> None:
+    app, threads, instances = fdn.App(), set[int](), weakref.WeakSet[object]()
+
+    @dataclasses.dataclass
+    class Point:
+        x: int
+
+    @app.model("double", idle=1)
+    class Double:
+        def load(self) -> None:
+            instances.add(self)
+            threads.add(threading.get_ident())
+
+        def run(self, points: list[Point]) -> list[int | Exception]:
+            threads.add(threading.get_ident())
+            if any(point.x == 13 for point in points):
+                next(iter(()))
+            return [2 * point.x if point.x else KeyError("zero") for point in points]
+
+        def unload(self) -> None:
+            threads.add(threading.get_ident())
+
+    async with Cluster(1, app=app) as cluster:
+        calls = (cluster[0].call("double", Point(x)) for x in (1, 0, 13, 4))
+        results = await asyncio.gather(*calls, return_exceptions=True)
+        assert [getattr(it, "remote_type", it) for it in results] == [2, "KeyError", "RuntimeError", 8]
+        await cluster.advance(4)
+        gc.collect()
+        assert not instances
+        assert len(threads) == 1
+        assert threading.get_ident() not in threads
+
+
+@virtual
+async def test_generated_tokens_stream_back_and_survive_another_inputs_failure() -> None:
+    app, closed = fdn.App(), list[int]()
+
+    @app.model("spell")
+    class Spell:
+        def run(self, words: list[str]) -> Iterator[list[str | None]]:
+            try:
+                for place in range(max(map(len, words))):
+                    if any(word[place : place + 1] == "!" for word in words):
+                        raise ValueError("no letter")
+                    yield [word[place : place + 1] or None for word in words]
+            finally:
+                closed.append(len(words))
+
+    @app.model("count")
+    class Count:
+        async def run(self, starts: list[int]) -> AsyncIterator[list[int]]:
+            for step in range(10**9):
+                await asyncio.sleep(1)
+                yield [start + step for start in starts]
+
+    async with Cluster(2, app=app) as cluster, cluster.client(0) as client:
+
+        async def spell(word: str) -> str:
+            return "".join([letter async for letter in client.stream("spell", word)])
+
+        await cluster.advance(2)
+        results = await asyncio.gather(*map(spell, ["tea", "ab!", "coffee", "", "go"] * 2), return_exceptions=True)
+        assert [getattr(it, "remote_type", it) for it in results] == ["tea", "ValueError", "coffee", "", "go"] * 2
+        assert max(closed) > 1
+        for start in (5, 50):  # the second stream begins only if leaving the first one ended its run
+            async with client.stream("count", start) as numbers:
+                assert [await anext(numbers) for _ in range(8)] == list(range(start, start + 8))
+
+
+def reader_app(weights: str | Path, **options: Any) -> fdn.App:
+    app = fdn.App()
+
+    @app.model("read", weights=weights, **options)
+    class Read:
+        def load(self, weights: Path) -> None:
+            self.text = (weights if weights.is_file() else weights / "deep/w.bin").read_text()
+            self.files = sorted(it.name for it in weights.rglob("*") if it.is_file())
+
+        def run(self, inputs: list[None]) -> list[Any]:
+            return [[self.text, self.files]] * len(inputs)
+
+    return app
+
+
+@virtual
+async def test_hub_weights_are_downloaded_once_and_travel_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    downloads = []
+
+    def snapshot_download(repository: str, revision: str, allow_patterns: list[str]) -> Path:
+        downloads.append((repository, revision))
+        (tmp_path / "hub/deep").mkdir(parents=True, exist_ok=True)
+        (tmp_path / "hub/deep/w.bin").write_text("weights")
+        (tmp_path / "hub/README").write_text("not wanted")
+        return tmp_path / "hub"
+
+    monkeypatch.setitem(sys.modules, "huggingface_hub", types.SimpleNamespace(snapshot_download=snapshot_download))
+    app = reader_app("acme/tiny@v1", files="deep/*", replicas=4)
+
+    async def origins(node: fdn.Node) -> list[str]:
+        await asyncio.sleep(4)
+        assert await states(node, "read") == ["loaded"] * len(node.reachable())
+        return [it.weights for it in (await node.models.ls())[0].nodes]
+
+    async with Cluster(3, app=app, parts={"models": {"cache_dir": str(tmp_path / "cache")}}) as cluster:
+        first = await origins(cluster[0])
+        assert (first.count("hub"), first.count("cache")) == (1, 1)  # the nodes of one machine share the cache
+        await cluster.start("other", app, parts={"models": {"cache_dir": str(tmp_path / "other")}})
+        assert (await origins(cluster[0]))[3] in ("n1", "n2", "n3")
+        assert downloads == [("acme/tiny", "v1")]
+        assert [it.name for it in (tmp_path / "other").rglob("*") if it.is_file()] == ["w.bin"]
+
+
+@virtual
+async def test_a_failed_load_is_a_problem_and_the_fallback_answers_until_it_is_mended(tmp_path: Path) -> None:
+    apps = [reader_app(tmp_path / "w.bin", fallback="small"), fdn.App()]
+    apps[1].service("small")(lambda value=None: "small")
+    async with Cluster(1, app=apps) as cluster:
+        node = cluster[0]
+        assert await node.call("read") == "small"
+        await cluster.advance(3)
+        assert await model_problems(node) == ["critical model_load_failed:read@n1", "warning model_fallback:read@n1"]
+        assert "w.bin do not exist" in (await node.models.ls())[0].nodes[0].error
+        (tmp_path / "w.bin").write_text("mended")
+        await cluster.advance(65)
+        assert await node.call("read") == ["mended", []]
+        assert await model_problems(node) == []
+
+
+@virtual
+async def test_models_that_fall_back_on_each_other_end_with_the_error() -> None:
+    async with Cluster(1, app=[echo_app(fallback="other"), echo_app(name="other", fallback="echo")]) as cluster:
+        with pytest.raises(fdn.RemoteError, match="a bad text"):
+            await cluster[0].call("echo", "bad")
+
+
+@virtual
+async def test_a_new_version_gets_its_share_and_a_key_keeps_its_version() -> None:
+    share = ["20%"]
+    async with Cluster(2, app=echo_app(version="1", token_s=0)) as cluster:
+        node = await cluster.start("new", echo_app(version="2", share=lambda node: share[0], token_s=0))
+        await cluster.advance(3)
+
+        async def versions(count: int, **options: Any) -> collections.Counter[str]:
+            return collections.Counter([(await node.call("echo", "a", **options))[2] for _ in range(count)])
+
+        assert 55 < (await versions(400))["2"] < 105
+        assert [len(await versions(6, key=key)) for key in "abcdef"] == [1] * 6
+        share[0] = "0"
+        await cluster.advance(2)
+        assert [(it.version, it.share) for it in await node.models.ls("echo")] == [("1", 1), ("2", 0)]
+        assert await versions(20) == {"1": 20}
+        assert await versions(3, headers={"echo.version": "2"}) == {"2": 3}
+        with pytest.raises(fdn.NotFound, match="its versions are '1', '2'"):
+            await versions(1, headers={"echo.version": "3"})
+
+
+@virtual
+async def test_a_vote_ends_at_its_quorum_or_names_each_answer() -> None:
+    apps = [echo_app(name="a"), echo_app(name="b"), echo_app(name="slow", token_s=60)]
+    apps[0].vote("first", ["a", "b", "slow"], by=lambda answer: answer[0])
+    apps[0].vote("whole", ["a", "b", "absent"])
+    async with Cluster(1, app=apps) as cluster:
+        vote = await cluster[0].call("first", "yes")
+        assert (vote["answer"][0], vote["votes"], sorted(vote["answers"])) == ("yes", 2, ["a", "b"])
+        with pytest.raises(fdn.Conflict, match=r"no answer got 2 of 3 votes .*absent failed: no node offers"):
+            await cluster[0].call("whole", "yes")
+
+
+@virtual
+async def test_a_full_replica_refuses_and_a_client_cannot_bypass_the_router() -> None:
+    async with (
+        Cluster(1, app=echo_app(), parts={"models": {"requests_max": 3}}) as cluster,
+        cluster.client(0) as client,
+    ):
+        results = await asyncio.gather(*(client.call("echo", "abc") for _ in range(5)), return_exceptions=True)
+        assert [isinstance(it, fdn.Overloaded) for it in results] == [False] * 3 + [True] * 2
+        with pytest.raises(fdn.Denied, match="only members"):
+            await client.call("fdn.replica.run@n1", {"model": "echo", "version": "", "value": "a"})
+        with pytest.raises(fdn.NotFound, match="the models are echo"):
+            await client.models.ls("ecco")
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"batch_tokens": 0}, "batch_tokens=0"),
+        ({"replicas": (3, 2)}, "fewest, most"),
+        ({"replicas": 0}, "at least 1"),
+        ({"version": "2", "share": 10}, "percentage"),
+        ({"share": 0.1}, "without version="),
+        ({"fallback": "echo"}, "its own fallback"),
+        ({"weights": "./weights"}, r"def load\(self, weights: Path\)"),
+        ({"idle": "soon"}, "idle"),
+    ],
+)
+def test_a_declaration_that_cannot_work_is_refused(options: dict[str, Any], message: str) -> None:
+    with pytest.raises(fdn.ConfigError, match=message):
+        echo_app(**options)
