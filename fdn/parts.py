@@ -129,6 +129,7 @@ FREE: Final = Permission("")
 ADMIN: Final = Permission("admin")
 # Prefixes of system services that no node forwards for a client, because they lie behind a permission check.
 MEMBERS_ONLY: Final = ("fdn.replica.",)
+_LOG_MODULES: Final = "batch_table checksums holder logs messages placement problems records replication store"
 
 # Parts close in reverse order. List a part after the parts that it uses.
 PARTS: Final = [
@@ -234,7 +235,26 @@ PARTS: Final = [
         page="fdn.services.streams.page",
         readings="fdn.services.streams.readings:consumer_readings",
         owns=("fdn.services.streams",),
+        exports=tuple(f"fdn.services.streams.{name}" for name in _LOG_MODULES.split()),
         drains_before="calls",
+    ),
+    PartOf(
+        "partitions",
+        "fdn.services.partitions.part:PartitionsPart",
+        needed=lambda kernel: kernel.identity.folder and (kernel.identity.folder / "partitions.db").exists(),
+        settings=("fdn.services.partitions.settings:PartitionSettings",),
+        commands={
+            "partition": (
+                "fdn.services.partitions.commands",
+                "Show and recover the partitions that store tasks and actors.",
+            )
+        },
+        requests=Requests("fdn.partition.", "fdn.services.partitions.requests"),
+        record_bytes_max=22,
+        rows="partitions",
+        stores=("partitions.*",),
+        follows_members=True,
+        exports=("fdn.services.partitions.part", "fdn.services.partitions.tenant"),
     ),
     PartOf(
         "config",

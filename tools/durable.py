@@ -141,7 +141,7 @@ def _diverged(faults: StreamFaults) -> int:
         node.kill()
     versions, incidents = collections.defaultdict(set), 0
     for node in faults.stores:
-        incidents += len(read_incidents(faults.folder_of(node)))
+        incidents += len(read_incidents(faults.folder_of(node) / "streams.db"))
         with contextlib.closing(StreamStore(faults.folder_of(node) / FILE, node.id)) as store:
             uid, after = store.open("")[1][0].uid, 0
             committed = store.shapes()[uid][1]

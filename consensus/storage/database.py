@@ -8,7 +8,7 @@ from typing import Final
 
 from fdn.consensus.storage.files import make_private, private_opener, sync
 
-__all__ = ("IN_MEMORY", "VERSION_MIN", "is_damage", "open_database", "transaction")
+__all__ = ("IN_MEMORY", "VERSION_MIN", "is_damage", "open_database", "open_reader", "transaction")
 
 VERSION_MIN: Final = (3, 31)
 IN_MEMORY: Final = Path(":memory:")
@@ -22,12 +22,13 @@ _DURABLE: Final = (
 _DAMAGE: Final = (sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CONSTRAINT)
 
 
-def open_database(path: Path, *pragmas: str) -> sqlite3.Connection:
+def open_database(path: Path, *pragmas: str, has_readers: bool = False) -> sqlite3.Connection:
     """Open or create a private file whose commits survive a power cut. Any one thread at a time may use the result.
 
     Args:
         path: The file, or `IN_MEMORY`.
         *pragmas: Further settings, such as `page_size=1024`.
+        has_readers: Whether this process may also use `open_reader`.
 
     Raises:
         OSError: The file cannot be created.
@@ -41,14 +42,28 @@ def open_database(path: Path, *pragmas: str) -> sqlite3.Connection:
         # A killed process may have left commits that only the page cache holds. The owner will report them as synced.
         with contextlib.suppress(FileNotFoundError), wal.open("rb") as file:
             sync(file.fileno())
-    database = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
-    database.text_factory = bytes.decode  # damaged text raises ValueError
+    database = _connect(path, has_readers)
     try:
-        for pragma in ("locking_mode=EXCLUSIVE", *pragmas, *_DURABLE):  # exclusive: no shared-memory file
+        for pragma in (*["locking_mode=EXCLUSIVE"] * (not has_readers), *pragmas, *_DURABLE):  # no shared-memory file
             database.execute(f"PRAGMA {pragma}")
     except BaseException:
         database.close()
         raise
+    return database
+
+
+def open_reader(path: Path) -> sqlite3.Connection:
+    """Open a further connection to a file that is open with `has_readers`. Its reads wait for no write."""
+    database = _connect(path, True)
+    database.execute("PRAGMA query_only=ON")
+    return database
+
+
+def _connect(path: Path, has_readers: bool) -> sqlite3.Connection:
+    # The VFS `unix-excl` locks other processes out, and keeps the index of the write-ahead log in this process.
+    name = f"{path.absolute().as_uri()}?vfs=unix-excl" if has_readers else path
+    database = sqlite3.connect(name, isolation_level=None, check_same_thread=False, uri=has_readers)
+    database.text_factory = bytes.decode  # damaged text raises ValueError
     return database
 
 

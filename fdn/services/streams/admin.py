@@ -11,7 +11,7 @@ import msgspec
 
 from fdn.errors import Conflict, Denied, Error, NoQuorum, NotFound, Overloaded
 from fdn.runtime.responding import answers
-from fdn.services.streams.placement import COPIES_DEFAULT, is_majority, ranked, renamed
+from fdn.services.streams.placement import COPIES_DEFAULT, ranked, recovered
 from fdn.services.streams.records import StreamPolicy, StreamRow
 from fdn.services.streams.requests import (
     AwaitCatalog,
@@ -186,16 +186,9 @@ class StreamDeclarations:
 
     def _recovered(self, row: StreamRow) -> StreamRow:
         """Return a row whose only copies are the surviving ones."""
-        up = self._part.health.up
-        present = renamed(row, up)
-        survivors = tuple(copy for copy in present.copies if copy in up)
-        if is_majority(survivors, row.copies) and (row.leader or survivors == row.copies) and present is row:
-            return row
-        if not survivors:  # a copy that was still being filled is better than none
-            survivors = tuple(copy for copy in present.moving_to if copy in up)
-        if not survivors:
+        if (found := recovered(row, self._part.health.up)) is None:
             raise NoQuorum(f"no copy of stream {row.name} is running", hint="start one of its nodes, or delete it")
-        return row.changed(epoch=row.epoch + 1, leader="", boot=0, copies=survivors, moving_to=(), committed=(0, 0))
+        return found
 
     def _changed(self, row: StreamRow, options: Mapping[str, Any] | None) -> StreamRow:
         """Return the row with other settings, or without `options` the row of a deleted stream."""

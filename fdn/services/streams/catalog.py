@@ -5,7 +5,7 @@ A row only gives way to a higher version, and a deleted stream leaves a row. A m
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 import msgspec
@@ -19,7 +19,6 @@ __all__ = ("PREFIX", "StreamCatalog")
 
 _log = logging.getLogger(__name__)
 PREFIX: Final = "fdn.streams/"
-_SERIAL: Final = PREFIX + ".serial"
 _SUBJECTS_MAX: Final = 4096  # cached look-ups
 _PROPOSALS_MAX: Final = 32  # in one transaction
 _TIMEOUT_S: Final = 3.0
@@ -34,6 +33,7 @@ class StreamCatalog:
         store: The key-value store.
         on_row: Called with the former row and the newer one.
         on_serial: Called when `serial` has risen.
+        prefix: The start of the rows' keys.
 
     Attributes:
         rows: The rows by name, including those of deleted streams.
@@ -41,8 +41,13 @@ class StreamCatalog:
     """
 
     def __init__(
-        self, store: DesiredRows, on_row: Callable[[StreamRow, StreamRow], None], on_serial: Callable[[], None]
+        self,
+        store: DesiredRows,
+        on_row: Callable[[StreamRow, StreamRow], None],
+        on_serial: Callable[[], None],
+        prefix: str = PREFIX,
     ) -> None:
+        self._prefix, self._serial_key = prefix, prefix + ".serial"
         self._stored = store
         self._on_row = on_row
         self._on_serial = on_serial
@@ -110,20 +115,28 @@ class StreamCatalog:
 
     async def follow(self) -> None:
         """Read all rows, then take their changes until consensus raises an error or has discarded a change."""
-        await self._stored.watch(PREFIX, await self.read_all(), self._take, prefix=True)
+        await self._stored.watch(self._prefix, await self.read_all(), self._take, prefix=True)
 
     async def declare(self, name: str, decide: Callable[[StreamRow], StreamRow]) -> None:
         """Replace a row with `decide(row)`. `decide` sees every earlier declaration, and may run several times."""
+        await self.declare_each([name], decide)
+
+    async def declare_each(self, names: Sequence[str], decide: Callable[[StreamRow], StreamRow]) -> None:
+        """Replace several rows in one declaration."""
         while True:
-            counter, stored = await self._stored.read_each([_SERIAL, PREFIX + name])
-            if _serial_of(counter) > self.serial:
+            counter, *stored = await self._stored.read_each(
+                [self._serial_key, *(self._prefix + name for name in names)]
+            )
+            if self._serial_of(counter) > self.serial:
                 await self.read_all()
-            self.learn(_rows_of([stored]))
-            row, serial = decide(self.row(name)), self.serial + 1
-            if row == self.row(name):
+            self.learn(self._rows_of(stored))
+            rows, serial = [new for row in map(self.row, names) if (new := decide(row)) != row], self.serial + 1
+            if not rows:
                 return
-            if await self._stored.replace([counter, stored], {**_encoded([row]), _SERIAL: b"%d" % serial}):
-                self.learn([row], serial)
+            if await self._stored.replace(
+                [counter, *stored], {**self._encoded(rows), self._serial_key: b"%d" % serial}
+            ):
+                self.learn(rows, serial)
                 return
 
     def propose(self, row: StreamRow) -> None:
@@ -145,43 +158,40 @@ class StreamCatalog:
 
     async def _store(self, rows: list[StreamRow]) -> None:
         while rows := [row for row in rows if self._is_next(row)]:
-            stored = await self._stored.read_each([PREFIX + row.name for row in rows], _TIMEOUT_S)
-            self.learn(_rows_of(stored))
-            if all(map(self._is_next, rows)) and await self._stored.replace(stored, _encoded(rows), _TIMEOUT_S):
+            stored = await self._stored.read_each([self._prefix + row.name for row in rows], _TIMEOUT_S)
+            self.learn(self._rows_of(stored))
+            if all(map(self._is_next, rows)) and await self._stored.replace(stored, self._encoded(rows), _TIMEOUT_S):
                 self.learn(rows)
 
     def _is_next(self, row: StreamRow) -> bool:
         return row.version == self.row(row.name).version + 1
 
     def _take(self, stored: StoredRow) -> None:
-        self.learn(_rows_of([stored]), _serial_of(stored))
+        self.learn(self._rows_of([stored]), self._serial_of(stored))
 
     async def read_all(self) -> int:
         """Learn every row, and return a revision from before the reading."""
-        counters, revision = await self._stored.read_prefix(_SERIAL)
-        stored, _ = await self._stored.read_prefix(PREFIX)
-        self.learn(_rows_of(stored), max(map(_serial_of, counters), default=0))
+        counters, revision = await self._stored.read_prefix(self._serial_key)
+        stored, _ = await self._stored.read_prefix(self._prefix)
+        self.learn(self._rows_of(stored), max(map(self._serial_of, counters), default=0))
         return revision
 
+    def _rows_of(self, stored: Iterable[StoredRow]) -> list[StreamRow]:
+        rows = []
+        for each in stored:
+            if each.value is not None and each.key != self._serial_key:
+                try:
+                    row = _decode(each.value)
+                    if self._prefix + row.name != each.key:
+                        raise ValueError(f"it names the stream {row.name!r}")
+                    rows.append(row)
+                except ValueError as error:
+                    _log.warning("the key %s is ignored, because it is not a stream's row: %s", each.key, error)
+        return rows
 
-def _rows_of(stored: Iterable[StoredRow]) -> list[StreamRow]:
-    rows = []
-    for each in stored:
-        if each.value is not None and each.key != _SERIAL:
-            try:
-                row = _decode(each.value)
-                if PREFIX + row.name != each.key:
-                    raise ValueError(f"it names the stream {row.name!r}")
-                rows.append(row)
-            except ValueError as error:
-                _log.warning("the key %s is ignored, because it is not a stream's row: %s", each.key, error)
-    return rows
+    def _serial_of(self, stored: StoredRow) -> int:
+        value = stored.value or b""
+        return int(value) if stored.key == self._serial_key and value.isdigit() and len(value) < 18 else 0
 
-
-def _serial_of(stored: StoredRow) -> int:
-    value = stored.value or b""
-    return int(value) if stored.key == _SERIAL and value.isdigit() and len(value) < 18 else 0
-
-
-def _encoded(rows: Iterable[StreamRow]) -> dict[str, bytes]:
-    return {PREFIX + row.name: msgspec.json.encode(row) for row in rows}
+    def _encoded(self, rows: Iterable[StreamRow]) -> dict[str, bytes]:
+        return {self._prefix + row.name: msgspec.json.encode(row) for row in rows}

@@ -15,7 +15,7 @@ import sqlite3
 import threading
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final, TypeVar, TypeVarTuple
+from typing import Any, Final, NoReturn, TypeVar, TypeVarTuple
 
 from fdn.consensus.storage.database import is_damage
 from fdn.errors import Corrupt, Error, Unreachable
@@ -26,10 +26,9 @@ from fdn.services.streams.settings import StreamingSettings
 from fdn.services.streams.store import StoreWrite, StreamStore
 from fdn.units import format_size
 
-__all__ = ("REPAIR_HINT", "StoreFault", "StreamDisk")
+__all__ = ("StoreFault", "StreamDisk")
 
 _log = logging.getLogger(__name__)
-REPAIR_HINT: Final = "stop the node, move the files streams.* away and start the node; the other copies refill it"
 _RETRY_S: Final = 0.5
 _WATCH_S: Final = 1.0
 _ROW_BYTES: Final = 256  # an estimate of what a batch takes beside its events
@@ -104,6 +103,9 @@ class StreamDisk:
         is_virtual: bool = True,
     ) -> None:
         self.store = store
+        self.repair_hint = (
+            f"stop the node, move the files {store.NOUN}s.* away and start the node; the other copies refill it"
+        )
         self._settings = settings
         self._loop = loop
         self._on_problem = on_problem
@@ -141,17 +143,22 @@ class StreamDisk:
         try:
             return await self._loop.run_in_executor(self._thread, job, *arguments)
         except Exception as error:
-            if self._note_damage(error):
-                raise Corrupt(self._damage, hint=REPAIR_HINT) from error
-            if isinstance(error, sqlite3.Error | OSError):
-                raise Unreachable(f"{self.store.path}: {error}", hint="free or repair the disk") from error
-            raise
+            self.fail(error)
         finally:
             self._report()
 
+    def fail(self, error: Exception) -> NoReturn:
+        """Raise the error of a store's method as `run` does, and report damage."""
+        if self._note_damage(error):
+            self._report()
+            raise Corrupt(self._damage, hint=self.repair_hint) from error
+        if isinstance(error, sqlite3.Error | OSError):
+            raise Unreachable(f"{self.store.path}: {error}", hint="free or repair the disk") from error
+        raise error
+
     def measure(self) -> None:
         """Compare the free space with the limits, and look for incident files. Pass this method to `run`."""
-        self._found = read_incidents(self.store.path.parent)
+        self._found = read_incidents(self.store.path)
         self._measure_room()
 
     def _measure_room(self) -> None:
@@ -264,9 +271,9 @@ class StreamDisk:
         if (problem, self._found) == (self.problem, self.incidents) or self._is_closed:
             return
         if problem and problem != self.problem:
-            _log.error("%s; this node takes no new events for streams", problem)
+            _log.error("%s; this node takes no new %s for %ss", problem, self.store.WORK, self.store.NOUN)
         elif problem != self.problem:
-            _log.info("%s takes events again", self.store.path)
+            _log.info("%s takes %s again", self.store.path, self.store.WORK)
         kinds = ((self._damage, StoreFault.DAMAGED), (self._hang, StoreFault.HANGING), (problem, StoreFault.FULL))
         self.fault = next((kind for holds, kind in kinds if holds), StoreFault.NONE)
         self.problem, self.incidents = problem, self._found

@@ -9,21 +9,19 @@ import logging
 import math
 import secrets
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Final
+from typing import Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
 
 from fdn.consensus.storage.mark import Trust
 from fdn.errors import Error
 from fdn.services.streams.disk import StreamDisk
-from fdn.services.streams.led import LedStream
 from fdn.services.streams.messages import CopyMessage
 from fdn.services.streams.placement import CopyHealth, is_majority
-from fdn.services.streams.records import StreamRow, node_of
+from fdn.services.streams.records import EventBatch, StreamRow, node_of
 from fdn.services.streams.replication import LogWrite, StreamCopy
-from fdn.services.streams.settings import StreamingSettings
 
-__all__ = ("CopyHolder",)
+__all__ = ("CopyHolder", "Led", "LedLog")
 
 _log = logging.getLogger(__name__)
 _TEND_S: Final = 0.1
@@ -36,7 +34,21 @@ _COPIED_WAIT_S: Final = 15.0  # for the other copies or a leader, before a copie
 _NOTES_PER_S: Final = 20  # rows with a new `committed` that this node writes to consensus
 
 
-class CopyHolder:
+class LedLog(Protocol):
+    """A log on its leader, as the holder drives it. `LedStream` describes the members."""
+
+    is_ready: bool
+
+    def refuse(self, reason: str) -> None: ...
+    def on_progress(self) -> None: ...
+    def on_swept(self, base: EventBatch, /) -> None: ...
+    def end(self) -> None: ...
+
+
+Led = TypeVar("Led", bound=LedLog)
+
+
+class CopyHolder(Generic[Led]):
     """The `CopyHost` of a node, on the user's loop.
 
     Attributes:
@@ -53,8 +65,8 @@ class CopyHolder:
     def __init__(
         self,
         disk: StreamDisk,
-        settings: StreamingSettings,
         wall: Callable[[], float],
+        lead: Callable[[StreamCopy, Any, "CopyHolder[Led]"], Led],
         send: Callable[[str, CopyMessage], None],
         propose: Callable[[StreamRow], None],
         spawn: Callable[[Coroutine[Any, Any, None]], object],
@@ -63,7 +75,7 @@ class CopyHolder:
     ) -> None:
         self.disk = disk
         self.me = disk.store.me
-        self._settings = settings
+        self._make_led = lead
         self._wall = wall
         self._send = send
         self._propose = propose
@@ -72,8 +84,8 @@ class CopyHolder:
         self._ask = ask
         self._loop = asyncio.get_running_loop()
         self.copies: dict[str, StreamCopy] = {}
-        self.led: dict[str, LedStream] = {}
-        self.on_leading: Callable[[LedStream], object] = lambda led: None
+        self.led: dict[str, Led] = {}
+        self.on_leading: Callable[[Led], object] = lambda led: None
         self.on_verdict: Callable[[], object] = lambda: None
         self.on_unanswered: Callable[[str], object] = lambda stream: None
         self.is_upgraded: Callable[[], bool] = lambda: False
@@ -100,7 +112,7 @@ class CopyHolder:
         self.has_current_rows = True
         for name in self._doubted:
             self.copies[name].has_current_row = True
-            self._touch(self.copies[name])
+            self.touch(self.copies[name])
         self._settle_trust()
         if self.trust is Trust.COPIED:
             self._spawn(self._end_patience())
@@ -142,7 +154,7 @@ class CopyHolder:
     def on_message(self, message: CopyMessage) -> None:
         """Pass a message to its copy."""
         if (copy := self.copies.get(message.stream)) is not None:
-            self._touch(copy)
+            self.touch(copy)
             copy.on_message(message, self._loop.time())
 
     def refusal(self, row: StreamRow) -> str:
@@ -184,8 +196,9 @@ class CopyHolder:
 
     def on_lagging(self, copy: StreamCopy, follower: str, has_lost: bool) -> None:
         if has_lost:
-            text = "the copy of stream %s on %s has lost batches that it had acknowledged, and is being refilled"
-            _log.error(text, copy.row.name, self._name_of(follower), extra={"stream": copy.row.name})
+            text = "the copy of %s %s on %s has lost batches that it had acknowledged, and is being refilled"
+            name = copy.row.name
+            _log.error(text, self.disk.store.NOUN, name, self._name_of(follower), extra={"stream": name})
         else:
             self.on_unanswered(copy.row.name)
 
@@ -219,15 +232,14 @@ class CopyHolder:
                 size = 3 if theirs[2] and mine[2] else 2
                 if tuple(theirs[:size]) != mine[:size]:
                     copy.on_contradiction(index)
-                    self._touch(copy)
+                    self.touch(copy)
 
     async def _lead(self, copy: StreamCopy, row: StreamRow) -> None:
         loaded = None
         while self.copies.get(row.name) is copy and copy.row.epoch == row.epoch:
             if loaded is not None:
-                self.led[row.name] = LedStream(copy, loaded, self.disk, self._settings, self._wall, self._touch)
+                self.led[row.name] = self._make_led(copy, loaded, self)
                 self._review(copy)
-                _log.info("this node leads stream %s in epoch %d", row.name, row.epoch, extra={"stream": row.name})
                 return
             try:
                 loaded = await self.disk.run(self.disk.store.load, row.uid)
@@ -271,11 +283,12 @@ class CopyHolder:
     # -- timers
 
     def _review(self, copy: StreamCopy) -> None:
-        self._touch(copy)
+        self.touch(copy)
         if (led := self.led.get(copy.row.name)) is not None:
             led.refuse(self.refusal(copy.row))
 
-    def _touch(self, copy: StreamCopy) -> None:
+    def touch(self, copy: StreamCopy) -> None:
+        """Tend a copy at the next tick."""
         self._busy[copy.row.name] = copy
         if self._timer is None:
             self._timer = self._loop.call_later(_TEND_S, self._tend)
@@ -285,7 +298,7 @@ class CopyHolder:
         now, note_every_s = self._loop.time(), max(1.0, len(busy) / _NOTES_PER_S)
         for name, copy in busy.items():
             if copy.tend(self._health, now, note_every_s) or copy.synced < copy.last:
-                self._touch(copy)
+                self.touch(copy)
             if self._swept.get(name) != (copy.row, copy.settled):
                 self._sweeps_at[name] = 0.0
                 self._has_work.set()

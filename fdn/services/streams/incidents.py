@@ -12,12 +12,11 @@ from fdn.services.streams.records import EventBatch, Incident, events_of
 
 __all__ = ("read_incidents", "write_incident")
 
-_PREFIX: Final = "streams.incident-"
 _EVENT_BYTES_MAX: Final = 64 * 1024 * 1024  # in one file
 _FILES_MAX: Final = 100  # that are reported
 
 
-def write_incident(folder: Path, incident: Incident, batches: Iterable[EventBatch]) -> None:
+def write_incident(store: Path, incident: Incident, batches: Iterable[EventBatch]) -> None:
     """Write the incident and then each event as a line of JSON. An event's `body` is MessagePack in base64."""
     lines, size = [msgspec.json.encode(incident)], 0
     for batch in batches:
@@ -26,14 +25,14 @@ def write_incident(folder: Path, incident: Incident, batches: Iterable[EventBatc
         for it in events_of(batch):
             event = {"sequence": it.sequence, "time": it.time, "subject": it.subject, "id": it.id}
             lines.append(msgspec.json.encode({**event, "body": bytes(it.body)}))
-    name = f"{_PREFIX}{incident.stream.replace('/', '-')}-{incident.kind}-{incident.epoch}.jsonl"
-    replace_file(folder / name, b"\n".join([*lines, b""]))
+    name = f"{store.stem}.incident-{incident.stream.replace('/', '-')}-{incident.kind}-{incident.epoch}.jsonl"
+    replace_file(store.with_name(name), b"\n".join([*lines, b""]))
 
 
-def read_incidents(folder: Path) -> dict[Path, Incident]:
-    """Return the incidents in a folder."""
+def read_incidents(store: Path) -> dict[Path, Incident]:
+    """Return the incidents beside a store's file."""
     found = {}
-    for path in sorted(folder.glob(f"{_PREFIX}*.jsonl"))[:_FILES_MAX]:
+    for path in sorted(store.parent.glob(f"{store.stem}.incident-*.jsonl"))[:_FILES_MAX]:
         with contextlib.suppress(OSError, ValueError), path.open("rb") as file:
             found[path] = msgspec.json.decode(file.readline(), type=Incident)
     return found

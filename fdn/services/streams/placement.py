@@ -13,6 +13,7 @@ __all__ = (
     "CopyHealth",
     "is_majority",
     "ranked",
+    "recovered",
     "renamed",
     "switched",
     "wanted_copies",
@@ -60,9 +61,11 @@ def wanted_copies(row: StreamRow, health: CopyHealth) -> tuple[str, ...]:
     A lost copy stays until another node can replace it. A retiring copy stays only if no other copy is fit.
     """
     count = row.policy.copies or COPIES_DEFAULT
-    if len(row.copies) == count and health.lost.isdisjoint(row.copies):
+    heirs = health.fit.intersection([row.heir])
+    if len(row.copies) == count and health.lost.isdisjoint(row.copies) and heirs.issubset(row.copies):
         return row.copies
     preferred = (
+        *heirs,
         row.leader,
         *(copy for copy in row.copies if copy in health.fit),
         *(copy for copy in row.copies if copy not in health.lost),
@@ -87,6 +90,18 @@ def renamed(row: StreamRow, copies: Iterable[str]) -> StreamRow:
         for listed in (row.copies, row.moving_to)
     )
     return row if (old, new) == (row.copies, row.moving_to) else msgspec.structs.replace(row, copies=old, moving_to=new)
+
+
+def recovered(row: StreamRow, up: Collection[str]) -> StreamRow | None:
+    """Return the row whose only copies are the surviving ones, or None if no copy survives."""
+    present = renamed(row, up)
+    survivors = tuple(copy for copy in present.copies if copy in up)
+    if is_majority(survivors, row.copies) and (row.leader or survivors == row.copies) and present is row:
+        return row
+    # A copy that was still being filled is better than none.
+    if not (survivors := survivors or tuple(copy for copy in present.moving_to if copy in up)):
+        return None
+    return row.changed(epoch=row.epoch + 1, leader="", boot=0, copies=survivors, moving_to=(), committed=(0, 0))
 
 
 def _store_of(copy: str) -> tuple[str, str]:

@@ -1,17 +1,17 @@
 """Puts the state of stores and copies into words, for `fdn stream ls`, for errors, and for the list of problems."""
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from fdn.consensus.storage.mark import Trust
 from fdn.problems import Problem
-from fdn.services.streams.disk import REPAIR_HINT, StoreFault, StreamDisk
+from fdn.services.streams.disk import StoreFault, StreamDisk
 from fdn.services.streams.holder import CopyHolder
 from fdn.services.streams.placement import is_majority
 from fdn.services.streams.records import StreamRow, node_of
 
 if TYPE_CHECKING:
-    from fdn.services.streams.part import StreamsPart
+    from fdn.services.streams.logs import LogsPart
 
 __all__ = ("outage", "shortfall", "store_fault", "store_problems", "stream_problems")
 
@@ -26,7 +26,7 @@ _TEXTS: Final[dict[int, str]] = {
 }
 
 
-def store_fault(disk: StreamDisk | None, holder: CopyHolder | None) -> StoreFault:
+def store_fault(disk: StreamDisk | None, holder: CopyHolder[Any] | None) -> StoreFault:
     """Return the worst condition of this node's store."""
     if disk is None or holder is None:
         return StoreFault.NONE if disk is None else disk.fault or StoreFault.FULL
@@ -35,7 +35,7 @@ def store_fault(disk: StreamDisk | None, holder: CopyHolder | None) -> StoreFaul
     return disk.fault or StoreFault(StoreFault.INCIDENT * bool(disk.incidents))
 
 
-def shortfall(part: "StreamsPart", row: StreamRow) -> str:
+def shortfall(part: "LogsPart[Any]", row: StreamRow) -> str:
     """Describe what is wrong with a stream's copies; an empty string if nothing is."""
     texts = []
     for copy in row.copies:
@@ -51,7 +51,7 @@ def shortfall(part: "StreamsPart", row: StreamRow) -> str:
     return ", ".join(texts)
 
 
-def outage(part: "StreamsPart", row: StreamRow) -> str:
+def outage(part: "LogsPart[Any]", row: StreamRow) -> str:
     """Describe why a stream's copies can commit nothing; an empty string if they can."""
     health = part.health
     working = [it for it in row.copies if it in health.up and it not in health.full]
@@ -65,31 +65,32 @@ def outage(part: "StreamsPart", row: StreamRow) -> str:
     return ""
 
 
-def store_problems(node: str, disk: StreamDisk, holder: CopyHolder | None, failure: str) -> Iterator[Problem]:
+def store_problems(node: str, disk: StreamDisk, holder: CopyHolder[Any] | None, failure: str) -> Iterator[Problem]:
     """Yield the problems of the store of the node named `node`. `failure` says why the store is not open."""
+    noun, work = disk.store.NOUN, disk.store.WORK
 
-    def problem(kind: str, sentence: str, reason: str, subject: str = "streams") -> Problem:
-        subject, look = f"{subject}@{node}", "fdn stream ls"
+    def problem(kind: str, sentence: str, reason: str, subject: str = f"{noun}s") -> Problem:
+        subject, look = f"{subject}@{node}", f"fdn {noun} ls"
         return Problem(
             kind=kind, subject=subject, level="critical", sentence=sentence, reason=reason, look=look, node=node
         )
 
     if disk.fault is StoreFault.DAMAGED:
-        yield problem("store_damaged", f"The stream store of {node} is damaged", f"{disk.problem}; {REPAIR_HINT}")
+        yield problem("store_damaged", f"The {noun} store of {node} is damaged", f"{disk.problem}; {disk.repair_hint}")
     elif disk.fault is StoreFault.HANGING:
         yield problem("store_hanging", f"The disk of {node} hangs", f"{disk.problem}; check the disk")
     elif disk.problem or failure:
-        yield problem("store_full", f"The stream store of {node} takes no events", disk.problem or failure)
+        yield problem("store_full", f"The {noun} store of {node} takes no {work}", disk.problem or failure)
     if holder is not None and holder.trust is Trust.ROLLED_BACK:
         reason = "its copies count again when they have caught up; start the nodes with the other copies"
-        yield problem("store_rolled_back", f"The stream store of {node} has gone back in time", reason)
+        yield problem("store_rolled_back", f"The {noun} store of {node} has gone back in time", reason)
     for path, incident in disk.incidents.items():
-        what = "had diverged" if incident.kind == "diverged" else "may have lost events"
-        sentence, reason = f"Stream {incident.stream} {what}", f"{incident.text}; read {path}, then remove it"
+        what = "had diverged" if incident.kind == "diverged" else "may have lost " + work
+        sentence, reason = f"{noun.title()} {incident.stream} {what}", f"{incident.text}; read {path}, then remove it"
         yield problem(f"stream_{incident.kind}", sentence, reason, incident.stream)
 
 
-def stream_problems(part: "StreamsPart") -> Iterator[Problem]:
+def stream_problems(part: "LogsPart[Any]") -> Iterator[Problem]:
     """Yield the problems of the streams that this node holds, cannot reach, or knows without a running copy."""
     me, health, left = part.kernel.identity.node, part.health, {"critical": _STREAMS_MAX, "warning": _STREAMS_MAX}
     for row in part.catalog.rows.values():

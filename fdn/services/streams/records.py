@@ -123,6 +123,7 @@ class StreamRow(msgspec.Struct, frozen=True, omit_defaults=True):
         purged: The sequence number up to which an operator has removed the events.
         committed: The epoch and the index of a batch that was committed while a copy lacked it. A shorter log must
             not lead, because the copies that held the batch may have gone back in time.
+        heir: The copy that should lead next. Only partitions have one.
     """
 
     name: str
@@ -137,6 +138,7 @@ class StreamRow(msgspec.Struct, frozen=True, omit_defaults=True):
     moving_to: tuple[str, ...] = ()
     purged: int = 0
     committed: tuple[int, int] = (0, 0)
+    heir: str = ""
 
     @property
     def holders(self) -> tuple[str, ...]:

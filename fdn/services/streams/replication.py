@@ -394,7 +394,8 @@ class StreamCopy:
             self._acts_at = None
             return False
         if self._acts_at is None:
-            turn = sorted(row.copies, key=lambda copy: (copy not in health.up, copy not in health.fit)).index(self.me)
+            order = sorted(row.copies, key=lambda it: (it not in health.up, it not in health.fit, it != row.heir))
+            turn = order.index(self.me)
             # An unfit leader that had the longest log needs a moment to pass its batches on.
             self._acts_at = now + (0.0 if row.leader == self.me else turn * _TURN_S + _RESEND_S * bool(row.leader))
         if now >= self._acts_at:
@@ -427,7 +428,8 @@ class StreamCopy:
             )
             self._write(LogWrite(row.uid, [], incident=Incident(row.name, "rolled_back", row.epoch, 0, text)))
         committed = min(row.committed, best.end)
-        self._host.propose(row.changed(leader=best.sender, boot=best.boot, sealed=best.end[1], committed=committed))
+        named = row.changed(leader=best.sender, boot=best.boot, sealed=best.end[1], committed=committed, heir="")
+        self._host.propose(named)
 
     # -- the leader
 

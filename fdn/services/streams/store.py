@@ -64,10 +64,16 @@ class StreamStore:
     Damage raises `Corrupt`, or an error for which `fdn.consensus.storage.database.is_damage` holds.
 
     Attributes:
+        NOUN: What messages call one log.
+        WORK: What messages call the content of the logs.
         me: The name of this store's copies, after `open`.
         trust: Whether `open` found that the store may lack acknowledged writes.
         may_compact: Whether every member reads format 2, so that folded changes may leave their batches.
     """
+
+    NOUN = "stream"
+    WORK = "events"
+    FORMAT = FORMAT
 
     _db: sqlite3.Connection
     _batches: BatchTable
@@ -96,11 +102,12 @@ class StreamStore:
             ConfigError: A newer version of fdn wrote the file.
         """
         is_new = not self.path.exists() or not self.path.stat().st_size
-        db = self._db = open_database(self.path, *_PRAGMAS, *["auto_vacuum=INCREMENTAL"] * is_new)
+        db = self._db = self._connect(*_PRAGMAS, *["auto_vacuum=INCREMENTAL"] * is_new)
         self._batches = BatchTable(db)
         found = self._number("PRAGMA user_version")
-        if found > FORMAT:
-            raise ConfigError(f"{self.path} has format {found}; this fdn reads format {FORMAT}", hint="upgrade fdn")
+        if found > self.FORMAT:
+            text = f"{self.path} has format {found}; this fdn reads format {self.FORMAT}"
+            raise ConfigError(text, hint="upgrade fdn")
         if not found:
             db.executescript(_SETUP)
         if not self._number("SELECT count(*) FROM facts"):
@@ -241,6 +248,9 @@ class StreamStore:
 
     # -- opening
 
+    def _connect(self, *pragmas: str) -> sqlite3.Connection:
+        return open_database(self.path, *pragmas)
+
     def _read_tables(self) -> list[StreamRow]:
         """Verify the small tables, and add the checksums that an earlier version has left out."""
         db = self._db
@@ -319,7 +329,7 @@ class StreamStore:
         log, last = self._find(write.uid)
         if write.incident is not None and self.path != IN_MEMORY:
             after = max(write.incident.after, log.base.index) if write.base else last
-            write_incident(self.path.parent, write.incident, self._batches.rows(log, after, last, events=True))
+            write_incident(self.path, write.incident, self._batches.rows(log, after, last, events=True))
         if log is _NO_LOG:
             return
         before, batches = log, write.batches

@@ -1,0 +1,114 @@
+"""Delivers the outbox of a led partition. An entry is a row until its target has acknowledged it."""
+
+import asyncio
+import contextlib
+import itertools
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from typing import Any, Final
+
+import msgspec
+
+from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, from_wire
+from fdn.services.partitions.led import LedPartition
+from fdn.services.partitions.tenant import PARTITIONS, OutboxEntry
+
+__all__ = ("OUTBOX", "AskTenant", "OutboxCourier")
+
+_log = logging.getLogger(__name__)
+OUTBOX: Final = "!"  # stands in a key where other keys have their tenant
+_ENTRIES_MAX: Final = 256  # in one request
+_BYTES_MAX: Final = 1024 * 1024
+_ASK_S: Final = 30.0
+_RETRY_S: Final = 0.1
+_RETRY_S_MAX: Final = 5.0
+_decode_errors = msgspec.msgpack.Decoder(list[dict[str, Any] | None]).decode
+
+AskTenant = Callable[[int, str, list[bytes], float], Awaitable[bytes]]
+
+
+class OutboxCourier:
+    """Runs one task for each target that has entries. A target is a partition and a tenant.
+
+    Attributes:
+        failures: The error of each target whose last delivery has failed.
+    """
+
+    def __init__(
+        self, led: LedPartition, ask: AskTenant, spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
+    ) -> None:
+        self._led = led
+        self._ask = ask
+        self._spawn = spawn
+        self._numbers = itertools.count()
+        self._tasks: dict[tuple[int, str], asyncio.Task[None]] = {}
+        self.failures: dict[tuple[int, str], Error] = {}
+
+    def resume(self) -> None:
+        """Deliver the entries of earlier leaders."""
+        for partition in self._led.folders(f"{OUTBOX}/"):
+            for tenant in self._led.folders(f"{OUTBOX}/{partition}/"):
+                self._wake(int(partition), tenant)
+
+    def rows_of(self, entries: Iterable[OutboxEntry]) -> dict[str, bytes]:
+        """Return the rows of new entries. The caller writes them before it awaits anything."""
+        rows = {}
+        for entry in entries:
+            if not 0 <= entry.partition < PARTITIONS or not entry.tenant.isidentifier():
+                raise BadRequest(f"there is no tenant {entry.tenant!r} in a partition {entry.partition}")
+            place = f"{self._led.epoch:08x}{next(self._numbers):012x}"
+            rows[f"{OUTBOX}/{entry.partition}/{entry.tenant}/{place}"] = entry.request
+            self._wake(entry.partition, entry.tenant)
+        return rows
+
+    def close(self) -> None:
+        """Stop all deliveries."""
+        for task in self._tasks.values():
+            task.cancel()
+
+    def _wake(self, partition: int, tenant: str) -> None:
+        if (partition, tenant) not in self._tasks and not self._led.ended:
+            self._tasks[partition, tenant] = self._spawn(self._run(partition, tenant))
+
+    async def _run(self, partition: int, tenant: str) -> None:
+        target, pause_s = (partition, tenant), _RETRY_S
+        while True:
+            try:
+                if not await self._deliver(partition, tenant):
+                    break
+            except Error as error:
+                self.failures[target] = error
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, _RETRY_S_MAX)
+            else:
+                pause_s = _RETRY_S
+                self.failures.pop(target, None)
+        del self._tasks[target]
+        with contextlib.suppress(KeyError):
+            del self.failures[target]
+
+    async def _deliver(self, partition: int, tenant: str) -> bool:
+        """Deliver the oldest entries of a target. Returns False if it has none, and raises if some must be repeated."""
+        led, prefix = self._led, f"{OUTBOX}/{partition}/{tenant}/"
+        if not (rows := led.scan(prefix, prefix + "~", _ENTRIES_MAX)):
+            return False
+        sizes = itertools.accumulate(len(request) for _, request in rows)
+        rows = rows[: max(1, sum(size <= _BYTES_MAX for size in sizes))]
+        await led.committed()
+        answer = await self._ask(partition, tenant, [request for _, request in rows], _ASK_S)
+        ended, failure = [], None
+        for (key, _), found in zip(rows, _decode_errors(answer), strict=True):
+            error = None if found is None else from_wire(found)
+            if isinstance(error, BadRequest | Conflict | Denied | NotFound):
+                _log.error(
+                    "%s has refused a request from partition %d, which is dropped: %s", tenant, led.number, error
+                )
+            elif error is not None:
+                failure = failure or error
+                continue
+            ended.append(key)
+        if ended:
+            led.write(dict.fromkeys(ended))
+        if failure is not None:
+            raise failure
+        return True

@@ -1,0 +1,99 @@
+"""A leader's view of a partition's rows: the changes of the last seconds in memory, over the rows on disk. Pure."""
+
+import bisect
+from collections.abc import Mapping
+from typing import Final, Protocol
+
+__all__ = ("RowOverlay", "StoredRows")
+
+_HINTS_MAX: Final = 4096
+_INSERTS_MAX: Final = 64  # above which one sort is faster
+_READ_ROWS_MAX: Final = 4096
+
+
+class StoredRows(Protocol):
+    """The folded rows of one partition. `fdn.services.partitions.tenant.Table` describes the methods."""
+
+    def get(self, key: str) -> bytes | None: ...
+    def scan(self, start: str, end: str, limit: int, reverse: bool) -> list[tuple[str, bytes]]: ...
+
+
+class RowOverlay:
+    """Hides each stored row that has a change. The stored rows may take those changes at any moment."""
+
+    def __init__(self, stored: StoredRows) -> None:
+        self._stored = stored
+        self._changes: dict[str, tuple[int, bytes | None]] = {}  # the batch's index and the value, by key
+        self._sorted: list[str] = []  # with `_unsorted`, the changed keys that have a value
+        self._unsorted: set[str] = set()
+        # From each key up to its value, all stored rows are hidden. The head of a queue has many such rows.
+        self._hidden_until: dict[str, str] = {}
+
+    def apply(self, changes: Mapping[str, bytes | None], index: int) -> None:
+        """Take changes that belong to the batch `index`."""
+        known, unsorted = self._changes, self._unsorted
+        for key, value in changes.items():
+            former = known.get(key)
+            known[key] = index, value
+            if former is None or former[1] is None:
+                if value is not None:
+                    unsorted.add(key)
+            elif value is None:
+                if key in unsorted:
+                    unsorted.remove(key)
+                else:
+                    del self._sorted[bisect.bisect_left(self._sorted, key)]
+
+    def release(self, index: int) -> None:
+        """Forget the changes up to the batch `index`, which the stored rows have taken."""
+        kept = self._changes = {key: change for key, change in self._changes.items() if change[0] > index}
+        self._sorted = [key for key in self._sorted if key in kept]
+        self._unsorted = {key for key in self._unsorted if key in kept}
+        self._hidden_until.clear()
+
+    def get(self, key: str) -> bytes | None:
+        """Return a row's value."""
+        change = self._changes.get(key)
+        return self._stored.get(key) if change is None else change[1]
+
+    def scan(self, start: str, end: str, limit: int, reverse: bool = False) -> list[tuple[str, bytes]]:
+        """Return the first or the last `limit` rows with `start <= key < end`."""
+        if limit <= 0:
+            return []
+        ordered = self._ordered()
+        low, high = bisect.bisect_left(ordered, start), bisect.bisect_left(ordered, end)
+        keys = ordered[max(low, high - limit) : high] if reverse else ordered[low : min(high, low + limit)]
+        if len(keys) == limit:
+            start, end = (keys[0], end) if reverse else (start, keys[-1])
+        rows = self._visible(start, end, limit, reverse)
+        rows += [(key, value) for key in keys if (value := self._changes[key][1]) is not None]
+        rows.sort(reverse=reverse)
+        return rows[:limit]
+
+    def _ordered(self) -> list[str]:
+        if len(self._unsorted) > _INSERTS_MAX:
+            self._sorted = sorted([*self._sorted, *self._unsorted])
+        else:
+            for key in self._unsorted:
+                bisect.insort(self._sorted, key)
+        self._unsorted.clear()
+        return self._sorted
+
+    def _visible(self, start: str, end: str, limit: int, reverse: bool) -> list[tuple[str, bytes]]:
+        """Return at least the first `limit` stored rows of a range that have no change."""
+        low, high, count = self._hidden_until.get(start, start), end, limit
+        if low >= high:
+            return []
+        rows: list[tuple[str, bytes]] = []
+        while len(rows) < limit:
+            page = self._stored.scan(low, high, count, reverse)
+            rows += [row for row in page if row[0] not in self._changes]
+            if len(page) < count:
+                break
+            low, high = (low, page[-1][0]) if reverse else (page[-1][0] + "\0", high)
+            count = min(2 * count, _READ_ROWS_MAX)
+        if not (reverse and rows):
+            if len(self._hidden_until) >= _HINTS_MAX:
+                self._hidden_until.clear()
+            self._hidden_until[start] = rows[0][0] if rows else end
+        return rows

@@ -1,0 +1,305 @@
+"""Partitions as a part of a node. It loads on every member of a cluster that has tasks or actors."""
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from fdn._dataclass import dataclass
+from fdn.consensus.storage.database import IN_MEMORY
+from fdn.errors import Error, NotFound, NotLeader, Unreachable, to_wire
+from fdn.parts import PartOf
+from fdn.problems import Problem
+from fdn.runtime.hand_over import StopSafety
+from fdn.runtime.responding import answers
+from fdn.runtime.view import View
+from fdn.services.partitions.asking import TenantAsker
+from fdn.services.partitions.hosting import TenantHost
+from fdn.services.partitions.led import LedPartition
+from fdn.services.partitions.messages import PartitionMessage, ReadPage, TenantAnswers, TenantAsks
+from fdn.services.partitions.placement import adjusted_health
+from fdn.services.partitions.problems import copy_problems, tenant_problems
+from fdn.services.partitions.requests import (
+    NAMES,
+    AwaitPartitions,
+    ListPartitions,
+    PartitionInfo,
+    ReadPartitionRows,
+    RecoverPartitions,
+)
+from fdn.services.partitions.settings import PartitionSettings
+from fdn.services.partitions.snapshots import SnapshotReceiver
+from fdn.services.partitions.steward import PartitionSteward
+from fdn.services.partitions.store import FILE, PartitionStore, is_volatile
+from fdn.services.partitions.tenant import Table, Tenant
+from fdn.services.streams.holder import CopyHolder
+from fdn.services.streams.logs import LogsPart
+from fdn.services.streams.messages import CopyMessage, LeaderAnswer, LeaderRequest
+from fdn.services.streams.placement import CopyHealth
+from fdn.services.streams.problems import outage, shortfall, store_problems
+from fdn.services.streams.records import StreamRow, node_of
+from fdn.services.streams.replication import StreamCopy
+from fdn.transports.wire.envelope import NIL
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("PartitionStats", "PartitionsPart")
+
+_INFO_S: Final = 3.0
+_GONE: Final = ("dead", "left")
+
+
+@dataclass(frozen=True, slots=True)
+class PartitionStats:
+    """The partitions of one node."""
+
+    copies: int  # partitions that this node stores
+    led: int  # partitions that this node leads
+    waiting: int  # this node's requests that no leader has answered yet
+    messages: int  # protocol messages sent since the start
+    syncs: int  # write transactions since the start
+    disk_bytes: int  # size of the store
+    pages: int  # pages of snapshots received since the start
+
+
+class PartitionsPart(LogsPart[LedPartition]):
+    """Connects the tenants, their requests and the partitions' logs, on the user's loop.
+
+    Attributes:
+        own_settings: The section `partitions`. `settings` is the section `streaming`.
+        on_leader: Callbacks that get the number of a partition that has a new leader or epoch.
+        is_created: Whether this node knows the row of every partition.
+    """
+
+    NOUN = "partition"
+    MESSAGES = msgspec.msgpack.Decoder(PartitionMessage)
+
+    def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
+        super().__init__(kernel, declared)
+        self.own_settings: PartitionSettings = kernel.settings.section(declared.name)
+        self.on_leader: list[Callable[[int], None]] = []
+        self.is_created = False
+        limit = self.settings.requests_max
+        self._asker = TenantAsker(self._loop, limit, self._send, self.watch.doubt, self.why_late)
+        self._host = TenantHost(self._loop, self._node, limit, self._tenant, self._send, self._asker.ask, self._spawn)
+        self._steward = PartitionSteward(self)
+        self._creating: asyncio.Task[None] | None = None
+        folder = kernel.identity.folder
+        self._store = PartitionStore(folder / FILE if folder else IN_MEMORY, self._node, self.own_settings.log_bytes)
+        self._snapshots = SnapshotReceiver(self._store, self.ask_leader, self._spawn)
+
+    async def start(self) -> None:
+        await self._begin(None if self._store.path == IN_MEMORY and self.has_disks() else self._store)
+        self._gossip()
+        self._spawn(self._steward.run())
+
+    async def close(self) -> None:
+        self._asker.close(self._stopped)
+        await super().close()
+
+    def is_safe_to_stop(self) -> StopSafety:
+        return StopSafety() if self._store.path == IN_MEMORY else super().is_safe_to_stop()
+
+    def problems(self) -> Iterator[Problem]:
+        if self._disk is not None:
+            yield from store_problems(self.kernel.identity.name, self._disk, self._holder, self._open_failure)
+        yield from copy_problems(self)
+        yield from tenant_problems(self._host.hosted.values())
+
+    def stats(self) -> PartitionStats:
+        holder = self._holder
+        held = (len(holder.copies), len(holder.led)) if holder else (0, 0)
+        disk = (holder.disk.syncs, holder.disk.used_bytes) if holder else (0, 0)
+        return PartitionStats(*held, len(self._asker), self._messages_sent, *disk, self._snapshots.pages)
+
+    # -- for tenants
+
+    @property
+    def is_durable(self) -> bool:
+        """Whether the partitions exist, and are stored on disks."""
+        return self.is_created and not any(is_volatile(copy) for row in self.rows() for copy in row.copies)
+
+    async def exists(self) -> bool:
+        """Return whether this node or a member knows the partitions. This creates nothing."""
+        return self.is_created or self._catch_up.wanted > 0
+
+    async def ask(self, partition: int, tenant: str, request: bytes, *, timeout: float | None = None) -> bytes:
+        """Return the answer of a tenant on a partition's leader. The first use creates the partitions.
+
+        The request is repeated after a failover or a lost answer, so it must be idempotent.
+
+        Raises:
+            DeadlineExceeded: No leader answered within `timeout`, whose default is `calls.timeout_s`.
+            Error: The tenant has raised it.
+        """
+        if self._is_closed:
+            raise self._stopped()
+        if not self.is_created and (self._creating is None or self._creating.done()):
+            self._creating = self._spawn(self._create())
+        timeout_s = self.kernel.settings.calls.timeout_s if timeout is None else timeout
+        return await self._asker.ask(partition, tenant, request, timeout_s)
+
+    def leader_of(self, name: int | str) -> str:
+        """Return the node id of a partition's leader, or an empty string."""
+        return super().leader_of(str(name))
+
+    def led(self, tenant: str) -> dict[int, Tenant]:
+        """Return a tenant's objects on this node, by partition."""
+        return {number: it.tenants[tenant] for number, it in self._host.hosted.items() if tenant in it.tenants}
+
+    # -- for the steward and the problems
+
+    @property
+    def store(self) -> str:
+        """The name of this node's copies; empty without a store."""
+        return self._holder.me if self._holder else ""
+
+    def rows(self) -> list[StreamRow]:
+        """Return the row of each partition."""
+        return [self.catalog.row(name) for name in NAMES]
+
+    def leaderships(self) -> list[LedPartition]:
+        """Return the partitions that this node leads and that are ready."""
+        return [it.led for it in self._host.hosted.values()]
+
+    def dead(self) -> set[str]:
+        """Return the ids of the members that have died or left."""
+        return {node for node, member in self.kernel.view().members.items() if member.status in _GONE}
+
+    def has_disks(self) -> bool:
+        """Return whether a living member has a data directory."""
+        members = self.kernel.view().members.values()
+        return any(it.standing and it.standing.storage == "disk" and it.status not in _GONE for it in members)
+
+    def why_late(self, name: str) -> str:
+        if not self.is_created:
+            return f"the partitions do not exist yet: {self._steward.obstacle}"
+        return super().why_late(name)
+
+    # -- requests
+
+    @answers(ListPartitions)
+    async def _list(self, request: ListPartitions) -> list[PartitionInfo]:
+        if await self.exists() and not self.is_created:
+            await self._await_serial(self._catch_up.wanted)
+        return await asyncio.gather(*(self._info(row.name) for row in self.rows() if row.uid))
+
+    @answers(RecoverPartitions)
+    async def _recover(self, request: RecoverPartitions) -> list[PartitionInfo]:
+        before = self.rows()
+        await self._steward.recover(request.empty)
+        if before != self.rows():
+            text = "the partitions were recovered"
+            self.kernel.journal.write(self.NOUN, "partitions", text, key=str(self.catalog.serial))
+        return await self._list(ListPartitions())
+
+    @answers(AwaitPartitions)
+    async def _await_partitions(self, request: AwaitPartitions) -> str:
+        self._has_logs.set()
+        return await self._await_serial(request.serial)
+
+    @answers(ReadPartitionRows)
+    async def _read_rows(self, request: ReadPartitionRows) -> tuple[int, list[StreamRow], dict[str, tuple[str, ...]]]:
+        return self._catch_up.page(request.after, {})
+
+    async def _info(self, name: str) -> PartitionInfo:
+        try:
+            behind, problem = (await self.ask_leader(name, "info", None, timeout_s=_INFO_S))["behind"], ""
+        except Error:
+            behind, problem = {}, self.why_late(name)
+        row = self.catalog.row(name)
+        storage = "memory" if any(map(is_volatile, row.copies)) else "disk"
+        holders, problem = sorted(map(self.name_of, row.copies)), problem or outage(self, row) or shortfall(self, row)
+        return PartitionInfo(int(name), self.name_of(row.leader), holders, row.epoch, storage, behind, problem)
+
+    # -- the logs
+
+    async def _create(self) -> None:
+        await self._until_ready()
+        await self._steward.create(lambda: len(self._asker) > 0)
+
+    async def _tenant(self, name: str) -> Callable[[Table], Tenant]:
+        part = await self.kernel.load(name) if name in self.kernel.parts.declared else None
+        lead: Callable[[Table], Tenant] | None = getattr(part, "lead", None)
+        if lead is None:
+            raise Unreachable(f"the leader {self.kernel.identity.name} has no part {name[:100]!r}", hint="upgrade it")
+        return lead
+
+    def _lead(self, copy: StreamCopy, loaded: Any, holder: CopyHolder[LedPartition]) -> LedPartition:
+        stored = self._store.reader(copy.row.uid, holder.disk.fail)
+        return LedPartition(copy, loaded, stored, self.settings.pending_bytes_max, self.kernel.wall, holder.touch)
+
+    def _on_leading(self, led: LedPartition) -> None:
+        self._host.on_leading(led)
+        self._steward.changed.set()
+
+    def _on_row(self, former: StreamRow, row: StreamRow) -> None:
+        if row.name not in NAMES:
+            return
+        super()._on_row(former, row)
+        self.is_created = all(it.uid for it in self.rows())
+        if (row.uid, row.epoch, row.leader) != (former.uid, former.epoch, former.leader):
+            self._asker.on_row(row)
+            if row.leader and node_of(row.leader) != self._node:
+                self._host.on_other_leader(int(row.name), row.epoch)
+            for callback in self.on_leader if row.leader else ():
+                self._loop.call_soon(callback, int(row.name))
+        if row.copies != former.copies:
+            self._loop.call_soon(self._review)
+        self._steward.changed.set()
+
+    def _adjusted(self, health: CopyHealth, view: View) -> CopyHealth:
+        return adjusted_health(health, self.rows(), self.dead())
+
+    def on_view(self, view: View) -> None:
+        super().on_view(view)
+        self._store.log_bytes = 0 if self._disk and self._disk.problem else self.own_settings.log_bytes
+        self._host.on_members({node: it.incarnation[0] for node, it in view.members.items() if it.status not in _GONE})
+        self._steward.changed.set()
+
+    # -- messages
+
+    def _on_message(self, sender: str, message: msgspec.Struct) -> None:
+        if isinstance(message, TenantAsks):
+            for ask in message.asks:
+                self._host.on_ask(sender, ask)
+        elif isinstance(message, TenantAnswers):
+            self._asker.on_answers(sender, message)
+        else:
+            super()._on_message(sender, message)
+
+    def _on_copy_message(self, holder: CopyHolder[LedPartition], message: CopyMessage) -> None:
+        self._snapshots.on_message(holder, message)
+
+    def _on_request(self, sender: str, request: LeaderRequest) -> None:
+        self._spawn(self._reply(sender, request))
+
+    async def _reply(self, sender: str, request: LeaderRequest) -> None:
+        with contextlib.suppress(msgspec.DecodeError):
+            try:
+                body = msgspec.Raw(msgspec.msgpack.encode(await self._answer_copy(sender, request)))
+            except Error as error:
+                self._send(sender, LeaderAnswer(request.number, NIL, to_wire(error, node=self._node)))
+            else:
+                self._send(sender, LeaderAnswer(request.number, body))
+
+    async def _answer_copy(self, sender: str, request: LeaderRequest) -> Any:
+        """Answer for a leadership that need not be ready, because its first commit may need the follower's pages."""
+        holder = self._holder
+        if holder is None or (led := holder.led.get(request.stream)) is None:
+            raise NotLeader(f"this node does not lead partition {request.stream}")
+        uid, run = led.copy.row.uid, holder.disk.run
+        if request.request == "info":
+            return {"behind": {self.name_of(copy): count for copy, count in led.copy.behind().items()}}
+        if request.request == "fingerprint" and self._is_trusted(sender):
+            return await run(self._store.fingerprint, uid, msgspec.msgpack.decode(request.body, type=int))
+        if request.request == "page" and self._is_trusted(sender):
+            wanted = msgspec.msgpack.decode(request.body, type=ReadPage)
+            rows = await run(self._store.page, uid, wanted.start)
+            if (wanted.uid, wanted.epoch) == (uid, led.epoch) and not led.ended:
+                return rows
+            raise Unreachable(f"partition {request.stream} has a new leader")
+        raise NotFound(f"the leader of partition {request.stream} has no request {request.request[:100]!r}")

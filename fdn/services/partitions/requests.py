@@ -1,0 +1,60 @@
+"""The `fdn.partition.*` requests."""
+
+from typing import Final
+
+import msgspec
+
+from fdn.parts import ADMIN, FREE, Permission
+from fdn.port import Request, request
+from fdn.services.partitions.tenant import PARTITIONS
+from fdn.services.streams.records import StreamRow
+
+__all__ = ("NAMES", "AwaitPartitions", "ListPartitions", "PartitionInfo", "ReadPartitionRows", "RecoverPartitions")
+
+NAMES: Final = tuple(map(str, range(PARTITIONS)))  # of the partitions' rows
+
+
+class PartitionInfo(msgspec.Struct, frozen=True):
+    """The state of one partition.
+
+    Attributes:
+        leader: The name of the leading node; empty during a failover.
+        holders: The names of the nodes with a copy.
+        storage: `disk` or `memory`.
+        behind: The number of committed batches that each follower lacks, by node name.
+        problem: What is wrong, or an empty string.
+    """
+
+    number: int
+    leader: str
+    holders: list[str]
+    epoch: int
+    storage: str
+    behind: dict[str, int]
+    problem: str
+
+
+@request("fdn.partition.ls", ADMIN, trusts_own_node=True)
+class ListPartitions(Request[list[PartitionInfo]]):
+    """Asks for the state of all partitions. The answer is empty before their first use."""
+
+
+@request("fdn.partition.recover", ADMIN, audited=True)
+class RecoverPartitions(Request[list[PartitionInfo]]):
+    """Lets each partition without a majority go on with its running copies. `empty` renews those without any."""
+
+    empty: bool = False
+
+
+@request("fdn.partition.known", Permission("write", "fdn.partitions/>"))
+class AwaitPartitions(Request[str]):
+    """Waits until a member knows the declaration `serial`. The answer names its store, if that can take a copy."""
+
+    serial: int
+
+
+@request("fdn.partition.rows", FREE)
+class ReadPartitionRows(Request[tuple[int, list[StreamRow], dict[str, tuple[str, ...]]]]):
+    """Asks a member for its serial and the partitions' rows that follow `after`."""
+
+    after: str

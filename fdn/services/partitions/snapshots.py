@@ -1,0 +1,72 @@
+"""Fills a copy that needs batches which its leader has removed.
+
+The leader's base has no rows. The follower holds that message back, reads the rows in pages, and stores them aside.
+Its own log stays valid until then. The leader goes on folding, so the pages show different moments. Replaying the
+batches after the base makes them consistent, because each change sets a whole row.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Final
+
+from fdn.errors import Error
+from fdn.services.partitions.led import LedPartition
+from fdn.services.partitions.messages import ReadPage
+from fdn.services.partitions.store import CheckedRow, PartitionStore
+from fdn.services.streams.holder import CopyHolder
+from fdn.services.streams.messages import CopyMessage, Replicate
+
+__all__ = ("SnapshotReceiver",)
+
+_log = logging.getLogger(__name__)
+_PAGE_S: Final = 30.0
+
+
+class SnapshotReceiver:
+    """Stands between the leaders' messages and a node's copies.
+
+    Attributes:
+        pages: The number of pages received since the start.
+    """
+
+    def __init__(
+        self,
+        store: PartitionStore,
+        ask_leader: Callable[[str, str, Any, Any, float], Awaitable[Any]],
+        spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
+    ) -> None:
+        self._store = store
+        self._ask_leader = ask_leader
+        self._spawn = spawn
+        self._running: set[str] = set()
+        self.pages = 0
+
+    def on_message(self, holder: CopyHolder[LedPartition], message: CopyMessage) -> None:
+        """Pass a message on, after the rows of its base have arrived."""
+        if not isinstance(message, Replicate) or message.base is None or not message.base.header.index:
+            holder.on_message(message)
+            return
+        copy = holder.copies.get(message.stream)
+        # An unsynced write may be the one that takes over the previous pages.
+        if copy is not None and copy.synced == copy.last and message.stream not in self._running:
+            self._running.add(message.stream)
+            self._spawn(self._receive(holder, message))
+
+    async def _receive(self, holder: CopyHolder[LedPartition], message: Replicate) -> None:
+        name, copy, start = message.stream, holder.copies.get(message.stream), ""
+        try:
+            while copy is not None and copy is holder.copies.get(name) and copy.row.epoch == message.epoch:
+                wanted = ReadPage(message.uid, message.epoch, start)
+                rows = await self._ask_leader(name, "page", wanted, list[CheckedRow], _PAGE_S)
+                await holder.disk.run(self._store.stage, message.uid, rows, not start)
+                self.pages += 1
+                if not rows and copy is holder.copies.get(name):
+                    holder.on_message(message)
+                if not rows:
+                    return
+                start = rows[-1][0] + "\0"
+        except Error as error:  # the leader sends its base again
+            _log.info("the transfer of partition %s has failed, and begins again: %s", name, error)
+        finally:
+            self._running.remove(name)

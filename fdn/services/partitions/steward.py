@@ -1,0 +1,136 @@
+"""Changes the partitions' rows: creates them, hands leaderships over, and recovers partitions without a majority."""
+
+import asyncio
+import contextlib
+import logging
+import secrets
+from collections.abc import Callable, Collection
+from typing import TYPE_CHECKING, Final
+
+from fdn.errors import Error, NoQuorum
+from fdn.services.partitions.led import LedPartition
+from fdn.services.partitions.placement import first_row, is_wrecked, next_hand_over
+from fdn.services.partitions.requests import NAMES, AwaitPartitions
+from fdn.services.partitions.store import is_volatile
+from fdn.services.streams.placement import recovered
+from fdn.services.streams.records import StreamRow
+
+if TYPE_CHECKING:
+    from fdn.services.partitions.part import PartitionsPart
+
+__all__ = ("PartitionSteward",)
+
+_log = logging.getLogger(__name__)
+_ASK_S: Final = 3.0
+_RETRY_S: Final = 0.25
+_STEP_S: Final = 0.5  # between two looks at the leaders, while they are uneven
+_HOLD_S: Final = 1.0  # the longest pause of a partition's writes during a hand-over
+_POLL_S: Final = 0.01
+_BEHIND_MAX: Final = 64  # batches that an heir may lack when the pause begins
+
+
+class PartitionSteward:
+    """The administrative side of one node's partitions part.
+
+    Attributes:
+        obstacle: Why the partitions do not exist yet.
+        changed: Set it when rows, members or their health have changed.
+    """
+
+    def __init__(self, part: "PartitionsPart") -> None:
+        self._part = part
+        self._catalog = part.catalog
+        self._loop = part.kernel.loop
+        self._fit_since: dict[str, float] = {}
+        self.obstacle = "consensus has not answered"
+        self.changed = asyncio.Event()
+
+    async def create(self, is_wanted: Callable[[], bool]) -> None:
+        """Try to create the partitions, as long as they are missing and wanted."""
+        while not self._part.is_created and is_wanted():
+            try:
+                await self._catalog.read_all()
+                if not self._part.is_created:
+                    await self._create()
+            except Error as error:
+                self.obstacle = str(error)
+                await asyncio.sleep(_RETRY_S)
+
+    async def recover(self, may_empty: bool, is_meant: Callable[[StreamRow], bool] = lambda row: True) -> None:
+        """Let the partitions without a majority go on with their running copies. `may_empty` renews those with none."""
+        health = self._part.health
+
+        def decide(row: StreamRow) -> StreamRow:
+            if not row.uid or not is_meant(row):
+                return row
+            if (found := recovered(row, health.up)) is not None:
+                return found
+            if may_empty and health.fit:
+                return first_row(row, secrets.token_hex(8), health.fit, row.policy.copies)
+            hint = "start one of its nodes, or pass --empty to give its tasks and actors up"
+            raise NoQuorum(f"no copy of partition {row.name} is running", hint=hint)
+
+        await self._catalog.declare_each(NAMES, decide)
+
+    async def run(self) -> None:
+        """Even out the leaders, and renew partitions in memory, after each change."""
+        while await self.changed.wait():
+            self.changed.clear()
+            with contextlib.suppress(Error):
+                if not await self._step():
+                    continue
+            await asyncio.sleep(_STEP_S)
+            self.changed.set()
+
+    async def _create(self) -> None:
+        part, copies = self._part, self._part.own_settings.copies
+        asked = await part.ask_all(AwaitPartitions(self._catalog.serial), timeout_s=_ASK_S)
+        stores = [copy for copy in asked.answers.values() if copy and isinstance(copy, str)]
+        if part.has_disks() or not all(map(is_volatile, stores)):
+            stores = [copy for copy in stores if not is_volatile(copy)]
+        # One copy less than an odd number has the same majority, so the last node may come later.
+        if len(stores) < max(1, copies // 2 * 2):
+            raise NoQuorum(
+                f"partitions need {copies or 1} nodes with a data_dir, free disk space and this version of fdn, "
+                f"and the cluster has {len(stores)}",
+                hint="start nodes with --data-dir, or upgrade them",
+            )
+        await self._catalog.declare_each(
+            NAMES, lambda row: row if row.uid else first_row(row, secrets.token_hex(8), stores, copies)
+        )
+
+    async def _step(self) -> bool:
+        """Take the next step. Returns whether a further look is needed."""
+        part, now, fit = self._part, self._loop.time(), self._part.health.fit
+        self._fit_since = {store: self._fit_since.get(store, now) for store in fit}
+        rows, dead = part.rows(), part.dead()
+        if part.store in fit and (wrecked := [row.name for row in rows if is_wrecked(row, dead)]):
+            await self.recover(True, lambda row: is_wrecked(row, dead))
+            text = "the nodes that held partitions %s in memory have ended; tasks and actors may be lost"
+            _log.warning(f"{text} (set data_dir to keep them)", ", ".join(wrecked))
+            return True
+        for led in part.leaderships():
+            if led.copy.row.heir:
+                await self._hand_over(led, fit)
+                return True
+        if (move := next_hand_over(rows, fit)) is None or move[0].leader != part.store:
+            return False
+        steady = [store for store, since in self._fit_since.items() if now - since >= part.own_settings.balance_after_s]
+        if (move := next_hand_over(rows, steady)) is not None:
+            self._catalog.propose(move[0].changed(heir=move[1]))
+        return True
+
+    async def _hand_over(self, led: LedPartition, fit: Collection[str]) -> None:
+        """Seal a log once its heir has every batch. Until the heir is a copy, the leader's repair makes it one."""
+        copy, heir = led.copy, led.copy.row.heir
+        if heir not in fit or heir == copy.me:
+            self._catalog.propose(copy.row.changed(heir=""))
+        elif heir in copy.row.copies and not copy.row.moving_to and copy.behind()[heir] <= _BEHIND_MAX:
+            led.hold(True)
+            for _ in range(round(_HOLD_S / _POLL_S)):
+                if led.ended:
+                    break
+                if copy.commit == copy.last and copy.behind().get(heir) == 0:
+                    self._catalog.propose(copy.row.changed(epoch=led.epoch + 1, leader="", boot=0))
+                await asyncio.sleep(_POLL_S)
+            led.hold(False)

@@ -1,0 +1,250 @@
+"""A node's `partitions.db`: the logs of a stream store, and one table of rows for each log.
+
+The store's thread folds committed batches into the tables. A leader reads them on the user's loop, through a second
+connection that waits for no write.
+"""
+
+import contextlib
+import itertools
+import math
+import sqlite3
+import threading
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Final, NoReturn
+
+import msgspec
+from msgspec.structs import replace
+
+from fdn.consensus.storage.database import IN_MEMORY, open_database, open_reader
+from fdn.errors import BadRequest, Corrupt
+from fdn.services.streams.checksums import LogRecord
+from fdn.services.streams.records import EventBatch, LogBase, StreamRow
+from fdn.services.streams.replication import LogWrite
+from fdn.services.streams.store import StreamStore
+
+__all__ = ("FILE", "CheckedRow", "PartitionStore", "RowReader", "is_volatile")
+
+FILE: Final = "partitions.db"
+_VOLATILE: Final = "m"  # begins the id of a store in memory; other ids are hexadecimal
+_COLUMNS: Final = "(key TEXT NOT NULL UNIQUE, crc INTEGER, value BLOB)"
+_STATEMENT_ROWS: Final = 333  # each statement releases the interpreter's lock once, and has at most 999 values
+_PAGE_ROWS: Final = 4096
+_PAGE_BYTES: Final = 1024 * 1024
+_FOLD_BYTES: Final = 8 * 1024 * 1024  # of changes in memory
+_SCRUB_PAGES: Final = 2  # in one call
+_NEEDED_S: Final = 15.0  # for which a follower's last read keeps the batches that follow it
+_NEEDED_BYTES_MAX: Final = 1024 * 1024 * 1024
+_decode_changes = msgspec.msgpack.Decoder(dict[str, bytes | None]).decode
+
+CheckedRow = tuple[str, int, bytes]  # key, checksum and value
+
+
+def is_volatile(copy: str) -> bool:
+    """Return whether a copy is held in memory."""
+    return copy.partition("/")[2].startswith(_VOLATILE)
+
+
+class PartitionStore(StreamStore):
+    """The store of one node's partitions. A batch's `total_bytes` counts its changes.
+
+    Attributes:
+        log_bytes: The size of the folded batches that each log keeps.
+    """
+
+    NOUN = "partition"
+    WORK = "work"
+    FORMAT = 1
+
+    def __init__(self, path: Path, node: str, log_bytes: int) -> None:
+        super().__init__(path, node)
+        self.log_bytes = log_bytes
+        self._reader: sqlite3.Connection | None = None
+        self._turn = threading.Lock()  # a store in memory has only one connection
+        self._reads: dict[str, int] = {}  # the lowest index after which a follower has read since the last sweep
+        self._needed: dict[str, tuple[int, float]] = {}  # such an index, and the wall time at which it expires
+        self._unverified: list[tuple[str, str]] = []  # uid and key
+
+    def open(self, new_id: str) -> tuple[int, list[StreamRow]]:
+        found = super().open(_VOLATILE + new_id[1:] if self.path == IN_MEMORY else new_id)
+        self._reader = self._db if self.path == IN_MEMORY else open_reader(self.path)
+        with contextlib.suppress(sqlite3.OperationalError):  # a full disk can still be read
+            for log in self._logs.values():
+                self._db.execute(f"DROP TABLE IF EXISTS incoming_{log.slot}")
+        return found
+
+    def close(self) -> None:
+        if self._reader is not None:
+            self._reader.close()
+        super().close()
+
+    def reader(self, uid: str, fail: Callable[[Exception], NoReturn]) -> "RowReader":
+        """Return the reader of a log's rows, for the user's loop. `fail` gets the errors of the disk."""
+        assert self._reader is not None
+        turn = self._turn if self.path == IN_MEMORY else threading.Lock()
+        return RowReader(self._reader, self._find(uid)[0], turn, fail)
+
+    def load(self, uid: str) -> tuple[EventBatch, EventBatch, dict[str, bytes | None]]:  # type: ignore[override]
+        """Return the headers of the last folded batch and the last batch, and the changes between them."""
+        log, last = self._find(uid)
+        if log.applied > last:  # `recover` has chosen a copy that was still being filled
+            self._set_log(log := replace(log, applied=last))
+        return self._batches.header(log, log.applied), self._batches.header(log, last), self._changes(log, last)[0]
+
+    def fetch(self, uid: str, after: int, applied: int = 0) -> tuple[LogBase | None, list[EventBatch]]:
+        """Return the next batches for a follower. A base has no rows; the follower asks for them in pages."""
+        self._reads[uid] = min(after, self._reads.get(uid, after))
+        return super().fetch(uid, after, applied)
+
+    def page(self, uid: str, start: str) -> list[CheckedRow]:
+        """Return the rows from the key `start` for a follower, and keep the log for that follower."""
+        self._reads[uid] = 0
+        return self._page(uid, start)
+
+    def stage(self, uid: str, rows: Sequence[CheckedRow], is_first: bool) -> None:
+        """Store a page of the leader's rows aside. The log's next base makes the pages its table."""
+        if uid in self._logs:
+            table = f"incoming_{self._logs[uid].slot}"
+            with self._transaction():
+                if is_first:
+                    self._renew(table)
+                self._put(table, rows)
+
+    def scrub(self, restart: bool) -> bool:
+        if restart:
+            self._unverified = [(uid, "") for uid in self._logs]
+        for _ in range(_SCRUB_PAGES):
+            if self._unverified:
+                uid, start = self._unverified.pop()
+                if rows := self._page(uid, start):
+                    self._unverified.append((uid, rows[-1][0] + "\0"))
+        return super().scrub(restart) or bool(self._unverified)
+
+    def usage(self) -> tuple[int, int]:
+        used, free = super().usage()
+        return used, 2**62 if self.path == IN_MEMORY else free
+
+    def _connect(self, *pragmas: str) -> sqlite3.Connection:
+        return open_database(self.path, *pragmas, has_readers=self.path != IN_MEMORY)
+
+    @contextlib.contextmanager
+    def _transaction(self) -> Iterator[None]:
+        with self._turn, super()._transaction():
+            yield
+
+    def _set_log(self, log: LogRecord) -> None:
+        if log.uid not in self._logs:
+            self._renew(f"rows_{log.slot}")
+        super()._set_log(log)
+
+    def _cleared(self, log: LogRecord) -> LogRecord:
+        self._renew(f"rows_{log.slot}")
+        return super()._cleared(log)
+
+    def _write_log(self, write: LogWrite) -> None:
+        super()._write_log(write)
+        if write.base is not None and write.base.header.index and (log := self._logs.get(write.uid)):
+            self._db.execute(f"DROP TABLE rows_{log.slot}")
+            self._db.execute(f"ALTER TABLE incoming_{log.slot} RENAME TO rows_{log.slot}")
+
+    def _renew(self, table: str) -> None:
+        self._db.execute(f"DROP TABLE IF EXISTS {table}")
+        self._db.execute(f"CREATE TABLE {table} {_COLUMNS}")
+
+    def _put(self, table: str, rows: Sequence[CheckedRow]) -> None:
+        for start in range(0, len(rows), _STATEMENT_ROWS):
+            some = rows[start : start + _STATEMENT_ROWS]
+            places = ",".join(["(?,?,?)"] * len(some))
+            self._db.execute(f"REPLACE INTO {table} VALUES {places}", [*itertools.chain.from_iterable(some)])
+
+    def _fold(self, log: LogRecord, applied: int, changes: Mapping[str, bytes | None]) -> LogRecord:
+        table, ordered = f"rows_{log.slot}", sorted(changes.items())
+        deleted = [key for key, value in ordered if value is None]
+        for start in range(0, len(deleted), 3 * _STATEMENT_ROWS):
+            some = deleted[start : start + 3 * _STATEMENT_ROWS]
+            self._db.execute(f"DELETE FROM {table} WHERE key IN ({','.join('?' * len(some))})", some)
+        self._put(table, [(key, _crc(key, value), value) for key, value in ordered if value is not None])
+        return replace(log, applied=applied)
+
+    def _sweep(self, row: StreamRow, commit: int, wall: float) -> tuple[EventBatch, float]:
+        """Fold and trim a log. Returns the header of the last folded batch, and the time of the next sweep."""
+        (log, last), table = self._find(row.uid, commit), self._batches
+        old, tip = log, table.header(log, last)
+        while log.applied < tip.index:
+            index = self._last_within(log, tip, table.header(log, log.applied).total_bytes + _FOLD_BYTES).index
+            index = max(index, log.applied + 1)
+            log = self._fold(log, index, self._changes(log, index)[0])
+        if row.uid in self._reads:
+            self._needed[row.uid] = self._reads.pop(row.uid), wall + _NEEDED_S
+        needed, due_at = self._needed.get(row.uid, (0, 0.0))
+        size = tip.total_bytes - self.log_bytes
+        if due_at > wall:
+            size = min(size, max(table.header(log, min(needed, last)).total_bytes, size - _NEEDED_BYTES_MAX))
+        if size > log.base.total_bytes:
+            log = replace(log, base=self._last_within(log, tip, size))
+            table.remove(log, 0, log.base.index)
+        if log is not old:
+            self._set_log(log)
+        return tip, due_at if due_at > wall else math.inf
+
+    def _last_within(self, log: LogRecord, tip: EventBatch, total_bytes: int) -> EventBatch:
+        if tip.total_bytes <= total_bytes:
+            return tip
+        return self._batches.search(log, tip.index, lambda it: it.total_bytes <= total_bytes)
+
+    def _page(self, uid: str, start: str) -> list[CheckedRow]:
+        if (log := self._logs.get(uid)) is None:
+            return []
+        rows, size = [], 0
+        query = f"SELECT key, crc, value FROM rows_{log.slot} WHERE key >= ? ORDER BY key LIMIT {_PAGE_ROWS}"
+        with contextlib.closing(self._db.execute(query, (start,))) as found:
+            for key, crc, value in found:
+                rows.append((key, crc, _verified(log, key, crc, value)))
+                if (size := size + len(key) + len(value)) >= _PAGE_BYTES:
+                    break
+        return rows
+
+
+class RowReader:
+    """The `StoredRows` of one log. It verifies each row that it returns."""
+
+    def __init__(
+        self, database: sqlite3.Connection, log: LogRecord, turn: threading.Lock, fail: Callable[[Exception], NoReturn]
+    ) -> None:
+        self._db = database
+        self._log = log
+        self._turn = turn
+        self._fail = fail
+        select = f"SELECT key, crc, value FROM rows_{log.slot} WHERE key"
+        self._get = f"{select} = ?"
+        self._scans = [f"{select} >= ? AND key < ? ORDER BY key {order} LIMIT ?" for order in ("ASC", "DESC")]
+
+    def get(self, key: str) -> bytes | None:
+        """Return a row's value."""
+        rows = self._read(self._get, (key,))
+        return rows[0][1] if rows else None
+
+    def scan(self, start: str, end: str, limit: int, reverse: bool) -> list[tuple[str, bytes]]:
+        """Return the first or the last `limit` rows with `start <= key < end`."""
+        return self._read(self._scans[reverse], (start, end, min(int(limit), 2**62)))
+
+    def _read(self, query: str, values: tuple[str | int, ...]) -> list[tuple[str, bytes]]:
+        try:
+            with self._turn:
+                rows = self._db.execute(query, values).fetchall()
+            return [(key, _verified(self._log, key, crc, value)) for key, crc, value in rows]
+        except UnicodeEncodeError as error:
+            raise BadRequest(f"the key {error.object[:100]!a} is not valid Unicode") from None
+        except (sqlite3.Error, Corrupt, UnicodeDecodeError) as error:
+            self._fail(error)
+
+
+def _crc(key: str, value: bytes) -> int:
+    return zlib.crc32(value, zlib.crc32(key.encode(), len(key)))
+
+
+def _verified(log: LogRecord, key: object, crc: object, value: object) -> bytes:
+    if type(key) is str and type(value) is bytes and _crc(key, value) == crc:
+        return value
+    raise Corrupt(f"a row of partition {log.name} fails its checksum")

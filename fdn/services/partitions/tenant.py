@@ -1,0 +1,84 @@
+"""What a tenant of the partitions sees: its table, the outbox, and the object that it must provide.
+
+A tenant is a part with the method `lead(table) -> Tenant`. The leader of a partition loads that part when needed.
+"""
+
+import asyncio
+import zlib
+from collections.abc import Awaitable, Iterable, Mapping
+from typing import Final, Protocol
+
+import msgspec
+
+from fdn.errors import Error
+
+__all__ = ("PARTITIONS", "OutboxEntry", "Table", "Tenant", "partition_of")
+
+PARTITIONS: Final = 8
+
+
+def partition_of(key: str) -> int:
+    """Return the partition of a key. Stored rows depend on the result, so it never changes."""
+    mixed = zlib.crc32(key.encode(errors="surrogatepass")) * 0x9E3779B1 & 0xFFFFFFFF  # a CRC alone is linear
+    return mixed * PARTITIONS >> 32
+
+
+class OutboxEntry(msgspec.Struct, frozen=True):
+    """A request that commits with a write, and is then delivered at least once.
+
+    The entries of one partition for one target start in order. The target's `BadRequest`, `Conflict`, `Denied` or
+    `NotFound` drops an entry with a logged error. Any other error repeats the entry, and later entries may overtake it.
+    """
+
+    partition: int
+    tenant: str
+    request: bytes
+
+
+class Table(Protocol):
+    """One tenant's rows in one partition, for one leadership. Keys are ordered by code point.
+
+    Reads see every earlier write at once, also an uncommitted one. Await `write({})` before you report what you read.
+
+    Attributes:
+        number: The partition.
+        epoch: Rises with each leadership.
+        is_durable: False if the cluster has no `data_dir`, so that the rows are only in memory.
+    """
+
+    number: int
+    epoch: int
+    is_durable: bool
+
+    @property
+    def refusal(self) -> Error | None:
+        """The error to raise for new work while disks are full or far behind. `write` still works."""
+
+    def get(self, key: str) -> bytes | None:
+        """Return a row's value."""
+
+    def scan(self, start: str, end: str, limit: int, *, reverse: bool = False) -> list[tuple[str, bytes]]:
+        """Return the first `limit` rows with `start <= key < end`, or with `reverse` the last ones, falling."""
+
+    def write(self, changes: Mapping[str, bytes | None], outbox: Iterable[OutboxEntry] = ()) -> asyncio.Future[None]:
+        """Change rows atomically; None deletes a row. The future need not be awaited.
+
+        The future ends when a majority of the copies has this write and all earlier ones. It raises `Unreachable` if
+        the leadership ends first.
+
+        Raises:
+            BadRequest: The write exceeds 32 MiB, or a key is not valid Unicode. Nothing has changed.
+        """
+
+
+class Tenant(Protocol):
+    """A tenant's logic for one partition, on that partition's leader."""
+
+    def answer(self, sender: str, request: bytes) -> Awaitable[bytes]:
+        """Answer the node `sender`, which may repeat the request. The end of the leadership cancels the result."""
+
+    def on_members(self, alive: frozenset[str]) -> None:
+        """Take the ids of the members that are not dead. A restarted member is first missing, and then present."""
+
+    def close(self) -> None:
+        """Stop all work, because the leadership has ended."""

@@ -1,0 +1,186 @@
+import asyncio
+import collections
+import sqlite3
+from pathlib import Path
+
+import pytest
+
+import fdn
+from fdn.services.partitions.requests import RecoverPartitions
+from fdn.settings import ConsensusSettings
+from fdn.testing import Cluster, until, virtual
+from tests.integration.partitions.rows import ask, listed, listing, part_of
+
+SMALL_LOG = {"partitions": {"log_bytes": 1000, "balance_after_s": 1000}}
+
+
+@pytest.fixture(autouse=True)
+def _tenant():
+    with listed():
+        yield
+
+
+async def leader(cluster, node, partition):
+    return cluster[(await listing(node))[partition].leader]
+
+
+async def kinds(node):
+    return {problem.kind for problem in (await part_of(node)).problems()}
+
+
+@virtual
+async def test_rows_and_their_outbox_survive_a_failover_within_two_seconds():
+    async with Cluster(3, expect=3) as cluster:
+        assert not await (await part_of(cluster[0])).exists()
+        await ask(cluster[0], 1, "put", {"a": b"1", "b": b"2"})
+        await cluster.advance(3)  # the rows reach the table
+        await ask(cluster[0], 1, "put", {"a": None, "c": b"3"})
+        found = await listing(cluster[0])
+        assert sorted(collections.Counter(it.leader for it in found).values()) == [2, 3, 3]
+        assert await cluster[0].streams.list() == []
+        victim = await leader(cluster, cluster[0], 1)
+        other = next(node for node in cluster.nodes if node is not victim)
+        target = next(it.number for it in found if it.leader == other.name)
+        await ask(other, target, "scan")
+        await ask(other, 1, "send", target, "rows", [["append", bytes([n])] for n in range(50)])
+        tenant = (await part_of(victim)).led("rows")[1]
+        cluster.kill(victim)
+        assert await ask(other, 1, "scan", timeout=2) == {"b": b"2", "c": b"3"}
+        await cluster.advance(1)
+        assert tenant.is_closed
+        assert await ask(other, target, "scan") == {"list": bytes(range(50))}
+        assert victim.id not in (await part_of(other)).led("rows")[target].members[-1]
+        assert await kinds(other) == {"partition_copies"}
+
+
+@virtual
+async def test_a_copy_that_missed_the_log_gets_pages_while_the_writes_go_on(monkeypatch):
+    monkeypatch.setattr("fdn.services.partitions.store._PAGE_BYTES", 2000)
+    async with Cluster(3, expect=3, parts=SMALL_LOG) as cluster:
+        await ask(cluster[0], 0, "put", {"stale": b"x"})
+        await cluster.advance(3)
+        first = await leader(cluster, cluster[0], 0)
+        late, third = (node for node in cluster.nodes if node is not first)
+        cluster.kill(late)
+        rows = {f"k{n:03}": bytes([n]) * 100 for n in range(200)}
+        await ask(first, 0, "put", {**rows, "stale": None})
+        await ask(first, 0, "put", {"big": bytes(2000)})
+        await ask(first, 0, "put", {"big": None})
+        await cluster.advance(20)
+        late = await cluster.start(late.name)
+        for n in range(40):
+            rows[f"k{5 * n:03}"] = b"new"
+            await ask(first, 0, "put", {f"k{5 * n:03}": b"new"})
+            await asyncio.sleep(0.05)
+        await cluster.advance(5)
+        assert (await part_of(late)).stats().pages > 10
+        store = (await part_of(late))._store
+        assert dict(store.reader((await part_of(late)).rows()[0].uid, pytest.fail).scan("", "~", 999, False)) == {
+            f"rows/{key}": value for key, value in rows.items()
+        }
+        cluster.kill(first)
+        assert await ask(third, 0, "scan") == rows
+
+
+@virtual
+async def test_rewriting_a_large_row_does_not_grow_the_store():
+    async with Cluster(1, parts=SMALL_LOG) as cluster:
+        for n in range(30):
+            await ask(cluster[0], 0, "put", {"one": bytes([n]) * 200_000})
+        await cluster.advance(4)
+        part = await part_of(cluster[0])
+        assert part.stats().disk_bytes < 1_000_000  # of 6 MB
+        assert not part.leaderships()[0]._rows._changes
+        with pytest.raises(fdn.BadRequest, match="exceeds the limit"):
+            await ask(cluster[0], 0, "put", {"one": bytes(33 * 2**20)})
+
+
+@virtual
+async def test_leaders_and_copies_spread_to_new_nodes_and_leave_a_retiring_one():
+    async with Cluster(1, parts={"partitions": {"balance_after_s": 1}}) as cluster:
+        for number in range(8):
+            await ask(cluster[0], number, "put", {"n": bytes([number])})
+        for _ in range(3):
+            await cluster.start()
+        await cluster.advance(20)
+        found = await listing(cluster[0])
+        assert collections.Counter(it.leader for it in found) == {node.name: 2 for node in cluster.nodes}
+        assert "the majority" not in str((await part_of(cluster[0])).is_safe_to_stop())
+        await cluster[0].retire()
+        assert all(it.holders == ["n2", "n3", "n4"] for it in await listing(cluster[1]))
+        assert [await ask(cluster[1], n, "scan") for n in range(8)] == [{"n": bytes([n])} for n in range(8)]
+
+
+@virtual
+async def test_partitions_in_memory_outlive_a_visitor_and_move_to_the_first_disk(tmp_path):
+    async with Cluster(1, data_dir="") as cluster:
+        await ask(cluster[0], 5, "put", {"a": b"1"})
+        await cluster.start("visitor")
+        await cluster.advance(3)
+        assert await ask(cluster["visitor"], 5, "scan") == {"a": b"1"}
+        cluster.kill("visitor")
+        assert await ask(cluster[0], 5, "scan", timeout=2) == {"a": b"1"}
+        part = await part_of(cluster[0])
+        assert not part.is_durable
+        await cluster.start("disk", data_dir=str(tmp_path))
+        await until(lambda: part.is_durable)
+        assert await ask(cluster[0], 5, "scan") == {"a": b"1"}
+
+
+@virtual
+async def test_a_full_disk_refuses_new_work_until_old_work_has_ended():
+    async with Cluster(1, parts={"streaming": {"disk_bytes_max": 1_000_000}}) as cluster:
+        await ask(cluster[0], 0, "put", {"old": bytes(1_200_000)})
+        await cluster.advance(3)
+        with pytest.raises(fdn.Overloaded, match="disk is full"):
+            await ask(cluster[0], 1, "put", {"new": b"1"})
+        assert "store_full" in await kinds(cluster[0])
+        await ask(cluster[0], 0, "put", {"old": None})
+        await cluster.advance(5)
+        await ask(cluster[0], 1, "put", {"new": b"1"})
+
+
+@virtual
+async def test_a_damaged_row_is_never_returned_and_becomes_a_problem():
+    async with Cluster(1) as cluster:
+        await ask(cluster[0], 0, "put", {"a": b"right"})
+        await cluster.advance(3)
+        slot = (part := await part_of(cluster[0]))._store._logs[part.rows()[0].uid].slot
+        await cluster[0].stop()
+        database = sqlite3.connect(Path(cluster[0].settings.data_dir, "partitions.db"))
+        database.executescript(f"UPDATE rows_{slot} SET value = CAST('wrong' AS BLOB)")
+        database.close()
+        node = await cluster.start("n1")
+        with pytest.raises(fdn.Corrupt, match="fails its checksum"):
+            await ask(node, 0, "scan")
+        assert "store_damaged" in await kinds(node)
+
+
+@virtual
+async def test_recover_continues_with_the_last_copy():
+    async with Cluster(consensus=ConsensusSettings(voters_target=1)) as cluster:
+        await cluster.start(parts={"streaming": {"stores": False}})
+        for name in "abc":
+            await cluster.start(name)
+        await cluster.settle()
+        await ask(cluster[0], 0, "put", {"a": b"1"})
+        await cluster.advance(1)
+        cluster.kill("a")
+        cluster.kill("b")
+        with pytest.raises(fdn.DeadlineExceeded, match="needs a majority of its 3 copies"):
+            await ask(cluster[0], 0, "scan", timeout=3)
+        assert await kinds(cluster["c"]) == {"partition_majority"}
+        await cluster[0]._parts.respond("partitions", RecoverPartitions())
+        assert await ask(cluster[0], 0, "scan") == {"a": b"1"}
+
+
+@virtual
+async def test_an_outbox_entry_for_an_unknown_tenant_stays_and_is_a_problem():
+    async with Cluster(1) as cluster:
+        await ask(cluster[0], 0, "send", 3, "later", [["append", b"x"]])
+        await cluster.advance(1)
+        assert await kinds(cluster[0]) == {"partition_stuck"}
+        await cluster[0].stop()
+        with listed("later"):
+            part = await part_of(await cluster.start("n1"))
+            await until(lambda: 3 in part.led("later") and part.led("later")[3].scan() == {"list": b"x"})
