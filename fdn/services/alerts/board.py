@@ -161,7 +161,7 @@ class ProblemBoard:
             ]
         )
         if any(it.text == f"{it.subject} left" for it in moves) and not any(it.kind == "node_gone" for it in found):
-            found = [each for each in found if each.kind != "stream_copies"]
+            found = [each for each in found if each.kind not in ("stream_copies", "partition_copies")]
         # After a pause without readers, a problem with a known id may be a new one.
         known = self._since if self._now() - self._judged_at < 2 * self._settings.interval_s + _STALE_S else {}
         ages_s = kernel.control.gone_s()

@@ -87,7 +87,7 @@ class AlertEvaluator:
                 return alert.node not in members
             if alert.id == "consensus:margin":
                 return "consensus:majority" in ids
-            if alert.name == "stream_copies" and f"stream_majority:{alert.subject}" in ids:
+            if alert.name.endswith("_copies") and alert.id.replace("_copies:", "_majority:", 1) in ids:
                 return True
             if alert.name not in _MEASURED:  # another member takes over the reports of a dead leader or witness
                 sources = tuple(

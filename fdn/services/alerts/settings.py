@@ -20,6 +20,7 @@ KINDS: Final = (
     *("subscription_stopped", "subscription_waiting", "subscription_starting"),
     *("stream_copies", "stream_majority", "store_damaged", "store_hanging", "store_full", "rule_refused"),
     *("store_rolled_back", "stream_diverged", "stream_rolled_back"),
+    *("partition_copies", "partition_majority", "partition_stuck", "partition_diverged", "partition_rolled_back"),
     *("model_load_failed", "model_load_slow", "model_fallback"),
     *("queue_backlog", "queue_failed_items", "lock_held", "timer_failing", "events_dropped", "subscription_failing"),
 )

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from fdn.consensus.storage.database import IN_MEMORY, open_database, open_reader
 from fdn.errors import BadRequest, Corrupt
 from fdn.services.streams.checksums import LogRecord
-from fdn.services.streams.records import EventBatch, LogBase, StreamRow
+from fdn.services.streams.records import EventBatch, Incident, LogBase, StreamRow
 from fdn.services.streams.replication import LogWrite
 from fdn.services.streams.store import StreamStore
 
@@ -36,6 +36,10 @@ _FOLD_BYTES: Final = 8 * 1024 * 1024  # of changes in memory
 _SCRUB_PAGES: Final = 2  # in one call
 _NEEDED_S: Final = 15.0  # for which a follower's last read keeps the batches that follow it
 _NEEDED_BYTES_MAX: Final = 1024 * 1024 * 1024
+_INCIDENTS: Final = {
+    "diverged": "the copies of partition {} disagree on a committed write; this copy takes the rows of the leader",
+    "rolled_back": "most copies of partition {} have gone back in time, and its newest acknowledged writes are lost",
+}
 _decode_changes = msgspec.msgpack.Decoder(dict[str, bytes | None]).decode
 
 CheckedRow = tuple[str, int, bytes]  # key, checksum and value
@@ -78,6 +82,9 @@ class PartitionStore(StreamStore):
         if self._reader is not None:
             self._reader.close()
         super().close()
+
+    def worded(self, incident: Incident) -> Incident:
+        return replace(incident, text=_INCIDENTS[incident.kind].format(incident.stream))
 
     def reader(self, uid: str, fail: Callable[[Exception], NoReturn]) -> "RowReader":
         """Return the reader of a log's rows, for the user's loop. `fail` gets the errors of the disk."""

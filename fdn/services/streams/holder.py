@@ -175,10 +175,12 @@ class CopyHolder(Generic[Led]):
         self._propose(row)
 
     def write(self, copy: StreamCopy, write: LogWrite | StreamRow) -> None:
-        self.disk.write(write, copy.on_synced)
         if isinstance(write, LogWrite) and write.incident is not None:
-            _log.error("%s", write.incident.text, extra={"stream": copy.row.name})
+            incident = self.disk.store.worded(write.incident)
+            write = msgspec.structs.replace(write, incident=incident)
+            _log.error("%s", incident.text, extra={"stream": copy.row.name})
             self._has_work.set()
+        self.disk.write(write, copy.on_synced)
 
     def fetch(self, copy: StreamCopy, to: str, round: int, after: int, applied: int) -> None:
         self._spawn(self._fetch(copy, to, round, after, applied))

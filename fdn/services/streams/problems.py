@@ -87,7 +87,7 @@ def store_problems(node: str, disk: StreamDisk, holder: CopyHolder[Any] | None, 
     for path, incident in disk.incidents.items():
         what = "had diverged" if incident.kind == "diverged" else "may have lost " + work
         sentence, reason = f"{noun.title()} {incident.stream} {what}", f"{incident.text}; read {path}, then remove it"
-        yield problem(f"stream_{incident.kind}", sentence, reason, incident.stream)
+        yield problem(f"{noun}_{incident.kind}", sentence, reason, incident.stream)
 
 
 def stream_problems(part: "LogsPart[Any]") -> Iterator[Problem]:

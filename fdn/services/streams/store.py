@@ -19,7 +19,7 @@ from fdn.services.streams import checksums
 from fdn.services.streams.batch_table import ROW_BYTES, BatchTable
 from fdn.services.streams.checksums import LogRecord, state_digest
 from fdn.services.streams.incidents import write_incident
-from fdn.services.streams.records import FOLDED, EventBatch, LogBase, StreamRow
+from fdn.services.streams.records import FOLDED, EventBatch, Incident, LogBase, StreamRow
 from fdn.services.streams.replication import LogWrite
 from fdn.services.streams.sequencer import apply_changes
 
@@ -128,6 +128,10 @@ class StreamStore:
             self._mark.close()
         if hasattr(self, "_db"):
             self._db.close()
+
+    def worded(self, incident: Incident) -> Incident:
+        """Return an incident in the terms of this store's logs."""
+        return incident
 
     def shapes(self) -> dict[str, tuple[dict[int, int], int]]:
         """Return the index of each epoch's last batch and a committed index, for each log by uid."""

@@ -141,6 +141,8 @@ PLANS = {
     "queue run": Plan(("jobs", *PRINTS), before=(("queue", "put", "jobs", "two"),)),
     "queue retry": Plan(("jobs",)),
     "queue ls": Plan(),
+    "partition ls": Plan(),
+    "partition recover": Plan(("--yes",)),
     "stream create": Plan(("made",)),
     "stream update": Plan(("audit", "--keep", "7d"), before=STORED, missing=("nobody", "--keep", "1d")),
     "stream match": Plan(("audit.* 1 time within 1m",), before=STORED, missing=("nobody 2 times within 1m",)),
