@@ -84,6 +84,9 @@ if TYPE_CHECKING:
     from fdn.services.streams.api import StreamAdmin, StreamInfo
     from fdn.services.streams.consumers.event import DurableEvent
     from fdn.services.streams.consumers.subscription import DurableSubscription
+    from fdn.services.tasks.api import TaskRun, Tasks
+    from fdn.services.tasks.context import TaskContext
+    from fdn.services.tasks.requests import TaskCounts, TaskInfo, TaskProgress
     from fdn.settings.node import Settings
     from fdn.settings.policy import Policy
     from fdn.settings.streams import StreamSettings
@@ -190,6 +193,12 @@ __all__ = (
     "StreamInfo",
     "StreamSettings",
     "Subscription",
+    "TaskContext",
+    "TaskCounts",
+    "TaskInfo",
+    "TaskProgress",
+    "TaskRun",
+    "Tasks",
     "Topology",
     "TxnResult",
     "Unreachable",
@@ -299,6 +308,12 @@ _HOMES: Final = {
     "StreamInfo": "fdn.services.streams.api",
     "StreamSettings": "fdn.settings.streams",
     "Subscription": "fdn.events.subscriptions",
+    "TaskContext": "fdn.services.tasks.context",
+    "TaskCounts": "fdn.services.tasks.requests",
+    "TaskInfo": "fdn.services.tasks.requests",
+    "TaskProgress": "fdn.services.tasks.requests",
+    "TaskRun": "fdn.services.tasks.api",
+    "Tasks": "fdn.services.tasks.api",
     "Topology": "fdn.registry.system.topology",
     "TxnResult": "fdn.consensus.machine.commands",
     "carry": "fdn.tracing",

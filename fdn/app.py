@@ -6,7 +6,7 @@ import math
 import sys
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from fdn.declarations import AppContents, Declared, DeclaredSubscription, DeclaredTimer
 from fdn.dry_run import check_service, check_subscription, check_timer
@@ -57,6 +57,7 @@ class App(AppContents):
         subscriptions: The declared subscriptions.
         streams: The declared durable streams, by name.
         timers: The declared timers.
+        tasks: The declared tasks, by name.
         models: The declared models and votes.
         lifespans: The declared lifespans.
         interceptors: The app's interceptors.
@@ -350,6 +351,68 @@ class App(AppContents):
                 hint="give each declaration its own name, or its own version=",
             )
         self.models[:] = [*(it for it in self.models if it is not twin), model]
+
+    @overload
+    def task(self, function: H, /) -> H: ...
+    @overload
+    def task(
+        self,
+        *,
+        name: str = "",
+        retries: int = 0,
+        backoff: Duration = "1s",
+        backoff_max: Duration = "1h",
+        no_retry: type[BaseException] | Sequence[type[BaseException]] = (),
+        timeout: Duration | None = None,
+        priority: int = 0,
+        concurrency: int | None = None,
+        per: str = "",
+        rate: str | float | None = None,
+        keep: Duration = "1d",
+        slots: int | None = None,
+        threads: int = 0,
+        processes: int | str = 0,
+        memory: int | str | None = None,
+        recycle_after: int | None = None,
+        cron: str = "",
+        timezone: str = "UTC",
+        every: Duration | None = None,
+    ) -> Callable[[H], H]: ...
+    def task(self, function: Any = None, /, **options: Any) -> Any:
+        """Declare a task: a function whose calls `submit` stores until some node with this app has run them.
+
+        A task runs at least once, and one result is stored. An `async def` runs on the event loop, and a plain `def` on
+        a thread. The function may take `fdn.TaskContext`, `fdn.Context` and `fdn.Node` by annotation. The decorator
+        returns the function, which stays callable.
+
+        Args:
+            function: The function, when the decorator has no parentheses.
+            **options: `name` is the cluster-wide name, by default the function's. `retries` is the number of further
+                runs after an exception. `backoff` is the first pause, which doubles up to `backoff_max`. `no_retry`
+                lists the exceptions that fail the task at once. `timeout` ends a run; a thread ends only when it next
+                runs Python code. `priority` is the default of `submit`. `concurrency` limits the running tasks in the
+                whole cluster, for each value of the parameter `per` if that is set. `rate` limits their starts, such
+                as `"50/s"`, and spaces them evenly. `keep` is the time for which a finished task is stored. `slots`,
+                `threads` or `processes` is the number of runs at once on one node; `processes` uses worker processes,
+                with the limits `memory` and `recycle_after`. `cron` with `timezone`, or `every`, submits the task on a
+                schedule. Scheduled runs never overlap, and missed runs are made up by one run.
+
+        Raises:
+            ConfigError: An option is invalid, or the app declares the name twice.
+        """
+
+        def declare(function: H) -> H:
+            task = resolve("fdn.services.tasks.definition:define_task")(function, **options)
+            self._check_unused(f"the task {task.name}")
+            known = self.tasks.get(task.name)
+            if known is not None and not _is_rerun(known.function, function):
+                raise ConfigError(
+                    f"the app {self.name!r} declares the task {task.name!r} twice", hint="give one of them a name="
+                )
+            self.tasks[task.name] = task
+            return function
+
+        return declare if function is None else declare(function)
 
     def lifespan(self, function: L) -> L:
         """Declare set-up and tear-down code: an async generator function with one `yield`.

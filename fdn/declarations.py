@@ -20,6 +20,8 @@ from fdn.settings.streams import StreamSettings
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
+    from fdn.services.tasks.definition import TaskDefinition
+
 __all__ = ("AppContents", "Declared", "DeclaredSubscription", "DeclaredTimer", "with_streams")
 
 
@@ -78,6 +80,7 @@ class AppContents:
         self.subscriptions: list[DeclaredSubscription] = []
         self.streams: dict[str, StreamSettings] = {}
         self.timers: list[DeclaredTimer] = []
+        self.tasks: dict[str, TaskDefinition] = {}
         self.models: list[Any] = []  # the part `models` knows their classes
         self.lifespans: list[Callable[[Any], AbstractAsyncContextManager[Any]]] = []
         self.interceptors = list(interceptors)

@@ -11,6 +11,7 @@ from collections.abc import (
     Awaitable,
     Callable,
     Collection,
+    Coroutine,
     Generator,
     Iterable,
     Mapping,
@@ -71,6 +72,9 @@ from fdn.services.streams.api import StreamAdmin, _Changes
 from fdn.services.streams.consumers.event import DurableEvent
 from fdn.services.streams.consumers.moments import Moment
 from fdn.services.streams.requests import StreamInfo
+from fdn.services.tasks.api import _P, _R, TaskRun, Tasks, _Given, _SubmitOptions, _TaskFilters
+from fdn.services.tasks.requests import TaskCounts, TaskInfo, TaskState
+from fdn.services.tasks.submission import StartTime
 from fdn.settings import Settings
 from fdn.settings.policy import Policy
 from fdn.sync import BlockingDurableSubscription, ClientStream, ClientSubscription
@@ -150,6 +154,40 @@ class NodeHandles:
     @property
     def streams(self) -> StreamAdmin:
         """Manages the cluster's durable streams: `node.streams`. Changes need a majority of the consensus voters."""
+    @overload
+    async def submit(
+        self, task: Callable[[*_Ts], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> TaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    async def submit(
+        self, task: Callable[[*_Ts, _Given], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> TaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    async def submit(
+        self, task: Callable[_P, Coroutine[Any, Any, _R]], /, *args: _P.args, **kwargs: _P.kwargs
+    ) -> TaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    async def submit(
+        self, task: Callable[[*_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> TaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    async def submit(
+        self, task: Callable[[*_Ts, _Given], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> TaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    async def submit(self, task: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> TaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    async def submit(self, task: str, /, *args: Any, **options: Any) -> TaskRun[Any]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @property
+    def tasks(self) -> Tasks:
+        """Finds, counts, cancels and retries the cluster's stored tasks: `node.tasks`."""
 
 class ClientHandles:
     def config(self, section: type[_C]) -> ClusterConfig[_C]:
@@ -176,6 +214,40 @@ class ClientHandles:
     @property
     def streams(self) -> StreamAdmin:
         """Manages the cluster's durable streams: `node.streams`. Changes need a majority of the consensus voters."""
+    @overload
+    async def submit(
+        self, task: Callable[[*_Ts], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> TaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    async def submit(
+        self, task: Callable[[*_Ts, _Given], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> TaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    async def submit(
+        self, task: Callable[_P, Coroutine[Any, Any, _R]], /, *args: _P.args, **kwargs: _P.kwargs
+    ) -> TaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    async def submit(
+        self, task: Callable[[*_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> TaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    async def submit(
+        self, task: Callable[[*_Ts, _Given], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> TaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    async def submit(self, task: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> TaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    async def submit(self, task: str, /, *args: Any, **options: Any) -> TaskRun[Any]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @property
+    def tasks(self) -> Tasks:
+        """Finds, counts, cancels and retries the cluster's stored tasks: `node.tasks`."""
 
 class BlockingNodeVerbs:
     def ask(self, node: str, request: str, payload: Any = ..., *, timeout: Duration | None = ...) -> Any:
@@ -414,6 +486,40 @@ class BlockingNodeVerbs:
     @property
     def streams(self) -> BlockingStreamAdmin:
         """Manages the cluster's durable streams: `node.streams`. Changes need a majority of the consensus voters."""
+    @overload
+    def submit(
+        self, task: Callable[[*_Ts], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> BlockingTaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    def submit(
+        self, task: Callable[[*_Ts, _Given], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> BlockingTaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    def submit(
+        self, task: Callable[_P, Coroutine[Any, Any, _R]], /, *args: _P.args, **kwargs: _P.kwargs
+    ) -> BlockingTaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    def submit(
+        self, task: Callable[[*_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> BlockingTaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    def submit(
+        self, task: Callable[[*_Ts, _Given], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> BlockingTaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    def submit(self, task: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> BlockingTaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    def submit(self, task: str, /, *args: Any, **options: Any) -> BlockingTaskRun[Any]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @property
+    def tasks(self) -> BlockingTasks:
+        """Finds, counts, cancels and retries the cluster's stored tasks: `node.tasks`."""
     @property
     def topology(self) -> BlockingTopology:
         """The cluster's topology, which can be inspected and changed at run time."""
@@ -524,6 +630,37 @@ class BlockingClientVerbs:
     def streams(self) -> BlockingStreamAdmin:
         """Manages the cluster's durable streams: `node.streams`. Changes need a majority of the consensus voters."""
     @overload
+    def submit(
+        self, task: Callable[[*_Ts], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> BlockingTaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    def submit(
+        self, task: Callable[[*_Ts, _Given], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> BlockingTaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    def submit(
+        self, task: Callable[_P, Coroutine[Any, Any, _R]], /, *args: _P.args, **kwargs: _P.kwargs
+    ) -> BlockingTaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    def submit(
+        self, task: Callable[[*_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> BlockingTaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    def submit(
+        self, task: Callable[[*_Ts, _Given], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> BlockingTaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    def submit(self, task: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> BlockingTaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    def submit(self, task: str, /, *args: Any, **options: Any) -> BlockingTaskRun[Any]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
     def subscribe(
         self,
         pattern: str,
@@ -550,6 +687,9 @@ class BlockingClientVerbs:
         backoff: Duration | None = ...,
     ) -> BlockingDurableSubscription[Decoded]:
         """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`."""
+    @property
+    def tasks(self) -> BlockingTasks:
+        """Finds, counts, cancels and retries the cluster's stored tasks: `node.tasks`."""
 
 class BlockingBarrier:
     def acquire(self, *, timeout: Duration | None = ...) -> BlockingHold:
@@ -922,6 +1062,59 @@ class BlockingStreamAdmin:
         """Return the settings and the state of a stream."""
     def list(self) -> builtins.list[StreamInfo]:
         """Return all streams, sorted by name."""
+
+class BlockingTaskRun(Generic[_R]):
+    id: str
+    name: str
+    def result(self, timeout: Duration | None = ...) -> _R:
+        """Wait until the task has ended, and return its result. The wait outlasts failovers."""
+    def status(self) -> TaskState:
+        """Return `scheduled`, `waiting`, `running`, `succeeded`, `failed` or `cancelled`."""
+    def info(self) -> TaskInfo:
+        """Return the task's state, progress, attempts and error."""
+    def cancel(self) -> bool:
+        """Cancel the task, and stop its run. Return False if the task had ended."""
+    def retry(self) -> bool:
+        """Run a failed, cancelled or scheduled task now, with all its retries. Return False in any other state."""
+
+class BlockingTasks:
+    @overload
+    def run(self, task: Callable[..., Coroutine[Any, Any, _R]], id: str) -> BlockingTaskRun[_R]:
+        """Return the handle of a task that was submitted earlier, without a request."""
+    @overload
+    def run(self, task: Callable[..., _R], id: str) -> BlockingTaskRun[_R]:
+        """Return the handle of a task that was submitted earlier, without a request."""
+    @overload
+    def run(self, task: str, id: str) -> BlockingTaskRun[Any]:
+        """Return the handle of a task that was submitted earlier, without a request."""
+    def submit_many(
+        self,
+        task: Callable[..., Any] | str,
+        calls: Iterable[Sequence[Any]],
+        *,
+        after: Duration | None = ...,
+        at: StartTime | None = ...,
+        priority: int | None = ...,
+    ) -> builtins.list[str]:
+        """Submit one task for each tuple of arguments, in batches, and return their ids."""
+    def get(self, id: str, name: Callable[..., Any] | str = ...) -> TaskInfo:
+        """Return the state, progress, result and error of a task."""
+    def list(
+        self, name: Callable[..., Any] | str = ..., *, limit: int | None = ..., **filters: Unpack[_TaskFilters]
+    ) -> builtins.list[TaskInfo]:
+        """Return tasks, ordered by the time at which each entered its state, the newest first."""
+    def counts(self, name: Callable[..., Any] | str = ...) -> builtins.list[TaskCounts]:
+        """Return the number of tasks in each state, the nodes and the limits of each name, sorted by name."""
+    def cancel(self, id: str, name: Callable[..., Any] | str = ...) -> bool:
+        """Cancel a task, and stop its run. Return False if the task had ended."""
+    def retry(self, id: str, name: Callable[..., Any] | str = ...) -> bool:
+        """Run a failed, cancelled or scheduled task now. Return False in any other state."""
+    def cancel_all(self, name: Callable[..., Any] | str = ..., **filters: Unpack[_TaskFilters]) -> int:
+        """Cancel the unfinished tasks that the filters of `list` select, and return their number."""
+    def retry_all(self, name: Callable[..., Any] | str = ..., **filters: Unpack[_TaskFilters]) -> int:
+        """Retry the tasks that the filters of `list` select, by default the failed ones, and return their number."""
+    def forget(self, name: Callable[..., Any] | str) -> None:
+        """Delete the schedule, the counters and the finished tasks of a name that no app declares any more."""
 
 class BlockingTopology:
     def show(self) -> dict[str, Any]:

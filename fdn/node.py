@@ -447,6 +447,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
                     self._events.add(**wanted, decoder=PLAIN)
             for timer in filter(is_new, app.timers):
                 (await self._parts.load("timers")).add(**_fields(timer))
+            for task in filter(is_new, app.tasks.values()):
+                (await self._parts.load("tasks")).add(task)
 
     def _add_service(
         self,

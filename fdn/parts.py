@@ -257,6 +257,16 @@ PARTS: Final = [
         exports=("fdn.services.partitions.part", "fdn.services.partitions.tenant"),
     ),
     PartOf(
+        "tasks",
+        "fdn.services.tasks.part:TasksPart",
+        settings=("fdn.services.tasks.settings:TaskSettings",),
+        requests=Requests("fdn.task.", "fdn.services.tasks.requests"),
+        handle={"submit": "fdn.services.tasks.api:submit", "tasks": "fdn.services.tasks.api:Tasks"},
+        readings="fdn.services.tasks.readings:task_readings",
+        drains_before="calls",
+        exports=("fdn.services.tasks.outbox",),
+    ),
+    PartOf(
         "config",
         "fdn.services.config.part:ConfigPart",
         plane="control",

@@ -113,7 +113,12 @@ class Port(abc.ABC):
     """Sends system requests to the own node, or to a client's connected node.
 
     The blocking faces run a handle's coroutines without an event loop. A handle therefore awaits only its port.
+
+    Attributes:
+        blocks: Whether the face is blocking. If it is not, a handle may also use the running event loop.
     """
+
+    blocks = True
 
     def __init__(self) -> None:
         self._kept: dict[object, Any] = {}

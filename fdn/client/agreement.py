@@ -49,6 +49,8 @@ _TTL_S: Final = 15.0
 class AgreeingDriver(Driver, Generic[_Claim]):
     """The base of both clients' coordination verbs. On `fdn.sync.Client`, its coroutines never suspend."""
 
+    _BLOCKS = True
+
     if TYPE_CHECKING:
         _do: Callable[[Steps[Any]], Any]
         _spawn: Callable[[Steps[None]], None]  # runs a verb in the background

@@ -84,6 +84,7 @@ class Client(ClientVerbs):
     """
 
     _STREAM, _SUBSCRIPTION = ClientStream, ClientSubscription
+    _BLOCKS = False
 
     def __init__(
         self,

@@ -18,6 +18,7 @@ class ClientPort(Port):
     def __init__(self, client: "AgreeingDriver[Any]") -> None:
         super().__init__()
         self.client = client
+        self.blocks = client._BLOCKS
 
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
         return await resolved(self.client.call(name, payload, timeout=timeout_s, channel="coordination"))

@@ -18,6 +18,8 @@ _GRACE_S: Final = 1.0  # a part's own error names the cause, so it gets time to 
 class NodePort(Port):
     """Belongs to the node's loop. A request and its answer are checked as if they had crossed the network."""
 
+    blocks = False
+
     def __init__(self, node: "Assembly") -> None:
         super().__init__()
         self._node = node

@@ -1,0 +1,350 @@
+"""`submit`, `tasks` and the handle of one task, on nodes and clients."""
+
+import builtins
+import itertools
+import math
+import uuid
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypedDict, TypeVar, TypeVarTuple, Unpack, overload
+
+from fdn.context import Context
+from fdn.durations import Duration, to_seconds
+from fdn.errors import BadRequest, Cancelled, DeadlineExceeded, NotFound, from_wire
+from fdn.handle import Handle
+from fdn.moments import Moment, read_moment
+from fdn.port import Port
+from fdn.services.tasks.context import TaskContext
+from fdn.services.tasks.definition import definition_of
+from fdn.services.tasks.requests import (
+    PAGE_MAX,
+    STATES,
+    CancelTasks,
+    CountTasks,
+    ForgetTaskName,
+    GetTask,
+    ListTasks,
+    RetryTasks,
+    TaskCounts,
+    TaskInfo,
+    TaskState,
+)
+from fdn.services.tasks.sending import TaskSender
+from fdn.services.tasks.submission import StartTime, new_task, valid_task_id
+
+if TYPE_CHECKING:
+    from fdn.node import Node
+
+__all__ = ("TaskRun", "Tasks", "submit")
+
+_R = TypeVar("_R")
+_P = ParamSpec("_P")
+_Ts = TypeVarTuple("_Ts")
+_Given = TypeVar("_Given", TaskContext, "Node", Context)
+_OPTIONS: Final = ("id", "after", "at", "priority")
+
+
+class _SubmitOptions(TypedDict, total=False):
+    id: str | int | uuid.UUID | None
+    after: Duration | None
+    at: StartTime | None
+    priority: int | None
+    kwargs: Mapping[str, Any]
+
+
+class _TaskFilters(TypedDict, total=False):
+    state: str | Sequence[str]
+    since: Moment
+    until: Moment
+    error: str
+    node: str
+
+
+class TaskRun(Handle, Generic[_R]):
+    """A stored task. `submit` returns it, and `tasks.run` makes one from an id.
+
+    Attributes:
+        id: The task's id.
+        name: The task's name.
+    """
+
+    def __init__(self, port: Port, task: Callable[..., Any] | str, id: str) -> None:
+        name, self._definition = definition_of(task)
+        self.id = id
+        self.name: str = name
+        self._sender = TaskSender.of(port)
+
+    def __repr__(self) -> str:
+        return f"<TaskRun {self.name} {self.id}>"
+
+    async def result(self, timeout: Duration | None = None) -> _R:
+        """Wait until the task has ended, and return its result. The wait outlasts failovers.
+
+        Args:
+            timeout: The longest wait. None sets no limit. The task goes on after a timeout.
+
+        Raises:
+            RemoteError: The task has failed. An `fdn.Error` that the task raised arrives as itself.
+            Cancelled: The task was cancelled.
+            DeadlineExceeded: The task has not ended within `timeout`.
+            NotFound: No such task is stored.
+        """
+        timeout_s = to_seconds("timeout", timeout)
+        end = await self._sender.wait(self.name, self.id, timeout_s)
+        if end is None:
+            raise DeadlineExceeded(
+                f"task {self.name} {self.id} has not ended within {timeout_s:g} s",
+                hint=f"the task goes on; `fdn task show {self.id}` shows its state",
+            )
+        if end.state == "failed":
+            raise from_wire(end.error)
+        if end.state == "cancelled":
+            raise Cancelled(f"task {self.name} {self.id} was cancelled", hint="retry() runs it again")
+        if end.state != "succeeded":
+            raise NotFound(f"no task {self.name} has the id {self.id!r}", hint="a finished task is kept for keep=")
+        packed = end.packed if end.file is None else await self._sender.download(self.name, end.file)
+        result: _R = _plain(packed) if self._definition is None else self._definition.signature.read_result(packed)
+        return result
+
+    async def status(self) -> TaskState:
+        """Return `scheduled`, `waiting`, `running`, `succeeded`, `failed` or `cancelled`."""
+        return (await self.info()).state
+
+    async def info(self) -> TaskInfo:
+        """Return the task's state, progress, attempts and error.
+
+        Raises:
+            NotFound: No such task is stored.
+        """
+        return await self._sender.ask(GetTask(self.id, self.name))
+
+    async def cancel(self) -> bool:
+        """Cancel the task, and stop its run. Return False if the task had ended."""
+        return await self._steer(CancelTasks)
+
+    async def retry(self) -> bool:
+        """Run a failed, cancelled or scheduled task now, with all its retries. Return False in any other state."""
+        return await self._steer(RetryTasks)
+
+    async def _steer(self, kind: type[CancelTasks | RetryTasks]) -> bool:
+        if await self._sender.ask(kind(self.name, [self.id])):
+            return True
+        await self.info()
+        return False
+
+
+@overload
+async def submit(
+    port: Port, task: Callable[[*_Ts], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+) -> TaskRun[_R]: ...
+@overload
+async def submit(
+    port: Port,
+    task: Callable[[*_Ts, _Given], Coroutine[Any, Any, _R]],
+    /,
+    *args: *_Ts,
+    **options: Unpack[_SubmitOptions],
+) -> TaskRun[_R]: ...
+@overload
+async def submit(
+    port: Port, task: Callable[_P, Coroutine[Any, Any, _R]], /, *args: _P.args, **kwargs: _P.kwargs
+) -> TaskRun[_R]: ...
+@overload
+async def submit(
+    port: Port, task: Callable[[*_Ts], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+) -> TaskRun[_R]: ...
+@overload
+async def submit(
+    port: Port, task: Callable[[*_Ts, _Given], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+) -> TaskRun[_R]: ...
+@overload
+async def submit(port: Port, task: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> TaskRun[_R]: ...
+@overload
+async def submit(port: Port, task: str, /, *args: Any, **options: Any) -> TaskRun[Any]: ...
+async def submit(port: Port, task: Callable[..., Any] | str, /, *args: Any, **options: Any) -> TaskRun[Any]:
+    """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet.
+
+    Args:
+        task: A function with `@app.task`, or a task's name.
+        *args: The function's positional arguments.
+        **options: The function's keyword arguments, and these options. `id` makes the submission idempotent among the
+            stored tasks of that name. `after` is a delay. `at` is the earliest start: a `datetime`, seconds since 1970,
+            or text such as `"04:30"`. A higher `priority`, from -1000 to 1000, starts first. `kwargs` holds keyword
+            arguments whose names are those of options.
+
+    Raises:
+        BadRequest: The arguments do not fit the function, or exceed `tasks.value_bytes_max`.
+        Conflict: A task has this `id` and other arguments.
+        Overloaded: The name has `tasks.unfinished_max` unfinished tasks, or a disk is full.
+    """
+    name, definition = definition_of(task)
+    chosen = {key: options.pop(key) for key in _OPTIONS if key in options}
+    kwargs = {**options.pop("kwargs", {}), **options}
+    if definition is not None and chosen:
+        parameters = definition.signature.stored.parameters.values()
+        for place, it in enumerate(parameters):
+            is_given = it.name in kwargs or (place < len(args) and it.kind <= it.POSITIONAL_OR_KEYWORD)
+            if it.name in chosen and not is_given:
+                raise BadRequest(
+                    f"{it.name}= is both an option of submit and a parameter of task {name}",
+                    hint=f"pass the parameter by position, or as kwargs={{{it.name!r}: ...}}",
+                )
+    new = new_task(name, definition, args, kwargs, port.wall(), **chosen)
+    await TaskSender.of(port).submit(name, new)
+    return TaskRun(port, task, new.id)
+
+
+class Tasks(Handle):
+    """Finds, counts, cancels and retries the cluster's stored tasks: `node.tasks`.
+
+    Where a method takes `name`, it takes a task's function or name. An empty name selects all names.
+    """
+
+    def __init__(self, port: Port) -> None:
+        self._port, self._sender = port, TaskSender.of(port)
+
+    def __repr__(self) -> str:
+        return "<tasks>"
+
+    @overload
+    def run(self, task: Callable[..., Coroutine[Any, Any, _R]], id: str) -> TaskRun[_R]: ...
+    @overload
+    def run(self, task: Callable[..., _R], id: str) -> TaskRun[_R]: ...
+    @overload
+    def run(self, task: str, id: str) -> TaskRun[Any]: ...
+    def run(self, task: Callable[..., Any] | str, id: str) -> TaskRun[Any]:
+        """Return the handle of a task that was submitted earlier, without a request."""
+        return TaskRun(self._port, task, valid_task_id(id))
+
+    async def submit_many(
+        self,
+        task: Callable[..., Any] | str,
+        calls: Iterable[Sequence[Any]],
+        *,
+        after: Duration | None = None,
+        at: StartTime | None = None,
+        priority: int | None = None,
+    ) -> builtins.list[str]:
+        """Submit one task for each tuple of arguments, in batches, and return their ids.
+
+        After an error, the earlier batches stay stored.
+        """
+        name, definition = definition_of(task)
+        ids, left = builtins.list[str](), iter(calls)
+        while batch := builtins.list(itertools.islice(left, PAGE_MAX)):
+            if odd := [args for args in batch if not isinstance(args, tuple | builtins.list)]:
+                raise BadRequest(f"{odd[0]!r:.80} is not a tuple of arguments", hint="pass [(item,) for item in items]")
+            now = self._port.wall()
+            tasks = [new_task(name, definition, it, {}, now, after=after, at=at, priority=priority) for it in batch]
+            await self._sender.submit_all(name, tasks)
+            ids += [new.id for new in tasks]
+        return ids
+
+    async def get(self, id: str, name: Callable[..., Any] | str = "") -> TaskInfo:
+        """Return the state, progress, result and error of a task.
+
+        Raises:
+            NotFound: No such task is stored.
+            Conflict: Tasks of several names have this id.
+        """
+        return await self._sender.ask(GetTask(valid_task_id(id), _name_of(name)))
+
+    async def list(
+        self, name: Callable[..., Any] | str = "", *, limit: int | None = 100, **filters: Unpack[_TaskFilters]
+    ) -> builtins.list[TaskInfo]:
+        """Return tasks, ordered by the time at which each entered its state, the newest first.
+
+        Args:
+            name: The task's function or name.
+            limit: The greatest number of tasks. None returns all.
+            **filters: `state` is one state or several. `since` and `until` bound the time, such as `"2h"` for two
+                hours ago. `error` is a part of the error's text. `node` is the name of the last node to run the task.
+        """
+        found: builtins.list[TaskInfo] = []
+        most = math.inf if limit is None else limit
+        if most < 1:
+            raise BadRequest(f"limit={limit!r}", hint="expected at least 1, or None for all tasks")
+        query = self._query(name, filters, STATES, int(min(most, PAGE_MAX)))
+        while True:
+            page = await self._sender.ask(query)
+            found += page.tasks
+            if len(found) >= most or not page.next:
+                return found[:limit]
+            query.before = page.next
+
+    async def counts(self, name: Callable[..., Any] | str = "") -> builtins.list[TaskCounts]:
+        """Return the number of tasks in each state, the nodes and the limits of each name, sorted by name."""
+        return await self._sender.ask(CountTasks(_name_of(name)))
+
+    async def cancel(self, id: str, name: Callable[..., Any] | str = "") -> bool:
+        """Cancel a task, and stop its run. Return False if the task had ended."""
+        return await self.run(name or (await self.get(id)).name, id).cancel()
+
+    async def retry(self, id: str, name: Callable[..., Any] | str = "") -> bool:
+        """Run a failed, cancelled or scheduled task now. Return False in any other state."""
+        return await self.run(name or (await self.get(id)).name, id).retry()
+
+    async def cancel_all(self, name: Callable[..., Any] | str = "", **filters: Unpack[_TaskFilters]) -> int:
+        """Cancel the unfinished tasks that the filters of `list` select, and return their number."""
+        count = 0
+        # A task moves through the states in this order, so none escapes between two pages.
+        for state in _states_of(filters.get("state") or ("scheduled", "waiting", "running")):
+            count += await self._steer_all(CancelTasks, name, filters | {"state": state})
+        return count
+
+    async def retry_all(self, name: Callable[..., Any] | str = "", **filters: Unpack[_TaskFilters]) -> int:
+        """Retry the tasks that the filters of `list` select, by default the failed ones, and return their number."""
+        return await self._steer_all(RetryTasks, name, filters)
+
+    async def forget(self, name: Callable[..., Any] | str) -> None:
+        """Delete the schedule, the counters and the finished tasks of a name that no app declares any more.
+
+        Raises:
+            Conflict: A node runs the task, or a task is unfinished.
+        """
+        await self._sender.ask(ForgetTaskName(definition_of(name)[0]))
+
+    async def _steer_all(
+        self, kind: type[CancelTasks | RetryTasks], name: Callable[..., Any] | str, filters: _TaskFilters
+    ) -> int:
+        count, query = 0, self._query(name, filters, ("failed",), PAGE_MAX)
+        while True:
+            page = await self._sender.ask(query)
+            for each in sorted({info.name for info in page.tasks}):
+                ids = [info.id for info in reversed(page.tasks) if info.name == each]
+                count += len(await self._sender.ask(kind(each, ids)))
+            if not page.next:
+                return count
+            query.before = page.next
+
+    def _query(
+        self, name: Callable[..., Any] | str, filters: _TaskFilters, states: Sequence[str], limit: int
+    ) -> ListTasks:
+        if unknown := sorted(filters.keys() - _TaskFilters.__optional_keys__):
+            raise BadRequest(f"{unknown[0]}= is not a filter", hint="expected state, since, until, error or node")
+        error, node = filters.get("error") or "", (filters.get("node") or "").strip()
+        since, until = (self._time(key, filters.get(key)) for key in ("since", "until"))
+        chosen = _states_of(filters.get("state") or states)
+        return ListTasks(_name_of(name), chosen, since, until, error, node, PAGE_MAX if error or node else limit)
+
+    def _time(self, key: str, value: Any) -> float:
+        if isinstance(at := read_moment(key, value, self._port.wall()) if value else 0.0, str):
+            raise BadRequest(f"{key}={value!r} is a journal entry", hint='pass a time, such as "2h" or "14:30"')
+        return at
+
+
+def _name_of(name: Callable[..., Any] | str) -> str:
+    return definition_of(name)[0] if name else ""
+
+
+def _states_of(given: str | Sequence[str]) -> list[TaskState]:
+    texts = (given,) if isinstance(given, str) else given
+    words = {word.lower().replace("canceled", "cancelled") for text in texts for word in text.replace(",", " ").split()}
+    if unknown := sorted(words - set(STATES)):
+        raise BadRequest(f"{unknown[0]!r} is not a task's state", hint=f"expected {', '.join(STATES)}")
+    return [state for state in STATES if state in words]
+
+
+def _plain(packed: bytes) -> Any:
+    from fdn.messages.payloads import PLAIN  # here, so that a script that only submits need not import it
+
+    return PLAIN.decode(packed)

@@ -1,0 +1,224 @@
+"""A task as `@app.task` declares it: the function with its checked options."""
+
+import dataclasses
+import functools
+import inspect
+import math
+import re
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from fdn.durations import Duration, read_seconds, refuse_months, to_seconds
+from fdn.errors import BadRequest, ConfigError, Error
+from fdn.services.tasks.records import QueuePolicy
+from fdn.services.tasks.schedules import first_due
+from fdn.services.tasks.values import pack_value
+from fdn.units import parse_number
+from fdn.workers.limits import PoolLimits, pool_limits
+
+if TYPE_CHECKING:
+    from fdn.services.tasks.signature import TaskSignature
+
+__all__ = ("TaskDefinition", "define_task", "definition_of", "valid_priority", "valid_task_name")
+
+_ATTRIBUTE: Final = "__fdn_task__"
+_NAME: Final = re.compile(r"[\w-]+(\.[\w-]+)*")
+_NAME_CHARACTERS_MAX: Final = 200
+_PRIORITY_MAX: Final = 1000
+_PERIODS_S: Final = {"second": 1.0, "sec": 1.0, "minute": 60.0, "min": 60.0, "hour": 3600.0, "day": 86_400.0}
+
+
+@dataclasses.dataclass(frozen=True)
+class TaskDefinition:
+    """A declared task. `App.task` describes the options.
+
+    Attributes:
+        limits: The leader's options, without those that depend on the signature.
+        pool: The workers, and the timeout of a run.
+    """
+
+    name: str
+    function: Callable[..., Any]
+    limits: QueuePolicy
+    retries: int
+    backoff_s: float
+    backoff_max_s: float
+    no_retry: tuple[type[BaseException], ...]
+    slots: int | None
+    pool: PoolLimits
+
+    @functools.cached_property
+    def signature(self) -> "TaskSignature":
+        """The function's signature. It is read at the first use, when all annotated classes exist."""
+        from fdn.services.tasks.signature import TaskSignature
+
+        return TaskSignature(self.name, self.function)
+
+    def policy(self) -> QueuePolicy:
+        """Return the options that the leader applies.
+
+        Raises:
+            ConfigError: An option does not fit the function's signature.
+        """
+        stored, limits = self.signature.stored.parameters, self.limits
+        if limits.cron or limits.every_s:
+            try:
+                self.signature.bind((), {})
+            except BadRequest as error:
+                hint = "give each parameter of a scheduled task a default"
+                raise ConfigError(error.message, hint=hint) from None
+        if limits.per and limits.per not in stored:
+            raise _no_parameter(self.name, limits.per, list(stored))
+        if limits.per and (default := stored[limits.per].default) is not inspect.Parameter.empty:
+            limits = msgspec.structs.replace(limits, per_default=pack_value(f"the default of {limits.per}", default))
+        positional = tuple(key for key, it in stored.items() if it.kind <= it.POSITIONAL_OR_KEYWORD)
+        return msgspec.structs.replace(limits, parameters=positional)
+
+    def pause_s(self, errors: int) -> float:
+        """Return the pause after a run that has raised, given the number of earlier errors."""
+        return min(self.backoff_max_s, self.backoff_s * 2.0 ** min(errors, 64))
+
+
+def define_task(
+    function: Callable[..., Any],
+    *,
+    name: str = "",
+    retries: int = 0,
+    backoff: Duration = "1s",
+    backoff_max: Duration = "1h",
+    no_retry: type[BaseException] | Sequence[type[BaseException]] = (),
+    timeout: Duration | None = None,
+    priority: int = 0,
+    concurrency: int | None = None,
+    per: str = "",
+    rate: str | float | None = None,
+    keep: Duration = "1d",
+    slots: int | None = None,
+    threads: int = 0,
+    processes: int | str = 0,
+    memory: int | str | None = None,
+    recycle_after: int | None = None,
+    cron: str = "",
+    timezone: str = "UTC",
+    every: Duration | None = None,
+) -> TaskDefinition:
+    """Check the options of `App.task`, and mark the function as that task.
+
+    Raises:
+        ConfigError: The function cannot be a task, or an option is invalid.
+    """
+    if not inspect.isfunction(function):
+        hint = 'decorate a function, and pass options by keyword: @app.task(name="thumbnail")'
+        raise ConfigError(f"App.task({function!r}): expected a function", hint=hint)
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise ConfigError(f"task {function.__name__} is a generator", hint="return a list, or report progress")
+    name = valid_task_name(name or function.__name__, ConfigError)
+    pool = pool_limits(f"task {name}", processes, threads, timeout, memory, recycle_after)
+    for key, count in {"retries": retries, "concurrency": concurrency, "slots": slots}.items():
+        is_limit = key != "retries"
+        if not (count is None and is_limit) and (type(count) is not int or count < is_limit):
+            raise ConfigError(f"task {name} has {key}={count!r}", hint=f"expected a whole number, {is_limit:d} or more")
+    skipped = tuple(no_retry) if isinstance(no_retry, list | tuple | set | frozenset) else (no_retry,)
+    misfits = {
+        "per= needs concurrency=": per and concurrency is None,
+        "slots= excludes threads= and processes=, which set the number": slots and (threads or processes),
+        "threads= is for a plain def": threads and inspect.iscoroutinefunction(function),
+        "cron= and every= exclude each other": cron and every is not None,
+        "timezone= needs cron=": timezone != "UTC" and not cron,
+        "no_retry= takes exception classes": not all(
+            isinstance(it, type) and issubclass(it, BaseException) for it in skipped
+        ),
+    }
+    if misfit := next((text for text, is_found in misfits.items() if is_found), None):
+        raise ConfigError(f"task {name}: {misfit}", hint="correct the options of @app.task")
+    if per and per not in (parameters := inspect.signature(function).parameters):
+        raise _no_parameter(name, per, list(parameters))
+    starts, period_s = (0.0, 1.0) if rate is None else _read_rate(rate)
+    limits = QueuePolicy(
+        concurrency=concurrency or 0,
+        per=per,
+        rate="" if rate is None else rate.strip() if isinstance(rate, str) else f"{rate:g}/s",
+        rate_starts=starts,
+        rate_period_s=period_s,
+        keep_s=_seconds("keep", keep, 1.0),
+        priority=valid_priority(priority, ConfigError),
+        cron=cron,
+        timezone=timezone,
+        every_s=0.0 if every is None else _seconds("every", every, 0.01),
+    )
+    first_due(limits, 1.8e9)
+    definition = TaskDefinition(
+        name,
+        function,
+        limits,
+        retries,
+        _seconds("backoff", backoff, 0.0),
+        _seconds("backoff_max", backoff_max, 0.0),
+        skipped,  # type: ignore[arg-type]
+        slots,
+        pool,
+    )
+    setattr(function, _ATTRIBUTE, definition)
+    return definition
+
+
+def definition_of(task: Callable[..., Any] | str) -> tuple[str, TaskDefinition | None]:
+    """Return the name of a task, and its definition if the caller has the function.
+
+    Raises:
+        BadRequest: `task` is neither a declared function nor a valid name.
+    """
+    if isinstance(task, str):
+        return valid_task_name(task.strip()), None
+    if not isinstance(definition := getattr(task, _ATTRIBUTE, None), TaskDefinition):
+        hint = "decorate the function with @app.task, and pass it without calling it; or pass the task's name"
+        raise BadRequest(f"{getattr(task, '__qualname__', None) or repr(task)[:80]} is not a task", hint=hint)
+    return definition.name, definition
+
+
+def valid_task_name(name: str, error: type[Error] = BadRequest) -> str:
+    """Return `name` if a task may have it."""
+    if not isinstance(name, str) or len(name) > _NAME_CHARACTERS_MAX or not _NAME.fullmatch(name):
+        hint = f"use letters, digits, - and _, in parts joined by dots, at most {_NAME_CHARACTERS_MAX} characters"
+        raise error(f"{name!r:.250} is not a task's name", hint=hint)
+    return name
+
+
+def valid_priority(priority: int, error: type[Error] = BadRequest) -> int:
+    """Return `priority` if it is in range."""
+    if not isinstance(priority, int) or abs(priority) > _PRIORITY_MAX:
+        hint = f"expected a whole number from -{_PRIORITY_MAX} to {_PRIORITY_MAX}; a higher priority starts first"
+        raise error(f"priority={priority!r}", hint=hint)
+    return int(priority)
+
+
+def _seconds(key: str, value: Duration, least_s: float) -> float:
+    try:
+        if key in ("keep", "every"):
+            refuse_months(key, value)
+    except BadRequest as error:
+        raise ConfigError(error.message) from None
+    seconds = min(to_seconds(key, value, error=ConfigError, longest=None, required=True), 3e9)
+    if seconds < least_s:
+        raise ConfigError(f"{key}={value!r}", hint=f"expected at least {least_s:g} s")
+    return seconds
+
+
+def _read_rate(rate: str | float) -> tuple[float, float]:
+    """Return the starts and the period of `50`, `"50/s"`, `"100 per minute"` or `"5/10m"`."""
+    count, _, unit = re.sub(r"\s+per\s+", "/", str(rate).strip(), flags=re.IGNORECASE).partition("/")
+    unit = unit.strip() or "s"
+    try:
+        starts = parse_number(count.strip())
+        period_s = _PERIODS_S.get(unit.lower().removesuffix("s")) or read_seconds("1" * unit[0].isalpha() + unit)
+        if not (0 < starts < math.inf and 0 < period_s < math.inf):
+            raise ValueError("expected more than 0")
+    except ValueError as error:
+        raise ConfigError(f"rate={rate!r}: {error}", hint='such as "50/s", "100/m" or "5/10m"') from None
+    return starts, period_s
+
+
+def _no_parameter(name: str, per: str, parameters: list[str]) -> ConfigError:
+    return ConfigError(f"task {name} has per={per!r}, and no such parameter", hint=f"it takes {', '.join(parameters)}")

@@ -1,0 +1,349 @@
+"""The tenant of one led partition: it drives the queues, and commits each turn of the loop in one write."""
+
+import asyncio
+import contextvars
+import functools
+import math
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+import msgspec
+
+from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, Overloaded, Unreachable
+from fdn.services.tasks import messages
+from fdn.services.tasks.messages import PULL_WAIT_S, PullAnswer
+from fdn.services.tasks.queue import TaskQueue
+from fdn.services.tasks.records import end_of, record_key
+from fdn.services.tasks.requests import ENDED, TaskEnd
+from fdn.services.tasks.rows import PendingRows
+from fdn.services.tasks.settings import TaskSettings
+from fdn.services.tasks.values import too_large
+from fdn.services.tasks.views import counts_of, end_of_task, info_of, scan_tasks
+
+if TYPE_CHECKING:
+    from fdn.services.partitions.tenant import Table
+
+__all__ = ("TaskLeader",)
+
+_WRITE_BYTES_MAX: Final = 1024 * 1024
+_ANSWER_BYTES_MAX: Final = 512 * 1024
+_RECHECK_S: Final = 30.0  # the wall clock may be set while a timer waits
+_DROP_MAX: Final = 1000
+_LATER: Final = object()
+_Reply: TypeAlias = "asyncio.Future[bytes]"
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(messages.ToTaskLeader).decode
+
+
+class TaskLeader:
+    """Answers the requests for the task names of one partition. No answer leaves before its commit.
+
+    Args:
+        generation_of: Returns the current boot of a member, or 0 if that is unknown.
+        allows: Returns whether a member may do an act to a subject. None in a cluster without keys.
+
+    Attributes:
+        queues: The queue of each name.
+        began_at: The start of this leadership, in seconds since 1970.
+    """
+
+    def __init__(
+        self,
+        table: "Table",
+        settings: TaskSettings,
+        wall: Callable[[], float],
+        generation_of: Callable[[str], int],
+        allows: Callable[[str, str, str], bool] | None = None,
+    ) -> None:
+        self._table, self._settings, self._wall = table, settings, wall
+        self._generation_of, self._allows = generation_of, allows
+        self._loop, self._context = asyncio.get_running_loop(), contextvars.Context()
+        self._rows = PendingRows(table)
+        names = [key.removeprefix("n/") for key in self._rows.scan("n/", end_of("n/"), 2**31)]
+        self.queues = {name: TaskQueue(name, self._rows, settings) for name in names}
+        self._alive: frozenset[str] = frozenset()
+        self._touched = dict.fromkeys(names)  # the names that the next turn steps
+        self._step_at: dict[str, float] = {}
+        self._replies: list[tuple[_Reply, bytes | Error]] = []
+        self._pulls: dict[str, dict[str, _Reply]] = {}  # by name and node
+        self._watchers: dict[tuple[str, str], list[_Reply]] = {}  # by name and id
+        self._waits: dict[_Reply, tuple[asyncio.TimerHandle, str, list[str]]] = {}
+        self._turn: asyncio.Handle | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = math.inf
+        self._is_closed = False
+        self.began_at = wall()
+
+    def answer(self, sender: str, request: bytes) -> "asyncio.Future[bytes]":
+        """Apply a request at once, and return the future of its answer."""
+        reply: _Reply = self._loop.create_future()
+        try:
+            message = _decode(request)
+        except (ValueError, RecursionError) as error:
+            hint = "compare the versions of fdn on the nodes"
+            reply.set_exception(BadRequest(f"the request for tasks cannot be read: {error}", hint=hint))
+            return reply
+        try:
+            if (value := self._apply(sender, message, reply)) is not _LATER:
+                self._replies.append((reply, _encode(value)))
+        except Error as error:
+            self._replies.append((reply, error))
+        if message.name in self.queues:
+            self._touched[message.name] = None
+        if self._rows.size > _WRITE_BYTES_MAX:
+            self._commit()
+        self._wake()
+        return reply
+
+    def on_members(self, alive: frozenset[str]) -> None:
+        """Free the tasks of the members that have died or restarted."""
+        self._alive = alive
+        for name, queue in self.queues.items():
+            queue.on_members(self._is_alive, self._wall())
+            self._touched[name] = None
+            if self._rows.size > _WRITE_BYTES_MAX:
+                self._commit()
+        self._wake()
+
+    def on_restarts(self) -> None:
+        """Free the tasks of the members that have restarted without counting as dead."""
+        holders = ((it.holder, it.generation) for queue in self.queues.values() for it in queue.ledger.held.values())
+        pullers = ((node, it.pull.generation) for queue in self.queues.values() for node, it in queue.pullers.items())
+        if not all(self._is_alive(*each) for each in {*holders, *pullers}):
+            self.on_members(self._alive)
+
+    def close(self) -> None:
+        """End the leadership. The askers repeat their open requests at the next leader."""
+        self._is_closed = True
+        for handle in (self._turn, self._timer, *(timer for timer, _, _ in self._waits.values())):
+            if handle is not None:
+                handle.cancel()
+        for reply in [*self._waits, *(reply for reply, _ in self._replies)]:
+            reply.cancel()
+
+    def idle_s(self) -> float:
+        """Return the seconds until the next planned step; 0 while a task runs."""
+        if self._turn is not None or any(queue.ledger.held or _is_pulling(queue) for queue in self.queues.values()):
+            return 0.0
+        return min(self._step_at.values(), default=math.inf) - self._wall()
+
+    def on_clock(self) -> None:
+        """Look at the wall clock, which may have jumped."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._timer_at, now = None, math.inf, self._wall()
+        self._touched.update((name, None) for name, at in self._step_at.items() if at <= now)
+        self._wake()
+
+    # -- requests
+
+    def _apply(self, sender: str, message: messages.ToTaskLeader, reply: _Reply) -> Any:
+        name, now = message.name, self._wall()
+        queue = self.queues.get(name)
+        selected = ([queue] if queue else []) if name else list(self.queues.values())
+        match message:
+            case messages.AddTasks():
+                self._check(sender, "call", f"fdn.task.{name}")
+                is_promised = message.is_promised
+                self._queue(name, is_promised).add(message.tasks, now, self._table.refusal, is_promised=is_promised)
+            case messages.ReportRuns():
+                return [it.token for it in message.reports if queue is None or not queue.report(sender, it, now)]
+            case messages.PullTasks():
+                self._check(sender, "serve", f"fdn.task.{name}")
+                return self._pull(sender, message, reply, now)
+            case messages.AwaitEnds():
+                return self._await(queue, message, reply)
+            case messages.StoreChunk():
+                self._check(sender, "serve" if message.is_result else "call", f"fdn.task.{name}")
+                if message.file.size > self._settings.value_bytes_max:
+                    raise too_large(name, message.file.size, self._settings.value_bytes_max)
+                if not message.is_result and (refusal := self._table.refusal) is not None:
+                    raise refusal
+                self._queue(name).ledger.files.put(message.file, message.index, message.data, now)
+            case messages.LoadChunk():
+                if queue is None:
+                    raise NotFound(f"no task is named {name!r}")
+                return queue.ledger.files.read(message.file, message.index)
+            case messages.FindTask():
+                prefix = record_key(message.id, "")
+                self._save()
+                names = [name] if name else [key[len(prefix) :] for key in self._rows.scan(prefix, end_of(prefix), 8)]
+                found = [(it, self.queues[it].ledger.get(message.id)) for it in names if it in self.queues]
+                return [info_of(it, record, is_full=True) for it, record in found if record is not None]
+            case messages.ScanTasks():
+                return scan_tasks((each.ledger for each in selected), message.query)
+            case messages.CountQueues():
+                return [counts_of(each, now) for each in selected]
+            case messages.SteerTasks():
+                self._check(sender, "write", f"fdn.task/{name}")
+                steer = TaskQueue.cancel if message.action == "cancel" else TaskQueue.retry
+                return [task_id for task_id in message.ids if queue is not None and steer(queue, task_id, now)]
+            case messages.DropQueue():
+                self._check(sender, "write", f"fdn.task/{name}")
+                return queue is None or self._drop(queue)
+        return None
+
+    def _check(self, sender: str, act: str, subject: str) -> None:
+        if self._allows is not None and not self._allows(sender, act, subject):
+            raise Denied(f"node {sender} may not {act} {subject}", hint="`fdn acl ls` shows the rules")
+
+    def _queue(self, name: str, is_promised: bool = False) -> TaskQueue:
+        if name not in self.queues:
+            if len(self.queues) >= self._settings.names_max and not is_promised:
+                raise Overloaded(
+                    f"the partition of task {name} has tasks.names_max={self._settings.names_max} names",
+                    hint="put ids into id= instead of the name, and remove old names with tasks.forget",
+                )
+            self.queues[name] = TaskQueue(name, self._rows, self._settings)
+            self.queues[name].ledger.is_changed = True
+        return self.queues[name]
+
+    def _is_alive(self, node: str, generation: int) -> bool:
+        return node in self._alive and generation >= self._generation_of(node)
+
+    def _pull(self, node: str, pull: messages.PullTasks, reply: _Reply, now: float) -> Any:
+        queue = self._queue(pull.name)
+        if not self._is_alive(node, pull.generation):
+            if pull.running:  # its tasks went elsewhere
+                return PullAnswer(revoked=pull.running)
+            raise Unreachable(f"the leader of task {pull.name} takes node {node} for dead")
+        if not queue.pull(node, pull, now):
+            return PullAnswer()
+        pulls = self._pulls.setdefault(pull.name, {})
+        if (former := pulls.get(node)) is not None:
+            self._end_wait(former, PullAnswer())
+        pulls[node] = reply
+        wait_s = PULL_WAIT_S if pull.slots or pull.running else 0.0  # a leaving node waits for this answer
+        self._wait(reply, wait_s, pull.name, [], functools.partial(self._end_pull, pull.name, node))
+        return _LATER
+
+    def _end_pull(self, name: str, node: str) -> None:
+        queue, answer = self.queues.get(name), None
+        if queue is not None and (puller := queue.pullers.get(node)) is not None:
+            answer, puller.answer = puller.answer, None
+        self._end_wait(self._pulls[name].pop(node), answer or PullAnswer())
+
+    def _await(self, queue: TaskQueue | None, message: messages.AwaitEnds, reply: _Reply) -> Any:
+        ends: list[TaskEnd] = []
+        for task_id in message.ids:
+            record = None if queue is None else queue.ledger.get(task_id)
+            if record is None or record.state in ENDED:
+                ends.append(TaskEnd(task_id, "unknown") if record is None else end_of_task(record))
+        if ends or not message.wait_s:
+            return _bounded(ends)
+        ids = list(dict.fromkeys(message.ids))
+        for task_id in ids:
+            self._watchers.setdefault((message.name, task_id), []).append(reply)
+        self._wait(reply, message.wait_s, message.name, ids, functools.partial(self._end_wait, reply, []))
+        return _LATER
+
+    def _wait(self, reply: _Reply, seconds: float, name: str, ids: list[str], expire: Callable[[], None]) -> None:
+        self._waits[reply] = self._loop.call_later(seconds, expire, context=self._context), name, ids
+
+    def _end_wait(self, reply: _Reply, value: Any) -> None:
+        timer, name, ids = self._waits.pop(reply)
+        timer.cancel()
+        for task_id in ids:
+            self._watchers[name, task_id].remove(reply)
+            if not self._watchers[name, task_id]:
+                del self._watchers[name, task_id]
+        self._replies.append((reply, _encode(value)))
+        self._wake()
+
+    def _drop(self, queue: TaskQueue) -> bool:
+        """Delete a share of a name's finished tasks, and the name with the last share. Return whether it is gone."""
+        ledger = queue.ledger
+        if nodes := counts_of(queue, 0.0).nodes:
+            raise Conflict(f"node {nodes[0]} runs task {ledger.name}", hint="remove the task from its app first")
+        if queue.unfinished or ledger.held:
+            raise Conflict(f"task {ledger.name} has unfinished tasks", hint="cancel them first")
+        for state in ENDED:
+            for record in ledger.oldest(state, _DROP_MAX):
+                ledger.delete(record)
+        if any(ledger.count(state) for state in ENDED):
+            return False
+        ledger.files.sweep(math.inf)
+        self._rows.put(f"n/{ledger.name}", None)
+        for by_name in (self.queues, self._touched, self._step_at):
+            by_name.pop(ledger.name, None)
+        return True
+
+    # -- turns
+
+    def _wake(self) -> None:
+        if self._turn is None and not self._is_closed:
+            self._turn = self._loop.call_soon(self._take_turn, context=self._context)
+
+    def _take_turn(self) -> None:
+        now = self._wall()
+        try:
+            for name in list(self._touched):
+                queue = self.queues[name]
+                queue.step(now)
+                self._answer_waits(name, queue)
+                self._step_at[name] = queue.next_step_at()
+                if self._rows.size > _WRITE_BYTES_MAX:
+                    self._commit()
+            self._commit()
+        finally:
+            self._turn = None
+        self._touched.clear()
+        if (at := min(self._step_at.values(), default=math.inf)) < self._timer_at and not self._is_closed:
+            if self._timer is not None:
+                self._timer.cancel()
+            pause_s = 0.0 if at <= now else min(at - now + 1e-5, _RECHECK_S)
+            self._timer, self._timer_at = self._loop.call_later(pause_s, self.on_clock, context=self._context), at
+
+    def _answer_waits(self, name: str, queue: TaskQueue) -> None:
+        for node in list(self._pulls.get(name, ())):
+            puller = queue.pullers.get(node)
+            if puller is None or puller.answer is None or puller.answer.grants or puller.answer.revoked:
+                self._end_pull(name, node)
+        ends: dict[_Reply, list[TaskEnd]] = {}
+        for record in queue.ended:
+            if record.state in ENDED:
+                for reply in self._watchers.get((name, record.id), ()):
+                    ends.setdefault(reply, []).append(end_of_task(record))
+        queue.ended.clear()
+        for reply, found in ends.items():
+            self._end_wait(reply, _bounded(found))
+
+    def _save(self) -> None:
+        for name in self._touched:
+            self.queues[name].ledger.save()
+
+    def _commit(self) -> None:
+        self._save()
+        changes, replies, self._replies = self._rows.take(), self._replies, []
+        if changes or replies:
+            self._table.write(changes).add_done_callback(functools.partial(_deliver, replies), context=self._context)
+
+
+def _deliver(replies: list[tuple[_Reply, bytes | Error]], commit: "asyncio.Future[None]") -> None:
+    is_lost = commit.cancelled() or commit.exception() is not None
+    for reply, value in replies:
+        if is_lost:
+            reply.cancel()
+        elif reply.done():
+            continue
+        elif isinstance(value, Error):
+            reply.set_exception(value)
+        else:
+            reply.set_result(value)
+
+
+def _is_pulling(queue: TaskQueue) -> bool:
+    """Whether a node's next pull is on its way to waiting tasks."""
+    return bool(queue.ledger.count("waiting")) and any(
+        puller.answer is None and puller.pull.slots for puller in queue.pullers.values()
+    )
+
+
+def _bounded(ends: list[TaskEnd]) -> list[TaskEnd]:
+    """Cut an answer to a size that fits one message. The asker asks again for the rest."""
+    size = 0
+    for count, end in enumerate(ends):
+        size += len(end.packed) + (len(_encode(end.error)) if end.error else 0)
+        if size > _ANSWER_BYTES_MAX:
+            return ends[:count]
+    return ends

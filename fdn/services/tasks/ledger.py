@@ -1,0 +1,142 @@
+"""The records of one task name, with their indexes and counts kept in step. Pure."""
+
+import math
+from typing import Final
+
+import msgspec
+
+from fdn.services.tasks.files import TaskFiles
+from fdn.services.tasks.records import SEPARATOR, STAMP_DIGITS, QueueRow, TaskRecord, position_of, record_key, stamp_of
+from fdn.services.tasks.requests import ENDED, STATES, TaskState
+from fdn.services.tasks.rows import PendingRows
+
+__all__ = ("TaskLedger",)
+
+_PRIORITY_DIGITS: Final = 3
+_encode = msgspec.msgpack.Encoder().encode
+_decode_record = msgspec.msgpack.Decoder(TaskRecord).decode
+_decode_row = msgspec.msgpack.Decoder(QueueRow).decode
+
+
+class TaskLedger:
+    """Reads and changes the stored tasks of one name. Only the tasks that have a holder stay in memory.
+
+    Change a record's state, stamp, holder or blocking only between `take_out` and `put_in`.
+
+    Attributes:
+        row: The name's own state. Set `is_changed` after a change.
+        held: The records that have a holder, by token.
+        earliest: For `scheduled` and each final state, a time that no task's stamp precedes.
+    """
+
+    def __init__(self, name: str, rows: PendingRows) -> None:
+        self.name = name
+        self.files = TaskFiles(name, rows)
+        self._rows = rows
+        self._by_state = {state: f"i/{name}{SEPARATOR}{state}{SEPARATOR}" for state in STATES}
+        self._ready = f"q/{name}{SEPARATOR}"
+        stored = rows.get(f"n/{name}")
+        self.row = QueueRow() if stored is None else _decode_row(stored)
+        self.is_changed = False
+        self.held: dict[int, TaskRecord] = {}
+        self._open: dict[str, TaskRecord] = {}  # the records that were changed since `save`
+        self.earliest: dict[TaskState, float] = dict.fromkeys(("scheduled", *ENDED), 0.0)
+        self.held = {record.stamp: record for record in self.oldest("running", 2**31)}
+
+    def count(self, state: TaskState) -> int:
+        """Return the number of tasks in a state."""
+        return self.row.counts.get(state, 0)
+
+    def tally(self, event: str) -> None:
+        """Add one to a total."""
+        self.row.totals[event] = self.row.totals.get(event, 0) + 1
+
+    def next_stamp(self, now: float) -> int:
+        """Return a stamp above all earlier ones."""
+        self.row.stamp = max(self.row.stamp + 1, stamp_of(now))
+        return self.row.stamp
+
+    def get(self, task_id: str) -> TaskRecord | None:
+        """Return a task's record, or None."""
+        if task_id in self._open:
+            return self._open[task_id]
+        if (data := self._rows.get(record_key(task_id, self.name))) is None:
+            return None
+        record = _decode_record(data)
+        return self.held.get(record.stamp, record) if record.holder else record
+
+    def take_out(self, record: TaskRecord) -> None:
+        """Remove a record from the indexes and counts."""
+        self._index(record, False)
+        if record.holder:
+            del self.held[record.stamp]
+
+    def put_in(self, record: TaskRecord) -> None:
+        """Store a new or changed record."""
+        self._index(record, True)
+        if record.holder:
+            self.held[record.stamp] = record
+        elif record.state in self.earliest:
+            self.earliest[record.state] = min(self.earliest[record.state], record.stamp / 1e6)
+        self.touch(record)
+
+    def touch(self, record: TaskRecord) -> None:
+        """Store a change that no index depends on."""
+        self._open[record.id] = record
+        self._rows.size += len(record.packed) + len(record.result) + len(record.error)
+
+    def delete(self, record: TaskRecord) -> None:
+        """Delete a task with its files."""
+        self.take_out(record)
+        self._open.pop(record.id, None)
+        self._rows.put(record_key(record.id, self.name), None)
+        self.files.delete(record.file)
+        self.files.delete(record.result_file)
+
+    def save(self) -> None:
+        """Pass the changed records and the name's row to the pending rows."""
+        for task_id, record in self._open.items():
+            self._rows.put(record_key(task_id, self.name), _encode(record))
+        self._open.clear()
+        if self.is_changed:
+            self._rows.put(f"n/{self.name}", _encode(self.row))
+            self.is_changed = False
+
+    def positions(self, state: TaskState, limit: int, start: str = "", end: str = "~") -> list[str]:
+        """Return the newest positions of a state's index. A task with a holder is in the index of `running`."""
+        return self._rows.positions(self._by_state[state], limit, start, end, reverse=True)
+
+    def oldest(self, state: TaskState, limit: int) -> list[TaskRecord]:
+        """Return the tasks of a state's index with the lowest stamps."""
+        return self._records(self._rows.positions(self._by_state[state], limit), STAMP_DIGITS)
+
+    def due(self, state: TaskState, until: float, limit: int) -> list[TaskRecord]:
+        """Return the oldest tasks of a state up to a time. The caller moves or deletes each of them."""
+        if until < self.earliest[state]:
+            return []
+        found = self._rows.positions(self._by_state[state], 1)
+        if found and int(found[0][:STAMP_DIGITS], 16) <= stamp_of(until):
+            found = self._rows.positions(self._by_state[state], limit + 1)
+        due = [position for position in found[:limit] if int(position[:STAMP_DIGITS], 16) <= stamp_of(until)]
+        self.earliest[state] = int(found[len(due)][:STAMP_DIGITS], 16) / 1e6 if found[len(due) :] else math.inf
+        return self._records(due, STAMP_DIGITS)
+
+    def ready(self, limit: int, key: str = "") -> list[TaskRecord]:
+        """Return the next waiting tasks in the order of granting; with `key`, those that are blocked behind it."""
+        index = self._blocked(key) if key else self._ready
+        return self._records(self._rows.positions(index, limit), _PRIORITY_DIGITS + STAMP_DIGITS)
+
+    def _records(self, positions: list[str], digits: int) -> list[TaskRecord]:
+        return [record for position in positions if (record := self.get(position[digits:])) is not None]
+
+    def _blocked(self, key: str) -> str:
+        return f"b/{self.name}{SEPARATOR}{key}{SEPARATOR}"
+
+    def _index(self, record: TaskRecord, is_set: bool) -> None:
+        position, counts = position_of(record.stamp, record.id), self.row.counts
+        counts[record.state] = counts.get(record.state, 0) + (1 if is_set else -1)
+        self.is_changed = True
+        self._rows.mark(self._by_state["running" if record.holder else record.state], position, is_set)
+        if record.state == "waiting" and not record.holder:
+            index = self._blocked(record.key) if record.is_blocked else self._ready
+            self._rows.mark(index, f"{0x800 - record.priority:03x}{position}", is_set)

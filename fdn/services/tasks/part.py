@@ -1,0 +1,262 @@
+"""Tasks as a part of a node: it answers users' requests, runs the declared tasks, and leads partitions."""
+
+import asyncio
+import dataclasses
+import logging
+import math
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import msgspec
+
+from fdn.errors import BadRequest, ConfigError, Conflict, NotFound
+from fdn.parts import PartOf
+from fdn.problems import Problem
+from fdn.runtime.part import Part
+from fdn.runtime.responding import answers
+from fdn.runtime.view import View
+from fdn.services.partitions.part import PartitionsPart
+from fdn.services.partitions.tenant import PARTITIONS, Table, partition_of
+from fdn.services.tasks import messages, requests
+from fdn.services.tasks.arguments import split_arguments
+from fdn.services.tasks.definition import TaskDefinition, valid_task_name
+from fdn.services.tasks.leader import TaskLeader
+from fdn.services.tasks.messages import TENANT
+from fdn.services.tasks.problems import queue_problems, refusal_problem
+from fdn.services.tasks.requests import INLINE_BYTES_MAX, STATES, NewTask, TaskCounts, TaskEnd, TaskInfo, TaskPage
+from fdn.services.tasks.runner import RunnerHost, TaskRunner
+from fdn.services.tasks.settings import TaskSettings
+from fdn.services.tasks.submission import new_task_id, valid_task_id
+from fdn.services.tasks.values import chunks_of, file_of, outline_of, pack_arguments, too_large
+from fdn.services.tasks.views import counts_of
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("TasksPart", "TasksStats")
+
+_log = logging.getLogger(__name__)
+_T = TypeVar("_T")
+_LEAVE_S: Final = 2.0
+_encode = msgspec.msgpack.Encoder().encode
+
+
+@dataclasses.dataclass(frozen=True)
+class TasksStats:
+    """The tasks of one node.
+
+    Attributes:
+        running: The runs on this node now.
+        runs: The ended runs on this node, by name and outcome.
+        run_s: The seconds that those runs took, by name.
+        led: For each name whose partition this node leads, the tasks by state, and `oldest_waiting_s`.
+    """
+
+    running: int
+    runs: dict[str, dict[str, int]]
+    run_s: dict[str, float]
+    led: dict[str, dict[str, float]]
+
+
+class TasksPart(Part):
+    """Passes each request to the leader of its name's partition, and holds a runner for each declared task."""
+
+    _partitions: PartitionsPart
+
+    def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
+        super().__init__(kernel, declared)
+        self._settings: TaskSettings = kernel.settings.section("tasks")
+        me = kernel.identity
+        identity = me.node, me.name, me.generation, kernel.wall()
+        self._host = RunnerHost(
+            *identity, self._settings, self._send, kernel.rng, kernel.injected, kernel.recorder.spans
+        )
+        self._definitions: dict[str, TaskDefinition] = {}
+        self._runners: dict[str, TaskRunner] = {}
+        self._has_warned = False
+
+    async def start(self) -> None:
+        self._partitions = await self.kernel.load(PartitionsPart)
+
+    def add(self, definition: TaskDefinition) -> None:
+        """Run a declared task on this node, once the node is ready.
+
+        Raises:
+            ConfigError: The task cannot run, or another function has its name.
+        """
+        if self._definitions.setdefault(definition.name, definition).function is not definition.function:
+            raise ConfigError(f"two apps declare the task {definition.name!r}", hint="give one of them a name=")
+        if self._settings.runs and definition.name not in self._runners:
+            self._runners[definition.name] = TaskRunner(definition, self._host)
+
+    def lead(self, table: Table) -> TaskLeader:
+        """Return the tenant of a partition that this node has begun to lead."""
+        if not table.is_durable and not self._has_warned:
+            self._has_warned = True
+            _log.warning("tasks are in memory only, and end with this process; set data_dir to keep them on disk")
+        kernel = self.kernel
+
+        def allows(node: str, act: str, subject: str) -> bool:
+            return kernel.allows is None or kernel.allows(node, act, subject)
+
+        return TaskLeader(table, self._settings, kernel.wall, self._generation_of, allows)
+
+    # -- the node's life
+
+    def on_ready(self) -> None:
+        for runner in self._runners.values():
+            runner.start()
+
+    def on_view(self, view: View) -> None:
+        for leader in self._leaders():
+            leader.on_restarts()
+
+    def idle_s(self) -> float:
+        return 0.0 if self.unfinished() else min((leader.idle_s() for leader in self._leaders()), default=math.inf)
+
+    def skip(self, seconds: float) -> None:
+        for leader in self._leaders():
+            leader.on_clock()
+
+    def unfinished(self) -> int:
+        return sum(runner.held for runner in self._runners.values())
+
+    async def drain(self) -> None:
+        await asyncio.gather(*(runner.drain() for runner in self._runners.values()))
+
+    async def leave(self) -> None:
+        await asyncio.gather(*(runner.leave(_LEAVE_S) for runner in self._runners.values()))
+
+    async def close(self) -> None:
+        await asyncio.gather(*(runner.close() for runner in self._runners.values()))
+
+    def stats(self) -> TasksStats:
+        now, runners = self.kernel.wall(), self._runners.items()
+        counts = [counts_of(queue, now) for leader in self._leaders() for queue in leader.queues.values()]
+        return TasksStats(
+            self.unfinished(),
+            {name: dict(runner.outcomes) for name, runner in runners},
+            {name: runner.run_s for name, runner in runners},
+            {it.name: {key: getattr(it, key) for key in (*STATES, "oldest_waiting_s")} for it in counts},
+        )
+
+    def problems(self) -> Iterator[Problem]:
+        now = self.kernel.wall()
+        for leader in self._leaders():
+            for queue in leader.queues.values():
+                yield from queue_problems(queue, self._settings, now, now - leader.began_at)
+        for name, runner in self._runners.items():
+            if runner.refusal is not None:
+                yield refusal_problem(name, self.kernel.identity.name, runner.refusal)
+
+    # -- users' requests
+
+    @answers(requests.SubmitTasks)
+    async def _submit(self, request: requests.SubmitTasks) -> list[str]:
+        name = valid_task_name(request.name)
+        tasks = [await self._normalised(name, task) for task in request.tasks]
+        await self._send(messages.AddTasks(name, tasks))
+        return [task.id for task in tasks]
+
+    @answers(requests.PutTaskChunk)
+    async def _put(self, request: requests.PutTaskChunk) -> None:
+        await self._send(messages.StoreChunk(valid_task_name(request.name), request.file, request.index, request.data))
+
+    @answers(requests.ReadTaskChunk)
+    async def _read(self, request: requests.ReadTaskChunk) -> bytes:
+        message = messages.LoadChunk(valid_task_name(request.name), request.file, request.index)
+        return msgspec.msgpack.decode(await self._send(message), type=bytes)
+
+    @answers(requests.GetTask)
+    async def _get(self, request: requests.GetTask) -> TaskInfo:
+        task_id = valid_task_id(request.id)
+        if request.name and request.wait_s:
+            await self._await(requests.AwaitTasks(request.name, [task_id], request.wait_s))
+        found = await self._collect(messages.FindTask(request.name, task_id), list[TaskInfo])
+        if not found:
+            what = f"task {request.name}".strip()
+            raise NotFound(f"no {what} has the id {task_id!r}", hint="a finished task is kept for keep=")
+        if len(found) > 1:
+            names = ", ".join(sorted(info.name for info in found))
+            raise Conflict(f"the tasks {names} have the id {task_id!r}", hint="pass the task's name too")
+        return found[0]
+
+    @answers(requests.AwaitTasks)
+    async def _await(self, request: requests.AwaitTasks) -> list[TaskEnd]:
+        message = messages.AwaitEnds(valid_task_name(request.name), request.ids, request.wait_s)
+        if not await self._exists():
+            return [TaskEnd(task_id, "unknown") for task_id in request.ids]
+        answer = await self._send(message, request.wait_s + self.kernel.settings.calls.timeout_s)
+        return msgspec.msgpack.decode(answer, type=list[TaskEnd])
+
+    @answers(requests.ListTasks)
+    async def _list(self, request: requests.ListTasks) -> TaskPage:
+        found = await self._collect(messages.ScanTasks(request.name, request), list[tuple[str, TaskInfo | None]])
+        page = sorted(found, key=lambda each: each[0], reverse=True)[: request.limit]
+        return TaskPage([info for _, info in page if info], page[-1][0] if len(page) == request.limit else "")
+
+    @answers(requests.CountTasks)
+    async def _count(self, request: requests.CountTasks) -> list[TaskCounts]:
+        return sorted(await self._collect(messages.CountQueues(request.name), list[TaskCounts]), key=lambda it: it.name)
+
+    @answers(requests.CancelTasks, requests.RetryTasks)
+    async def _steer(self, request: requests.CancelTasks | requests.RetryTasks) -> list[str]:
+        name, is_cancel = valid_task_name(request.name), isinstance(request, requests.CancelTasks)
+        return await self._collect(
+            messages.SteerTasks(name, "cancel" if is_cancel else "retry", request.ids), list[str]
+        )
+
+    @answers(requests.ForgetTaskName)
+    async def _forget(self, request: requests.ForgetTaskName) -> None:
+        message = messages.DropQueue(valid_task_name(request.name))
+        while await self._exists() and not msgspec.msgpack.decode(await self._send(message)):
+            pass
+
+    # -- how
+
+    def _leaders(self) -> list[TaskLeader]:
+        return [it for it in self._partitions.led(TENANT).values() if isinstance(it, TaskLeader)]
+
+    def _generation_of(self, node: str) -> int:
+        member = self.kernel.view().members.get(node)
+        return 0 if member is None else member.incarnation[0]
+
+    async def _exists(self) -> bool:
+        """Whether there are partitions, or this node's runners are creating them. Looking creates none."""
+        return bool(self._runners) or await self._partitions.exists()
+
+    async def _send(self, message: messages.ToTaskLeader, timeout_s: float | None = None) -> bytes:
+        return await self._partitions.ask(partition_of(message.name), TENANT, _encode(message), timeout=timeout_s)
+
+    async def _collect(self, message: messages.ToTaskLeader, kind: type[list[_T]]) -> list[_T]:
+        """Join the answers of the name's partition, or of all partitions for an empty name."""
+        numbers = [partition_of(valid_task_name(message.name))] if message.name else range(PARTITIONS)
+        if not await self._exists():
+            return []
+        asked = (self._partitions.ask(number, TENANT, _encode(message)) for number in numbers)
+        found: list[Any] = []
+        for answer in await asyncio.gather(*asked, return_exceptions=True):
+            if isinstance(answer, BaseException):
+                raise answer
+            found += msgspec.msgpack.decode(answer, type=kind)
+        return found
+
+    async def _normalised(self, name: str, task: NewTask) -> NewTask:
+        """Give a submission an id and packed arguments, and move large arguments into a file."""
+        task.id = valid_task_id(task.id) if task.id else new_task_id()
+        if task.packed:
+            try:
+                split_arguments(task.packed)
+            except (ValueError, RecursionError) as error:
+                raise BadRequest(f"packed cannot be read: {error}", hint="expected [args, kwargs]") from None
+        else:
+            task.packed = pack_arguments(name, task.args, task.kwargs)
+        task.args, task.kwargs = [], {}
+        if len(task.packed) > self._settings.value_bytes_max:
+            raise too_large(name, len(task.packed), self._settings.value_bytes_max)
+        if len(task.packed) > INLINE_BYTES_MAX and task.file is None:
+            task.file = file_of(task.packed)
+            for index, data in chunks_of(task.packed):
+                await self._send(messages.StoreChunk(name, task.file, index, data))
+            task.packed = outline_of(task.packed)
+        return task

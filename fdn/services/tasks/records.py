@@ -1,0 +1,142 @@
+"""The stored form of tasks: the rows' values and keys. Add a field at the end of a struct, and give it a default.
+
+| key | value |
+|---|---|
+| `n/NAME` | the name's `QueueRow` |
+| `r/ID NAME` | a `TaskRecord` |
+| `i/NAME STATE STAMP ID` | none; orders the tasks of a state by time |
+| `q/NAME PRIORITY STAMP ID` | none; orders the waiting tasks for granting |
+| `b/NAME KEY PRIORITY STAMP ID` | none; replaces the `q/` row while the task's `per` key is at its limit |
+| `f/NAME FILE INDEX`, `u/NAME FILE` | a chunk of a file, and the mark of a file that no task names yet |
+
+A space stands for `SEPARATOR`. A stamp is a time in microseconds since 1970, as 14 hex digits.
+"""
+
+from typing import Annotated, Final
+
+import msgspec
+
+from fdn.services.tasks.requests import StoredFile, TaskProgress, TaskState
+
+__all__ = (
+    "SEPARATOR",
+    "STAMP_DIGITS",
+    "QueuePolicy",
+    "QueueRow",
+    "TaskRecord",
+    "end_of",
+    "position_of",
+    "record_key",
+    "stamp_of",
+)
+
+SEPARATOR: Final = "\x01"
+STAMP_DIGITS: Final = 14
+
+
+class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The options of `@app.task` that the leader applies.
+
+    Attributes:
+        parameters: The names of the function's positional parameters.
+        per_default: The MessagePack of the default of the parameter `per`.
+        rate: The limit as it was declared; `rate_starts` in `rate_period_s` is its meaning.
+    """
+
+    parameters: tuple[str, ...] = ()
+    concurrency: Annotated[int, msgspec.Meta(ge=0)] = 0
+    per: str = ""
+    per_default: bytes = b"\xc0"
+    rate: str = ""
+    rate_starts: Annotated[float, msgspec.Meta(ge=0)] = 0.0
+    rate_period_s: float = 1.0
+    keep_s: float = 86_400.0
+    priority: int = 0
+    cron: str = ""
+    timezone: str = "UTC"
+    every_s: float = 0.0
+
+
+class QueueRow(msgspec.Struct):
+    """The state of one task name.
+
+    Attributes:
+        policy_at: The start time of the node that declared `policy`. The youngest node's policy holds.
+        stamp: The last stamp given out. Stamps only grow, so each is also a fencing token.
+        next_start_at: The earliest time at which the rate limit admits a start.
+        schedule_at: When the schedule is due; 0 without a schedule.
+        scheduled_id: The id of the schedule's last task.
+    """
+
+    policy: QueuePolicy = QueuePolicy()
+    policy_at: float = 0.0
+    counts: dict[str, int] = {}
+    totals: dict[str, int] = {}
+    stamp: int = 0
+    next_start_at: float = 0.0
+    schedule_at: float = 0.0
+    scheduled_id: str = ""
+
+
+class TaskRecord(msgspec.Struct, array_like=True, gc=False):
+    """One task.
+
+    Attributes:
+        stamp: When the task entered its state, or is due. While the task has a holder, this is the grant's token.
+        holder: The id of the node that may still run the task. A cancelled task keeps its holder, and its share of
+            the limits, until the run has stopped.
+        generation: The boot of `holder` that got the grant.
+        pull: The number of the pull that carried the grant.
+        ready_stamp: The place in the queue, to which an interrupted task returns.
+        key: The digest of the argument that `per` names, once the leader has read it.
+        runs: The runs that ended with a result or an error.
+        errors: The errors since the submission, or since the last retry by hand.
+        is_begun: Whether the holder has announced the start of a task that is suspected of crashes.
+        error: The MessagePack of the last error's wire form.
+    """
+
+    id: str
+    state: TaskState
+    stamp: int
+    priority: int
+    packed: bytes
+    file: StoredFile | None
+    trace: bytes
+    submitted_at: float
+    holder: str = ""
+    generation: int = 0
+    pull: int = 0
+    ready_stamp: int = 0
+    node: str = ""
+    key: str = ""
+    is_blocked: bool = False
+    runs: int = 0
+    errors: int = 0
+    crashes: int = 0
+    is_begun: bool = False
+    started_at: float = 0.0
+    finished_at: float = 0.0
+    progress: TaskProgress | None = None
+    result: bytes = b""
+    result_file: StoredFile | None = None
+    error: bytes = b""
+
+
+def record_key(task_id: str, name: str) -> str:
+    """Return the key of a task's record. The id comes first, so that a task can be found without its name."""
+    return f"r/{task_id}{SEPARATOR}{name}"
+
+
+def stamp_of(seconds: float) -> int:
+    """Return the stamp of a time."""
+    return max(0, round(seconds * 1e6))
+
+
+def position_of(stamp: int, task_id: str = "") -> str:
+    """Return the end of an index key."""
+    return f"{stamp:014x}{task_id}"
+
+
+def end_of(prefix: str) -> str:
+    """Return the first key after all keys with this prefix."""
+    return prefix[:-1] + chr(ord(prefix[-1]) + 1)

@@ -1,0 +1,313 @@
+"""The `fdn.task.*` requests, and their answers."""
+
+from typing import Annotated, Any, Final, Literal, TypeAlias, get_args
+
+import msgspec
+
+from fdn.parts import Permission
+from fdn.port import Request, request
+
+__all__ = (
+    "CHUNK_BYTES",
+    "ENDED",
+    "INLINE_BYTES_MAX",
+    "PAGE_MAX",
+    "STATES",
+    "AwaitTasks",
+    "CancelTasks",
+    "CountTasks",
+    "ForgetTaskName",
+    "GetTask",
+    "ListTasks",
+    "NewTask",
+    "PutTaskChunk",
+    "ReadTaskChunk",
+    "RetryTasks",
+    "StoredFile",
+    "SubmitTasks",
+    "TaskCounts",
+    "TaskEnd",
+    "TaskInfo",
+    "TaskPage",
+    "TaskProgress",
+    "TaskState",
+)
+
+TaskState: TypeAlias = Literal["scheduled", "waiting", "running", "succeeded", "failed", "cancelled"]
+STATES: Final[tuple[TaskState, ...]] = get_args(TaskState)
+ENDED: Final[tuple[TaskState, ...]] = ("succeeded", "failed", "cancelled")
+INLINE_BYTES_MAX: Final = 16 * 1024  # a larger value is stored as a file
+CHUNK_BYTES: Final = 512 * 1024
+PAGE_MAX: Final = 500
+
+_SUBMIT: Final = Permission("call", "fdn.task.{name}")
+_READ: Final = Permission("read", "fdn.task/{name}")
+_STEER: Final = Permission("write", "fdn.task/{name}")
+_Ids: TypeAlias = Annotated[list[str], msgspec.Meta(max_length=PAGE_MAX)]
+
+
+class StoredFile(msgspec.Struct, frozen=True):
+    """A large value that is stored in chunks. `id` is random, and `digest` is the SHA-256 of the content."""
+
+    id: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{16,64}\Z")]
+    size: Annotated[int, msgspec.Meta(ge=1)]
+    digest: Annotated[bytes, msgspec.Meta(max_length=32)]
+
+    @property
+    def chunks(self) -> int:
+        """The number of chunks."""
+        return -(-self.size // CHUNK_BYTES)
+
+
+class NewTask(msgspec.Struct, omit_defaults=True):
+    """One submission. The arguments are the plain `args` and `kwargs`, or `packed`.
+
+    Attributes:
+        id: Unique among the tasks of one name. Empty lets the node choose.
+        packed: The MessagePack of `[args, kwargs]`. With a `file`, nil stands for each large argument.
+        file: The complete MessagePack of large arguments.
+        after_s: The delay from the moment of storing.
+        at: The earliest start, in seconds since 1970.
+        priority: A higher priority starts first. None takes the declared priority.
+        trace: The submitter's trace id and span id.
+    """
+
+    id: str = ""
+    args: list[Any] = []
+    kwargs: dict[str, Any] = {}
+    packed: bytes = b""
+    file: StoredFile | None = None
+    after_s: Annotated[float, msgspec.Meta(ge=0, le=1e10)] = 0.0
+    at: Annotated[float, msgspec.Meta(ge=0, le=1e10)] = 0.0
+    priority: Annotated[int, msgspec.Meta(ge=-1000, le=1000)] | None = None
+    trace: Annotated[bytes, msgspec.Meta(max_length=24)] = b""
+
+
+class TaskProgress(msgspec.Struct, frozen=True):
+    """The progress that a running task has reported.
+
+    Attributes:
+        done: The finished amount of work.
+        total: The whole amount, or None.
+        message: A description of the current work.
+    """
+
+    done: float = 0.0
+    total: float | None = None
+    message: str = ""
+
+
+class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of one task. Times are seconds since 1970, and 0 before the event.
+
+    Attributes:
+        id: The task's id.
+        name: The name of the task's function.
+        state: `scheduled` (delayed, or pausing before a retry), `waiting`, `running`, `succeeded`, `failed` or
+            `cancelled`.
+        priority: A higher priority starts first.
+        attempts: The number of runs that have ended with a result or an error, plus the current run.
+        crashes: The number of runs whose node or worker process died.
+        node: The name of the node that runs the task, or ran it last.
+        submitted_at: When the task was stored.
+        due_at: When a scheduled task becomes ready.
+        started_at: When the last run began.
+        finished_at: When the task ended.
+        progress: The last reported progress, or None.
+        error: The type and message of the last error, or empty.
+        traceback: The traceback of the last error. A list leaves it empty.
+        args: The positional arguments as plain values, with None for a large one. A list leaves it empty.
+        kwargs: The keyword arguments, in the form of `args`.
+        result: The result as a plain value; None in a list, and for a result above 16 KiB.
+        arguments_bytes: The stored size of the arguments.
+        result_bytes: The stored size of the result.
+        trace_id: The trace that the task's runs belong to, or empty.
+    """
+
+    id: str
+    name: str
+    state: TaskState
+    priority: int = 0
+    attempts: int = 0
+    crashes: int = 0
+    node: str = ""
+    submitted_at: float = 0.0
+    due_at: float = 0.0
+    started_at: float = 0.0
+    finished_at: float = 0.0
+    progress: TaskProgress | None = None
+    error: str = ""
+    traceback: str = ""
+    args: list[Any] = []
+    kwargs: dict[str, Any] = {}
+    result: Any = None
+    arguments_bytes: int = 0
+    result_bytes: int = 0
+    trace_id: str = ""
+
+    _columns = ("id", "name", "state", "attempts", "node", "error")
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the task has succeeded, failed or been cancelled."""
+        return self.state in ENDED
+
+
+class TaskCounts(msgspec.Struct, frozen=True, kw_only=True):
+    """The tasks of one name.
+
+    Attributes:
+        name: The name of the tasks' function.
+        scheduled: Tasks that are delayed, or pause before a retry.
+        waiting: Tasks that are ready to start.
+        running: Tasks that a node runs.
+        succeeded: Stored tasks with a result.
+        failed: Stored tasks that have failed for good.
+        cancelled: Stored tasks that were cancelled.
+        totals: Events since the name's first use: `submitted`, `succeeded`, `failed`, `cancelled`, `retried` and
+            `crashed`.
+        oldest_waiting_s: The time for which the oldest waiting task has been ready.
+        nodes: The names of the nodes that can run the tasks.
+        slots: The number of tasks that those nodes can run at once.
+        concurrency: The cluster-wide limit of running tasks; 0 for none.
+        per: The parameter for whose values `concurrency` holds, or empty.
+        rate: The cluster-wide limit of starts, such as `50/s`, or empty.
+        keep_s: The time for which a finished task is kept.
+        schedule: The cron expression or period, or empty.
+        next_run_at: When the schedule is due next, in seconds since 1970; 0 without a schedule.
+    """
+
+    name: str
+    scheduled: int = 0
+    waiting: int = 0
+    running: int = 0
+    succeeded: int = 0
+    failed: int = 0
+    cancelled: int = 0
+    totals: dict[str, int] = {}
+    oldest_waiting_s: float = 0.0
+    nodes: list[str] = []
+    slots: int = 0
+    concurrency: int = 0
+    per: str = ""
+    rate: str = ""
+    keep_s: float = 0.0
+    schedule: str = ""
+    next_run_at: float = 0.0
+
+    _columns = ("name", *STATES, "nodes")
+
+
+class TaskPage(msgspec.Struct):
+    """Tasks, the newest first. `next` is the `before` of the following page, or empty after the last page."""
+
+    tasks: list[TaskInfo] = []
+    next: str = ""
+
+
+class TaskEnd(msgspec.Struct, omit_defaults=True):
+    """How a task has ended. `state` is `unknown` for an id that is not stored.
+
+    Attributes:
+        packed: The MessagePack of the result, unless `file` holds it.
+        error: The body of an ERROR envelope.
+    """
+
+    id: str
+    state: str
+    packed: bytes = b""
+    file: StoredFile | None = None
+    error: dict[str, Any] | None = None
+
+
+@request("fdn.task.submit", _SUBMIT)
+class SubmitTasks(Request[list[str]]):
+    """Stores tasks of one name, all or none, and returns their ids. A known id with equal arguments changes nothing."""
+
+    name: str
+    tasks: Annotated[list[NewTask], msgspec.Meta(max_length=PAGE_MAX)]
+
+
+@request("fdn.task.put", _SUBMIT)
+class PutTaskChunk(Request[None]):
+    """Stores one chunk of a file. A file that no task names within an hour is deleted."""
+
+    name: str
+    file: StoredFile
+    index: Annotated[int, msgspec.Meta(ge=0)]
+    data: bytes
+
+
+@request("fdn.task.read", _READ)
+class ReadTaskChunk(Request[bytes]):
+    """Reads one chunk of a file."""
+
+    name: str
+    file: StoredFile
+    index: Annotated[int, msgspec.Meta(ge=0)]
+
+
+@request("fdn.task.get", _READ)
+class GetTask(Request[TaskInfo]):
+    """Reads one task. An empty `name` searches all names. With a name, `wait_s` waits for the task's end."""
+
+    id: str
+    name: str = ""
+    wait_s: Annotated[float, msgspec.Meta(ge=0, le=60)] = 0.0
+
+
+@request("fdn.task.wait", _READ)
+class AwaitTasks(Request[list[TaskEnd]]):
+    """Returns those of the tasks that have ended, as soon as there is one. After `wait_s`, the list is empty."""
+
+    name: str
+    ids: _Ids
+    wait_s: Annotated[float, msgspec.Meta(ge=0, le=60)] = 0.0
+
+
+@request("fdn.task.ls", _READ)
+class ListTasks(Request[TaskPage]):
+    """Lists tasks by the time at which each entered its state; a scheduled task counts with its due time.
+
+    `since` and `until` bound that time, with 0 for no bound. `error` selects by a part of the error's text, and `node`
+    by the node's name. A page may be short or empty although `next` is set.
+    """
+
+    name: str = ""
+    states: list[TaskState] = []
+    since: Annotated[float, msgspec.Meta(ge=0, le=1e10)] = 0.0
+    until: Annotated[float, msgspec.Meta(ge=0, le=1e10)] = 0.0
+    error: str = ""
+    node: str = ""
+    limit: Annotated[int, msgspec.Meta(ge=1, le=PAGE_MAX)] = 100
+    before: Annotated[str, msgspec.Meta(max_length=1000)] = ""
+
+
+@request("fdn.task.counts", _READ)
+class CountTasks(Request[list[TaskCounts]]):
+    """Counts the tasks of one name, or of each name."""
+
+    name: str = ""
+
+
+@request("fdn.task.cancel", _STEER, audited=True)
+class CancelTasks(Request[list[str]]):
+    """Cancels those of the tasks that have not ended, and returns their ids."""
+
+    name: str
+    ids: _Ids
+
+
+@request("fdn.task.retry", _STEER, audited=True)
+class RetryTasks(Request[list[str]]):
+    """Makes those of the tasks ready that are failed, cancelled or scheduled, and returns their ids."""
+
+    name: str
+    ids: _Ids
+
+
+@request("fdn.task.forget", _STEER, audited=True)
+class ForgetTaskName(Request[None]):
+    """Deletes the schedule, counters and finished tasks of a name that has no node and no unfinished task."""
+
+    name: str

@@ -1,0 +1,69 @@
+"""Collects the changes of many requests, so that one write commits them all. Pure."""
+
+from typing import Protocol
+
+__all__ = ("PendingRows", "ReadableRows")
+
+
+class ReadableRows(Protocol):
+    """The reading half of a partition's table."""
+
+    def get(self, key: str) -> bytes | None: ...
+
+    def scan(self, start: str, end: str, limit: int, *, reverse: bool = False) -> list[tuple[str, bytes]]: ...
+
+
+class PendingRows:
+    """A table under the changes that have not been written yet.
+
+    Attributes:
+        size: The bytes put since the last `take`.
+    """
+
+    def __init__(self, table: ReadableRows) -> None:
+        self._table = table
+        self._changes: dict[str, bytes | None] = {}
+        self._marks: dict[str, dict[str, bool]] = {}  # by index: whether a key is new, or was deleted from the table
+        self.size = 0
+
+    def get(self, key: str) -> bytes | None:
+        """Return a row's value, or None."""
+        return self._changes[key] if key in self._changes else self._table.get(key)
+
+    def put(self, key: str, value: bytes | None) -> None:
+        """Set a row. None deletes it."""
+        self._changes[key] = value
+        self.size += len(key) + len(value or b"")
+
+    def scan(self, start: str, end: str, limit: int) -> list[str]:
+        """Return the first keys of rows from `start` up to `end`."""
+        changed = {key: value is not None for key, value in self._changes.items() if start <= key < end}
+        return self._merged(changed, start, end, limit, False)
+
+    def mark(self, index: str, position: str, is_set: bool) -> None:
+        """Add an absent position to an index, or remove a present one. Doing both before `take` writes nothing."""
+        marks = self._marks.setdefault(index, {})
+        key = index + position
+        if marks.pop(key, None) is None:
+            marks[key] = is_set
+            self.size += len(key)
+
+    def positions(self, index: str, limit: int, start: str = "", end: str = "~", *, reverse: bool = False) -> list[str]:
+        """Return the first positions of an index from `start` up to `end`. A position begins with a hex digit."""
+        start, end = index + start, index + end
+        changed = {key: is_set for key, is_set in self._marks.get(index, {}).items() if start <= key < end}
+        return [key[len(index) :] for key in self._merged(changed, start, end, limit, reverse)]
+
+    def take(self) -> dict[str, bytes | None]:
+        """Return the changes, and forget them. The caller writes them to the table at once."""
+        changes = self._changes
+        for marks in self._marks.values():
+            for key, is_set in marks.items():
+                changes[key] = b"" if is_set else None
+        self._changes, self._marks, self.size = {}, {}, 0
+        return changes
+
+    def _merged(self, changed: dict[str, bool], start: str, end: str, limit: int, reverse: bool) -> list[str]:
+        added = [key for key, is_set in changed.items() if is_set]
+        stored = self._table.scan(start, end, limit + len(changed), reverse=reverse) if start < end else ()
+        return sorted([key for key, _ in stored if key not in changed] + added, reverse=reverse)[:limit]

@@ -1,0 +1,358 @@
+"""Pulls the tasks of one name to this node, runs them, and reports their ends to the leader."""
+
+import asyncio
+import collections
+import contextlib
+import contextvars
+import dataclasses
+import functools
+import logging
+import math
+import random
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from fdn.context import Context, Scope, new_span, new_trace, scope_var
+from fdn.errors import BadRequest, ConfigError, Corrupt, Denied, Error, NotFound, WorkerDied, to_wire
+from fdn.failures import log_failure
+from fdn.messages.meters import Meter
+from fdn.messages.spans import SpanRing
+from fdn.services.tasks import messages
+from fdn.services.tasks.context import TaskContext
+from fdn.services.tasks.definition import TaskDefinition
+from fdn.services.tasks.execution import TaskExecutor
+from fdn.services.tasks.messages import ISOLATED_FROM_CRASHES, PULL_WAIT_S, PullAnswer, RunReport, TaskGrant
+from fdn.services.tasks.requests import INLINE_BYTES_MAX, StoredFile, TaskProgress
+from fdn.services.tasks.settings import TaskSettings
+from fdn.services.tasks.values import chunks_of, file_of, joined, pack_value, too_large
+from fdn.transports.offload import offload
+
+__all__ = ("RunnerHost", "TaskRunner")
+
+_log = logging.getLogger(__name__)
+_ASK_S: Final = 10.0
+_PAUSES_S: Final = (0.05, 0.1, 0.25, 0.5)
+_DENIED_PAUSE_S: Final = 5.0
+_PROGRESS_S: Final = 0.25
+_JITTER: Final = 0.1
+_REPORT_BYTES_MAX: Final = 512 * 1024
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder().decode
+_decode_pull = msgspec.msgpack.Decoder(PullAnswer).decode
+
+
+@dataclasses.dataclass(frozen=True)
+class RunnerHost:
+    """What the runners of one node share.
+
+    Attributes:
+        ask: Sends a message to the leader of its name, with a timeout in seconds, and returns the encoded answer.
+        supplied: The values that functions get by annotation.
+        quarantine: Admits one task at a time that is suspected of crashes, so that a crash names its cause.
+    """
+
+    node: str
+    node_name: str
+    generation: int
+    started_at: float
+    settings: TaskSettings
+    ask: Callable[[messages.ToTaskLeader, float], Awaitable[bytes]]
+    rng: random.Random
+    supplied: Mapping[type, object] = dataclasses.field(default_factory=dict)
+    spans: SpanRing = dataclasses.field(default_factory=SpanRing)
+    quarantine: asyncio.Lock = dataclasses.field(default_factory=asyncio.Lock)
+
+
+@dataclasses.dataclass(slots=True, eq=False)
+class _HeldRun:
+    """A grant, from its arrival until the leader has acknowledged its last report."""
+
+    grant: TaskGrant
+    task: "asyncio.Task[RunReport] | None" = None
+    context: TaskContext | None = None
+    is_ending: bool = False
+    progress: TaskProgress | None = None
+    progress_timer: asyncio.TimerHandle | None = None
+
+    def flag(self) -> None:
+        if self.context is not None:
+            self.context.is_cancelled = True
+
+    def stop(self) -> None:
+        self.is_ending = True
+        self.flag()
+        if self.task is not None:
+            self.task.cancel()
+
+
+class TaskRunner:
+    """The runs of one task name on this node.
+
+    Attributes:
+        outcomes: The number of runs by outcome.
+        run_s: The seconds that the runs have taken.
+        refusal: The leader's reason for refusing this node's pulls, or None.
+
+    Raises:
+        ConfigError: The definition cannot run.
+    """
+
+    def __init__(self, definition: TaskDefinition, host: RunnerHost) -> None:
+        self._definition, self._host, self._name = definition, host, definition.name
+        self._policy, self._signature = definition.policy(), definition.signature
+        self._executor = TaskExecutor(definition, host.settings)
+        self._loop = asyncio.get_running_loop()
+        self._slots, self._number = self._executor.slots, 0
+        self._held: dict[int, _HeldRun] = {}
+        self._is_empty = asyncio.Event()
+        self._is_empty.set()
+        self._reports: list[RunReport] = []
+        self._pulling: asyncio.Task[None] | None = None
+        self._background: set[asyncio.Task[None]] = set()
+        self._is_closed = False
+        self.outcomes: collections.Counter[str] = collections.Counter()
+        self._meter = Meter("task.in", self._name, self._loop.time, host.spans)
+        self.run_s = 0.0
+        self.refusal: Error | None = None
+
+    @property
+    def held(self) -> int:
+        """The number of runs that go on, or whose report is on its way."""
+        return len(self._held)
+
+    def start(self) -> None:
+        """Pull tasks, with the present number of slots."""
+        if self._pulling is not None:
+            self._pulling.cancel()
+        self._pulling = self._spawn(self._pull_all())
+
+    def stop_pulling(self) -> None:
+        """Take no further task."""
+        if self._slots and self._pulling is not None:
+            self._slots = 0
+            self.start()
+        self._slots = 0
+
+    async def drain(self) -> None:
+        """Take no further task, and return when the runs have ended and are reported."""
+        self.stop_pulling()
+        await self._is_empty.wait()
+
+    async def leave(self, timeout_s: float) -> None:
+        """Stop the runs, and return their tasks to the leader, which counts no crash for them."""
+        if self._pulling is None:
+            return
+        self._slots = 0
+        self._pulling.cancel()
+        for run in self._held.values():
+            if not run.is_ending:
+                run.stop()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s / 2):
+                await self._is_empty.wait()
+        self._held.clear()  # a blocked thread ends with the process
+        with contextlib.suppress(Error):
+            await self._host.ask(self._next_pull(), timeout_s / 2)
+
+    async def close(self) -> None:
+        """Stop everything without a report."""
+        self._is_closed = True
+        for run in self._held.values():
+            run.flag()
+        tasks: list[asyncio.Task[Any]] = [*self._background]
+        for _ in range(2):  # the second cancellation ends the wait for a blocked thread
+            for task in tasks:
+                task.cancel()
+            if tasks:
+                await asyncio.wait(tasks, timeout=0.5)
+        await self._executor.close()
+
+    def _spawn(self, work: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
+        task = self._loop.create_task(work, name=f"fdn-task-{self._name}", context=contextvars.Context())
+        self._background.add(task)
+        task.add_done_callback(self._background.discard)
+        return task
+
+    # -- talking to the leader
+
+    def _next_pull(self) -> messages.PullTasks:
+        self._number += 1
+        host, held = self._host, self._held.items()
+        running = [token for token, run in held if not run.is_ending]
+        ending = [token for token, run in held if run.is_ending]
+        identity = host.node_name, host.generation, host.started_at
+        return messages.PullTasks(self._name, *identity, self._policy, self._number, self._slots, running, ending)
+
+    async def _pull_all(self) -> None:
+        failures = 0
+        while self._slots or not all(run.is_ending for run in self._held.values()):
+            try:
+                answer = _decode_pull(await self._host.ask(self._next_pull(), PULL_WAIT_S + _ASK_S))
+            except Error as error:
+                await self._pause(error, failures)
+                failures += 1
+                continue
+            failures, self.refusal = 0, None
+            for token in answer.revoked:
+                self._revoke(token)
+            for grant in answer.grants:
+                if grant.token not in self._held and grant.token not in answer.revoked:
+                    self._begin(grant)
+        with contextlib.suppress(Error):  # tell the leader that this node takes no more
+            await self._host.ask(self._next_pull(), _ASK_S)
+
+    async def _pause(self, error: Error, failures: int) -> None:
+        is_refusal = isinstance(error, Denied | BadRequest | ConfigError)
+        if is_refusal and self.refusal is None:
+            _log.warning("this node cannot run task %s: %s", self._name, error, extra={"task": self._name})
+        self.refusal = error if is_refusal or failures >= len(_PAUSES_S) else self.refusal
+        await asyncio.sleep(_DENIED_PAUSE_S if is_refusal else _PAUSES_S[min(failures, len(_PAUSES_S) - 1)])
+
+    async def _insist(self, message: messages.ToTaskLeader, *final: type[Error]) -> Any:
+        """Repeat a message until the leader answers, or raises one of the `final` errors."""
+        failures = 0
+        while True:
+            try:
+                return _decode(await self._host.ask(message, _ASK_S))
+            except Error as error:
+                if isinstance(error, final):
+                    raise
+                await self._pause(error, failures)
+                failures += 1
+
+    def _report(self, report: RunReport) -> None:
+        if not self._reports:
+            self._spawn(self._send_reports())
+        self._reports.append(report)
+
+    async def _send_reports(self) -> None:
+        size = count = 0
+        while count < len(self._reports) and size < _REPORT_BYTES_MAX:
+            size, count = size + len(self._reports[count].packed), count + 1
+        reports, self._reports = self._reports[:count], self._reports[count:]
+        if self._reports:
+            self._spawn(self._send_reports())
+        for token in await self._insist(messages.ReportRuns(self._name, reports)):
+            self._revoke(token)
+        for report in reports:
+            if report.outcome != "progress":
+                self._held.pop(report.token, None)
+        if not self._held:
+            self._is_empty.set()
+
+    def _revoke(self, token: int) -> None:
+        if (run := self._held.get(token)) is not None and not run.is_ending:
+            run.stop()
+
+    # -- one run
+
+    def _begin(self, grant: TaskGrant) -> None:
+        run = self._held[grant.token] = _HeldRun(grant)
+        self._is_empty.clear()
+        run.task = self._spawn(self._run_alone(run) if grant.crashes >= ISOLATED_FROM_CRASHES else self._run(run))
+        run.task.add_done_callback(functools.partial(self._on_ended, run))
+
+    def _on_ended(self, run: _HeldRun, task: "asyncio.Task[RunReport]") -> None:
+        run.is_ending, run.task = True, None
+        if run.progress_timer is not None:
+            run.progress_timer.cancel()
+        if not self._is_closed:
+            report = RunReport(run.grant.token, "stopped") if task.cancelled() else task.result()
+            report.progress = run.progress
+            self.outcomes[report.outcome] += 1
+            self._report(report)
+
+    def _on_progress(self, run: _HeldRun, done: float, total: float | None, message: str) -> None:
+        run.progress = TaskProgress(done, total, message)
+        if run.progress_timer is None:
+            self._send_progress(run, None)
+
+    def _send_progress(self, run: _HeldRun, sent: TaskProgress | None) -> None:
+        run.progress_timer = None
+        if run.progress is not sent and not run.is_ending and not self._is_closed:
+            self._report(RunReport(run.grant.token, "progress", progress=run.progress))
+            run.progress_timer = self._loop.call_later(_PROGRESS_S, self._send_progress, run, run.progress)
+
+    async def _run_alone(self, run: _HeldRun) -> RunReport:
+        async with self._host.quarantine:
+            if await self._insist(messages.ReportRuns(self._name, [RunReport(run.grant.token, "begun")])):
+                return RunReport(run.grant.token, "stopped")
+            report = await self._run(run)
+            await self._insist(messages.ReportRuns(self._name, [report]))  # before the next suspect can crash the node
+            return report
+
+    async def _run(self, run: _HeldRun) -> RunReport:
+        grant, began, is_called = run.grant, self._loop.time(), False
+        scope = Scope(grant.trace[:16] or new_trace(), new_span(), parent_id=grant.trace[16:])
+        try:
+            values = self._signature.read(grant.packed if grant.file is None else await self._download(grant.file))
+            for key, kind in self._signature.supplied.items():
+                values[key] = self._supply(kind, run, scope)
+            scope_var.set(scope)
+            is_called = True
+            result = await self._executor.call(*self._signature.call_with(values), run.flag)
+            is_called = False
+            report = await self._stored(grant.token, pack_value(f"the result of task {self._name}", result))
+        except BaseException as error:
+            if isinstance(error, GeneratorExit | KeyboardInterrupt):
+                raise
+            if run.is_ending or self._is_closed:
+                return RunReport(grant.token, "stopped")
+            self._meter.failed(began, scope, "", error)
+            return self._failure(grant, error, may_retry=is_called)
+        finally:
+            self.run_s += self._loop.time() - began
+        self._meter.done(began, scope, "")
+        return report
+
+    def _supply(self, kind: type, run: _HeldRun, scope: Scope) -> object:
+        host, grant = self._host, run.grant
+        if kind is TaskContext:
+            reporter = self._executor.reporter(functools.partial(self._on_progress, run))
+            run.context = run.context or TaskContext(grant.id, self._name, grant.runs + 1, reporter)
+            return run.context
+        if kind is Context:
+            timeout_s = self._definition.pool.timeout
+            return Context(
+                node=host.node_name,
+                node_id=host.node,
+                caller=host.node,
+                target=self._name,
+                trace_id=scope.trace_id.hex(),
+                span_id=scope.span_id.hex(),
+                deadline_at=math.inf if timeout_s is None else self._loop.time() + timeout_s,
+            )
+        return host.supplied[kind]
+
+    def _failure(self, grant: TaskGrant, error: BaseException, *, may_retry: bool) -> RunReport:
+        definition, fields = self._definition, {"task": self._name, "task_id": grant.id}
+        if isinstance(error, WorkerDied) and definition.pool.processes:
+            _log.error("task %s %s crashed: %s", self._name, grant.id, error.message, extra=fields)
+            return RunReport(grant.token, "crashed", error.message.encode(errors="replace"))
+        packed = _encode(to_wire(error, node=self._host.node))
+        if may_retry and grant.errors < definition.retries and not isinstance(error, definition.no_retry):
+            pause_s = definition.pause_s(grant.errors) * (1 + _JITTER * self._host.rng.random())
+            kind = type(error).__name__
+            _log.info(
+                "task %s %s raised %s, and runs again in %.3g s", self._name, grant.id, kind, pause_s, extra=fields
+            )
+            return RunReport(grant.token, "retry", packed, pause_s=pause_s)
+        log_failure(_log, error, "task %s %s failed", self._name, grant.id, **fields)
+        return RunReport(grant.token, "failed", packed)
+
+    async def _download(self, file: StoredFile) -> bytes:
+        loads = (messages.LoadChunk(self._name, file, index) for index in range(file.chunks))
+        return await offload(joined, file, [await self._insist(load, NotFound, Corrupt) for load in loads])
+
+    async def _stored(self, token: int, packed: bytes) -> RunReport:
+        """Return the report of a result, after the upload of a large one."""
+        if len(packed) > self._host.settings.value_bytes_max:
+            raise too_large(self._name, len(packed), self._host.settings.value_bytes_max)
+        if len(packed) <= INLINE_BYTES_MAX:
+            return RunReport(token, "succeeded", packed)
+        file = await offload(file_of, packed)
+        for index, data in chunks_of(packed):
+            await self._insist(messages.StoreChunk(self._name, file, index, data, is_result=True), BadRequest)
+        return RunReport(token, "succeeded", file=file)

@@ -1,0 +1,36 @@
+"""When a task's schedule is due. All times are seconds since 1970. Pure."""
+
+import datetime
+
+from fdn.runtime.schedule import Interval, Schedule
+from fdn.services.tasks.records import QueuePolicy
+
+__all__ = ("first_due", "next_due", "run_id")
+
+
+def first_due(policy: QueuePolicy, now: float) -> float:
+    """Return the first due time after `now`, or 0 without a schedule.
+
+    Raises:
+        ConfigError: The schedule is invalid.
+    """
+    return _schedule(policy).first(now) if policy.cron or policy.every_s else 0.0
+
+
+def next_due(policy: QueuePolicy, due_at: float, now: float) -> float:
+    """Return the first due time after both `due_at` and `now`."""
+    return _schedule(policy).after(due_at, now)[0]
+
+
+def run_id(name: str, due_at: float) -> str:
+    """Return the id of the schedule's task, such as `report@2030-01-31T04:30:00Z`."""
+    moment = datetime.datetime.fromtimestamp(due_at, datetime.UTC).replace(tzinfo=None)
+    return f"{name}@{moment.isoformat(timespec='milliseconds' if due_at % 1 else 'seconds')}Z"
+
+
+def _schedule(policy: QueuePolicy) -> Schedule:
+    if not policy.cron:
+        return Interval(policy.every_s)
+    from fdn.runtime.cron import Cron  # here, because few apps need what it imports
+
+    return Cron(policy.cron, policy.timezone)

@@ -1,0 +1,202 @@
+"""Sends a face's requests for tasks: it repeats them over a failover, and batches those of concurrent callers."""
+
+import asyncio
+import contextvars
+import itertools
+import math
+from collections.abc import Coroutine, Iterator, Sequence
+from typing import Any, Final, Self, TypeVar
+
+from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Error, NoQuorum, NotLeader, Overloaded, Unreachable
+from fdn.port import Port, Request
+from fdn.services.tasks.requests import (
+    INLINE_BYTES_MAX,
+    PAGE_MAX,
+    AwaitTasks,
+    NewTask,
+    PutTaskChunk,
+    ReadTaskChunk,
+    StoredFile,
+    SubmitTasks,
+    TaskEnd,
+)
+from fdn.services.tasks.values import chunks_of, file_of, joined, outline_of
+
+__all__ = ("TaskSender",)
+
+_A = TypeVar("_A")
+_WAIT_S: Final = 20.0
+_OUTAGE_S_MAX: Final = 60.0  # that a wait for a result outlasts
+_PAUSE_S: Final = 0.1
+_BATCH_BYTES_MAX: Final = 512 * 1024
+_Waiters = dict[str, list["asyncio.Future[TaskEnd]"]]
+
+
+class TaskSender:
+    """The sender of one port. On an asyncio face, the calls of one turn of the loop share a request."""
+
+    def __init__(self, port: Port) -> None:
+        self._port = port
+        self._submissions: dict[str, list[tuple[NewTask, asyncio.Future[None]]]] = {}
+        self._waits: dict[str, _Waiters] = {}
+        self._background: set[asyncio.Task[None]] = set()
+
+    @classmethod
+    def of(cls, port: Port) -> Self:
+        """Return the port's sender."""
+        return port.kept(cls, cls)
+
+    async def ask(self, request: Request[_A], timeout_s: float | None = None) -> _A:
+        """Send an idempotent request. Repeat it within the face's timeout while a client's node is lost."""
+        for tries in itertools.count(1):
+            try:
+                return await self._port.ask(request, timeout_s)
+            except Unreachable as error:
+                if not error.transient or tries > 3:
+                    raise
+            await self._port.sleep(_PAUSE_S * tries)
+        raise AssertionError
+
+    async def submit(self, name: str, task: NewTask) -> None:
+        """Store one task."""
+        if self._port.blocks or len(task.packed) > INLINE_BYTES_MAX:
+            await self.submit_all(name, [task])
+            return
+        stored = asyncio.get_running_loop().create_future()
+        if name not in self._submissions:
+            self._spawn(self._send_submissions(name))
+        self._submissions.setdefault(name, []).append((task, stored))
+        await stored
+
+    async def submit_all(self, name: str, tasks: Sequence[NewTask]) -> None:
+        """Store tasks in order, each after the upload of its large arguments."""
+        for task in tasks:
+            if len(task.packed) > INLINE_BYTES_MAX:
+                task.file = file_of(task.packed)
+                for index, data in chunks_of(task.packed):
+                    await self.ask(PutTaskChunk(name, task.file, index, data))
+                task.packed = outline_of(task.packed)
+        for start, end in _batches(tasks):
+            await self.ask(SubmitTasks(name, list(tasks[start:end])))
+
+    async def download(self, name: str, file: StoredFile) -> bytes:
+        """Return the content of a file."""
+        return joined(file, [await self.ask(ReadTaskChunk(name, file, index)) for index in range(file.chunks)])
+
+    async def wait(self, name: str, task_id: str, timeout_s: float | None) -> TaskEnd | None:
+        """Return the end of a task, or None after `timeout_s`."""
+        if self._port.blocks or timeout_s is not None:
+            ends_at = self._port.wall() + (math.inf if timeout_s is None else timeout_s)
+            if self._port.blocks or ends_at < self._port.wall() + 1:  # a short wait still gets one answer
+                return next(iter(await self._poll(name, [task_id], ends_at)), None)
+        ended: asyncio.Future[TaskEnd] = asyncio.get_running_loop().create_future()
+        if name not in self._waits:
+            self._spawn(self._send_waits(name))
+        self._waits.setdefault(name, {}).setdefault(task_id, []).append(ended)
+        if timeout_s is None:
+            return await ended
+        try:
+            await asyncio.wait([ended], timeout=timeout_s)
+            return ended.result() if ended.done() else None
+        finally:
+            ended.cancel()
+
+    async def _poll(self, name: str, ids: list[str], ends_at: float, *, once: bool = False) -> list[TaskEnd]:
+        """Return the first ends among `ids`. Return none at `ends_at`, or with `once` after one long poll."""
+        outage_s = 0.0
+        while True:
+            began = self._port.wall()
+            wait_s = max(0.0, min(_WAIT_S, ends_at - began))
+            try:
+                ends = await self._port.ask(AwaitTasks(name, ids, wait_s), wait_s + self._port.timeout_s)
+                if ends or once or wait_s < _WAIT_S:
+                    return ends
+                outage_s = 0.0
+            except (Unreachable, DeadlineExceeded, NoQuorum, NotLeader, Overloaded) as error:
+                outage_s += _PAUSE_S + min(self._port.timeout_s, self._port.wall() - began)
+                is_final = isinstance(error, Unreachable) and not error.transient
+                if is_final or outage_s > _OUTAGE_S_MAX or self._port.wall() >= ends_at:
+                    raise
+                await self._port.sleep(_PAUSE_S)
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+        # An empty context: a shared request must not inherit the deadline of its first caller.
+        task = asyncio.get_running_loop().create_task(work, name="fdn-tasks-send", context=contextvars.Context())
+        self._background.add(task)
+        task.add_done_callback(self._background.discard)
+        return task
+
+    async def _send_submissions(self, name: str) -> None:
+        waiting = [each for each in self._submissions.pop(name) if not each[1].done()]
+        try:
+            for start, end in _batches([task for task, _ in waiting]):
+                await self._send_batch(name, waiting[start:end])
+        finally:
+            for _, stored in waiting:
+                stored.cancel()
+
+    async def _send_batch(self, name: str, batch: "list[tuple[NewTask, asyncio.Future[None]]]") -> None:
+        failure: Exception | None = None
+        try:
+            await self.ask(SubmitTasks(name, [task for task, _ in batch]))
+        except Exception as error:
+            failure = error
+        if len(batch) > 1 and isinstance(failure, Conflict | BadRequest | Overloaded):  # find the refused tasks
+            await self._send_batch(name, batch[: len(batch) // 2])
+            await self._send_batch(name, batch[len(batch) // 2 :])
+            return
+        for _, stored in batch:
+            _settle(stored, failure)
+
+    async def _send_waits(self, name: str) -> None:
+        waiting = list(self._waits.pop(name).items())
+        for start in range(0, len(waiting), PAGE_MAX):
+            self._watch(name, dict(waiting[start : start + PAGE_MAX]))
+
+    def _watch(self, name: str, waiters: _Waiters) -> None:
+        """Poll for a batch of tasks until none of its callers waits any more."""
+        task = self._spawn(self._poll_for(name, waiters))
+        futures = [future for each in waiters.values() for future in each]
+        left = len(futures)
+
+        def on_done(_: object) -> None:
+            nonlocal left
+            if not (left := left - 1):
+                task.cancel()
+
+        for future in futures:
+            future.add_done_callback(on_done)
+
+    async def _poll_for(self, name: str, waiters: _Waiters) -> None:
+        failure: Exception = Error("the wait for a task's result was interrupted")
+        try:
+            while ids := [task_id for task_id, each in waiters.items() if not all(it.done() for it in each)]:
+                for end in await self._poll(name, ids, math.inf, once=True):
+                    for future in waiters.pop(end.id, ()):
+                        _settle(future, end)
+        except Exception as error:
+            failure = error
+        finally:
+            for future in itertools.chain.from_iterable(waiters.values()):
+                _settle(future, failure)
+
+
+def _settle(future: "asyncio.Future[Any]", outcome: object) -> None:
+    if future.done():
+        return
+    if isinstance(outcome, Exception):
+        future.set_exception(outcome)
+    else:
+        future.set_result(outcome)
+
+
+def _batches(tasks: Sequence[NewTask]) -> Iterator[tuple[int, int]]:
+    """Yield the bounds of runs of tasks that fit one request."""
+    start = size = 0
+    for place, task in enumerate(tasks):
+        if place - start == PAGE_MAX or size > _BATCH_BYTES_MAX:
+            yield start, place
+            start, size = place, 0
+        size += len(task.packed)
+    if tasks:
+        yield start, len(tasks)

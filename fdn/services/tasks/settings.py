@@ -1,0 +1,34 @@
+"""The `tasks` section of the settings."""
+
+from fdn._dataclass import dataclass
+from fdn.settings.fields import Seconds, duration, within
+
+__all__ = ("TaskSettings",)
+
+_MIB = 1024 * 1024
+
+
+@dataclass(frozen=True)
+class TaskSettings:
+    """`tasks`: the limits of stored tasks. Give every node the same values, because any node may lead a partition."""
+
+    KEY = "tasks"
+
+    # Whether this node runs the tasks that its apps declare. A node that only submits tasks sets it to false.
+    runs: bool = True
+    # Number of `async def` tasks of one name that this node runs at once, unless the task sets `slots`.
+    slots: int = within(128, 1, 10_000)
+    # Number of `def` tasks of one name that this node runs at once, unless the task sets `threads` or `processes`.
+    threads: int = within(16, 1, 1000)
+    # Number of unfinished tasks of one name above which submissions are refused.
+    unfinished_max: int = within(10_000_000, 1, 10**12)
+    # Size of one task's arguments, and of its result.
+    value_bytes_max: int = within(128 * _MIB, 1024, 2048 * _MIB)
+    # Number of task names in one of the eight partitions above which a new name is refused.
+    names_max: int = within(1000, 1, 100_000)
+    # Number of runs whose node or worker process died, at which a task fails.
+    crashes_max: int = within(4, 1, 1000)
+    # Waiting time of a name's oldest ready task above which the backlog is a problem.
+    backlog_s: Seconds = duration(300.0, 1.0, 30 * 86_400.0)
+    # Time for which a failed task is a problem, unless it is retried.
+    failure_window_s: Seconds = duration(3600.0, 1.0, 30 * 86_400.0)

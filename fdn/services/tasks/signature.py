@@ -1,0 +1,111 @@
+"""How a task's function takes its arguments, and what it returns."""
+
+import inspect
+import sys
+import typing
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from fdn.context import Context
+from fdn.errors import BadRequest, ConfigError
+from fdn.messages.decodability import HINT, undecodable_class
+from fdn.messages.payloads import MISFITS, PLAIN, decoder_of
+from fdn.services.tasks.arguments import split_arguments
+from fdn.services.tasks.context import TaskContext
+
+__all__ = ("TaskSignature",)
+
+
+class TaskSignature:
+    """The parameters of a task's function, split into the stored ones and those that fdn supplies.
+
+    Attributes:
+        stored: The signature that a submitter sees.
+        supplied: The annotation of each parameter that fdn supplies, by name.
+
+    Raises:
+        ConfigError: An annotation cannot be read, or names a type that cannot be stored.
+    """
+
+    def __init__(self, name: str, function: Callable[..., Any]) -> None:
+        self._name = name
+        try:
+            hints = typing.get_type_hints(function, include_extras=True)
+            self._whole = inspect.signature(function)
+        except (TypeError, NameError, ValueError) as error:
+            hint = "import the types that its annotations name"
+            raise ConfigError(f"task {name} cannot be read: {error}", hint=hint) from error
+        parameters = self._whole.parameters
+        self.supplied = {key: kind for key in parameters if (kind := _supplied_kind(hints.get(key))) is not None}
+        self.stored = self._whole.replace(parameters=[it for it in parameters.values() if it.name not in self.supplied])
+        self._decoders = {key: self._decoder(key, hints.get(key, Any)) for key in self.stored.parameters}
+        self._result = self._decoder("return", hints.get("return", Any))
+
+    def read(self, packed: bytes) -> dict[str, Any]:
+        """Return stored arguments by parameter, each with its annotated type.
+
+        Raises:
+            BadRequest: The arguments do not fit.
+        """
+        args, kwargs = split_arguments(packed)
+        values = self.bind(args, kwargs)
+        for key, raw in values.items():
+            decode, kind = self._decoders[key].decode, self.stored.parameters[key].kind
+            try:
+                if kind is inspect.Parameter.VAR_POSITIONAL:
+                    values[key] = tuple(map(decode, raw))
+                elif kind is inspect.Parameter.VAR_KEYWORD:
+                    values[key] = {keyword: decode(each) for keyword, each in raw.items()}
+                else:
+                    values[key] = decode(raw)
+            except MISFITS as error:
+                raise self._misfit(f"{key}: {error}") from None
+        return values
+
+    def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """Return arguments by parameter.
+
+        Raises:
+            BadRequest: An argument is missing, or has no parameter.
+        """
+        try:
+            return self.stored.bind(*args, **kwargs).arguments
+        except TypeError as error:
+            raise self._misfit(str(error)) from None
+
+    def call_with(self, values: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Return the positional and keyword arguments for the values of the stored and the supplied parameters."""
+        bound = inspect.BoundArguments(self._whole, values)  # type: ignore[arg-type]
+        return bound.args, bound.kwargs
+
+    def read_result(self, packed: bytes) -> Any:
+        """Return a stored result with its annotated type.
+
+        Raises:
+            BadRequest: The result does not fit.
+        """
+        try:
+            return self._result.decode(packed)
+        except MISFITS as error:
+            hint = "correct the return annotation, or read the plain value with tasks.run(NAME, ID)"
+            raise BadRequest(f"the result of task {self._name} does not fit: {error}", hint=hint) from None
+
+    def _decoder(self, key: str, kind: Any) -> Any:
+        try:
+            if (foreign := undecodable_class(kind)) is not None:
+                raise TypeError(f"fdn cannot decode the class {foreign.__qualname__}")
+            return PLAIN if kind is object or kind is typing.NoReturn else decoder_of(kind)
+        except TypeError as error:
+            raise ConfigError(f"task {self._name} cannot store its {key!r}: {error}", hint=HINT) from None
+
+    def _misfit(self, cause: str) -> BadRequest:
+        return BadRequest(f"the arguments do not fit task {self._name}: {cause}", hint=f"it takes {self.stored}")
+
+
+def _supplied_kind(hint: Any) -> type | None:
+    node = getattr(sys.modules.get("fdn.node"), "Node", Context)  # an annotation with the class has imported it
+    is_optional = type(None) in typing.get_args(hint)
+    for kind in typing.get_args(hint) if is_optional else (hint,):
+        if kind is node or kind is Context or kind is TaskContext:
+            return typing.cast(type, kind)
+    return None

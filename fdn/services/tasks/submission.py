@@ -1,0 +1,101 @@
+"""Turns a call with its options into a `NewTask`, on the submitter's side."""
+
+import datetime
+import os
+import re
+import time
+import uuid
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, TypeAlias
+
+from fdn.context import scope_var
+from fdn.durations import Duration, refuse_months, to_seconds
+from fdn.errors import BadRequest
+from fdn.services.tasks.definition import TaskDefinition, valid_priority
+from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewTask
+from fdn.services.tasks.values import pack_arguments
+
+__all__ = ("StartTime", "new_task", "new_task_id", "valid_task_id")
+
+StartTime: TypeAlias = datetime.datetime | datetime.date | float | str
+_ID_CHARACTERS_MAX: Final = 250
+_EPOCH_MIN: Final = 1e9
+_EPOCH_MAX: Final = 1e10
+
+
+def new_task(
+    name: str,
+    definition: TaskDefinition | None,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    now: float,
+    *,
+    id: str | int | uuid.UUID | None = None,
+    after: Duration | None = None,
+    at: StartTime | None = None,
+    priority: int | None = None,
+) -> NewTask:
+    """Check and encode one submission. Its `packed` may be too large for a request.
+
+    Raises:
+        BadRequest: An option is invalid, or the arguments do not fit the definition.
+    """
+    task = NewTask(new_task_id() if id is None or id == "" else valid_task_id(id))
+    task.packed = pack_arguments(name, args, kwargs)
+    if definition is not None and len(task.packed) <= INLINE_BYTES_MAX:
+        definition.signature.read(task.packed)
+    elif definition is not None:
+        definition.signature.bind(args, kwargs)
+    if after is not None and at is not None:
+        raise BadRequest(f"after={after!r} with at={at!r}", hint="pass one of the two")
+    if after is not None:
+        refuse_months("after", after)
+        task.after_s = max(0.0, to_seconds("after", after, longest=None))
+        if task.after_s >= _EPOCH_MIN:
+            raise BadRequest(f"after={after!r} is more than 30 years", hint="pass a point in time as at=")
+    if at is not None:
+        task.at = _read_start(at, now)
+    if priority is not None:
+        task.priority = valid_priority(priority)
+    elif definition is not None and definition.limits.priority:
+        task.priority = definition.limits.priority
+    if (scope := scope_var.get()) is not None:
+        task.trace = scope.trace_id + scope.span_id
+    return task
+
+
+def new_task_id() -> str:
+    """Return a random id. Ids sort by time, which keeps the writes of an index close together."""
+    return f"{time.time_ns() // 1_000_000:011x}{os.urandom(7).hex()}"
+
+
+def valid_task_id(task_id: str | int | uuid.UUID) -> str:
+    """Return an id as text, without surrounding white space.
+
+    Raises:
+        BadRequest: The id is empty, too long, or not printable.
+    """
+    text = str(task_id).strip() if isinstance(task_id, str | int | uuid.UUID) else ""
+    if not text or len(text) > _ID_CHARACTERS_MAX or not text.isprintable():
+        hint = f"expected 1 to {_ID_CHARACTERS_MAX} printable characters"
+        raise BadRequest(f"{task_id!r:.100} is not a task's id", hint=hint)
+    return text
+
+
+def _read_start(at: StartTime, now: float) -> float:
+    """Return seconds since 1970. A time of day means its next occurrence, and a date without a zone is local."""
+    from fdn.moments import read_moment
+
+    hint = 'expected a datetime, seconds since 1970, "2030-01-31 12:00" or "04:30"; pass a delay as after='
+    try:
+        start, later = (read_moment("at", at, now + shift_s) for shift_s in (0.0, 86_400.0))
+    except BadRequest as error:
+        raise BadRequest(error.message, hint=hint) from None
+    if isinstance(start, str) or isinstance(later, str) or not 0 < start < _EPOCH_MAX:
+        raise BadRequest(f"at={at!r}", hint=hint)
+    text = at.strip().lower() if isinstance(at, str) else ""
+    if re.match(r"\d\d?(:\d\d| ?[ap]m)", text):
+        return start if start >= now else later
+    if later != start and not text.startswith(("today", "now")):  # `read_moment` took it for a time ago
+        raise BadRequest(f"at={at!r} is not a point in time", hint=hint)
+    return start

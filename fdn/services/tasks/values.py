@@ -1,0 +1,84 @@
+"""Arguments and results on their way into a partition: encoding, size limit and chunks."""
+
+import hashlib
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from fdn.errors import BadRequest, Corrupt
+from fdn.messages.encoding import encode_inline
+from fdn.services.tasks.arguments import split_arguments
+from fdn.services.tasks.requests import CHUNK_BYTES, INLINE_BYTES_MAX, StoredFile
+from fdn.units import format_size
+
+__all__ = ("chunks_of", "file_of", "joined", "outline_of", "pack_arguments", "pack_value", "too_large")
+
+_OUTLINED_BYTES_MAX: Final = 1024
+
+
+def pack_value(what: str, value: Any) -> bytes:
+    """Return the MessagePack of a value.
+
+    Raises:
+        BadRequest: The value cannot be stored.
+    """
+    try:
+        return encode_inline(value)
+    except (TypeError, OverflowError, ValueError, RecursionError, NotImplementedError) as error:
+        raise BadRequest(
+            f"{what} cannot be stored: {error}",
+            hint="use plain values, dataclasses, Structs, pydantic models or arrays; pass a file or an fdn.Blob as "
+            "bytes, because a path or a blob does not outlive its node",
+        ) from None
+
+
+def pack_arguments(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+    """Return the stored form of a call's arguments."""
+    return pack_value(f"the arguments of task {name}", (args, kwargs))
+
+
+def outline_of(packed: bytes) -> bytes:
+    """Return packed arguments with nil for each large one. The leader reads `per` from them, and shows them."""
+    args, kwargs = split_arguments(packed)
+    room = INLINE_BYTES_MAX // 2
+
+    def outlined(value: msgspec.Raw) -> msgspec.Raw | None:
+        nonlocal room
+        if len(value) > min(room, _OUTLINED_BYTES_MAX):
+            return None
+        room -= len(value)
+        return value
+
+    return encode_inline(([outlined(it) for it in args], {name: outlined(it) for name, it in kwargs.items()}))
+
+
+def file_of(packed: bytes) -> StoredFile:
+    """Name a new file for a large value."""
+    return StoredFile(os.urandom(12).hex(), len(packed), hashlib.sha256(packed).digest())
+
+
+def chunks_of(packed: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yield each chunk with its index."""
+    return enumerate(packed[at : at + CHUNK_BYTES] for at in range(0, len(packed), CHUNK_BYTES))
+
+
+def joined(file: StoredFile, chunks: Sequence[bytes]) -> bytes:
+    """Return the content of a file.
+
+    Raises:
+        Corrupt: The content does not have the file's digest.
+    """
+    content = b"".join(chunks)
+    if hashlib.sha256(content).digest() != file.digest:
+        raise Corrupt(f"file {file.id} does not have its digest", hint="submit the task again")
+    return content
+
+
+def too_large(name: str, size: int, limit: int) -> BadRequest:
+    """Return the refusal of a value above `tasks.value_bytes_max`."""
+    return BadRequest(
+        f"a value of task {name} has {format_size(size)}; tasks.value_bytes_max is {format_size(limit)}",
+        hint="split the work, pass the value's address in a shared store, or raise the setting",
+    )

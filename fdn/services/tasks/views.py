@@ -1,0 +1,117 @@
+"""What the leader shows of its tasks: infos, ends, pages and counts. Pure."""
+
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+
+from fdn.services.tasks.ledger import TaskLedger
+from fdn.services.tasks.queue import TaskQueue
+from fdn.services.tasks.records import SEPARATOR, STAMP_DIGITS, TaskRecord, position_of, stamp_of
+from fdn.services.tasks.requests import STATES, ListTasks, TaskCounts, TaskEnd, TaskInfo
+from fdn.units import format_duration
+
+__all__ = ("counts_of", "end_of_task", "error_text", "info_of", "scan_tasks")
+
+
+def info_of(name: str, record: TaskRecord, *, is_full: bool) -> TaskInfo:
+    """Describe a task. `is_full` adds the arguments, the result and the traceback."""
+    details: dict[str, Any] = {}
+    if is_full:
+        details["args"], details["kwargs"] = _plain(record.packed) or ([], {})
+        details["result"] = _plain(record.result)
+        details["traceback"] = str((_plain(record.error) or {}).get("traceback", ""))
+    return TaskInfo(
+        id=record.id,
+        name=name,
+        state=record.state,
+        priority=record.priority,
+        attempts=record.runs + (record.state == "running"),
+        crashes=record.crashes,
+        node=record.node,
+        submitted_at=record.submitted_at,
+        due_at=record.stamp / 1e6 if record.state == "scheduled" else 0.0,
+        started_at=record.started_at,
+        finished_at=record.finished_at,
+        progress=record.progress,
+        error=error_text(record.error),
+        arguments_bytes=record.file.size if record.file else len(record.packed),
+        result_bytes=record.result_file.size if record.result_file else len(record.result),
+        trace_id=record.trace[:16].hex(),
+        **details,
+    )
+
+
+def end_of_task(record: TaskRecord) -> TaskEnd:
+    """Describe the end of a finished task."""
+    error = _plain(record.error) if record.state == "failed" else None
+    return TaskEnd(record.id, record.state, record.result, record.result_file, error)
+
+
+def error_text(packed: bytes) -> str:
+    """Return the type and the message of a stored error, or an empty text."""
+    if not isinstance(error := _plain(packed), dict):
+        return ""
+    details = error.get("details")
+    kind = details.get("type") if isinstance(details, dict) else None
+    return f"{kind or str(error.get('code')).title().replace('_', '')}: {error.get('message')}"[:500]
+
+
+def scan_tasks(ledgers: Iterable[TaskLedger], query: ListTasks) -> list[tuple[str, TaskInfo | None]]:
+    """Return the newest `query.limit` cursors before `query.before`, each with its task if the filters accept it."""
+    start = position_of(stamp_of(query.since))
+    end = position_of(stamp_of(query.until) + 1) if query.until else "~"
+    before, _, before_name = query.before.partition(SEPARATOR)
+    states = set(query.states or STATES)
+    found: list[tuple[str, TaskLedger]] = []
+    for ledger in ledgers:
+        stop = min(end, before + SEPARATOR * (ledger.name < before_name)) if before else end
+        is_held = any(record.state in states for record in ledger.held.values())
+        for state in STATES:
+            if is_held if state == "running" else state in states and ledger.count(state):
+                positions = ledger.positions(state, query.limit, start, stop)
+                found += [(f"{position}{SEPARATOR}{ledger.name}", ledger) for position in positions]
+    found.sort(key=lambda each: each[0], reverse=True)
+    page: list[tuple[str, TaskInfo | None]] = []
+    for cursor, ledger in found[: query.limit]:
+        record = ledger.get(cursor[STAMP_DIGITS:].partition(SEPARATOR)[0])
+        info = None if record is None else info_of(ledger.name, record, is_full=False)
+        is_wanted = (
+            info is not None
+            and info.state in states
+            and query.node in ("", info.node)
+            and query.error.casefold() in info.error.casefold()
+        )
+        page.append((cursor, info if is_wanted else None))
+    return page
+
+
+def counts_of(queue: TaskQueue, now: float) -> TaskCounts:
+    """Count the tasks of one name."""
+    ledger, policy = queue.ledger, queue.policy
+    oldest = ledger.oldest("waiting", 1) if ledger.count("waiting") else []
+    pulls = [puller.pull for puller in queue.pullers.values() if puller.pull.slots]
+    by_state: dict[str, Any] = {state: ledger.count(state) for state in STATES}
+    cron = policy.cron if policy.timezone == "UTC" else f"{policy.cron} ({policy.timezone})"
+    return TaskCounts(
+        name=ledger.name,
+        totals=dict(ledger.row.totals),
+        oldest_waiting_s=max(0.0, now - oldest[0].stamp / 1e6) if oldest else 0.0,
+        nodes=sorted(pull.node_name for pull in pulls),
+        slots=sum(pull.slots for pull in pulls),
+        concurrency=policy.concurrency,
+        per=policy.per,
+        rate=policy.rate,
+        keep_s=policy.keep_s,
+        schedule=f"every {format_duration(policy.every_s)}" if policy.every_s else cron,
+        next_run_at=ledger.row.schedule_at,
+        **by_state,
+    )
+
+
+def _plain(packed: bytes) -> Any:
+    """Decode a stored value for display. An array, or another extension, becomes a description."""
+    try:
+        return msgspec.msgpack.decode(packed, ext_hook=lambda _, data: f"<{len(data)} bytes>") if packed else None
+    except (ValueError, TypeError, RecursionError):
+        return None
