@@ -16,6 +16,7 @@ from tools.sim.sites_study import SITES
 from tools.sim.stream_scenario import STREAMS
 from tools.sim.study import Study
 from tools.sim.swim_study import SWIM
+from tools.sim.task_scenario import TASKS
 
 __all__ = ("SCENARIOS", "STUDIES")
 
@@ -30,6 +31,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         FOUNDING,
         CONFIG,
         STREAMS,
+        TASKS,
     )
 }
 
