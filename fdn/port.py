@@ -136,6 +136,10 @@ class Port(abc.ABC):
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
         """Send plain values. Use `ask`, unless the request has no class or belongs to another part."""
 
+    async def call(self, target: str, payload: Any, returns: Any, timeout_s: float | None = None) -> Any:
+        """Call a service, as the face's `call` does. Only the ports of the four faces can."""
+        raise NotImplementedError
+
     @abc.abstractmethod
     async def sleep(self, seconds: float) -> None:
         """Wait in the way of the face."""

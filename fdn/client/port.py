@@ -23,6 +23,10 @@ class ClientPort(Port):
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
         return await resolved(self.client.call(name, payload, timeout=timeout_s, channel="coordination"))
 
+    async def call(self, target: str, payload: Any, returns: Any, timeout_s: float | None = None) -> Any:
+        client: Any = self.client  # both clients take `returns`
+        return await resolved(client.call(target, payload, returns=returns, timeout=timeout_s))
+
     async def sleep(self, seconds: float) -> None:
         await resolved(self.client._do(self.client._verbs.sleep(seconds)))
 

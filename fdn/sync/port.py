@@ -19,6 +19,9 @@ class BlockingPort(Port):
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
         return self._run(lambda: self._port.send(name, payload, timeout_s))
 
+    async def call(self, target: str, payload: Any, returns: Any, timeout_s: float | None = None) -> Any:
+        return self._run(lambda: self._port.call(target, payload, returns, timeout_s))
+
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251
 

@@ -35,6 +35,10 @@ class NodePort(Port):
                 raise DeadlineExceeded(f"{name} got no answer within {timeout_s:g} s", hint="allow more time") from None
             raise
 
+    async def call(self, target: str, payload: Any, returns: Any, timeout_s: float | None = None) -> Any:
+        node: Any = self._node  # a `Node`, which is a layer above
+        return await node.call(target, payload, returns=returns, timeout=timeout_s)
+
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
