@@ -103,6 +103,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
         orders,
         power_cuts,
         propagation,
+        task_soak,
         topologies,
         traces,
         upgrade,
@@ -124,6 +125,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
         "propagation": propagation.run,
         "snapshot": large_snapshot.run,
         "streams": durable.run,
+        "tasks": task_soak.run,
         "topologies": topologies.run,
         "traces": traces.run,
         "upgrade": upgrade.run,
@@ -171,7 +173,7 @@ VERBS: Final = {
     "sim": Verb("a scenario in virtual time with many seeds; a failure comes with its replay; --help", _RUN, sim),
     "soak": Verb(
         "many real nodes; also cluster, consumers, cuts, founding, half, incidents, mesh, metrics, "
-        "orders, power-cuts, propagation, snapshot, streams, tests, topologies, "
+        "orders, power-cuts, propagation, snapshot, streams, tasks, tests, topologies, "
         "traces, upgrade, witness",
         _RUN,
         soak,

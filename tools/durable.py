@@ -13,16 +13,16 @@ import json
 import random
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from fdn.services.streams.incidents import read_incidents
 from fdn.services.streams.store import FILE, StreamStore
 from fdn.testing import ProcessCluster, eventually
-from tools.durable_faults import ENVIRONMENT, StreamFaults
+from tools.durable_faults import ENVIRONMENT, StoreFaults, StreamFaults
 
-__all__ = ("run", "tally")
+__all__ = ("lines_of", "run", "soak", "tally")
 
 _STALL_S: Final = 60.0  # without progress; after that, the missing events are lost
 _FAULTS: Final = ("lost", "diverged", "stored_twice", "out_of_order", "again_unmarked", "begun_stale")
@@ -31,7 +31,24 @@ _Lines = Sequence[str]
 
 def run(arguments: Sequence[str]) -> int:
     """Run the soak and print its figures. Returns 1 if a guarantee was broken."""
-    parser = argparse.ArgumentParser(prog="python3 -m tools soak streams", description=__doc__)
+
+    def judge(cluster: ProcessCluster, faults: StoreFaults) -> dict[str, Any]:
+        return _wait_for_handlers(cluster, faults) | {"diverged": _diverged(faults)}
+
+    result = soak(arguments, "streams", __doc__, StreamFaults, ENVIRONMENT, judge)
+    return int(any(result[name] for name in _FAULTS))
+
+
+def soak(
+    arguments: Sequence[str],
+    name: str,
+    description: str,
+    faults_kind: type[StoreFaults],
+    environment: Mapping[str, str],
+    judge: Callable[[ProcessCluster, StoreFaults], dict[str, Any]],
+) -> dict[str, Any]:
+    """Cause the faults that the arguments select, stop the publishers, and print and return the figures."""
+    parser = argparse.ArgumentParser(prog=f"python3 -m tools soak {name}", description=description)
     parser.add_argument("--minutes", type=float, default=5.0, help="of traffic; each fault happens at least once (5)")
     parser.add_argument("--only", action="append", metavar="KIND", help="cause only this kind of fault; repeatable")
     parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="selects victims and bits")
@@ -40,26 +57,24 @@ def run(arguments: Sequence[str]) -> int:
     options = parser.parse_args(arguments)
     if options.folder is not None and options.folder.exists():
         parser.error(f"{options.folder} exists; name a new folder")
-    with ProcessCluster(options.folder and options.folder.resolve(), environment=ENVIRONMENT) as cluster:
-        faults = StreamFaults(cluster, random.Random(options.seed))
+    with ProcessCluster(options.folder and options.folder.resolve(), environment=environment) as cluster:
+        faults = faults_kind(cluster, random.Random(options.seed))
         kinds = list(dict.fromkeys(kind for kind, _ in faults.lap()))
         if unknown := set(options.only or ()) - set(kinds):
             parser.error(f"there is no fault {min(unknown)}; the faults are {', '.join(kinds)}")
         windows = _cause_in_laps(cluster, faults, options.only or kinds, options.minutes * 60)
         for node in faults.publishers:
             node.stop()
-        result: dict[str, Any] = _wait_for_handlers(cluster, faults)
-        result |= {
-            "diverged": _diverged(faults),
+        result = judge(cluster, faults) | {
             "seed": options.seed,
             "repairs": faults.repairs,
             "faults": collections.Counter(kind for kind, _, _ in windows),
-            "pause_s": _pauses(_lines(cluster, "acknowledged"), windows),
-            "handling_pause_s": _pauses(_lines(cluster, "handled"), windows),
+            "pause_s": _pauses(lines_of(cluster, "acknowledged"), windows),
+            "handling_pause_s": _pauses(lines_of(cluster, "handled"), windows),
             "flipped": sorted(faults.flipped),
         }
     print(json.dumps(result, indent=2) if options.json else _table(result))
-    return int(any(result[name] for name in _FAULTS))
+    return result
 
 
 def tally(acknowledged: _Lines, stored: _Lines, handled: _Lines, begun: _Lines = ()) -> dict[str, int]:
@@ -88,7 +103,7 @@ def _steps(lines: _Lines) -> Iterator[tuple[int, str]]:
 
 
 def _cause_in_laps(
-    cluster: ProcessCluster, faults: StreamFaults, kinds: Sequence[str], seconds: float
+    cluster: ProcessCluster, faults: StoreFaults, kinds: Sequence[str], seconds: float
 ) -> list[tuple[str, float, float]]:
     """Returns the kind, the start and the end of each fault."""
     windows: list[tuple[str, float, float]] = []
@@ -99,7 +114,7 @@ def _cause_in_laps(
             if lap and time.monotonic() - began >= seconds:
                 return windows
             if kind in kinds:
-                start, count = time.monotonic(), len(_lines(cluster, "acknowledged"))
+                start, count = time.monotonic(), len(lines_of(cluster, "acknowledged"))
                 print(f"soak: {start - began:.0f} s, {count} acknowledged; {kind}", file=sys.stderr)
                 cause()
                 faults.mend()
@@ -108,7 +123,8 @@ def _cause_in_laps(
     return windows
 
 
-def _lines(cluster: ProcessCluster, name: str) -> list[str]:
+def lines_of(cluster: ProcessCluster, name: str) -> list[str]:
+    """Return the whole lines that the nodes have recorded under a name."""
     file = cluster.folder / f"{name}.txt"
     return file.read_text("ascii").split("\n")[:-1] if file.exists() else []
 
@@ -122,12 +138,14 @@ def _wait_for_progress(cluster: ProcessCluster) -> None:
     grow(cluster.folder / "handled.txt")
 
 
-def _wait_for_handlers(cluster: ProcessCluster, faults: StreamFaults) -> dict[str, int]:
+def _wait_for_handlers(cluster: ProcessCluster, faults: StoreFaults) -> dict[str, int]:
     with faults.stores[0].client() as client:
         stored = ["{} {}".format(*event.payload) for event in client.replay("orders.>")]
     handled, progress_at = 0, time.monotonic()
     while True:
-        found = tally(_lines(cluster, "acknowledged"), stored, _lines(cluster, "handled"), _lines(cluster, "begun"))
+        found = tally(
+            lines_of(cluster, "acknowledged"), stored, lines_of(cluster, "handled"), lines_of(cluster, "begun")
+        )
         if not found["lost"] or time.monotonic() > progress_at + _STALL_S:
             return found
         if found["handled"] > handled:
@@ -135,13 +153,13 @@ def _wait_for_handlers(cluster: ProcessCluster, faults: StreamFaults) -> dict[st
         time.sleep(0.5)
 
 
-def _diverged(faults: StreamFaults) -> int:
+def _diverged(faults: StoreFaults) -> int:
     """Kill all nodes, and count the committed batches on which the disks differ, and the incidents that they report."""
     for node in (*faults.subscribers, *faults.stores):
         node.kill()
     versions, incidents = collections.defaultdict(set), 0
     for node in faults.stores:
-        incidents += len(read_incidents(faults.folder_of(node) / "streams.db"))
+        incidents += len(read_incidents(faults.folder_of(node) / FILE))
         with contextlib.closing(StreamStore(faults.folder_of(node) / FILE, node.id)) as store:
             uid, after = store.open("")[1][0].uid, 0
             committed = store.shapes()[uid][1]
@@ -161,7 +179,7 @@ def _pauses(lines: _Lines, windows: Sequence[tuple[str, float, float]]) -> dict[
 
 
 def _table(result: dict[str, Any]) -> str:
-    rows = [f"{name:20}{value:8}" for name, value in result.items() if isinstance(value, int)]
+    rows = [f"{name:20}{value:8}" for name, value in result.items() if isinstance(value, int | float)]
     rows.append(f"\n{'fault':20}{'count':>8}{'pause_s':>10}{'handling_pause_s':>18}")
     for kind, count in result["faults"].items():
         rows.append(f"{kind:20}{count:8}{result['pause_s'][kind]:10}{result['handling_pause_s'][kind]:18}")

@@ -4,13 +4,14 @@ import asyncio
 import os
 import sqlite3
 import time
+import urllib.parse
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, Final
 
 import fdn
 
-__all__ = ("FROZEN", "Soak", "publisher", "store", "subscriber")
+__all__ = ("FROZEN", "Soak", "make_freezable", "publisher", "record", "store", "subscriber")
 
 FROZEN: Final = ".frozen"  # while DATA_DIR.frozen exists, every SQLite statement in DATA_DIR blocks
 _KEYS: Final = 8  # for each publisher, with one event under way each
@@ -29,22 +30,28 @@ class Soak(fdn.Config):
 
 
 def store() -> fdn.App:
-    """Return an empty app, in a process whose disk the soak can freeze without privileges."""
+    """Return an empty app, in a process whose disk the soak can freeze."""
+    make_freezable()
+    return fdn.App("store")
+
+
+def make_freezable() -> None:
+    """Let the soak freeze this process's databases without privileges."""
     connect = sqlite3.connect
 
-    def connect_freezable(path: Path, **options: Any) -> sqlite3.Connection:
+    def connect_freezable(name: Path | str, **options: Any) -> sqlite3.Connection:
+        path = Path(urllib.parse.unquote(urllib.parse.urlsplit(str(name)).path) if options.get("uri") else name)
         switch = f"{next(it for it in path.parents if it.suffix == '.data')}{FROZEN}"
 
         def wait_while_frozen(statement: str) -> None:
             while os.path.exists(switch):
                 time.sleep(0.05)
 
-        database: sqlite3.Connection = connect(path, **options)
+        database: sqlite3.Connection = connect(name, **options)
         database.set_trace_callback(wait_while_frozen)
         return database
 
     sqlite3.connect = connect_freezable  # type: ignore[assignment]
-    return fdn.App("store")
 
 
 @publisher.lifespan
@@ -66,19 +73,20 @@ async def _publish(node: fdn.Node, has_ids: bool) -> None:
             if not has_ids:  # only an id makes the next try harmless
                 key, number = os.urandom(6).hex(), 1
         else:
-            _record("acknowledged", f"{key} {number}")
+            record("acknowledged", f"{key} {number}")
             number += 1
 
 
 @subscriber.subscribe("orders.*.created", durable="billing", retries=5, backoff="50ms", concurrency=8)
 async def _bill(key: str, number: int, context: fdn.Context) -> None:
-    _record("begun", f"{key} {number} {context.attempt}")
+    record("begun", f"{key} {number} {context.attempt}")
     if number % _FAILS_EVERY == 0 and not context.redelivered:
         raise ConnectionError("a planted failure")
     await asyncio.sleep(_HANDLE_S)
-    _record("handled", f"{key} {number} {context.attempt}")
+    record("handled", f"{key} {number} {context.attempt}")
 
 
-def _record(name: str, line: str) -> None:
+def record(name: str, line: str) -> None:
+    """Append a line and the time to the file NAME.txt."""
     with open(f"{name}.txt", "a", encoding="ascii") as file:
         file.write(f"{line} {time.monotonic():.3f}\n")

@@ -1,4 +1,4 @@
-"""The faults of `soak streams`, and the repairs that the manual prescribes for them."""
+"""The faults of `soak streams` and `soak tasks`, and the repairs that the manual prescribes for them."""
 
 import contextlib
 import itertools
@@ -7,18 +7,18 @@ import re
 import shutil
 import signal
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from fdn.errors import Error
+from fdn.sync import Client
 from fdn.testing import NodeProcess, ProcessCluster, eventually
 from tools.durable_app import FROZEN
 
-__all__ = ("ENVIRONMENT", "StreamFaults")
+__all__ = ("ENVIRONMENT", "StoreFaults", "StreamFaults")
 
 ENVIRONMENT: Final = {"FDN_STREAMING__REPAIR_AFTER_S": "3", "FDN_CONSUMERS__TIMEOUT_S": "4"}
-_APPS: Final = "tools.durable_app"
 _TRAFFIC_S: Final = 1.5  # between the steps of one fault
 _ALONE_S: Final = 3.0  # for which a damaged and a lagging copy run without the intact one
 _FROZEN_DISK_S: Final = 16.0  # longer than a failover may take
@@ -26,13 +26,19 @@ _FROZEN_CONSUMER_S: Final = 8.0
 _MEND_S: Final = 120.0
 
 
-class StreamFaults:
+class StoreFaults:
     """Three storing nodes, two subscribers and two publishers. The publishers have no `data_dir`.
 
     Attributes:
+        STORE: The stem of the files that hold the logs under test.
+        APPS: The module with the apps `store`, `subscriber` and `publisher`.
+        kills: The name of each node that was killed alone, and the time.
         flipped: The names of the files in which a bit was flipped.
         repairs: How often an operator had to move a damaged file away.
     """
+
+    STORE: ClassVar[str]
+    APPS: ClassVar[str]
 
     def __init__(self, cluster: ProcessCluster, rng: random.Random) -> None:
         self._cluster = cluster
@@ -41,18 +47,19 @@ class StreamFaults:
         self._names = (f"store{number}" for number in itertools.count(1))
         self.flipped: set[str] = set()
         self.repairs = 0
+        self.kills: list[tuple[str, float]] = []
         self.stores = cluster.start(
-            3, "--expect", "3", app=f"{_APPS}:store", names=list(itertools.islice(self._names, 3))
+            3, "--expect", "3", app=f"{self.APPS}:store", names=list(itertools.islice(self._names, 3))
         )
         with self.stores[0].client() as client:
-            client.streams.create("orders", ["orders.>"], copies=3, dedup_window="10m")
+            self._create(client)
             client.eventual.counter("soaks").add(1)  # creates copies.sqlite
         self._command("config", "set", "soak.step=1")
         (settings := cluster.folder / "subscriber.toml").write_text("[streaming]\nstores = false\n")
         self.subscribers = cluster.start(
-            2, "--config", str(settings), app=f"{_APPS}:subscriber", names=("billing1", "billing2")
+            2, "--config", str(settings), app=f"{self.APPS}:subscriber", names=("billing1", "billing2")
         )
-        self.publishers = cluster.start(2, "--data-dir", "", app=f"{_APPS}:publisher", names=("shop1", "shop2"))
+        self.publishers = cluster.start(2, "--data-dir", "", app=f"{self.APPS}:publisher", names=("shop1", "shop2"))
 
     def lap(self) -> Iterator[tuple[str, Callable[[], None]]]:
         """Yield the kind and the action of each fault. Call `mend` after each action."""
@@ -70,23 +77,24 @@ class StreamFaults:
             yield "replace_machine", lambda node=node: self._replace(node)  # type: ignore[misc]
 
     def mend(self) -> None:
-        """Repair each damaged stream store, and wait until three copies and their nodes' Raft logs have caught up."""
+        """Repair each damaged store, and wait until three copies and their nodes' Raft logs have caught up."""
 
         def is_whole() -> bool:
-            if (info := self._info()) is None:
+            if not (logs := self._described()):
                 return False
+            problem = ", ".join(it.problem for it in logs)
             for node in self.stores:
-                if f"the store of {node.name} is damaged" in info.problem and self._is_damaged(node):
+                if f"the store of {node.name} is damaged" in problem and self._is_damaged(node):
                     self.repairs += 1
                     node.stop()
-                    for file in self.folder_of(node).glob("streams.*"):
+                    for file in self.folder_of(node).glob(f"{self.STORE}.*"):
                         file.unlink()
                     node.start()
-            is_fed = len(info.holders) == 3 and max(info.behind.values(), default=0) < 100
-            is_well = all("reports diverged" in it for it in info.problem.split(", ") if it)  # the end counts incidents
+            is_fed = all(len(it.holders) == 3 and max(it.behind.values(), default=0) < 100 for it in logs)
+            is_well = all("reports diverged" in it for it in problem.split(", ") if it)  # the end counts incidents
             return is_well and is_fed and self._log_holders() >= {node.id for node in self.stores}
 
-        eventually("the stream and consensus have three working copies", is_whole, _MEND_S)
+        eventually(f"the {self.STORE} and consensus have three working copies", is_whole, _MEND_S)
 
     def folder_of(self, node: NodeProcess) -> Path:
         """Return a storing node's `data_dir`."""
@@ -95,6 +103,8 @@ class StreamFaults:
     # -- the faults
 
     def _restart(self, *nodes: NodeProcess) -> None:
+        if len(nodes) == 1:
+            self.kills.append((nodes[0].name, time.monotonic()))
         _kill(*nodes)
         time.sleep(self._rng.choice((0.0, _TRAFFIC_S)))  # without a pause, the restart races the failover
         for node in nodes:
@@ -115,7 +125,7 @@ class StreamFaults:
     def _damage_last_copies(self) -> None:
         """Flip a bit among the newest writes of one of the two copies that hold them."""
         intact, damaged, lagging = self._roles()
-        wal = self.folder_of(damaged) / "streams.db-wal"
+        wal = self.folder_of(damaged) / f"{self.STORE}.db-wal"
         damaged.restart()  # empties the write-ahead log
         self.mend()
         lagging.stop()
@@ -170,7 +180,7 @@ class StreamFaults:
         time.sleep(_TRAFFIC_S)  # until the node has verified its store
 
     def _replace(self, old: NodeProcess) -> None:
-        self.stores += self._cluster.start(1, app=f"{_APPS}:store", names=[next(self._names)])
+        self.stores += self._cluster.start(1, app=f"{self.APPS}:store", names=[next(self._names)])
         self._command("retire", old.name, "--yes")
         old.kill()
         shutil.rmtree(self.folder_of(old))
@@ -204,19 +214,28 @@ class StreamFaults:
             file.write_bytes(content)
         return bool(used)
 
-    def _info(self) -> Any:
+    def _create(self, client: Client) -> None:
+        """Create the logs."""
+        raise NotImplementedError
+
+    def _describe(self, client: Client) -> Sequence[Any]:
+        """Return `leader`, `holders`, `behind` and `problem` of each log. The faults aim at the first log."""
+        raise NotImplementedError
+
+    def _described(self) -> Sequence[Any]:
         with contextlib.suppress(Error), self._rng.choice(self.stores).client() as client:
-            return client.streams.info("orders")
+            return self._describe(client)
+        return ()
 
     def _roles(self) -> list[NodeProcess]:
-        """Return the stream's leader, and then its followers."""
-        leader = eventually("the stream has a leader", lambda: getattr(self._info(), "leader", ""))
+        """Return the first log's leader, and then its followers."""
+        leader = eventually("the log has a leader", lambda: next((it.leader for it in self._described()), ""))
         return sorted(self.stores, key=lambda node: node.name != leader)
 
     def _is_damaged(self, node: NodeProcess) -> bool:
         with node.client() as client:
             return any(
-                it.kind == "store_damaged" and it.subject == f"streams@{node.name}" for it in client.problems.ls()
+                it.kind == "store_damaged" and it.subject == f"{self.STORE}@{node.name}" for it in client.problems.ls()
             )
 
     def _log_holders(self) -> set[str]:
@@ -224,6 +243,18 @@ class StreamFaults:
             peers = client.call("fdn.raft.peers", channel="coordination")
             return {it["node"] for it in peers if it["behind"] == 0}
         return set()
+
+
+class StreamFaults(StoreFaults):
+    """The faults around the stream `orders`."""
+
+    STORE, APPS = "streams", "tools.durable_app"
+
+    def _create(self, client: Client) -> None:
+        client.streams.create("orders", ["orders.>"], copies=3, dedup_window="10m")
+
+    def _describe(self, client: Client) -> Sequence[Any]:
+        return [client.streams.info("orders")]
 
 
 def _kill(*nodes: NodeProcess) -> None:
