@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from fdn.errors import Error
 from fdn.problems import Problem, ProblemList
+from fdn.runtime.journal import AFTER_CRASH
 from fdn.runtime.part import Part
 from fdn.runtime.view import View
 from fdn.services.alerts import outages
@@ -116,6 +117,7 @@ class ProblemBoard:
         just_lost = [
             dead[node] for node, age_s in kernel.control.gone_s().items() if node in dead and age_s < _JUST_LOST_S
         ]
+        just_lost += self._crashes()
 
         now, alive = self._now(), {name for name, it in members.items() if it.status == "alive"}
 
@@ -160,6 +162,7 @@ class ProblemBoard:
                 *outages.impaired_services(members, instances),
             ]
         )
+        found = merged([*outages.crashes_behind(found, self._crashes(), now), *found])
         if any(it.text == f"{it.subject} left" for it in moves) and not any(it.kind == "node_gone" for it in found):
             found = [each for each in found if each.kind not in ("stream_copies", "partition_copies")]
         # After a pause without readers, a problem with a known id may be a new one.
@@ -169,6 +172,11 @@ class ProblemBoard:
         self._since = {it.id: known.get(it.id) or it.since or died.get(it.id, now) for it in found}
         self._judged_at = self._now()
         return [replace(each, since=self._since[each.id]) for each in found]
+
+    def _crashes(self) -> dict[str, float]:
+        """Return the time of each recent restart after a crash, by member name."""
+        entries = self._kernel.journal.recent(("member",), self._kernel.wall() - _JUST_LOST_S)
+        return {each.subject: each.at for each in entries if each.cause == AFTER_CRASH}
 
     def _list(self) -> tuple[list[Problem], bool]:
         """Return the list, and whether a second look a moment later could add to it."""

@@ -8,12 +8,14 @@ from typing import Final
 from fdn.messages.offers import decode_offers
 from fdn.problems import Problem
 from fdn.registry.instance import Health, Instance, instance_of, why_not
+from fdn.runtime.trends import rough_duration
 from fdn.runtime.view import Member, NodeState, View
 from fdn.services.alerts.symptoms import broken_callees
 from fdn.services.alerts.vitals import Vitals
 
 __all__ = (
     "consensus_dangers",
+    "crashes_behind",
     "gone_nodes",
     "gone_services",
     "impaired_services",
@@ -78,6 +80,24 @@ def gone_nodes(members: Mapping[str, Member], hold_s: float) -> Iterator[Problem
             hold_s=hold_s,
             causes=("partition",) * _is_cut_off(member) + (f"crash_loop:{name}",),
         )
+
+
+def crashes_behind(problems: Sequence[Problem], crashes: Mapping[str, float], now: float) -> Iterator[Problem]:
+    """Name each restarted member whose crash explains a problem. `crashes` has the time of each restart."""
+    for name, at in crashes.items():
+        effects = [it for it in problems if f"node_unwell:{name}" in it.causes and it.level != "notice"]
+        if effects and not any(it.subject == name and it.kind in ("node_gone", "crash_loop") for it in problems):
+            yield Problem(
+                kind="node_unwell",
+                subject=name,
+                level="critical",
+                sentence=f"{name} crashed and restarted {rough_duration(now - at)} ago",
+                reason="the calls that it held have failed",
+                look=f"fdn journal {name}",
+                numbers={"age_s": round(now - at, 1)},
+                node=name,
+                hold_s=None,
+            )
 
 
 def unwell_nodes(members: Mapping[str, Member], silent: Mapping[str, str]) -> Iterator[Problem]:

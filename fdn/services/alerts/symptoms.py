@@ -146,6 +146,10 @@ def broken_callees(
     return [f"{kind}:{name}" for name in reached[1:] for kind in kinds]
 
 
+def _losses(names: Collection[str]) -> list[str]:
+    return [f"{kind}:{name}" for kind in ("node_gone", "crash_loop", "node_unwell") for name in names]
+
+
 def _failing(reports: Mapping[str, _Reports], settings: AlertSettings) -> dict[str, tuple[_Failures, _Window]]:
     budget = 1 - settings.objective
     found = {name: _Failures(it, budget) for name, it in sorted(reports.items()) if any(r.windows[2][1] for _, r in it)}
@@ -190,7 +194,7 @@ def _failing_services(
             causes=(
                 f"service_gone:{service}",
                 *callees,
-                *(f"node_gone:{name}" for name in just_lost if present.at_callers or failures.error in _OF_LOSS),
+                *_losses(just_lost if present.at_callers or failures.error in _OF_LOSS else ()),
             ),
         )
 
@@ -239,7 +243,7 @@ def _retry_storms(services: Mapping[str, _Reports], just_lost: Collection[str]) 
                 service=service,
                 sources=tuple(node for node, it in callers if it.retries[2]),
                 hold_s=_RETRY_HOLD_S,
-                causes=(f"service_gone:{service}", *(f"node_gone:{name}" for name in just_lost)),
+                causes=(f"service_gone:{service}", *_losses(just_lost)),
             )
 
 

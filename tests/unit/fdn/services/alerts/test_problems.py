@@ -309,3 +309,16 @@ async def test_a_timer_that_hangs_is_listed_until_its_run_ends():
         released.set()
         await cluster.advance(20)
         assert await ids(cluster[0]) == []
+
+
+@virtual
+async def test_the_errors_of_a_crash_name_the_crash_also_after_the_restart():
+    async with Cluster(2, app=shop(set())) as cluster:
+        await call_for(cluster[0], 5, "pay")
+        cluster.kill("n2")
+        await call_for(cluster[0], 3, "pay@n2", timeout=0.1)
+        await cluster.start("n2")
+        await call_for(cluster[0], 3, "pay")
+        first, *rest = await cluster[0].problems.ls()
+        assert first.sentence.startswith("n2 crashed and restarted")
+        assert [(each.id, each.under) for each in rest] == [("error_budget:pay", first.id)]
