@@ -84,6 +84,9 @@ if TYPE_CHECKING:
     from fdn.services.streams.api import StreamAdmin, StreamInfo
     from fdn.services.streams.consumers.event import DurableEvent
     from fdn.services.streams.consumers.subscription import DurableSubscription
+    from fdn.services.supervision.api import Child, Children, ChildTree, Supervisor
+    from fdn.services.supervision.declaration import ChildContext
+    from fdn.services.supervision.requests import ChildDeath, ChildInfo
     from fdn.services.tasks.api import TaskRun, Tasks
     from fdn.services.tasks.context import TaskContext
     from fdn.services.tasks.requests import TaskCounts, TaskInfo, TaskProgress
@@ -101,6 +104,12 @@ __all__ = (
     "Blob",
     "Cancelled",
     "Check",
+    "Child",
+    "ChildContext",
+    "ChildDeath",
+    "ChildInfo",
+    "ChildTree",
+    "Children",
     "Client",
     "ClientChange",
     "ClientClaim",
@@ -193,6 +202,7 @@ __all__ = (
     "StreamInfo",
     "StreamSettings",
     "Subscription",
+    "Supervisor",
     "TaskContext",
     "TaskCounts",
     "TaskInfo",
@@ -225,6 +235,12 @@ _HOMES: Final = {
     "Barrier": "fdn.coordination.barrier",
     "Blob": "fdn.messages.blob",
     "Check": "fdn.registry.check",
+    "Child": "fdn.services.supervision.api",
+    "ChildContext": "fdn.services.supervision.declaration",
+    "ChildDeath": "fdn.services.supervision.requests",
+    "ChildInfo": "fdn.services.supervision.requests",
+    "ChildTree": "fdn.services.supervision.api",
+    "Children": "fdn.services.supervision.api",
     "Client": "fdn.client.client",
     "ClientClaim": "fdn.client.held",
     "ClientContext": "fdn.client.handlers",
@@ -308,6 +324,7 @@ _HOMES: Final = {
     "StreamInfo": "fdn.services.streams.api",
     "StreamSettings": "fdn.settings.streams",
     "Subscription": "fdn.events.subscriptions",
+    "Supervisor": "fdn.services.supervision.api",
     "TaskContext": "fdn.services.tasks.context",
     "TaskCounts": "fdn.services.tasks.requests",
     "TaskInfo": "fdn.services.tasks.requests",

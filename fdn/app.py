@@ -59,6 +59,7 @@ class App(AppContents):
         timers: The declared timers.
         tasks: The declared tasks, by name.
         models: The declared models and votes.
+        children: The declared functions that supervisors can start.
         lifespans: The declared lifespans.
         interceptors: The app's interceptors.
         observers: The app's observers.
@@ -413,6 +414,36 @@ class App(AppContents):
             return function
 
         return declare if function is None else declare(function)
+
+    @overload
+    def child(self, function: H, /) -> H: ...
+    @overload
+    def child(self, name: str = "", /, *, isolated: bool = False) -> Callable[[H], H]: ...
+    def child(self, name: "str | H" = "", /, *, isolated: bool = False) -> "H | Callable[[H], H]":
+        """Register a long-running function, which `spawn` and supervisors can start on this app's nodes.
+
+        A parameter of the type `fdn.ChildContext` or `fdn.Node` is supplied.
+
+        Args:
+            name: The cluster-wide name, which no service may have. The default is the function's name.
+            isolated: Run each child in a worker process of its own. A plain `def` always gets one.
+
+        Raises:
+            ConfigError: The function cannot be a child, or the name is taken.
+        """
+
+        def declare(function: H) -> H:
+            chosen = name if isinstance(name, str) and name else function.__name__
+            self._check_unused(f"the child {chosen!r}")
+            kept = [it for it in self.children if it.name != chosen or not _is_rerun(it.function, function)]
+            if any(it.name == chosen for it in (*kept, *self.services)):
+                hint = "give each child and service its own name"
+                raise ConfigError(f"the app {self.name!r} declares {chosen!r} twice", hint=hint)
+            make = resolve("fdn.services.supervision.declaration:declare_child")
+            self.children[:] = [*kept, make(function, chosen, isolated=isolated)]
+            return function
+
+        return declare if isinstance(name, str) else declare(name)
 
     def lifespan(self, function: L) -> L:
         """Declare set-up and tear-down code: an async generator function with one `yield`.

@@ -439,6 +439,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             for service in app.services:
                 if (classes or not isinstance(service.target, type)) and is_new(service):
                     self._add_service(**_fields(service))
+            for child in filter(is_new, app.children):
+                self._add_service(**(await self._parts.load("supervision")).serve(child))
             for wish in filter(is_new, app.subscriptions):
                 wanted = _fields(wish) | {"handler": given(wish.handler, self._injected)}
                 if durability := wanted.pop("durability"):

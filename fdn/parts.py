@@ -257,6 +257,16 @@ PARTS: Final = [
         exports=("fdn.services.partitions.part", "fdn.services.partitions.tenant"),
     ),
     PartOf(
+        "supervision",
+        "fdn.services.supervision.part:SupervisionPart",
+        settings=("fdn.services.supervision.settings:SupervisionSettings",),
+        page="fdn.services.supervision.page",
+        requests=Requests("fdn.child.", "fdn.services.supervision.requests"),
+        handle={"spawn": "fdn.services.supervision.api:spawn", "children": "fdn.services.supervision.api:Children"},
+        drains_before="calls",
+        exports=("fdn.services.supervision.commands",),
+    ),
+    PartOf(
         "tasks",
         "fdn.services.tasks.part:TasksPart",
         settings=("fdn.services.tasks.settings:TaskSettings",),

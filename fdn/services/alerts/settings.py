@@ -22,6 +22,7 @@ KINDS: Final = (
     *("store_rolled_back", "stream_diverged", "stream_rolled_back"),
     *("partition_copies", "partition_majority", "partition_stuck", "partition_diverged", "partition_rolled_back"),
     *("model_load_failed", "model_load_slow", "model_fallback"),
+    *("restart_storm", "tree_failed", "child_without_node"),
     *("queue_backlog", "queue_failed_items", "lock_held", "timer_failing", "events_dropped", "subscription_failing"),
 )
 

@@ -1,0 +1,257 @@
+"""`spawn` and `children` on nodes and clients, and the descriptions `fdn.Child` and `fdn.Supervisor`."""
+
+import os
+from collections.abc import AsyncIterator, Callable, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from fdn.durations import Duration, to_seconds
+from fdn.errors import BadRequest, DeadlineExceeded, Overloaded
+from fdn.handle import Handle
+from fdn.messages.attachments import TooLarge, encode_rest
+from fdn.port import A, Port, Request, plain
+from fdn.services.supervision.requests import (
+    ChildDeath,
+    ChildInfo,
+    ChildSpec,
+    ListChildren,
+    ReadDeaths,
+    RestartPolicy,
+    RestartStrategy,
+    SpawnTree,
+    StopTree,
+)
+
+__all__ = ("Child", "ChildTree", "Children", "Supervisor", "spawn")
+
+_WAIT_S: Final = 10.0
+
+
+class Child:
+    """A long-running function under a supervisor.
+
+    Args:
+        function: A function with `@app.child`, or its name.
+        *args: The function's arguments.
+        kwargs: The function's keyword arguments.
+        name: The name below the supervisor. The default is the function's name.
+        count: The number of copies, named `NAME.0`, `NAME.1` and so on.
+        on: The name of the only node that may run the child.
+        match: An expression over the nodes' tags, such as `gpu & zone != us`.
+        restart: `permanent` restarts after every end, `transient` not after a return, and `temporary` never.
+
+    Raises:
+        BadRequest: The function is not registered, or an argument is invalid.
+    """
+
+    def __init__(
+        self,
+        function: Callable[..., Any] | str,
+        /,
+        *args: Any,
+        kwargs: Mapping[str, Any] | None = None,
+        name: str = "",
+        count: int = 1,
+        on: str = "",
+        match: str = "",
+        restart: RestartPolicy = "permanent",
+    ) -> None:
+        declared = getattr(function, "_fdn_child", None)
+        if declared is None and not isinstance(function, str):
+            raise BadRequest(f"{function!r} is not a registered child", hint="declare it with @app.child")
+        function = str(function if declared is None else declared.name)
+        try:
+            arguments = msgspec.msgpack.encode([args, dict(kwargs or {})], enc_hook=encode_rest)
+        except (TypeError, ValueError, OverflowError, NotImplementedError, TooLarge) as error:
+            hint = "pass small values that a call could send"
+            raise BadRequest(f"the arguments of {function} cannot be stored: {error}", hint=hint) from None
+        if declared is not None:
+            declared.arguments(arguments)
+        self._spec = _checked(ChildSpec(name or function, restart, count, function, arguments, on, match))
+
+
+class Supervisor:
+    """Starts its children in order, stops them in reverse order, and restarts them by its strategy.
+
+    Args:
+        name: The tree's name in the cluster, or the name below another supervisor.
+        *children: Children, further supervisors, or functions without arguments.
+        strategy: `one_for_one` restarts the dead child, `one_for_all` all children, and `rest_for_one` the dead child
+            and those after it.
+        restarts_max: The number of restarts that the supervisor makes within `within`. At the next death, it stops all
+            its children, and counts as dead itself.
+        within: The window of `restarts_max`.
+        backoff: The pause before a restart. It doubles with each further restart in the window.
+        backoff_max: The longest pause.
+        restart: `temporary` keeps the supervisor above from restarting this one.
+
+    Raises:
+        BadRequest: An argument is invalid.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        /,
+        *children: "Child | Supervisor | Callable[..., Any]",
+        strategy: RestartStrategy = "one_for_one",
+        restarts_max: int = 5,
+        within: Duration = "1m",
+        backoff: Duration = "100ms",
+        backoff_max: Duration = "30s",
+        restart: RestartPolicy = "permanent",
+    ) -> None:
+        if not isinstance(name, str) or not children:
+            raise BadRequest("a supervisor needs a name and a child", hint='write fdn.Supervisor("name", child, ...)')
+        specs = tuple((it if isinstance(it, Child | Supervisor) else Child(it))._spec for it in children)
+        self._spec: ChildSpec = _checked(
+            ChildSpec(
+                name,
+                restart,
+                children=specs,
+                strategy=strategy,
+                restarts_max=restarts_max,
+                within_s=to_seconds("within", within),
+                backoff_s=to_seconds("backoff", backoff),
+                backoff_max_s=to_seconds("backoff_max", backoff_max),
+            )
+        )
+
+
+class ChildTree(Handle):
+    """The handle of one supervision tree.
+
+    Attributes:
+        name: The tree's name.
+    """
+
+    def __init__(self, port: Port, name: str, service: str = "") -> None:
+        self._port, self.name, self._service = port, name, service
+
+    def __repr__(self) -> str:
+        return f"<supervision tree {self.name}>"
+
+    async def children(self) -> list[ChildInfo]:
+        """Return the root supervisor, and each child and supervisor below it.
+
+        Raises:
+            NotFound: No tree has this name.
+            Overloaded: The list has more than 2,000 entries.
+        """
+        listed = await self._ask(ListChildren(self.name))
+        if listed.omitted:
+            raise Overloaded(f"the list lacks room for {listed.omitted} children", hint="ask for one tree, or split it")
+        return listed.children
+
+    async def monitor(self, after: int = 0) -> AsyncIterator[ChildDeath]:
+        """Yield each death once and in order, until the tree has ended.
+
+        Args:
+            after: The `number` of the last death that the caller knows. 0 begins with the oldest death that is kept.
+
+        Raises:
+            NotFound: No tree has this name.
+            Overloaded: The monitor has fallen more than `supervision.deaths_max` deaths behind.
+        """
+        while True:
+            try:
+                page = await self._ask(ReadDeaths(self.name, after, _WAIT_S), _WAIT_S)
+            except DeadlineExceeded:  # the trees have no leader; the deaths are stored
+                continue
+            for death in page.deaths:
+                after = death.number
+                yield death
+            if page.is_last:
+                return
+
+    async def stop(self, timeout: Duration = "1m") -> None:
+        """Stop the children, the last first, and return when all have ended.
+
+        Raises:
+            NotFound: No tree has this name.
+            DeadlineExceeded: A child has not ended within `timeout`. The stop goes on.
+        """
+        ends_at = self._port.wall() + to_seconds("timeout", timeout)
+        while not await self._ask(StopTree(self.name, max(0.0, min(_WAIT_S, ends_at - self._port.wall()))), _WAIT_S):
+            if self._port.wall() >= ends_at:
+                raise DeadlineExceeded(f"the tree {self.name} still stops", hint=f"see `fdn actor tree {self.name}`")
+
+    async def _ask(self, request: Request[A], wait_s: float = 0.0) -> A:
+        timeout_s = self._port.timeout_s + wait_s
+        if not self._service:
+            return await self._port.ask(request, timeout_s)
+        target = f"{self._service}.{request.NAME.rpartition('.')[2]}"
+        return request.read_answer(await self._port.call(target, request, Any, timeout_s))
+
+
+class Children(Handle):
+    """The cluster's supervision trees: `node.children`."""
+
+    def __init__(self, port: Port) -> None:
+        self._port = port
+
+    def __repr__(self) -> str:
+        return "<supervision trees>"
+
+    def tree(self, name: str) -> ChildTree:
+        """Return the handle of a tree that any member or client has spawned."""
+        return ChildTree(self._port, name)
+
+    async def ls(self) -> list[ChildInfo]:
+        """Return the children and supervisors of all trees.
+
+        Raises:
+            Overloaded: The list has more than 2,000 entries.
+        """
+        return await ChildTree(self._port, "").children()
+
+
+async def spawn(
+    port: Port,
+    child: Supervisor | Child | Callable[..., Any] | str,
+    /,
+    *args: Any,
+    name: str = "",
+    on: str = "",
+    match: str = "",
+    restart: RestartPolicy = "permanent",
+    cluster: str = "",
+) -> ChildTree:
+    """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client.
+
+    The call returns when a majority has stored the tree. Spawning a tree again while it runs changes nothing.
+
+    Args:
+        child: An `fdn.Supervisor`, an `fdn.Child`, a function with `@app.child`, or that function's name.
+        *args: The arguments of a function.
+        name: The name of a single child's tree. The default is the function's name with a random suffix.
+        on: The name of the only node that may run a function. The default is the best node.
+        match: An expression over the tags of the nodes that may run a function.
+        restart: The restart type of a function; see `fdn.Child`.
+        cluster: The name of a link to a federated cluster, which must export the function's name.
+
+    Raises:
+        NotFound: No running node has one of the functions, or no member has the name in `on`.
+        Conflict: A different tree runs under that name.
+        Overloaded: The cluster has `supervision.children_max` children.
+    """
+    token = os.urandom(8).hex()
+    if not isinstance(child, Child | Supervisor):
+        child = Child(child, *args, on=on, match=match, restart=restart)
+    elif args or on or match or restart != "permanent" or (name and isinstance(child, Supervisor)):
+        raise BadRequest("spawn takes these options only with a function", hint="give them to Child or Supervisor")
+    if isinstance(child, Child):
+        child = Supervisor(name or f"{child._spec.function}-{token[:8]}", child)
+    spec = child._spec
+    tree = ChildTree(port, spec.name, cluster and f"{cluster}.{spec.leaves()[0].function}")
+    await tree._ask(SpawnTree(spec, token))
+    return tree
+
+
+def _checked(spec: ChildSpec) -> ChildSpec:
+    try:
+        return msgspec.convert(plain(spec), ChildSpec)
+    except (msgspec.ValidationError, TypeError) as error:
+        hint = "names have letters, digits and . : _ -; see the manual's page on supervision for the options"
+        raise BadRequest(f"the description of {spec.name!r} is invalid: {error}", hint=hint) from None

@@ -1,0 +1,177 @@
+"""The children of one node. The node reports all its runs to the leader, and gets the runs that it must have."""
+
+import asyncio
+import contextlib
+import contextvars
+import itertools
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final
+
+import msgspec
+
+from fdn.errors import Error
+from fdn.exits import ends_task
+from fdn.failures import log_failure
+from fdn.runtime.redaction import redacted
+from fdn.services.supervision.declaration import ChildContext, ChildFunction
+from fdn.services.supervision.messages import ChildRun, HostReport, RunEnd
+from fdn.services.supervision.settings import SupervisionSettings
+
+__all__ = ("ChildHost",)
+
+_log = logging.getLogger(__name__)
+_REASON_MAX: Final = 300
+_RETRY_S: Final = 0.5
+_read_answer: Final = msgspec.msgpack.Decoder(dict[int, ChildRun] | None).decode
+
+
+class ChildHost:
+    """Runs children on the user's loop, or in worker processes.
+
+    Args:
+        ask: Sends a message to the leader, with a timeout in seconds.
+
+    Attributes:
+        functions: The registered functions, by name.
+    """
+
+    def __init__(
+        self,
+        generation: int,
+        settings: SupervisionSettings,
+        injected: Mapping[type, object],
+        ask: Callable[[bytes, float], Awaitable[bytes]],
+    ) -> None:
+        self._generation, self._settings, self._injected, self._ask = generation, settings, injected, ask
+        self.functions: dict[str, ChildFunction] = {}
+        self._numbers = itertools.count(1)
+        self._tasks: dict[int, asyncio.Task[None]] = {}  # by run
+        self._stopping: dict[int, tuple[RunEnd, asyncio.TimerHandle]] = {}
+        self._ended: dict[int, RunEnd] = {}  # until the leader has them
+        self._news = asyncio.Event()
+        self._is_draining = False
+        self._following: asyncio.Task[None] | None = None
+
+    def __len__(self) -> int:
+        return len(self._tasks)
+
+    def start(self) -> None:
+        """Begin to follow the leader."""
+        if self._following is None:
+            self._following = asyncio.create_task(self._follow(), name="fdn-children", context=contextvars.Context())
+
+    async def drain(self) -> None:
+        """Stop the children, so that their supervisors start them elsewhere."""
+        self._is_draining = True
+        self._news.set()
+        await self._stop_all("its node has drained")
+
+    async def leave(self) -> None:
+        """Tell the leader of the ends that it lacks."""
+        if self._ended:
+            with contextlib.suppress(Error):
+                await self._ask(msgspec.msgpack.encode(self._report(0.0)), 1.0)
+
+    async def close(self) -> None:
+        """Stop following, and stop the children."""
+        if self._following is not None:
+            self._following.cancel()
+            await asyncio.wait([self._following])
+        await self._stop_all("its node has stopped")
+
+    async def _follow(self) -> None:
+        timeout_s, failures, now = self._settings.silence_s / 2, 0, asyncio.get_running_loop().time
+        answered_at = now()
+        while True:
+            self._news.clear()
+            report = self._report(timeout_s / 2)
+            try:
+                wanted = await self._exchange(report, timeout_s)
+            except Error as error:
+                failures += 1  # one failure may be this node's own pause
+                if failures > 1 and now() - answered_at >= self._settings.silence_s and self._tasks:
+                    _log.error("this node stops its children, because their supervisors are out of reach: %s", error)
+                    await self._stop_all("its node has lost contact with the cluster")
+                await asyncio.sleep(_RETRY_S)
+                continue
+            if wanted is not None:
+                failures, answered_at = 0, now()
+                for run in self._tasks.keys() - wanted.keys():
+                    self._stop(run, RunEnd("stopped", "its supervisor has stopped it"))
+                for run in sorted(wanted.keys() - self._tasks.keys() - self._ended.keys()):
+                    self._begin(run, wanted[run])
+                self._ended = {run: end for run, end in self._ended.items() if run not in report.ended}
+                await asyncio.sleep(0)  # a run counts as started after its first step
+
+    async def _exchange(self, report: HostReport, timeout_s: float) -> dict[int, ChildRun] | None:
+        """Return the leader's answer, or None as soon as this node has more to report."""
+        asking = asyncio.ensure_future(self._ask(msgspec.msgpack.encode(report), timeout_s))
+        news = asyncio.ensure_future(self._news.wait())
+        try:
+            await asyncio.wait([asking, news], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            asking.cancel()
+            news.cancel()
+            await asyncio.gather(asking, news, return_exceptions=True)
+        return None if asking.cancelled() else _read_answer(asking.result())
+
+    def _report(self, wait_s: float) -> HostReport:
+        stopping, number = frozenset(self._stopping), next(self._numbers)
+        running, wait_s = frozenset(self._tasks) - stopping, 0.0 if self._ended else wait_s
+        return HostReport(self._generation, number, running, stopping, dict(self._ended), self._is_draining, wait_s)
+
+    def _begin(self, run: int, wanted: ChildRun) -> None:
+        if not self._is_draining:
+            name = f"fdn-child-{wanted.path}"
+            self._tasks[run] = asyncio.create_task(self._run(run, wanted), name=name, context=contextvars.Context())
+            self._tasks[run].add_done_callback(lambda _: self._end(run, RunEnd("raised", "its task was cancelled")))
+
+    async def _run(self, run: int, wanted: ChildRun) -> None:
+        try:
+            declared = self.functions[wanted.function]
+            given = declared.given({**self._injected, ChildContext: ChildContext(wanted.path, wanted.index, run)})
+            arguments = declared.arguments(wanted.arguments) | given
+            await (_run_isolated(declared, arguments) if declared.is_isolated else declared.function(**arguments))
+        except BaseException as error:
+            if ends_task(error):
+                raise
+            self._end(run, RunEnd("raised", redacted(f"{type(error).__name__}: {error}")[:_REASON_MAX]))
+            log_failure(_log, error, "the child %s failed", wanted.path, child=wanted.path)
+        else:
+            self._end(run, RunEnd("returned", "it has returned"))
+
+    def _stop(self, run: int, end: RunEnd) -> None:
+        def give_up() -> None:
+            _log.error("%s goes on after its cancellation", task.get_name())
+            task.cancel()
+            self._end(run, end)
+
+        if run not in self._stopping:
+            task = self._tasks[run]
+            self._stopping[run] = end, asyncio.get_running_loop().call_later(self._settings.stop_timeout_s, give_up)
+            task.cancel()
+
+    async def _stop_all(self, reason: str) -> None:
+        for run in reversed([*self._tasks]):
+            self._stop(run, RunEnd("lost", reason))
+        if tasks := [*self._tasks.values()]:
+            await asyncio.wait(tasks, timeout=self._settings.stop_timeout_s)
+
+    def _end(self, run: int, end: RunEnd) -> None:
+        if self._tasks.pop(run, None) is not None:
+            if run in self._stopping:
+                end, timer = self._stopping.pop(run)
+                timer.cancel()
+            self._ended[run] = end
+            self._news.set()
+
+
+async def _run_isolated(declared: ChildFunction, arguments: Mapping[str, object]) -> None:
+    from fdn.workers.pool import WorkerPool
+
+    pool = WorkerPool(declared.function, processes=1, name=declared.name)
+    try:
+        await pool.run(**arguments)
+    finally:
+        await pool.close()

@@ -1,0 +1,338 @@
+"""The trees of the cluster, at the leader of their partition: stores them, places their children, and answers.
+
+Rows: `t/NAME` is a tree's header, `s/NAME` its specification, `c/PATH` a child's record, `d/NAME/NUMBER` a death, and
+`run` the number of the last run.
+"""
+
+import asyncio
+import collections
+import contextlib
+import functools
+import itertools
+import math
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from fdn.errors import BadRequest, Conflict, Denied, NotFound, Overloaded
+from fdn.problems import Problem
+from fdn.registry.instance import Instance
+from fdn.runtime.trends import counted, rough_duration
+from fdn.services.partitions.tenant import Table
+from fdn.services.supervision.messages import ChildRun, HostReport, LedgerMessage, TreeRequest
+from fdn.services.supervision.requests import (
+    ChildDeath,
+    ChildList,
+    ChildSpec,
+    DeathPage,
+    ListChildren,
+    ReadDeaths,
+    SpawnTree,
+    StopTree,
+)
+from fdn.services.supervision.settings import SupervisionSettings
+from fdn.services.supervision.tree import ChildRecord, SupervisionTree, TreeEntry
+
+__all__ = ("TreeLedger",)
+
+_PAGE_MAX: Final = 500
+_LISTED_MAX: Final = 2000
+_GREETING_S: Final = 0.5  # for which a new leader waits for all hosts, so that the first one does not get every child
+_UNPLACED_S: Final = 10.0
+_STORM_RESTARTS_MIN: Final = 3
+_encode: Final = msgspec.msgpack.encode
+_decode: Final = msgspec.msgpack.decode
+_REQUESTS: Final = {each.NAME: each for each in (SpawnTree, ListChildren, StopTree, ReadDeaths)}
+
+
+class _Header(msgspec.Struct):
+    token: str = ""
+    deaths_before: int = 0  # of the trees that had this name earlier
+    deaths_count: int = 0
+    ended_at: float = 0.0
+
+
+class TreeLedger:
+    """The tenant of the trees' partition.
+
+    Args:
+        candidates: Returns the instances that may run a child, each with its rank. A lower rank is better.
+    """
+
+    def __init__(
+        self,
+        table: Table,
+        settings: SupervisionSettings,
+        wall: Callable[[], float],
+        candidates: Callable[[ChildSpec], Sequence[tuple[Any, Instance]]],
+    ) -> None:
+        self._table, self._settings, self._wall, self._candidates = table, settings, wall, candidates
+        self._loop = asyncio.get_running_loop()
+        self._trees: dict[str, SupervisionTree] = {}
+        self._headers: dict[str, _Header] = {}
+        self._held: dict[str, dict[int, TreeEntry]] = collections.defaultdict(dict)  # by node and run
+        self._hosts: dict[str, HostReport] = {}
+        self._unplaced: dict[TreeEntry, float] = {}
+        self._timers: dict[str, tuple[float, asyncio.TimerHandle]] = {}
+        self._events: dict[str, asyncio.Event] = {}  # by node id, or by a tree's name behind a slash
+        self._last_run: int = _decode(table.get("run") or b"\0")
+        for key, value in self._rows("t/"):
+            name, header = key[2:], _decode(value, type=_Header)
+            spec = _decode(table.get(f"s/{name}") or b"", type=ChildSpec)
+            rows = [*self._rows(f"c/{name}/"), (f"c/{name}", table.get(f"c/{name}") or b"\x80")]
+            tree = SupervisionTree(
+                spec, {key[2:]: _decode(it, type=ChildRecord) for key, it in rows}, header.deaths_count
+            )
+            self._trees[name], self._headers[name] = tree, header
+            for each in tree.leaves:
+                if each.record.node:
+                    self._held[each.record.node][each.record.run] = each
+        self._is_new = True
+        self._greeting = self._loop.call_later(_GREETING_S, self._end_greeting)
+        self.look()
+
+    # -- the tenant's interface
+
+    async def answer(self, sender: str, request: bytes) -> bytes:
+        """Answer a member, after a majority has all changes so far."""
+        message = _decode(request, type=LedgerMessage)
+        answer = _encode(
+            await (self._report(sender, message) if isinstance(message, HostReport) else self._ask(message))
+        )
+        await self._table.write({})
+        return answer
+
+    def on_members(self, alive: frozenset[str]) -> None:
+        """Free the children of the nodes that have gone."""
+        self._hosts = {node: report for node, report in self._hosts.items() if node in alive}
+        gone = [child for node in self._held.keys() - alive for child in self._held.pop(node).values()]
+        for child in gone:
+            self._tree_of(child).on_death(child, "lost", f"node {child.record.node_name} has gone", self._wall())
+        self._settle(*map(_name_of, gone))
+
+    def close(self) -> None:
+        """Cancel the timers."""
+        self._greeting.cancel()
+        while self._timers:
+            self._timers.popitem()[1][1].cancel()
+
+    # -- for the part
+
+    def look(self, *, unplaced_only: bool = False) -> None:
+        """Take the next step in each tree, because the nodes or the clock have changed."""
+        self._settle(*(map(_name_of, self._unplaced) if unplaced_only else self._trees))
+
+    def idle_s(self) -> float:
+        """Return the seconds until the next restart or expiry."""
+        return min((at for at, _ in self._timers.values()), default=math.inf) - self._wall()
+
+    def problems(self) -> Iterator[Problem]:
+        """Report supervisors that have given up or restart often, and children that no node can run."""
+        now = self._wall()
+        for each in (it for tree in self._trees.values() for it in tree.entries.values() if not it.spec.function):
+            facts: dict[str, Any] = {"subject": each.path, "look": f"fdn actor tree {_name_of(each)}"}
+            recent = [at for at in each.record.recent if now - at < each.spec.within_s]
+            if each.record.state == "failed":
+                sentence = f"supervisor {each.path} has given up"
+                yield Problem(
+                    kind="tree_failed", level="critical", sentence=sentence, reason=each.record.reason, **facts
+                )
+            elif len(recent) >= _STORM_RESTARTS_MIN and not self._headers[_name_of(each)].ended_at:
+                span_s, worst = now - recent[0], max(each.children, key=lambda it: it.record.restarts)
+                yield Problem(
+                    kind="restart_storm",
+                    sentence=f"supervisor {each.path} made {counted(len(recent), 'restart')} "
+                    f"in the last {rough_duration(span_s)}",
+                    reason=f"{worst.path}: {worst.record.reason}",
+                    numbers={"restarts": len(recent), "window_s": round(span_s, 1)},
+                    **facts,
+                )
+        waiting = {it.path.rpartition("/")[0] + f"/{it.spec.name}": (it, at) for it, at in self._unplaced.items()}
+        for path, (child, since) in waiting.items():
+            if now - since > _UNPLACED_S:
+                wishes = "".join(f", and fit {it!r}" for it in (child.spec.on, child.spec.match) if it)
+                yield Problem(
+                    kind="child_without_node",
+                    subject=path,
+                    sentence=f"no node can run the child {path}",
+                    reason=f"a node must be ready, declare {child.spec.function}{wishes}",
+                    look=f"fdn actor tree {_name_of(child)}",
+                    since=since,
+                )
+
+    # -- hosts
+
+    async def _report(self, node: str, report: HostReport) -> dict[int, ChildRun] | None:
+        last, held = self._hosts.get(node), self._held[node]
+        if last is not None and (report.generation, report.number) < (last.generation, last.number):
+            return None
+        self._hosts[node], touched = report, [*map(_name_of, held.values())]
+        for run, child in [*held.items()]:
+            tree, record = self._tree_of(child), child.record
+            if record.generation != report.generation:
+                tree.on_death(held.pop(run), "lost", f"node {record.node_name} has restarted", self._wall())
+            elif (end := report.ended.get(run)) is not None:
+                tree.on_death(held.pop(run), end.kind, end.reason, self._wall())
+            elif run in report.running:
+                tree.on_started(child)
+            elif run not in report.stopping and (record.state != "starting" or report.is_draining):
+                tree.on_death(held.pop(run), "stopped" if record.then else "lost", "it had not begun", self._wall())
+        self._settle(*touched, *map(_name_of, self._unplaced))
+
+        def wanted() -> set[int]:
+            return {run for run, it in held.items() if it.record.state != "stopping"} - report.stopping
+
+        await self._until(
+            node, lambda: wanted() != report.running or self._hosts.get(node) is not report, report.wait_s
+        )
+        runs = {run: held[run] for run in wanted() if self._held.get(node) is held}
+        return {
+            run: ChildRun(it.path, it.spec.function, it.index, b"" if run in report.running else it.spec.arguments)
+            for run, it in runs.items()
+        }
+
+    def _end_greeting(self) -> None:
+        self._is_new = False
+        self.look(unplaced_only=True)
+
+    def _place(self, child: TreeEntry) -> bool:
+        found = self._candidates(child.spec)
+        ready = [it for it in found if it[1].node in self._hosts and not self._hosts[it[1].node].is_draining]
+        if not ready or (self._is_new and any(it.node not in self._hosts for _, it in found)):
+            self._unplaced.setdefault(child, self._wall())
+            return False
+        _, chosen = min(
+            ready, key=lambda it: (it[0], (len(self._held[it[1].node]) + 1) / it[1].weight, it[1].node_name)
+        )
+        self._last_run += 1
+        record = child.record
+        record.node, record.node_name, record.run = chosen.node, chosen.node_name, self._last_run
+        record.generation = self._hosts[chosen.node].generation
+        self._held[chosen.node][record.run] = child
+        return True
+
+    # -- users
+
+    async def _ask(self, message: TreeRequest) -> object:
+        request = _decode(message.payload, type=_REQUESTS[message.name])
+        name: str = request.tree.name if isinstance(request, SpawnTree) else request.name
+        if message.function:
+            known = [self._trees[name].root.spec] if name in self._trees else []
+            specs = [*known, request.tree] if isinstance(request, SpawnTree) else known
+            if not name or any(leaf.function != message.function for spec in specs for leaf in spec.leaves()):
+                raise Denied(f"the service {message.function} reaches only trees of its own function", hint="name one")
+        if isinstance(request, SpawnTree):
+            self._spawn(request)
+            return None
+        if isinstance(request, ListChildren):
+            trees = [self._find(name)] if name else [self._trees[it] for it in sorted(self._trees)]
+            listed = [*itertools.islice((it for tree in trees for it in tree.describe()), _LISTED_MAX)]
+            return ChildList(listed, sum(len(tree.entries) for tree in trees) - len(listed))
+        tree = self._find(name)
+        if isinstance(request, StopTree):
+            tree.stop()
+            self._settle(name)
+            return await self._until(f"/{name}", lambda: tree.has_ended, request.wait_s)
+        after = request.after or max(self._headers[name].deaths_before, tree.deaths_count - self._settings.deaths_max)
+        await self._until(f"/{name}", lambda: tree.deaths_count > after or tree.has_ended, request.wait_s)
+        rows = self._table.scan(_death_key(name, after + 1), _death_key(name, tree.deaths_count + 1), _PAGE_MAX)
+        deaths = [_decode(value, type=ChildDeath) for _, value in rows]
+        if request.after and deaths and deaths[0].number > after + 1:
+            missed = counted(deaths[0].number - after - 1, "death")
+            raise Overloaded(f"the monitor of {name} has missed {missed}", hint="raise supervision.deaths_max")
+        return DeathPage(deaths, tree.has_ended and len(deaths) < _PAGE_MAX)
+
+    def _spawn(self, request: SpawnTree) -> None:
+        spec, name = request.tree, request.tree.name
+        old, header = self._trees.get(name), self._headers.get(name, _Header())
+        if old is not None and request.token and request.token == header.token:
+            return
+        if old is not None and not old.has_ended:
+            if old.root.spec != spec or all(
+                it.record.state == "ended" or it.record.then == "ended" for it in old.leaves
+            ):
+                raise Conflict(f"another tree runs under the name {name}", hint="stop it first, or choose another name")
+            return
+        if self._table.refusal is not None:
+            raise self._table.refusal
+        limit = self._settings.children_max
+        if (size := spec.size + sum(len(it.entries) for it in self._trees.values() if it is not old)) > limit:
+            hint = f"supervision.children_max is {limit}; ended trees count for supervision.keep_s"
+            raise Overloaded(f"the trees would have {size} children and supervisors", hint=hint)
+        tree = SupervisionTree(spec, {}, header.deaths_count)
+        if len(tree.entries) < spec.size:
+            raise BadRequest(f"two children of one supervisor in {name} have the same name", hint="give one a `name`")
+        self._trees[name], self._headers[name] = tree, _Header(request.token, header.deaths_count, header.deaths_count)
+        former = dict.fromkeys(f"c/{path}" for path in (old.entries if old else ()))
+        self._table.write(former | {f"s/{name}": _encode(spec), f"t/{name}": _encode(self._headers[name])})
+        self._settle(name)
+
+    def _find(self, name: str) -> SupervisionTree:
+        if name not in self._trees:
+            raise NotFound(f"no supervision tree is named {name!r}", hint="`fdn actor tree` lists them")
+        return self._trees[name]
+
+    # -- storage and time
+
+    def _settle(self, *names: str) -> None:
+        """Take each tree's next step, store what has changed, and wake the requests that wait for it."""
+        for name in dict.fromkeys(names):
+            tree, header, now = self._trees[name], self._headers[name], self._wall()
+            tree.step(now, self._place)
+            changes: dict[str, bytes | None] = {f"c/{it.path}": _encode(it.record) for it in tree.changed}
+            for death in tree.deaths:
+                changes[_death_key(name, death.number)] = _encode(death)
+                if death.number > self._settings.deaths_max:
+                    changes[_death_key(name, death.number - self._settings.deaths_max)] = None
+            if changes:
+                header.deaths_count, header.ended_at = tree.deaths_count, now * tree.has_ended
+                self._table.write(changes | {f"t/{name}": _encode(header), "run": _encode(self._last_run)})
+                for key in (f"/{name}", *(each.record.node for each in tree.changed)):
+                    if (event := self._events.pop(key, None)) is not None:
+                        event.set()
+            for each in tree.changed:
+                self._unplaced.pop(each, None)
+            tree.changed.clear()
+            tree.deaths.clear()
+            self._plan(name, now)
+
+    def _plan(self, name: str, now: float) -> None:
+        tree, ended_at = self._trees[name], self._headers[name].ended_at
+        if name in self._timers:
+            self._timers.pop(name)[1].cancel()
+        times = [it.record.due_at for it in tree.leaves if it.record.state == "waiting" and it.record.due_at > now]
+        if ended_at and tree.root.record.state != "failed":
+            if now >= ended_at + self._settings.keep_s:
+                keys = [f"s/{name}", f"t/{name}", *(f"c/{path}" for path in tree.entries)]
+                self._table.write(dict.fromkeys([*keys, *(key for key, _ in self._rows(f"d/{name}/"))]))
+                del self._trees[name], self._headers[name]
+                return
+            times = [ended_at + self._settings.keep_s]
+        if times:
+            settle = functools.partial(self._settle, name)
+            self._timers[name] = min(times), self._loop.call_later(min(times) - now + 0.001, settle)
+
+    async def _until(self, key: str, condition: Callable[[], bool], wait_s: float) -> bool:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(wait_s):
+                while not condition():
+                    await self._events.setdefault(key, asyncio.Event()).wait()
+        return condition()
+
+    def _rows(self, prefix: str) -> Iterator[tuple[str, bytes]]:
+        start = prefix
+        while page := self._table.scan(start, prefix[:-1] + "0", _PAGE_MAX):  # "0" follows the slash
+            yield from page
+            start = page[-1][0] + "\x01"
+
+    def _tree_of(self, entry: TreeEntry) -> SupervisionTree:
+        return self._trees[_name_of(entry)]
+
+
+def _name_of(entry: TreeEntry) -> str:
+    return entry.path.partition("/")[0]
+
+
+def _death_key(name: str, number: int) -> str:
+    return f"d/{name}/{number:012d}"

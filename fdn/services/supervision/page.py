@@ -1,0 +1,20 @@
+"""The dashboard's feed of supervision trees. `static/supervision.js` draws it."""
+
+from typing import Any, Final
+
+from fdn.port import plain
+from fdn.services.dashboard.details.queries import Parameters, SystemAsk, ask_typed
+from fdn.services.supervision.requests import ListChildren
+
+__all__ = ("ACTIONS", "FEEDS")
+
+
+async def supervision(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+    """Each supervisor and child, by path."""
+    listed = await ask_typed(ask, ListChildren())
+    children = {each.path: plain(each) | {"order": order} for order, each in enumerate(listed.children)}
+    return {"children": children, "omitted": listed.omitted}
+
+
+FEEDS: Final = {"supervision": supervision}
+ACTIONS: Final[dict[str, Any]] = {}

@@ -1,0 +1,172 @@
+"""Supervision as a part of a node: runs the node's children, leads the trees, and passes requests to their leader."""
+
+import math
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, Final, cast
+
+import msgspec
+
+from fdn.errors import BadRequest, NotFound
+from fdn.parts import PartOf
+from fdn.port import A, Request
+from fdn.problems import Problem
+from fdn.registry.description import Description
+from fdn.registry.instance import Instance
+from fdn.registry.matching import match_of
+from fdn.runtime.part import Part
+from fdn.runtime.view import View
+from fdn.services.partitions.part import PartitionsPart
+from fdn.services.partitions.tenant import Table
+from fdn.services.supervision.declaration import ChildFunction
+from fdn.services.supervision.host import ChildHost
+from fdn.services.supervision.ledger import TreeLedger
+from fdn.services.supervision.messages import CAPABILITY, PARTITION, TENANT, TreeRequest
+from fdn.services.supervision.requests import (
+    ChildList,
+    ChildSpec,
+    DeathPage,
+    ListChildren,
+    ReadDeaths,
+    SpawnTree,
+    StopTree,
+)
+from fdn.services.supervision.settings import SupervisionSettings
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("SupervisionPart",)
+
+_DEPTH_MAX: Final = 16
+_LAGGING_MS: Final = 100  # a node with a slower loop gets a child only if no other node fits
+
+
+class SupervisionPart(Part):
+    """Loaded by an app with a child, by the first request, or by the partition that holds the trees."""
+
+    def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
+        super().__init__(kernel, declared)
+        self._settings: SupervisionSettings = kernel.settings.section("supervision")
+        self._host = ChildHost(kernel.identity.generation, self._settings, kernel.injected, self._ask_leader)
+
+    def serve(self, declared: ChildFunction) -> dict[str, Any]:
+        """Add an app's child. Returns the options of the service that stands for it in the registry."""
+        self._host.functions[declared.name] = declared
+        return {
+            "name": declared.name,
+            "target": _ChildService(self, declared.name),
+            "version": "",
+            "capabilities": (CAPABILITY,),
+            "concurrency": None,
+            "mailbox_max": None,
+            "threads": 0,
+            "description": Description(declared.name),
+            "checks": (),
+            "retries": 0,
+        }
+
+    def lead(self, table: Table) -> TreeLedger:
+        """Return the tenant of the partition that this node has begun to lead."""
+        return TreeLedger(table, self._settings, self.kernel.wall, self._candidates)
+
+    async def respond(self, request: Request[A], timeout_s: float | None, function: str = "") -> A:
+        if isinstance(request, SpawnTree):
+            self._check(request.tree, depth=0)
+        elif not await (await self.kernel.load(PartitionsPart)).exists():
+            if name := getattr(request, "name", ""):
+                raise NotFound(f"no supervision tree is named {name!r}", hint="`fdn actor tree` lists them")
+            return cast("A", ChildList())
+        message = TreeRequest(request.NAME, msgspec.Raw(msgspec.msgpack.encode(request)), function)
+        timeout_s = timeout_s or self.kernel.settings.calls.timeout_s + getattr(request, "wait_s", 0.0)
+        answer = await self._ask_leader(msgspec.msgpack.encode(message), timeout_s)
+        return request.read_answer(msgspec.msgpack.decode(answer))
+
+    def on_ready(self) -> None:
+        if self._host.functions:
+            self._host.start()
+
+    def on_view(self, view: View) -> None:
+        for ledger in self._ledgers():
+            ledger.look(unplaced_only=True)
+
+    def idle_s(self) -> float:
+        return min((ledger.idle_s() for ledger in self._ledgers()), default=math.inf)
+
+    def skip(self, seconds: float) -> None:
+        for ledger in self._ledgers():
+            ledger.look()
+
+    async def drain(self) -> None:
+        await self._host.drain()
+
+    def unfinished(self) -> int:
+        return len(self._host)
+
+    async def leave(self) -> None:
+        await self._host.leave()
+
+    async def close(self) -> None:
+        await self._host.close()
+
+    def problems(self) -> Iterable[Problem]:
+        return [each for ledger in self._ledgers() for each in ledger.problems()]
+
+    def _ledgers(self) -> list[TreeLedger]:
+        partitions: PartitionsPart | None = self.kernel.started("partitions")
+        return cast("list[TreeLedger]", [*partitions.led(TENANT).values()] if partitions else [])
+
+    async def _ask_leader(self, message: bytes, timeout_s: float) -> bytes:
+        return await (await self.kernel.load(PartitionsPart)).ask(PARTITION, TENANT, message, timeout=timeout_s)
+
+    def _instances(self, function: str) -> list[Instance]:
+        found = self.kernel.directory.index.instances(function)
+        return [each for each in found if CAPABILITY in each.capabilities and each.beyond is None]
+
+    def _candidates(self, spec: ChildSpec) -> list[tuple[Any, Instance]]:
+        members, match, found = self.kernel.view().members, match_of(spec.match) if spec.match else None, []
+        for each in self._instances(spec.function):
+            if each.is_well and each.node in members and spec.on in ("", each.node_name, each.node):
+                tagged = msgspec.structs.replace(each, labels=members[each.node].tags)
+                if match is None or match.test(tagged):
+                    wishes = match.score(tagged) if match else 0
+                    found.append(((-wishes, members[each.node].lag_ms > _LAGGING_MS), each))
+        return found
+
+    def _check(self, spec: ChildSpec, depth: int) -> None:
+        """Refuse a tree that could never run, so that a misspelt name does not wait in silence."""
+        if bool(spec.function) == bool(spec.children) or (depth == 0 and (spec.function or spec.count > 1)):
+            hint = "a child has a function; a supervisor has children; the root is one supervisor"
+            raise BadRequest(f"{spec.name} is neither a child nor a supervisor", hint=hint)
+        if depth > _DEPTH_MAX:
+            raise BadRequest(f"{spec.name} lies below more than {_DEPTH_MAX} supervisors", hint="flatten the tree")
+        for each in spec.children:
+            self._check(each, depth + 1)
+        if spec.match:
+            match_of(spec.match)
+        if spec.on and self.kernel.view().named(spec.on) is None:
+            raise NotFound(f"no member is named {spec.on!r}", hint="`fdn members` lists them")
+        if (declared := self._host.functions.get(spec.function)) is not None:
+            declared.arguments(spec.arguments)
+        elif spec.function and not self._instances(spec.function):
+            known = sorted({it.service for it in self.kernel.directory.index.every() if CAPABILITY in it.capabilities})
+            hint = f"the running nodes have {', '.join(known) or 'no @app.child'}"
+            raise NotFound(f"no running node has the child {spec.function!r}", hint=hint)
+
+
+class _ChildService:
+    """Spawns and steers trees of one function. A cluster that exports this service lets another cluster do so."""
+
+    def __init__(self, part: SupervisionPart, function: str) -> None:
+        self._part, self._function = part, function
+
+    async def spawn(self, request: SpawnTree) -> None:
+        await self._part.respond(request, None, self._function)
+
+    async def ls(self, request: ListChildren) -> ChildList:
+        return await self._part.respond(request, None, self._function)
+
+    async def stop(self, request: StopTree) -> bool:
+        return await self._part.respond(request, None, self._function)
+
+    async def deaths(self, request: ReadDeaths) -> DeathPage:
+        return await self._part.respond(request, None, self._function)

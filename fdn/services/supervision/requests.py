@@ -1,0 +1,149 @@
+"""The `fdn.child.*` requests, and their answers."""
+
+from typing import Annotated, Final, Literal, TypeAlias
+
+import msgspec
+
+from fdn.parts import Permission
+from fdn.port import Request, request
+
+__all__ = (
+    "ChildDeath",
+    "ChildInfo",
+    "ChildList",
+    "ChildSpec",
+    "ChildState",
+    "DeathKind",
+    "DeathPage",
+    "ListChildren",
+    "ReadDeaths",
+    "RestartPolicy",
+    "RestartStrategy",
+    "SpawnTree",
+    "StopTree",
+)
+
+RestartPolicy: TypeAlias = Literal["permanent", "transient", "temporary"]
+RestartStrategy: TypeAlias = Literal["one_for_one", "one_for_all", "rest_for_one"]
+ChildState: TypeAlias = Literal["waiting", "starting", "running", "stopping", "ended", "failed"]
+DeathKind: TypeAlias = Literal["returned", "raised", "lost", "stopped", "escalated"]
+
+_Name: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"\A[\w.:-]{1,100}\Z")]
+_Seconds: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=1e8)]
+_WaitSeconds: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=60)]
+_READ: Final = Permission("read", "fdn.child/{name}")
+
+
+class ChildSpec(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A child, or a supervisor if `function` is empty. `arguments` is the MessagePack of `[args, kwargs]`."""
+
+    name: _Name
+    restart: RestartPolicy = "permanent"
+    count: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 1
+    function: Annotated[str, msgspec.Meta(max_length=200)] = ""
+    arguments: Annotated[bytes, msgspec.Meta(max_length=64 * 1024)] = b""
+    on: str = ""
+    match: str = ""
+    children: "tuple[ChildSpec, ...]" = ()
+    strategy: RestartStrategy = "one_for_one"
+    restarts_max: Annotated[int, msgspec.Meta(ge=0, le=1000)] = 5
+    within_s: _Seconds = 60.0
+    backoff_s: _Seconds = 0.1
+    backoff_max_s: _Seconds = 30.0
+
+    @property
+    def size(self) -> int:
+        """The number of children and supervisors, with all copies."""
+        return self.count * (1 + sum(each.size for each in self.children))
+
+    def leaves(self) -> "list[ChildSpec]":
+        """Return the children that run a function."""
+        return [self] if self.function else [leaf for each in self.children for leaf in each.leaves()]
+
+
+class ChildInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """One child or supervisor of a tree.
+
+    Attributes:
+        path: The names from the root down, such as `pipeline/worker.2`.
+        runs: The child's function, or the supervisor's strategy.
+        state: `waiting`, `starting`, `running`, `stopping`, `ended`, or `failed` for a supervisor that has given up.
+        node: The name of the node that runs the child, or empty.
+        restarts: The number of restarts after its own deaths.
+        reason: The reason of the last death, or empty.
+    """
+
+    path: str
+    runs: str
+    state: ChildState
+    node: str = ""
+    restarts: int = 0
+    reason: str = ""
+
+    _columns = ("path", "runs", "state", "node", "restarts", "reason")
+
+
+class ChildList(msgspec.Struct):
+    """Each supervisor, followed by its children. `omitted` counts the entries that the answer has no room for."""
+
+    children: list[ChildInfo] = []
+    omitted: int = 0
+
+
+class ChildDeath(msgspec.Struct, frozen=True, kw_only=True):
+    """The end of one run of a child, or a supervisor's giving up.
+
+    Attributes:
+        number: Counts the deaths of the tree, from 1.
+        path: The child or supervisor.
+        kind: `returned`, `raised`, `lost` with its node, `stopped` on request or for a sibling, or `escalated`.
+        reason: The exception, or another description.
+        node: The name of the node that ran the child.
+        at: The time, in seconds since 1970.
+    """
+
+    number: int
+    path: str
+    kind: DeathKind
+    reason: str
+    node: str = ""
+    at: float = 0.0
+
+
+class DeathPage(msgspec.Struct):
+    """Deaths in order. `is_last` says that the tree has ended, and that no death follows."""
+
+    deaths: list[ChildDeath] = []
+    is_last: bool = False
+
+
+@request("fdn.child.spawn", Permission("call", "fdn.spawn"), audited=True)
+class SpawnTree(Request[None]):
+    """Stores a tree under its root's name. An equal tree that runs, or a known `token`, changes nothing."""
+
+    tree: ChildSpec
+    token: Annotated[str, msgspec.Meta(max_length=64)] = ""
+
+
+@request("fdn.child.ls", _READ)
+class ListChildren(Request[ChildList]):
+    """Lists one tree, or all trees."""
+
+    name: str = ""
+
+
+@request("fdn.child.stop", Permission("write", "fdn.child/{name}"), audited=True)
+class StopTree(Request[bool]):
+    """Stops a tree's children, the last first. Returns whether all have ended within `wait_s`."""
+
+    name: str
+    wait_s: _WaitSeconds = 0.0
+
+
+@request("fdn.child.deaths", _READ)
+class ReadDeaths(Request[DeathPage]):
+    """Returns the deaths behind the number `after`, as soon as there is one. After `wait_s`, the page is empty."""
+
+    name: str
+    after: Annotated[int, msgspec.Meta(ge=0)] = 0
+    wait_s: _WaitSeconds = 0.0

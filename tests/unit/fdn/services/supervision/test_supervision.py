@@ -1,0 +1,177 @@
+"""Supervision trees through the public API, in virtual time."""
+
+import asyncio
+import uuid
+
+import pytest
+
+import fdn
+from fdn.settings import ConsensusSettings
+from fdn.testing import Cluster, virtual
+
+_CALM = ConsensusSettings(heartbeat_interval_s=0.4, election_timeout_s=0.9)  # fewer messages to simulate
+
+
+class Crew:
+    """An app whose children log their starts and ends, and end on command."""
+
+    def __init__(self):
+        self.app, self.log, self.running = fdn.App("crew"), [], {}
+
+        @self.app.child
+        async def worker(me: fdn.ChildContext, node: fdn.Node, order: uuid.UUID | None = None):
+            name, ending = me.path.rpartition("/")[2], asyncio.get_running_loop().create_future()
+            self.log.append(f"+{name}")
+            self.running[me.run] = name, node.name, ending, order
+            try:
+                await ending
+            finally:
+                self.log.append(f"-{name}")
+                del self.running[me.run]
+
+        self.worker = worker
+
+    def children(self, names, **options):
+        return [fdn.Child(self.worker, name=name, **options) for name in names]
+
+    def places(self):
+        return sorted((name, node) for name, node, *_ in self.running.values())
+
+    async def end(self, name, error=KeyError, wait_s=1):
+        self.log.clear()
+        [ending] = [it[2] for it in self.running.values() if it[0] == name]
+        ending.set_exception(error("title")) if error else ending.set_result(None)
+        await asyncio.sleep(wait_s)
+        return " ".join(self.log)
+
+
+async def kinds(node):
+    return [each.id for each in await node.problems.ls() if each.kind != "resource_full"]
+
+
+@pytest.mark.parametrize(
+    ("strategy", "restart", "error", "expected"),
+    [
+        ("one_for_one", "permanent", KeyError, "-b +b"),
+        ("one_for_all", "permanent", KeyError, "-b -d -c -a +a +b +c +d"),
+        ("rest_for_one", "permanent", None, "-b -d -c +b +c +d"),
+        ("rest_for_one", "transient", SystemExit, "-b -d -c +b +c +d"),
+        ("one_for_all", "transient", None, "-b"),
+        ("one_for_all", "temporary", KeyError, "-b"),
+    ],
+)
+@virtual
+async def test_a_death_restarts_what_the_strategy_says(strategy, restart, error, expected):
+    crew = Crew()
+    async with Cluster(1, app=crew.app) as cluster:
+        tree = await cluster[0].spawn(fdn.Supervisor("t", *crew.children("abcd", restart=restart), strategy=strategy))
+        await cluster.advance(1)
+        assert crew.log == ["+a", "+b", "+c", "+d"]
+        assert await crew.end("b", error) == expected
+        await tree.stop()
+        assert not crew.running
+
+
+@virtual
+async def test_a_supervisor_escalates_after_growing_pauses_and_a_failed_tree_is_a_problem():
+    crew = Crew()
+    inner = fdn.Supervisor("inner", *crew.children("a"), restarts_max=3, backoff=1)
+    spec = fdn.Supervisor("t", inner, *crew.children("b"), strategy="rest_for_one", restarts_max=1)
+    async with Cluster(1, app=crew.app) as cluster:
+        node = cluster[0]
+        tree = await node.spawn(spec)
+        await cluster.advance(1)
+        for expected in ("-a -b +a +b", "-a -b"):
+            for pause_s in (1, 2, 4):
+                assert await crew.end("a", wait_s=pause_s - 0.2) == "-a"
+                await cluster.advance(0.4)
+            assert await kinds(node) == ["restart_storm:t/inner"]
+            assert await crew.end("a", wait_s=5) == expected
+        assert await kinds(node) == ["tree_failed:t"]
+        deaths = [each async for each in tree.monitor()]
+        assert [each.number for each in deaths] == [*range(1, 14)]
+        assert [each.path for each in deaths if each.kind == "escalated"] == ["t/inner", "t/inner", "t"]
+        assert deaths[0].reason == "KeyError: 'title'"
+        await node.spawn(spec)
+        await cluster.advance(5)
+        assert (crew.places(), await kinds(node)) == ([("a", "n1"), ("b", "n1")], [])
+
+
+@pytest.mark.parametrize("victim", ["n1", "n2", "n3"])
+@virtual
+async def test_a_tree_outlives_any_node_and_a_monitor_hears_each_death_once(victim):
+    crew, order = Crew(), uuid.uuid4()
+    async with Cluster(3, app=crew.app, expect=3, consensus=_CALM) as cluster:
+        await cluster.advance(2)
+        spec = fdn.Supervisor("t", fdn.Child(crew.worker, order, name="w", count=6), restarts_max=0)
+        await cluster[victim].spawn(spec)
+        survivor = cluster["n2" if victim == "n1" else "n1"]
+        tree = await survivor.spawn(spec)
+        await cluster.advance(2)
+        assert sorted(node for _, node in crew.places()) == ["n1", "n1", "n2", "n2", "n3", "n3"]
+        heard = asyncio.create_task(_collect(tree))
+        cluster.kill(victim)
+        await cluster.advance(10)
+        places = [each.node for each in await tree.children() if each.runs == "worker"]
+        assert (len(places), places.count(survivor.name), victim in places) == (6, 3, False)
+        assert {each[3] for each in crew.running.values()} == {order}
+        await tree.stop()
+        assert [each.kind for each in await heard] == ["lost"] * 2 + ["stopped"] * 6
+
+
+@virtual
+async def test_a_node_that_is_cut_off_or_drains_gives_up_its_children():
+    crew = Crew()
+    async with Cluster(3, app=crew.app, expect=3, consensus=_CALM) as cluster:
+        await cluster.advance(2)
+        await cluster[0].spawn(fdn.Supervisor("t", fdn.Child(crew.worker, name="w", count=3)))
+        await cluster.advance(2)
+        cluster.partition(["n1", "n2"], ["n3"])
+        await cluster.advance(25)
+        assert sorted(node for _, node in crew.places()) == ["n1", "n1", "n2"]
+        cluster.heal()
+        await cluster.advance(10)
+        await cluster["n1"].close()
+        await cluster.advance(3)
+        assert [name for name, node in crew.places() if node != "n1"] == ["w.0", "w.1", "w.2"]
+
+
+@virtual
+async def test_a_child_runs_where_it_is_wanted_and_comes_back_with_its_cluster(tmp_path):
+    crew = Crew()
+    async with Cluster(1, app=crew.app, data_dir=str(tmp_path)) as cluster:
+        async with cluster.client() as client:
+            await client.spawn("worker", on="n1")
+            await client.spawn(fdn.Child(crew.worker, name="g", match="gpu"), name="t")
+        await cluster.advance(12)
+        assert (crew.places(), await kinds(cluster[0])) == ([("worker", "n1")], ["child_without_node:t/g"])
+        await cluster[0].close()
+        await cluster.start("n1", tags=["gpu"])
+        await cluster.advance(5)
+        assert crew.places() == [("g", "n1"), ("worker", "n1")]
+
+
+@virtual
+async def test_a_tree_that_cannot_work_is_refused():
+    crew = Crew()
+    async with Cluster(1, app=crew.app, parts={"supervision": {"children_max": 10}}) as cluster:
+        node = cluster[0]
+        await node.spawn(crew.worker, name="t")
+        for error, words, attempt in (
+            (fdn.NotFound, "have worker", lambda: node.spawn("wroker")),
+            (fdn.NotFound, "n9", lambda: node.spawn(crew.worker, on="n9")),
+            (fdn.NotFound, "tt", node.children.tree("tt").stop),
+            (fdn.BadRequest, "UUID", lambda: node.spawn(crew.worker, "soon")),
+            (fdn.BadRequest, "registered", lambda: node.spawn(print)),
+            (fdn.BadRequest, "restart", lambda: node.spawn(crew.worker, restart="always")),
+            (fdn.BadRequest, "same name", lambda: node.spawn(fdn.Supervisor("u", crew.worker, crew.worker))),
+            (fdn.Conflict, "another tree", lambda: node.spawn(crew.worker, uuid.uuid4(), name="t")),
+            (fdn.Overloaded, "children_max", lambda: node.spawn(fdn.Child(crew.worker, count=8))),
+        ):
+            with pytest.raises(error) as raised:
+                await attempt()
+            assert words in f"{raised.value} {raised.value.hint}"
+
+
+async def _collect(tree):
+    return [each async for each in tree.monitor()]
