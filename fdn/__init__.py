@@ -79,6 +79,8 @@ if TYPE_CHECKING:
     from fdn.runtime.facts import Fact
     from fdn.runtime.hand_over import PendingMove, RetireReport
     from fdn.runtime.view import Member
+    from fdn.services.actors.context import ActorContext
+    from fdn.services.actors.requests import ActorInfo
     from fdn.services.config.api import ClusterConfig, ConfigRelease, LiveConfig
     from fdn.services.config.declaring import Config, Secret, in_share, option
     from fdn.services.streams.api import StreamAdmin, StreamInfo
@@ -97,6 +99,8 @@ if TYPE_CHECKING:
     from fdn.verbs.members import NodeStats
 
 __all__ = (
+    "ActorContext",
+    "ActorInfo",
     "Add",
     "App",
     "BadRequest",
@@ -231,6 +235,8 @@ __version__ = "0.2.0"
 
 _HOMES: Final = {
     "Add": "fdn.consensus.machine.commands",
+    "ActorContext": "fdn.services.actors.context",
+    "ActorInfo": "fdn.services.actors.requests",
     "App": "fdn.app",
     "Barrier": "fdn.coordination.barrier",
     "Blob": "fdn.messages.blob",

@@ -447,6 +447,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
                     (await self._parts.load("consumers")).declare(**wanted, **durability)
                 else:
                     self._events.add(**wanted, decoder=PLAIN)
+            for actor in filter(is_new, app.actors if classes else ()):
+                self._add_service(**(await self._parts.load("actors")).serve(actor))
             for timer in filter(is_new, app.timers):
                 (await self._parts.load("timers")).add(**_fields(timer))
             for task in filter(is_new, app.tasks.values()):

@@ -318,6 +318,17 @@ PARTS: Final = [
         handle={"models": "fdn.services.models.api:Models"},
     ),
     PartOf(
+        "actors",
+        "fdn.services.actors.part:ActorsPart",
+        settings=("fdn.services.actors.settings:ActorSettings",),
+        commands={"actor": ("fdn.services.actors.commands", "List, show, move and stop actors.")},
+        page="fdn.services.actors.page",
+        requests=Requests("fdn.actors.", "fdn.services.actors.requests"),
+        handle={"actor": "fdn.services.actors.api:actor", "actors": "fdn.services.actors.api:Actors"},
+        drains_before="calls",
+        exports=("fdn.services.actors.placement",),
+    ),
+    PartOf(
         "metrics",
         "fdn.services.metrics.part:MetricsPart",
         plane="control",

@@ -153,6 +153,8 @@ class _StubWriter:
                 origin = ast.unparse(node.value)
                 if blocks and origin in ("Awaitable", "Coroutine"):
                     return spell(items[-1], blocks=True)
+                if blocks and origin == "Callable":
+                    return f"{spell(node.value)}[{spell(items[0])}, {spell(items[1], blocks=True)}]"
                 if blocks and origin in ("AsyncIterator", "AsyncGenerator"):
                     return self._generator(spell(items[0], blocks=True))
                 return f"{spell(node.value, blocks=blocks)}[{spell(node.slice)}]"

@@ -104,6 +104,9 @@ class Blocking:
             functools.partial(call_blocking, self._run, found) if callable(found) else blocking_form(self._run, found)
         )
 
+    def __call__(self, *arguments: Any, **options: Any) -> Any:
+        return call_blocking(self._run, self._handle, *arguments, **options)
+
     def __dir__(self) -> list[str]:
         return dir(self._handle)
 

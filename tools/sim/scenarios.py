@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from tools.sim import eventual_scenarios, line_scenarios, raft_scenarios, register_scenarios, swim_scenarios
+from tools.sim.actor_scenario import ACTORS
 from tools.sim.config_scenario import CONFIG
 from tools.sim.founding_scenario import FOUNDING
 from tools.sim.hyparview_study import HYPARVIEW
@@ -29,6 +30,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         *register_scenarios.SCENARIOS,
         *eventual_scenarios.SCENARIOS,
         FOUNDING,
+        ACTORS,
         CONFIG,
         STREAMS,
         TASKS,

@@ -1,0 +1,432 @@
+"""One actor while this node holds it: its mailbox, its turns, and the commits that its replies wait for.
+
+The next call may run while the previous call commits. One commit is under way at a time, and takes all finished calls.
+"""
+
+import asyncio
+import collections
+import contextvars
+import logging
+import zlib
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from fdn.context import Context, Scope, new_span, new_trace, scope_var
+from fdn.errors import BadRequest, Cancelled, Conflict, Corrupt, DeadlineExceeded, Error, Overloaded, VersionMismatch
+from fdn.services.actors.context import TurnEffects
+from fdn.services.actors.instance import TurnInput
+from fdn.services.actors.messages import (
+    ActorAlarm,
+    ActorCall,
+    ActorGrant,
+    ActorRecord,
+    ActorRedirect,
+    CallOutcome,
+    CommitActor,
+    KeptReply,
+    from_actor,
+    pack,
+)
+
+if TYPE_CHECKING:
+    from fdn.services.actors.host import ActorHost
+
+__all__ = ("Activation", "ActorTurn")
+
+_log = logging.getLogger(__name__)
+_RETRY_SLACK_S: Final = 30.0  # a handle's reply outlives its call by this time, for late copies and skewed clocks
+_NAMING_S: Final = 0.1  # a call fails this much before its deadline, so that the caller learns the cause
+_CALL_COST_S: Final = 50e-6  # of a call outside its method
+_ALARM_PAUSE_S_MAX: Final = 300.0
+_Answer = CallOutcome | ActorRedirect
+
+
+class ActorTurn(msgspec.Struct, eq=False):
+    """One call in a mailbox. `alarm` names the alarm that the turn runs."""
+
+    method: str
+    arguments: dict[str, bytes]
+    call: ActorCall
+    context: Context
+    variables: contextvars.Context
+    answer: "asyncio.Future[_Answer]"
+    alarm: str = ""
+    number: int = 0
+    began_at: float = 0.0
+
+
+class Activation:
+    """Lives from the first call until the actor is idle, moves, or has another holder.
+
+    Attributes:
+        record: The record as it was granted; None while the node claims the actor.
+        running: The turn whose method runs.
+        busy_s: Seconds in methods since the balancer has last read them.
+        load: Smoothed seconds in methods per second.
+        is_released: Whether the leader has confirmed the end of the holding.
+        rival: The id of a node that has won the claim for an actor without saved state.
+    """
+
+    def __init__(self, host: "ActorHost", key: str) -> None:
+        self._host, self._loop, self.key, self.actor = host, host.loop, key, f"{host.declared.name}/{key}"
+        self.record: ActorRecord | None = None
+        self.running: ActorTurn | None = None
+        self.state, self.calls, self.busy_s, self.load, self.rival = b"", 0, 0.0, 0.0, ""
+        self.started_at = self.used_at = self._loop.time()
+        self._open: dict[ActorTurn, None] = {}
+        self._mailbox: collections.deque[ActorTurn] = collections.deque()
+        self._replies: dict[str, KeptReply] = {}
+        self._reply_bytes = 0
+        self._next = CommitActor(self.actor, (0, 0), 1, host.declared.version)
+        self._waiting: list[tuple[ActorTurn, bytes | BaseException]] = []  # for the next commit
+        self._committing: asyncio.Task[None] | None = None
+        self._has_work = asyncio.Event()
+        self._leaving: tuple[str, bool] | None = None  # the successor, and whether to pin it
+        self._deletes = self.is_released = False
+        self._end: ActorRedirect | Error = ActorRedirect()
+        self._idle_timer: asyncio.TimerHandle | None = None
+        self._has_started = self._loop.create_future()
+        self.task = self._spawn(self._live())
+        self.task.add_done_callback(self._on_ended)
+
+    @property
+    def open_calls(self) -> int:
+        """The number of calls that wait, run or commit."""
+        return len(self._open)
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether the activation begins no further call."""
+        return self._leaving is not None
+
+    async def call(self, method: str, arguments: dict[str, bytes], call: ActorCall, context: Context) -> _Answer:
+        """Run a call in its turn, and return after its commit.
+
+        Raises:
+            Conflict: The running call waits for this call.
+            Overloaded: The mailbox is full.
+            DeadlineExceeded: The call is about to miss its deadline. The message names the cause.
+        """
+        if (running := self.running) and (waits := (self.actor, running.method, running.number)) in call.chain:
+            cycle = [f"{actor}.{name}" for actor, name, _ in call.chain[call.chain.index(waits) :]]
+            hint = "an actor runs one call at a time: call its own methods on self, or let an alarm make the call"
+            raise Conflict(f"call cycle: {' -> '.join(cycle)} -> {self.actor}.{method}", hint=hint)
+        if len(self._open) >= (limit := self._host.declared.mailbox_max or self._host.settings.mailbox_max):
+            self._host.note("mailbox_full", self.actor, f"mailbox_max={limit}; {self._activity()}")
+            hint = "call less often, spread the calls over more keys, or raise mailbox_max"
+            raise Overloaded(f"the mailbox of actor {self.actor} holds {limit} calls; {self._activity()}", hint=hint)
+        turn = ActorTurn(method, arguments, call, context, contextvars.copy_context(), self._loop.create_future())
+        early_s = min(_NAMING_S, (context.deadline_at - self._loop.time()) / 20)
+        timer = self._loop.call_at(context.deadline_at - early_s, self._give_up, turn)
+        try:
+            return await self._enqueue(turn)
+        finally:
+            timer.cancel()
+
+    async def started(self) -> ActorRedirect | None:
+        """Wait for the claim. Returns None if this node holds the actor."""
+        await asyncio.wait([self._has_started, self.task], return_when=asyncio.FIRST_COMPLETED)
+        if not self.task.done():
+            return None
+        if isinstance(self._end, Error):
+            raise self._end
+        return self._end
+
+    async def ring(self) -> ActorRedirect | None:
+        """Run the alarms that are due, the earliest first."""
+        assert self.record is not None
+        alarms, now = self.record.alarms, self._host.peers.wall()
+        for name in sorted((name for name in alarms if alarms[name].at <= now), key=lambda name: alarms[name].at):
+            if isinstance(answer := await self._enqueue(self._own_turn(name)), ActorRedirect):
+                return answer
+        return None
+
+    def leave(self, successor: str = "", *, pins: bool = False, deletes: bool = False) -> None:
+        """Finish the running call, commit, and release the actor. Waiting calls follow it. `task` then ends."""
+        if self._leaving is None:
+            self._leaving, self._deletes = (successor, pins), deletes
+            self._has_work.set()
+
+    def check_idle(self) -> None:
+        """Release the actor if it has been idle for long enough, or look again when that is possible."""
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        if (idle_s := self._host.declared.idle_s) is None or self.task.done():
+            return
+        left_s = idle_s if self._open or self.running else self.used_at + idle_s - self._loop.time()
+        if left_s <= 0.001:
+            self.leave()
+        else:
+            self._idle_timer = self._loop.call_later(left_s, self.check_idle, context=contextvars.Context())
+
+    # -- life
+
+    async def _live(self) -> None:
+        close: Callable[[], Awaitable[None]] | None = None
+        try:
+            if isinstance(granted := await self._host.claim(self), ActorRedirect):
+                self._end = granted
+                return
+            self._adopt(granted)
+            run, close = self._host.instance_of(self.key)
+            while self._leaving is None:
+                if not self._mailbox:
+                    self._has_work.clear()
+                    await self._has_work.wait()
+                elif not (turn := self._mailbox.popleft()).answer.done():
+                    await self._take(turn, run)
+                    if self._next.outbox and self._committing and _size(self._next) > self._bytes_max // 2:
+                        await asyncio.wait([self._committing])
+            await self._release(*self._leaving)
+        except Error as error:
+            self._end = error
+        finally:
+            if self._committing is not None:
+                self._committing.cancel()
+            if close is not None:
+                await close()
+
+    def _adopt(self, granted: ActorGrant) -> None:
+        self.record, self.state, self._next.token = granted.record, granted.state, granted.record.token
+        self._replies = dict(sorted(granted.replies.items(), key=lambda item: item[1].expires_at))
+        self._reply_bytes = sum(len(reply.result or b"") for reply in self._replies.values())
+        self._has_started.set_result(None)
+        self.check_idle()
+
+    async def _release(self, successor: str, pins: bool) -> None:
+        self._end = ActorRedirect(successor)
+        if self._host.declared.is_saved:
+            if self._deletes:
+                self._next.state, self._next.alarms = b"", {}
+            self._next.successor, self._next.pins = successor, pins
+            self._committing = self._committing or self._spawn(self._commit())
+            await asyncio.wait([self._committing])
+        self.is_released = True
+
+    def _on_ended(self, task: "asyncio.Task[None]") -> None:
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        if not task.cancelled() and (bug := task.exception()) is not None:
+            _log.error("actor %s has failed", self.actor, exc_info=bug)
+            self._end = Error(f"actor {self.actor} has failed: {bug!r}")
+        self._host.forget(self)
+        for turn in self._open:
+            _settle(turn, self._end)
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+        return self._loop.create_task(work, name=f"fdn-actor-{self.actor}", context=contextvars.Context())
+
+    # -- turns
+
+    async def _enqueue(self, turn: ActorTurn) -> _Answer:
+        if self.task.done():
+            return ActorRedirect()
+        if len(self._mailbox) > 2 * len(self._open) + 16:  # callers have left while one call blocks the actor
+            self._mailbox = collections.deque(each for each in self._mailbox if not each.answer.done())
+        self._open[turn] = None
+        self._mailbox.append(turn)
+        self._has_work.set()
+        try:
+            return await turn.answer
+        finally:
+            del self._open[turn]
+
+    async def _take(self, turn: ActorTurn, run: Callable[[TurnInput], Awaitable[TurnEffects]]) -> None:
+        self.running, turn.began_at, turn.number = turn, self._loop.time(), self._host.peers.rng.getrandbits(48)
+        outcome: bytes | BaseException
+        try:
+            if turn.alarm:
+                outcome = await self._take_alarm(turn, run)
+            else:
+                digest = zlib.crc32(pack((turn.method, turn.arguments)))
+                if (outcome := self._repeated(turn.call, digest)) == b"":
+                    effects = await self._run(turn, run)
+                    outcome = effects.result
+                    self._keep_reply(turn, digest, effects)
+        except Exception as error:
+            outcome = from_actor(error)
+        finally:
+            self.running, self.used_at = None, self._loop.time()
+        self.calls += 1
+        self.busy_s += self.used_at - turn.began_at + _CALL_COST_S
+        if self._host.declared.is_saved:
+            self._waiting.append((turn, outcome))
+            self._committing = self._committing or self._spawn(self._commit())
+        else:
+            self._next.replies.clear()
+            self._answer(turn, outcome)
+
+    async def _run(self, turn: ActorTurn, run: Callable[[TurnInput], Awaitable[TurnEffects]]) -> TurnEffects:
+        """Run the method in the caller's context until its deadline, and add its effects to the next commit."""
+        assert self.record is not None
+        chain = (*turn.call.chain, (self.actor, turn.method, turn.number))
+        now = self._host.peers.wall()
+        given = TurnInput(turn.method, turn.arguments, self.state, self.record.version, now, chain, turn.context)
+        task = self._loop.create_task(_caught(run, given), context=turn.variables)
+        timer = self._loop.call_at(turn.context.deadline_at, task.cancel)
+        try:
+            effects = await task
+        except asyncio.CancelledError:
+            effects = Cancelled(f"{self.actor}.{turn.method} was cancelled, or has missed its deadline")
+        finally:
+            timer.cancel()
+        if self.task.cancelling():
+            raise asyncio.CancelledError
+        if isinstance(effects, BaseException):
+            if isinstance(effects, Corrupt | VersionMismatch) and effects.facts.get("actor") == self.actor:
+                self._host.note("state_unreadable", self.actor, effects.message)
+            raise effects
+        self._apply(effects, turn.alarm)
+        return effects
+
+    def _apply(self, effects: TurnEffects, fired: str) -> None:
+        assert self.record is not None
+        alarms = self.record.alarms
+        if effects.state == b"":
+            alarms = {}
+        elif effects.alarms or fired:
+            merged = {**alarms, fired: None, **effects.alarms}
+            alarms = {name: alarm for name, alarm in merged.items() if alarm is not None}
+            self._check_size("alarms", len(pack(alarms)))
+        self._check_size("state", len(effects.state or b""))
+        if effects.outbox:
+            self._check_size("submitted tasks", sum(len(entry[2]) for entry in effects.outbox))
+            self._next.outbox += effects.outbox
+        if alarms is not self.record.alarms:
+            self._next.alarms = self.record.alarms = alarms
+        if effects.state is not None:
+            self._next.state = self.state = effects.state
+            self.record.version = self._host.declared.version
+
+    async def _take_alarm(self, turn: ActorTurn, run: Callable[[TurnInput], Awaitable[TurnEffects]]) -> bytes:
+        assert self.record is not None
+        alarm, host = self.record.alarms.get(turn.alarm), self._host
+        if alarm is None or alarm.at > host.peers.wall():
+            return b""
+        scope = Scope(new_trace(), new_span(), turn.began_at + host.settings.alarm_timeout_s)
+        turn.variables.run(scope_var.set, scope)
+        turn.method, target = alarm.method, f"{host.declared.name}.{alarm.method}"
+        trace = scope.trace_id.hex(), scope.span_id.hex()
+        turn.context = Context(host.peers.name, host.peers.node, target, *trace, scope.deadline_at)
+        try:
+            if (method := host.declared.methods.get(alarm.method)) is None:
+                raise BadRequest(f"actor {host.declared.name} has no method {alarm.method}")
+            turn.arguments = method.name_arguments(alarm.args, {})
+            await self._run(turn, run)
+        except Exception as error:
+            pause_s = min(2.0 ** min(alarm.failures, 16), _ALARM_PAUSE_S_MAX)
+            _log.error("alarm %s of actor %s failed; next try in %g s", turn.alarm, self.actor, pause_s, exc_info=error)
+            text = f"{type(error).__name__}: {error}"[:200].encode(errors="replace").decode()
+            later = ActorAlarm(alarm.method, alarm.args, host.peers.wall() + pause_s, alarm.failures + 1, text)
+            self._next.alarms = self.record.alarms = {**self.record.alarms, turn.alarm: later}
+        return b""
+
+    def _own_turn(self, alarm: str) -> ActorTurn:
+        context = Context("", "", "", "", "", 0.0)  # `_take_alarm` fills the turn in
+        return ActorTurn("", {}, ActorCall(self.key), context, contextvars.Context(), self._loop.create_future(), alarm)
+
+    def _give_up(self, turn: ActorTurn) -> None:
+        message = f"{self.actor}.{turn.method} got no answer in time: {self._activity()}"
+        hint = "allow more time; two actors that call each other at once wait for each other"
+        _settle(turn, DeadlineExceeded(message, hint=hint))
+
+    def _activity(self) -> str:
+        if self.running is not None:
+            age_s = self._loop.time() - self.running.began_at
+            return f"the actor has been running {self.running.method} for {age_s:.1f} s"
+        return "the actor waits for its partition, which needs a majority of its copies and of the voters"
+
+    @property
+    def _bytes_max(self) -> int:
+        return self._host.settings.state_bytes_max
+
+    def _check_size(self, what: str, size: int) -> None:
+        if size > self._bytes_max:
+            message = f"the {what} of actor {self.actor} would take {size} bytes"
+            self._host.note("state_full", self.actor, message)
+            hint = "spread the data over more keys; the call has changed nothing"
+            raise BadRequest(f"{message}; actors.state_bytes_max is {self._bytes_max}", hint=hint)
+
+    # -- repeated calls
+
+    def _repeated(self, call: ActorCall, digest: int) -> bytes:
+        """Return the kept result of a call that has run before, or empty bytes."""
+        kept = self._replies.get(call.id)
+        if kept is None or kept.number < call.number or kept.expires_at <= self._host.peers.wall():
+            return b""
+        if (kept.number, kept.digest) != (call.number, digest):
+            hint = "give each call its own id"
+            raise Conflict(f"actor {self.actor} has run another call with the id {call.id!r}", hint=hint)
+        if kept.result is None:
+            hint = "read the state with another call"
+            raise Conflict(f"actor {self.actor} has run this call, and its reply was too large to keep", hint=hint)
+        return kept.result
+
+    def _keep_reply(self, turn: ActorTurn, digest: int, effects: TurnEffects) -> None:
+        call, settings, now = turn.call, self._host.settings, self._host.peers.wall()
+        self._forget_reply(call.id)
+        while self._replies:
+            oldest = next(iter(self._replies))
+            if len(self._replies) < settings.replies_max and self._replies[oldest].expires_at > now:
+                break
+            self._forget_reply(oldest)
+        is_read = self._host.declared.is_saved and effects.state is None and not effects.alarms and not effects.outbox
+        fits = self._reply_bytes + len(effects.result) <= self._bytes_max and not (
+            is_read and len(effects.result) > 256
+        )
+        if fits or not is_read:
+            left_s = turn.context.deadline_at - self._loop.time() + _RETRY_SLACK_S
+            keep_s = min(left_s, settings.dedup_window_s) if call.number else settings.dedup_window_s
+            reply = KeptReply(call.number, digest, now + keep_s, effects.result if fits else None)
+            self._replies[call.id] = self._next.replies[call.id] = reply
+            self._reply_bytes += len(reply.result or b"")
+
+    def _forget_reply(self, call_id: str) -> None:
+        if (reply := self._replies.pop(call_id, None)) is not None:
+            self._reply_bytes -= len(reply.result or b"")
+            self._next.replies[call_id] = None
+
+    # -- commits
+
+    async def _commit(self) -> None:
+        try:
+            while self._waiting or self._next.successor is not None:
+                commit, waiting = self._next, self._waiting
+                self._next, self._waiting = CommitActor(self.actor, commit.token, commit.number + 1, commit.version), []
+                # A repeated release finds its own token outdated. Callers then get their replies from the successor.
+                if not await self._host.commit(commit):
+                    self.task.cancel()
+                    return
+                for turn, outcome in waiting:
+                    self._answer(turn, outcome)
+        except Error as error:
+            self._end = error
+            self.task.cancel()
+        finally:
+            self._committing = None
+
+    def _answer(self, turn: ActorTurn, outcome: bytes | BaseException) -> None:
+        _settle(turn, outcome if isinstance(outcome, BaseException) else CallOutcome(self._host.peers.node, outcome))
+
+
+async def _caught(run: Callable[[TurnInput], Awaitable[TurnEffects]], turn: TurnInput) -> TurnEffects | Exception:
+    try:
+        return await run(turn)
+    except Exception as error:
+        return error
+    except SystemExit as error:
+        return RuntimeError(f"the method raised {error!r}")
+
+
+def _settle(turn: ActorTurn, answer: _Answer | BaseException) -> None:
+    if not turn.answer.done():
+        if isinstance(answer, BaseException):
+            turn.answer.set_exception(answer)
+        else:
+            turn.answer.set_result(answer)
+
+
+def _size(commit: CommitActor) -> int:
+    return sum(len(entry[2]) for entry in commit.outbox)

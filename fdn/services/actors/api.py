@@ -1,0 +1,229 @@
+"""`node.actor(...)` and `node.actors`, on nodes and clients."""
+
+import contextlib
+import difflib
+import functools
+import os
+import uuid
+from collections.abc import Callable, Coroutine, Iterator
+from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, overload
+
+import msgspec
+
+from fdn.durations import Duration, to_seconds
+from fdn.errors import BadRequest, Error, NotFound
+from fdn.handle import Handle
+from fdn.messages.payloads import MISFITS, decoder_for, does_not_fit
+from fdn.port import Port
+from fdn.services.actors.context import chain_var
+from fdn.services.actors.messages import ActorCall, CallOutcome, is_lost, pack, valid_key
+from fdn.services.actors.requests import ActorInfo, ListActors, MoveActor, ShowActor, StopActor
+
+if TYPE_CHECKING:
+    from fdn.services.actors.declaration import ActorClass
+
+__all__ = ("ActorProxy", "Actors", "CallIds", "actor")
+
+ActorT = TypeVar("ActorT")
+MethodP = ParamSpec("MethodP")
+_HOLDERS_MAX: Final = 100_000
+
+
+class CallIds:
+    """Ids for calls that may be repeated. A finished call's id is reused with the next number.
+
+    An actor therefore keeps one reply for each concurrent call of a caller, however many calls the caller makes.
+    """
+
+    def __init__(self) -> None:
+        self._free: list[tuple[str, int]] = []
+        self._pid = os.getpid()
+
+    @contextlib.contextmanager
+    def next(self) -> Iterator[tuple[str, int]]:
+        """Reserve an id and a number for one call, on any thread."""
+        if self._pid != os.getpid():
+            self._free, self._pid = [], os.getpid()
+        try:
+            call_id, number = self._free.pop()
+        except IndexError:
+            call_id, number = os.urandom(10).hex(), 0
+        try:
+            yield call_id, number + 1
+        finally:
+            self._free.append((call_id, number + 1))
+
+
+class _ActorCaller:
+    """Sends the actor calls of one face. It remembers each actor's holder, and repeats a call that is lost."""
+
+    def __init__(self, port: Port) -> None:
+        self._port, self.ids = port, CallIds()
+        self._holders: dict[tuple[str, object], str] = {}
+
+    async def send(self, name: str, method: str, call: ActorCall, timeout_s: float | None) -> bytes:
+        port, actor, pause_s = self._port, (name, call.key), 0.005
+        ends_at = None if timeout_s is None else port.wall() + timeout_s
+        gives_up_at, was_sent = ends_at or port.wall() + port.timeout_s, False
+        while True:
+            holder = self._holders.get(actor)
+            target = f"{name}.{method}@{holder}" if holder else f"{name}.{method}"
+            try:
+                outcome: CallOutcome = await port.call(target, call, CallOutcome, timeout_s)
+            except Error as error:
+                if is_lost(error) or isinstance(error, TimeoutError):
+                    self._holders.pop(actor, None)
+                is_unknown = isinstance(error, NotFound) and not holder and not was_sent
+                if not is_lost(error) or is_unknown or (timeout_s := gives_up_at - port.wall() - pause_s) <= pause_s:
+                    raise
+                was_sent = was_sent or not isinstance(error, NotFound)
+                await port.sleep(pause_s)
+                pause_s = min(2 * pause_s, 0.2)
+            else:
+                if len(self._holders) >= _HOLDERS_MAX:
+                    self._holders.clear()
+                self._holders[actor] = outcome.holder
+                return outcome.result
+
+
+class ActorProxy(Handle):
+    """The handle of one actor. Each public method of the actor's class is a coroutine function here."""
+
+    def __init__(self, port: Port, kind: type | str, key: str, timeout_s: float | None, call_id: str) -> None:
+        self._caller, self._key, self._timeout_s, self._id = (
+            port.kept(_ActorCaller, _ActorCaller),
+            key,
+            timeout_s,
+            call_id,
+        )
+        self._name = _name_of(kind)
+        self._declared: ActorClass | None = getattr(kind, "_fdn_actor", None)
+
+    def __repr__(self) -> str:
+        return f"<actor {self._name}/{self._key}>"
+
+    def __dir__(self) -> list[str]:
+        return [*self._declared.methods] if self._declared else []
+
+    def __getattr__(self, method: str) -> Callable[..., Coroutine[Any, Any, Any]]:
+        if method[0] == "_":
+            raise AttributeError(method)
+        if self._declared and method not in self._declared.methods:
+            near = difflib.get_close_matches(method, self._declared.methods, n=1)
+            hint = f"did you mean {near[0]}?" if near else f"it has {', '.join(self._declared.methods)}"
+            raise AttributeError(f"actor {self._name} has no public method {method!r}; {hint}")
+        return functools.partial(self._call, method)
+
+    async def _call(self, method: str, /, *args: Any, **kwargs: Any) -> Any:
+        positional = [msgspec.Raw(pack(each, "an argument")) for each in args]
+        named = {name: msgspec.Raw(pack(each, f"the argument {name}")) for name, each in kwargs.items()}
+        with contextlib.nullcontext((self._id, 0)) if self._id else self._caller.ids.next() as (call_id, number):
+            call = ActorCall(self._key, positional, named, call_id, number, chain_var.get(), hop=1)
+            result = await self._caller.send(self._name, method, call, self._timeout_s)
+        try:
+            return decoder_for(self._declared.methods[method].returns if self._declared else Any).decode(result)
+        except MISFITS as error:
+            raise does_not_fit(error) from error
+
+
+class _MethodProxy(ActorProxy):
+    """One method of one actor."""
+
+    _method = ""
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
+        return self._call(self._method, *args, **kwargs)
+
+
+@overload
+def actor(
+    port: Port, kind: type[ActorT], key: str | int | uuid.UUID, *, timeout: Duration | None = None, id: str = ""
+) -> ActorT: ...
+@overload
+def actor(
+    port: Port,
+    kind: Callable[Concatenate[Any, MethodP], Coroutine[Any, Any, ActorT]],
+    key: str | int | uuid.UUID,
+    *,
+    timeout: Duration | None = None,
+    id: str = "",
+) -> Callable[MethodP, Coroutine[Any, Any, ActorT]]: ...
+@overload
+def actor(
+    port: Port, kind: str, key: str | int | uuid.UUID, *, timeout: Duration | None = None, id: str = ""
+) -> Any: ...
+def actor(port: Port, kind: Any, key: str | int | uuid.UUID, *, timeout: Duration | None = None, id: str = "") -> Any:
+    """Return the handle of an actor. The actor starts at its first call.
+
+    The handle repeats a call that a failure or a move interrupts, and the actor runs the call once.
+
+    Args:
+        kind: The class with `@app.actor`, or its name. One method, such as `Cart.add`, gives a function that has the
+            right types on the blocking faces too.
+        key: The actor's key.
+        timeout: The time limit of each call. None uses the face's default.
+        id: The id of the handle's call. Within `actors.dedup_window_s`, a repeated call gets the first reply.
+
+    Raises:
+        BadRequest: `kind` is not an actor, or `key` is invalid.
+    """
+    owner, method = getattr(kind, "_fdn_actor_method", (kind, ""))
+    proxy = (_MethodProxy if method else ActorProxy)(
+        port, owner, valid_key(key), to_seconds("timeout", timeout), str(id)
+    )
+    vars(proxy)["_method"] = method
+    return proxy
+
+
+class Actors(Handle):
+    """Lists, shows, moves and stops the cluster's actors. `kind` is an actor's class, or its name."""
+
+    def __init__(self, port: Port) -> None:
+        self._port = port
+
+    async def ls(
+        self, kind: type | str = "", *, prefix: str = "", node: str = "", active: bool = False, limit: int = 100
+    ) -> list[ActorInfo]:
+        """Return the first actors by class and key.
+
+        Args:
+            kind: Only actors of this class.
+            prefix: Only keys with this beginning. It needs `kind`.
+            node: Only actors in this node's memory.
+            active: Only actors in the memory of any node.
+            limit: The maximum number of actors, up to 1000.
+        """
+        return (await self._port.ask(ListActors(kind and _name_of(kind), prefix, node, active, limit))).actors
+
+    async def show(self, kind: type | str, key: str | int | uuid.UUID) -> ActorInfo:
+        """Return an actor's place, alarms and saved state, without starting the actor.
+
+        Raises:
+            NotFound: The actor is neither stored nor in memory.
+        """
+        return await self._port.ask(ShowActor(_name_of(kind), valid_key(key)))
+
+    async def move(self, kind: type | str, key: str | int | uuid.UUID, to: str = "") -> str:
+        """Move an actor after its running call, and return the name of its new node. Waiting calls follow the actor.
+
+        Args:
+            kind: The actor's class.
+            key: The actor's key.
+            to: The name of a node. The default is another node that the placement chooses.
+
+        Raises:
+            BadRequest: The node `to` cannot hold the actor.
+        """
+        return await self._port.ask(MoveActor(_name_of(kind), valid_key(key), to))
+
+    async def stop(self, kind: type | str, key: str | int | uuid.UUID, *, delete: bool = False) -> None:
+        """Put an actor away after its running call. With `delete`, also delete its state and its alarms."""
+        await self._port.ask(StopActor(_name_of(kind), valid_key(key), delete))
+
+
+def _name_of(kind: object) -> str:
+    if isinstance(kind, str):
+        return kind
+    if (declared := getattr(kind, "__dict__", {}).get("_fdn_actor")) is None:
+        raise BadRequest(f"{kind!r} is not an actor", hint="pass a class that has @app.actor, or an actor's name")
+    return str(declared.name)

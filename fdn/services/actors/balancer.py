@@ -1,0 +1,104 @@
+"""Measures the load of this node's actors, and gives some of them to nodes that have less than their share."""
+
+import asyncio
+import contextlib
+from collections.abc import Mapping
+from typing import Final
+
+from fdn.errors import Error
+from fdn.services.actors.host import ActorHost, ActorPeers
+from fdn.services.actors.placement import BUSY_MIN, plan_moves
+from fdn.services.actors.requests import HeldActors, HostSummary, ProbeActors
+from fdn.services.actors.settings import ActorSettings
+
+__all__ = ("ActorBalancer",)
+
+_ASKED_MAX: Final = 16  # nodes in one comparison
+_NEW_SHARE: Final = 0.5  # of a measurement in an actor's smoothed load
+_PROBED_MAX: Final = 2000  # keys in one request
+
+
+class ActorBalancer:
+    """Runs while the node has actors in memory.
+
+    Attributes:
+        busy: The load of each node in the last comparison, by id.
+        moves: The number of actors that this node has given away.
+    """
+
+    def __init__(self, hosts: Mapping[str, ActorHost], settings: ActorSettings, peers: ActorPeers) -> None:
+        self._hosts, self._settings, self._peers = hosts, settings, peers
+        self._probed: dict[str, set[str]] = {}  # node ids by class
+        self.busy: dict[str, float] = {}
+        self.moves = 0
+
+    def summary(self) -> HostSummary:
+        """Return the number and the load of this node's actors."""
+        loads = [each.load for host in self._hosts.values() for each in host.active.values()]
+        return HostSummary(len(loads), sum(loads))
+
+    async def run(self) -> None:
+        """Compare and move at each interval, until the node has no actor."""
+        loop = asyncio.get_running_loop()
+        measured_at = loop.time()
+        while True:
+            await asyncio.sleep(self._settings.balance_interval_s * self._peers.rng.uniform(0.8, 1.2))
+            span_s, measured_at = loop.time() - measured_at, loop.time()
+            for host in self._hosts.values():
+                for each in host.active.values():
+                    each.load += _NEW_SHARE * (each.busy_s / span_s - each.load)
+                    each.busy_s = 0.0
+            await self._compare()
+            if not self._peers.active():
+                self.busy.clear()
+                return
+
+    async def _compare(self) -> None:
+        hosts, own = [host for host in self._hosts.values() if host.active], self._peers.node
+        others = sorted({it.node for host in hosts for it in host.eligible()} - {own})
+        summaries = {own: self.summary()}
+
+        async def ask(node: str) -> None:
+            with contextlib.suppress(Error):
+                summaries[node] = await self._peers.ask_node(node, HeldActors())
+
+        await asyncio.gather(*map(ask, self._peers.rng.sample(others, min(len(others), _ASKED_MAX))))
+        self.busy.clear()
+        self.busy.update({node: it.busy for node, it in summaries.items()})
+        by_count = max(self.busy.values()) < BUSY_MIN
+        loads = {node: float(it.active) if by_count else it.busy for node, it in summaries.items()}
+        left = self._settings.moves_max
+        for host in hosts:
+            if not host.declared.is_saved:
+                with contextlib.suppress(Error):
+                    await self._end_duplicates(host)
+            elif not host.is_draining:
+                moves = [(host.active[key], to) for key, to in self._plan(host, loads, by_count, left).items()]
+                left -= len(moves)
+                self.moves += len(moves)
+                await asyncio.gather(*(host.hand_over(*move) for move in moves))
+
+    def _plan(self, host: ActorHost, loads: dict[str, float], by_count: bool, limit: int) -> dict[str, str]:
+        own, version = self._peers.node, host.declared.version
+        movable = {
+            key: it for key, it in host.active.items() if it.record and not (it.record.is_pinned or it.is_leaving)
+        }
+        if not (nodes := host.eligible(version)):
+            return {}
+        if host.declared.together is None and any(it.node == own for it in nodes):
+            costs = {key: 1.0 if by_count else it.load for key, it in movable.items()}
+            return plan_moves(own, nodes, loads, costs, limit)
+        homes = ((key, host.place(key, version)) for key in movable)
+        return dict([(key, home) for key, home in homes if home != own][:limit])
+
+    async def _end_duplicates(self, host: ActorHost) -> None:
+        """Both sides of a network partition may have started an actor without saved state. The lower id keeps it."""
+        name = host.declared.name
+        lower = {node for node in self._peers.nodes(host.declared) if node < self._peers.node}
+        keys = [*host.active]
+        for node in sorted(lower - self._probed.get(name, set())):
+            for start in range(0, len(keys), _PROBED_MAX):
+                for key in await host.probe(node, ProbeActors(name, keys[start : start + _PROBED_MAX], running=True)):
+                    if key in host.active:
+                        host.active[key].leave(node)
+        self._probed[name] = lower

@@ -1,0 +1,143 @@
+"""`fdn.ActorContext`: what an actor knows of itself, and the effects that commit with its state."""
+
+import contextvars
+import datetime
+import os
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from fdn.durations import Duration, to_seconds
+from fdn.errors import BadRequest, ConfigError
+from fdn.services.actors.messages import ActorAlarm, pack
+
+if TYPE_CHECKING:
+    from fdn.services.actors.declaration import ActorClass
+
+__all__ = ("ActorContext", "TurnEffects", "chain_var")
+
+chain_var: Final = contextvars.ContextVar[tuple[tuple[str, str, int], ...]]("fdn_actor_chain", default=())
+
+
+class TurnEffects(msgspec.Struct):
+    """What one call has done. Nothing of it counts before its commit.
+
+    Attributes:
+        now: The start of the call, in seconds since 1970.
+        result: The encoded result.
+        state: The new state. None means unchanged, and empty bytes mean deleted.
+        alarms: The alarms that the call has set by name. None cancels an alarm.
+        outbox: Requests to other tenants, each as partition, tenant and request.
+    """
+
+    now: float
+    result: bytes = b""
+    state: bytes | None = None
+    alarms: dict[str, ActorAlarm | None] = {}
+    outbox: list[tuple[int, str, bytes]] = []
+
+
+class ActorContext:
+    """An actor's view of itself. Annotate an attribute or a parameter of the actor with this class to receive it.
+
+    Each effect commits together with the state of the running call. An exception drops it.
+
+    Attributes:
+        name: The name of the actor's class.
+        key: The actor's key.
+        node: The name of the node that holds the actor.
+    """
+
+    def __init__(self, declared: "ActorClass", key: str, node: str) -> None:
+        self.name: str = declared.name
+        self.key: str = key
+        self.node: str = node
+        self._declared = declared
+        self._effects: TurnEffects | None = None
+        self._chain: object = None  # of the running call
+
+    def __repr__(self) -> str:
+        return f"<ActorContext {self.name}/{self.key} on {self.node}>"
+
+    def alarm(
+        self,
+        method: Callable[..., Any] | str,
+        *args: Any,
+        after: Duration | None = None,
+        at: datetime.datetime | None = None,
+        name: str = "",
+    ) -> None:
+        """Call one of this actor's methods later. An alarm that is due during an outage fires late.
+
+        Args:
+            method: A public method, such as `self.clear`.
+            *args: The method's arguments.
+            after: The delay.
+            at: The time, with a time zone, instead of `after`.
+            name: The alarm replaces an earlier alarm of this name. The default is the method's name.
+
+        Raises:
+            BadRequest: The method, an argument or the time is invalid.
+        """
+        effects, called = self._of_call("alarm"), _name_of(method)
+        if (declared := self._declared.methods.get(called)) is None:
+            known = ", ".join(self._declared.methods)
+            raise BadRequest(
+                f"actor {self.name} has no public method {called!r}", hint=f"an alarm calls one of {known}"
+            )
+        if (after is None) == (at is None) or (at is not None and getattr(at, "tzinfo", None) is None):
+            hint = 'pass after="5m", or at= a datetime with a time zone'
+            raise BadRequest(f"alarm(after={after!r}, at={at!r})", hint=hint)
+        due = at.timestamp() if at else effects.now + to_seconds("after", after or 0.0)
+        packed = [pack(each, f"an argument of {declared.target}") for each in args]
+        declared.decode(declared.name_arguments(packed, {}))
+        effects.alarms[name or called] = ActorAlarm(called, packed, max(due, effects.now))
+
+    def cancel_alarm(self, name: Callable[..., Any] | str) -> None:
+        """Cancel the alarm with this name, or the alarm that is named after this method. An unknown name is ignored."""
+        self._of_call("cancel_alarm").alarms[_name_of(name)] = None
+
+    def submit(
+        self,
+        task: Callable[..., Any] | str,
+        /,
+        *args: Any,
+        id: str = "",
+        after: Duration | None = None,
+        at: datetime.datetime | None = None,
+        priority: int | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+        **keywords: Any,
+    ) -> str:
+        """Submit a task if, and only if, the running call commits. The options are those of `fdn.Node.submit`.
+
+        Returns:
+            The task's id, for `node.tasks`. The task is stored there shortly after the call's reply.
+
+        Raises:
+            BadRequest: An option is invalid, or the arguments do not fit or exceed 256 KiB.
+        """
+        from fdn.services.tasks.outbox import task_entry  # here, because most actors submit nothing
+
+        effects, id, named = self._of_call("submit"), id or os.urandom(12).hex(), {**(kwargs or {}), **keywords}
+        entry = task_entry(task, args, named, id=id, after=after, at=at, priority=priority, now=effects.now)
+        effects.outbox.append((entry.partition, entry.tenant, entry.request))
+        return id
+
+    def delete(self) -> None:
+        """Delete the actor's state and alarms when the call ends. The next call finds a fresh actor."""
+        self._of_call("delete").state = b""
+
+    def _of_call(self, verb: str) -> TurnEffects:
+        if not self._declared.is_saved:
+            hint = "annotate `state` in the class"
+            raise ConfigError(f"{verb}() needs saved state, and actor {self.name} has none", hint=hint)
+        if self._effects is None or chain_var.get() is not self._chain:
+            hint = "call it in a method of the actor, not in its constructor or in a background task"
+            raise BadRequest(f"{verb}() of actor {self.name}/{self.key} is used outside a call", hint=hint)
+        return self._effects
+
+
+def _name_of(method: Callable[..., Any] | str) -> str:
+    return method if isinstance(method, str) else str(getattr(method, "__name__", method))

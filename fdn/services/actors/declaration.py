@@ -1,0 +1,254 @@
+"""An actor class as `@app.actor` declares it: its options, its methods, and the encoding of its state."""
+
+import inspect
+import typing
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from fdn.context import Context
+from fdn.durations import Duration, to_seconds
+from fdn.errors import BadRequest, ConfigError, Corrupt, VersionMismatch
+from fdn.handlers.services import valid_name
+from fdn.messages.payloads import MISFITS, PLAIN, decoder_for
+from fdn.parts import resolve
+from fdn.registry.matching import match_of
+from fdn.services.actors.context import ActorContext
+from fdn.services.actors.messages import pack
+
+__all__ = ("ActorClass", "ActorMethod", "declare")
+
+_Encoded = bytes | msgspec.Raw
+
+
+class ActorMethod:
+    """The parameters and the result of one method.
+
+    Attributes:
+        injected: The types of the parameters that fdn supplies, by name.
+        returns: The type of the result.
+    """
+
+    def __init__(self, target: str, function: Callable[..., Any], *, is_bound: bool = True) -> None:
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise ConfigError(f"{target} is a generator", hint="return a list, or begin the method's name with _")
+        self.target, hints = target, _hints_of(function)
+        parameters = [*inspect.signature(function).parameters.values()][is_bound:]
+        for each in parameters:
+            if each.kind not in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY):
+                raise ConfigError(f"{target} takes {each}", hint="use named parameters, without / and without *args")
+        self.injected = {it.name: hints[it.name] for it in parameters if _is_injected(hints.get(it.name))}
+        taken = [it for it in parameters if it.name not in self.injected]
+        self._positions = [it.name for it in taken if it.kind is it.POSITIONAL_OR_KEYWORD]
+        self.required = {it.name for it in taken if it.default is it.empty}
+        self._types = {it.name: _decodable(f"{target}({it.name})", hints.get(it.name, Any)) for it in taken}
+        self.returns = _decodable(f"the result of {target}", hints.get("return", Any))
+
+    def name_arguments(
+        self, args: Sequence[_Encoded] | Mapping[str, _Encoded], kwargs: Mapping[str, _Encoded]
+    ) -> dict[str, bytes]:
+        """Return a call's encoded arguments by name.
+
+        Raises:
+            BadRequest: An argument is missing, unknown or given twice.
+        """
+        named = dict(args) if isinstance(args, Mapping) else dict(zip(self._positions, args, strict=False))
+        named.update(kwargs)
+        if len(named) != len(args) + len(kwargs) or not self.required <= named.keys() <= self._types.keys():
+            given = [*(args if isinstance(args, Mapping) else ["_"] * len(args)), *kwargs]
+            raise BadRequest(
+                f"{self.target} takes ({', '.join(self._types)}), and was given ({', '.join(given)[:200]})",
+                hint="compare the arguments with the method's signature",
+            )
+        return {name: bytes(named[name]) for name in self._types if name in named}
+
+    def decode(self, arguments: Mapping[str, bytes]) -> dict[str, Any]:
+        """Return the arguments as their annotated types.
+
+        Raises:
+            BadRequest: An argument does not fit its annotation.
+        """
+        values = {}
+        for name, encoded in arguments.items():
+            try:
+                values[name] = decoder_for(self._types[name]).decode(encoded)
+            except MISFITS as error:
+                hint = "compare it with the method's annotations"
+                raise BadRequest(f"the argument {name} of {self.target} does not fit: {error}", hint=hint) from None
+        return values
+
+
+class ActorClass:
+    """A checked declaration. `fdn.App.actor` describes the options.
+
+    Attributes:
+        state_type: The annotation of `state`, or None for actors that save nothing.
+        injected: The types of the attributes that fdn supplies, by name.
+        constructor: The types of the constructor's parameters that fdn supplies, by name.
+
+    Raises:
+        ConfigError: The class or an option is invalid.
+    """
+
+    def __init__(
+        self,
+        target: type,
+        name: str,
+        *,
+        idle: Duration | None = "10m",
+        version: int = 1,
+        migrations: Mapping[int, Callable[[Any], Any]] | None = None,
+        match: str = "",
+        together: Callable[[str], object] | None = None,
+        mailbox_max: int | None = None,
+        isolated: bool = False,
+    ) -> None:
+        if not inspect.isclass(target):
+            raise ConfigError(f"the actor {name!r} is {target!r}", hint="put @app.actor on a class")
+        self.target, self.name, self.version, self.migrations = (
+            target,
+            valid_name(name),
+            version,
+            {**(migrations or {})},
+        )
+        self.together, self.mailbox_max, self.isolated = together, mailbox_max, isolated
+        self.idle_s = to_seconds("idle", idle, error=ConfigError)
+        self._require(self.idle_s is None or self.idle_s > 0, f"idle={idle!r}", "a duration above 0, or None for never")
+        self._require(type(version) is int and version >= 1, f"version={version!r}", "a whole number from 1")
+        for old, step in self.migrations.items():
+            is_valid = type(old) is int and 1 <= old < version and callable(step)
+            self._require(is_valid, f"migrations[{old!r}]", f"a function for each old version below {version}")
+        self._require(mailbox_max is None or mailbox_max >= 1, f"mailbox_max={mailbox_max!r}", "at least 1")
+        self._require(together is None or callable(together), f"together={together!r}", "a function of the key")
+        try:
+            self.match = match_of(match) if match else None
+        except BadRequest as error:
+            raise ConfigError(f"actor {name!r}: {error.message}", hint=error.hint) from None
+        hints = _hints_of(target)
+        self.state_type = hints.get("state")
+        _decodable(f"the state of {name}", self.state_type or Any)
+        self.injected = {key: hint for key, hint in hints.items() if _is_injected(hint)}
+        self.methods = {
+            key: ActorMethod(f"{name}.{key}", member)
+            for key in dir(target)
+            if key[0] != "_" and inspect.isfunction(member := inspect.getattr_static(target, key))
+        }
+        self._require(bool(self.methods), f"{target.__name__} has no public method", "at least one")
+        self.constructor: dict[str, type] = {}
+        if inspect.isfunction(init := target.__init__):  # type: ignore[misc]
+            constructor = ActorMethod(f"{target.__name__}.__init__", init)
+            self.constructor = constructor.injected
+            expected = "only parameters of the types fdn.ActorContext and fdn.Node, or with a default"
+            self._require(
+                not constructor.required, f"__init__ needs {', '.join(sorted(constructor.required))}", expected
+            )
+        wanted = [*self.injected.values(), *self.constructor.values()]
+        self._require(Context not in wanted, "fdn.Context outside a method", "it as a parameter of a method")
+        wanted += [kind for method in self.methods.values() for kind in method.injected.values()]
+        takes_node = any(_is_injected(kind) and kind not in (ActorContext, Context) for kind in wanted)
+        self._require(not (isolated and takes_node), "isolated=True with fdn.Node", "no node in a worker process")
+
+    @property
+    def is_saved(self) -> bool:
+        """Whether the class declares `state`."""
+        return self.state_type is not None
+
+    def read_state(self, actor: str, stored: bytes, version: int) -> tuple[Any, dict[Any, Any]]:
+        """Return stored state as this version's type, and its top-level fields that the type lacks.
+
+        Raises:
+            Corrupt: A migration has raised, or the state does not fit the type.
+            VersionMismatch: Saving the state would erase a nested field.
+        """
+        remedy = f"`fdn actor show {actor}` prints it; deploy a class that reads it, with a higher version="
+        try:
+            for old in range(version, self.version):
+                if old in self.migrations:
+                    stored = pack(self.migrations[old](PLAIN.decode(stored)))
+            state = decoder_for(self.state_type).decode(stored)
+        except Exception as error:
+            message = f"the state of actor {actor} has version {version}, and version {self.version} cannot read it"
+            raise Corrupt(f"{message}: {type(error).__name__}: {error}", hint=remedy, actor=actor) from error
+        if version < self.version or (again := pack(state)) == stored:
+            return state, {}
+        before, after = PLAIN.decode(stored), PLAIN.decode(again)
+        if not isinstance(before, dict) or not isinstance(after, dict):
+            before, after = {"state": before}, {"state": after}
+        known = {*after, *getattr(state, "__struct_encode_fields__", ())}
+        for field in before.keys() & after.keys():
+            if erased := _erased(before[field], after[field], str(field)):
+                message = f"the state of actor {actor} has the field {erased}, which this node's class would erase"
+                raise VersionMismatch(message, hint=remedy, actor=actor)
+        return state, {field: value for field, value in before.items() if field not in known}
+
+    def write_state(self, actor: str, state: Any, unknown: Mapping[Any, Any], before: bytes) -> bytes:
+        """Encode state together with its `unknown` fields.
+
+        Raises:
+            BadRequest: The state differs from `before`, and could not be read back.
+        """
+        encoded = pack(state, f"the state of actor {actor}")
+        if unknown:
+            encoded = pack({**unknown, **PLAIN.decode(encoded)})
+        try:
+            if encoded != before:
+                decoder_for(self.state_type).decode(encoded)
+        except MISFITS as error:
+            hint = "assign only values that fit the annotation of `state`; the call has changed nothing"
+            raise BadRequest(f"the new state of actor {actor} does not fit its type: {error}", hint=hint) from None
+        return encoded
+
+    def _require(self, condition: bool, what: str, expected: str) -> None:
+        if not condition:
+            raise ConfigError(f"actor {self.name!r}: {what}", hint=f"expected {expected}")
+
+
+def declare(target: type, name: str, **options: Any) -> ActorClass:
+    """Check a class, and mark it and its methods, so that a handle finds the declaration."""
+    declared = target._fdn_actor = ActorClass(target, name, **options)  # type: ignore[attr-defined]
+    for method in declared.methods.keys() & vars(target).keys():
+        vars(target)[method]._fdn_actor_method = target, method
+    return declared
+
+
+def _hints_of(target: Any) -> dict[str, Any]:
+    """Return the annotations of a class or function.
+
+    Raises:
+        ConfigError: An annotation names an unknown type.
+    """
+    try:
+        return typing.get_type_hints(target, include_extras=True)
+    except (TypeError, NameError) as error:
+        hint = "define or import the types that its annotations name, before it"
+        raise ConfigError(f"{target.__qualname__} cannot be read: {error}", hint=hint) from error
+
+
+def _is_injected(hint: Any) -> bool:
+    is_node = inspect.isclass(hint) and hint.__name__ == "Node" and hint is resolve("fdn.node:Node")  # a layer above
+    return hint is ActorContext or hint is Context or is_node
+
+
+def _decodable(what: str, kind: Any) -> Any:
+    """Return a checked type. A declaration keeps no decoder, because it must travel to a worker process."""
+    try:
+        decoder_for(kind)
+    except BadRequest as error:
+        raise ConfigError(f"{what} cannot be decoded: {error.message.partition(': ')[2]}", hint=error.hint) from None
+    return kind
+
+
+def _erased(before: Any, after: Any, path: str) -> str:
+    """Return the path of a field that plain `before` has and plain `after` lacks, or an empty string."""
+    if isinstance(before, dict) and isinstance(after, dict):
+        found = (
+            _erased(it, after[key], f"{path}.{key}") if key in after else f"{path}.{key}" for key, it in before.items()
+        )
+    elif isinstance(before, list) and isinstance(after, list):
+        if len(before) > len(after):
+            return f"{path}[{len(after)}]"
+        found = (_erased(one, other, f"{path}[]") for one, other in zip(before, after, strict=False))
+    else:
+        return ""
+    return next(filter(None, found), "")

@@ -1,0 +1,357 @@
+"""One actor class on one node: routes each call to the actor's holder, and keeps the actors that this node holds.
+
+A node that is asked for an actor claims it at the partition's leader, which grants it or names its holder. Actors
+without saved state need no leader: the claimant asks every other node that has the class.
+"""
+
+import asyncio
+import contextlib
+import itertools
+import random
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final, Protocol
+
+import msgspec
+
+from fdn.context import Context
+from fdn.errors import BadRequest, DeadlineExceeded, Error, NotFound, Overloaded, VersionMismatch
+from fdn.port import A, Request
+from fdn.services.actors.activation import Activation
+from fdn.services.actors.api import CallIds
+from fdn.services.actors.context import TurnEffects
+from fdn.services.actors.declaration import ActorClass
+from fdn.services.actors.instance import ActorInstance, TurnInput
+from fdn.services.actors.messages import (
+    ActorCall,
+    ActorGrant,
+    ActorRecord,
+    ActorRedirect,
+    CallOutcome,
+    ClaimActor,
+    CommitActor,
+    from_actor,
+    is_lost,
+    pack,
+    valid_key,
+)
+from fdn.services.actors.placement import ActorNode, home_of, overloaded
+from fdn.services.actors.requests import DirectActor, ProbeActors
+from fdn.services.actors.settings import ActorSettings
+
+__all__ = ("ActorHost", "ActorPeers")
+
+_HOLDERS_MAX: Final = 100_000  # remembered holders of actors on other nodes
+_PAUSE_S_MAX: Final = 0.1
+_decode_claim = msgspec.msgpack.Decoder(ActorGrant | ActorRedirect).decode
+_Answer = CallOutcome | ActorRedirect
+
+
+class ActorPeers(Protocol):
+    """The rest of the cluster as a host sees it. The part implements it, and so does the simulation.
+
+    Attributes:
+        node: This node's id.
+        busy: The last measured load of each node, by id.
+    """
+
+    node: str
+    name: str
+    rng: random.Random
+    busy: Mapping[str, float]
+    injected: Mapping[type, object]
+
+    def wall(self) -> float:
+        """Return the seconds since 1970."""
+
+    def active(self) -> int:
+        """Return the number of actors of all classes in this node's memory."""
+
+    def on_activation(self) -> None:
+        """Note that an actor has come into memory."""
+
+    def nodes(self, declared: ActorClass) -> Mapping[str, ActorNode]:
+        """Return the living nodes that have the class, by id."""
+
+    async def ask_leader(self, actor: str, request: bytes) -> bytes:
+        """Ask the leader of an actor's partition."""
+
+    async def forward(self, node: str, target: str, call: ActorCall) -> _Answer:
+        """Call `CLASS.METHOD` on a node."""
+
+    async def ask_node(self, node: str, request: Request[A]) -> A:
+        """Send a request to a node."""
+
+
+class ActorHost:
+    """The router and the activations of one class.
+
+    Attributes:
+        active: The activations by key.
+        troubles: The last actor, detail and loop time of each kind of refusal.
+    """
+
+    def __init__(self, declared: ActorClass, settings: ActorSettings, peers: ActorPeers) -> None:
+        self.declared, self.settings, self.peers, self.loop = declared, settings, peers, asyncio.get_running_loop()
+        self.active: dict[str, Activation] = {}
+        self.troubles: dict[str, tuple[str, str, float]] = {}
+        self.is_draining = False
+        self._is_closed = False
+        self._holders: dict[str, str] = {}
+        self._ids = CallIds()
+
+    # -- routing
+
+    async def call(self, method: str, call: ActorCall, context: Context) -> _Answer:
+        """Run a call on the actor's holder. Only a forwarded call is answered with a redirect."""
+        key, declared = valid_key(call.key), self.declared.methods[method]
+        arguments = declared.name_arguments(call.args, call.kwargs)
+        if call.id and not (len(call.id) <= 128 and call.id.isprintable()):
+            raise BadRequest(f"id={call.id[:140]!r}", hint="expected printable text of up to 128 characters")
+
+        async def at(node: str) -> _Answer:
+            if node == self.peers.node:
+                return await self._activation(key).call(method, arguments, call, context)
+            return await self.peers.forward(node, declared.target, msgspec.structs.replace(call, hop=2))
+
+        if call.hop == 2:
+            return await at(self.peers.node)
+        if call.id:
+            return await self._route(key, at, context.deadline_at)
+        with self._ids.next() as (call.id, call.number):
+            return await self._route(key, at, context.deadline_at)
+
+    async def direct(self, request: DirectActor, timeout_s: float) -> _Answer:
+        """Start, wake, move or stop an actor on its holder."""
+        key = valid_key(request.key)
+
+        async def at(node: str) -> _Answer:
+            if node == self.peers.node:
+                return await self._act(key, request)
+            return await self.peers.ask_node(node, msgspec.structs.replace(request, is_forwarded=True))
+
+        if request.is_forwarded:
+            return await at(self.peers.node)
+        return await self._route(key, at, self.loop.time() + timeout_s)
+
+    async def _route(self, key: str, at: Callable[[str], Awaitable[_Answer]], deadline_at: float) -> CallOutcome:
+        holder, version, reason = self._holders.get(key, ""), 0, ""
+        for attempt in itertools.count():
+            node = self.peers.node if key in self.active else holder or self.place(key, version)
+            known = self.peers.nodes(self.declared).get(node)
+            answer: _Answer = ActorRedirect()
+            try:
+                if node == self.peers.node or (known is not None and not known.is_suspect):
+                    answer = await at(node)
+                else:
+                    reason = f"its holder {node} does not answer"
+            except Error as error:
+                if node == self.peers.node or not is_lost(error):
+                    raise
+                reason = error.message
+            self._remember(key, holder := answer.holder)
+            if isinstance(answer, CallOutcome):
+                return answer
+            version = max(version, answer.version)
+            pause_s = 0.0 if attempt < 2 else min(0.002 * 2 ** min(attempt, 10), _PAUSE_S_MAX)
+            if self.loop.time() + 2 * pause_s >= deadline_at or self._is_closed:
+                break
+            await asyncio.sleep(pause_s)
+        message = f"actor {self.declared.name}/{key} was not reached in time: {reason or 'it keeps moving'}"
+        raise DeadlineExceeded(message, hint="see `fdn members`")
+
+    def _remember(self, key: str, holder: str) -> None:
+        self._holders.pop(key, None)
+        if holder and holder != self.peers.node:
+            if len(self._holders) >= _HOLDERS_MAX:
+                self._holders.clear()
+            self._holders[key] = holder
+
+    # -- placement
+
+    def eligible(self, version: int = 0, *, without: str = "") -> list[ActorNode]:
+        """Return the nodes that take new actors and fulfil the most wishes."""
+        without = self.peers.node if self.is_draining else without
+        nodes = self.peers.nodes(self.declared).values()
+        fit = [
+            it for it in nodes if it.score >= 0 and it.version >= version and it.node != without and not it.is_suspect
+        ]
+        best = max((it.score for it in fit), default=0)
+        return [it for it in fit if it.score == best]
+
+    def place(self, key: str, version: int = 0, *, without: str = "") -> str:
+        """Return the id of the node on which an actor should start.
+
+        Raises:
+            VersionMismatch: No node has the version that wrote the actor's state.
+            NotFound: No node fits the class's `match`.
+        """
+        declared = self.declared
+        if nodes := self.eligible(version, without=without):
+            if declared.together is not None:
+                return home_of(str(declared.together(key)), nodes)
+            skipped = overloaded(nodes, self.peers.busy) if self.peers.busy else ()
+            return home_of(f"{declared.name}/{key}", [it for it in nodes if it.node not in skipped] or nodes)
+        if version > declared.version:
+            message = f"the state of actor {declared.name}/{key} has version {version}, which no ready node has"
+            self.note("state_unreadable", f"{declared.name}/{key}", message)
+            raise VersionMismatch(message, hint=f"start a node whose class has version={version} or higher")
+        if without or declared.match is not None:
+            wanted = f" and fits match={declared.match.text!r}" if declared.match else ""
+            message = f"no {'other ' * bool(without)}ready node has the actor {declared.name}{wanted}"
+            raise from_actor(NotFound(message, hint="`fdn members` shows each node's state and tags"))
+        return self.peers.node  # it drains alone, or is not ready yet
+
+    async def hand_over(self, activation: Activation, successor: str, *, pins: bool = False) -> None:
+        """Move an actor, and start it on the successor. An actor that fails to start there starts at its next call."""
+        activation.leave(successor, pins=pins)
+        await asyncio.wait([activation.task])
+        if successor:
+            start = DirectActor(self.declared.name, activation.key, "start", load=activation.load, is_forwarded=True)
+            with contextlib.suppress(Error):
+                await self.peers.ask_node(successor, start)
+
+    async def drain(self) -> None:
+        """Move every saved actor to another node. The others end after their running call."""
+        self.is_draining = True
+        remaining = iter([*self.active.values()])
+
+        async def move() -> None:
+            for each in remaining:
+                version = each.record.version if each.record else 0
+                can_move = self.declared.is_saved and self.eligible(version)
+                if can_move or self.eligible():
+                    await self.hand_over(each, self.place(each.key, version) if can_move else "")
+
+        await asyncio.gather(*(move() for _ in range(min(256, len(self.active)))))
+
+    async def close(self) -> None:
+        """End all activations without a release."""
+        self._is_closed = True
+        if tasks := [each.task for each in self.active.values()]:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+
+    async def _act(self, key: str, request: DirectActor) -> _Answer:
+        activation, holder = self._activation(key), self.peers.node
+        if (redirect := await activation.started()) is not None:
+            return redirect
+        if activation.is_leaving:
+            await asyncio.wait([activation.task])
+            return ActorRedirect()
+        assert activation.record is not None
+        if request.act == "ring":
+            return await activation.ring() or CallOutcome(holder, b"")
+        if request.act == "start":
+            activation.load = max(activation.load, request.load)
+        elif request.act != "move":
+            activation.leave(deletes=request.act == "delete")
+            await asyncio.wait([activation.task])
+            await activation.started()  # raises what has refused the release
+            return CallOutcome("", b"") if activation.is_released or request.act == "stop" else ActorRedirect()
+        elif (holder := self._target(key, request.to, activation.record.version)) != self.peers.node:
+            await self.hand_over(activation, holder, pins=True)
+            if not activation.is_released:
+                return ActorRedirect()
+        else:
+            activation.record.is_pinned = True
+        return CallOutcome(holder, b"")
+
+    def _target(self, key: str, to: str, version: int) -> str:
+        if not to:
+            return self.place(key, version, without=self.peers.node)
+        nodes = [it for it in self.peers.nodes(self.declared).values() if it.score >= 0 and it.version >= version]
+        for each in nodes:
+            if to in (each.node, each.name):
+                return each.node
+        hint = f"the ready nodes with a fitting class are {', '.join(sorted(it.name for it in nodes)) or 'none'}"
+        raise BadRequest(f"actor {self.declared.name}/{key} cannot move to {to!r}", hint=hint)
+
+    # -- for activations
+
+    def _activation(self, key: str) -> Activation:
+        if (found := self.active.get(key)) is None:
+            if self.peers.active() >= self.settings.active_max:
+                message = f"node {self.peers.name} holds actors.active_max={self.settings.active_max} actors"
+                self.note("node_full", f"{self.declared.name}/{key}", message)
+                raise Overloaded(message, hint="add nodes, shorten the class's idle=, or raise the limit")
+            found = self.active[key] = Activation(self, key)
+            self.peers.on_activation()
+        return found
+
+    def forget(self, activation: Activation) -> None:
+        """Remove an activation that has ended."""
+        del self.active[activation.key]
+
+    def note(self, kind: str, actor: str, detail: str) -> None:
+        """Record a refusal for the list of problems."""
+        self.troubles[kind] = actor, detail, self.loop.time()
+
+    async def claim(self, activation: Activation) -> ActorGrant | ActorRedirect:
+        """Become an actor's holder, or learn where to ask instead."""
+        if self._is_closed:
+            return ActorRedirect()
+        own = self.peers.nodes(self.declared).get(self.peers.node)
+        declines = (self.is_draining or own is None or own.score < 0) and bool(self.eligible())
+        if self.declared.is_saved:
+            request = pack(ClaimActor(activation.actor, self.declared.version, declines))
+            granted: ActorGrant | ActorRedirect = _decode_claim(await self._ask_leader(activation.actor, request))
+            return granted
+        probe = ProbeActors(self.declared.name, [activation.key], "" if declines else self.peers.node)
+        others = [node for node in self.peers.nodes(self.declared) if node != self.peers.node]
+        held = await asyncio.gather(*(self.probe(node, probe) for node in others))
+        holder = next((node for node, keys in zip(others, held, strict=True) if keys), activation.rival)
+        return ActorRedirect(holder) if holder or declines else ActorGrant(ActorRecord())
+
+    async def probe(self, node: str, request: ProbeActors) -> list[str]:
+        """Ask a node until it answers, or has lost the class."""
+        while node in self.peers.nodes(self.declared):
+            try:
+                return await self.peers.ask_node(node, request)
+            except Error as error:
+                if not is_lost(error) and not isinstance(error, DeadlineExceeded):
+                    raise
+            await asyncio.sleep(_PAUSE_S_MAX)
+        return []
+
+    def answer_probe(self, request: ProbeActors) -> list[str]:
+        """Return the keys that this node holds. Of two nodes that claim a key at once, the lower id wins."""
+        held = []
+        for key in request.keys:
+            if (found := self.active.get(key)) is None:
+                continue
+            if found.record is None and "" < request.claimant < self.peers.node:
+                found.rival = request.claimant
+            elif found.record is not None or not request.running:
+                held.append(key)
+        return held
+
+    async def commit(self, commit: CommitActor) -> bool:
+        """Store a commit. Returns False if the actor has another holder."""
+        return await self._ask_leader(commit.actor, pack(commit)) == b"\xc3"
+
+    async def _ask_leader(self, actor: str, request: bytes) -> bytes:
+        """Repeat a request until it is decided, because the actor cannot go on without the decision."""
+        while True:
+            try:
+                return await self.peers.ask_leader(actor, request)
+            except Error as error:
+                if not isinstance(error, DeadlineExceeded) and (isinstance(error, Overloaded) or not error.transient):
+                    raise from_actor(error) from None
+                if (found := self.active.get(actor.partition("/")[2])) and not (found.record or found.open_calls):
+                    raise  # no caller waits for the claim
+            await asyncio.sleep(_PAUSE_S_MAX)
+
+    def instance_of(
+        self, key: str
+    ) -> tuple[Callable[[TurnInput], Awaitable[TurnEffects]], Callable[[], Awaitable[None]] | None]:
+        """Return the function that runs an actor's methods, and the function that ends its worker process."""
+        if not self.declared.isolated:
+            return ActorInstance(self.declared, key, self.peers.name, self.peers.injected), None
+        from fdn.workers.pool import WorkerPool
+
+        isolated = ActorInstance(
+            self.declared, key, self.peers.name, {}
+        )  # each call brings the state, so a worker may die
+        pool = WorkerPool(isolated, processes=1, name=f"actor {self.declared.name}")
+        return pool.run, pool.close

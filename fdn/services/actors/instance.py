@@ -1,0 +1,100 @@
+"""One actor's object in memory: runs a method, and returns its effects. It works in a worker process too."""
+
+import contextlib
+import inspect
+import typing
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from fdn.context import Context
+from fdn.errors import ConfigError
+from fdn.services.actors.context import ActorContext, TurnEffects, chain_var
+from fdn.services.actors.declaration import ActorClass
+from fdn.services.actors.messages import pack
+
+__all__ = ("ActorInstance", "TurnInput")
+
+
+class TurnInput(msgspec.Struct):
+    """One call, and the state that it begins with.
+
+    Attributes:
+        state: The last state; empty for a fresh actor.
+        version: The version of the class that wrote `state`.
+        chain: The actor calls that wait for this call, followed by the call itself.
+    """
+
+    method: str
+    arguments: dict[str, bytes]
+    state: bytes
+    version: int
+    now: float
+    chain: tuple[tuple[str, str, int], ...]
+    context: Context
+
+
+class ActorInstance:
+    """Makes the user's object at the first call. A failed call leaves `state` to be read again by the next call."""
+
+    def __init__(self, declared: ActorClass, key: str, node: str, injected: Mapping[type, object]) -> None:
+        self._declared, self._actor = declared, f"{declared.name}/{key}"
+        self._me = ActorContext(declared, key, node)
+        self._injected = {**injected, ActorContext: self._me}
+        self._object: Any = None
+        self._initial = b""  # the encoded state of a fresh actor
+        self._loaded: bytes | None = None  # the stored state that the object's `state` equals
+        self._encoded = b""  # the object's `state` after the last call
+        self._unknown: dict[Any, Any] = {}
+
+    async def __call__(self, turn: TurnInput) -> TurnEffects:
+        """Run one method."""
+        declared, method = self._declared, self._declared.methods[turn.method]
+        arguments, effects = method.decode(turn.arguments), TurnEffects(turn.now)
+        if self._object is None:
+            self._object = self._make()
+        if declared.is_saved and self._loaded != turn.state:
+            self._load(turn.state, turn.version)
+        for name, kind in method.injected.items():
+            arguments[name] = turn.context if kind is Context else self._injected[kind]
+        chain_var.set(turn.chain)
+        self._loaded, self._me._effects, self._me._chain = None, effects, turn.chain
+        try:
+            result = getattr(self._object, turn.method)(**arguments)
+            if inspect.isawaitable(result):
+                result = await result
+        finally:
+            self._me._effects = None
+        effects.result = pack(result, f"the result of {method.target}")
+        if effects.state is not None:
+            self._object = None
+        elif declared.is_saved:
+            encoded = declared.write_state(self._actor, self._object.state, self._unknown, self._encoded)
+            if encoded != self._encoded:
+                effects.state = self._encoded = encoded
+            self._loaded = effects.state or turn.state
+        return effects
+
+    def _make(self) -> Any:
+        declared, kind = self._declared, self._declared.target
+        made: Any = object.__new__(kind)
+        for name, wanted in declared.injected.items():
+            setattr(made, name, self._injected.get(wanted))
+        if declared.is_saved and not hasattr(kind, "state"):
+            with contextlib.suppress(TypeError, ValueError):  # the constructor may assign it
+                made.state = (typing.get_origin(declared.state_type) or declared.state_type)()  # type: ignore[misc]
+        made.__init__(**{name: self._injected[wanted] for name, wanted in declared.constructor.items()})
+        if hasattr(made, "state") != declared.is_saved and not callable(getattr(made, "state", None)):
+            hint = f"write `state: TYPE` in {kind.__name__}, with a default or a type that needs no arguments"
+            what = "no first value" if declared.is_saved else "no annotation, so it would not be saved"
+            raise ConfigError(f"the state of actor {declared.name} has {what}", hint=hint)
+        if declared.is_saved:
+            self._initial = declared.write_state(self._actor, made.state, {}, b"")
+        return made
+
+    def _load(self, stored: bytes, version: int) -> None:
+        declared = self._declared
+        source = (stored, version) if stored else (self._initial, declared.version)
+        self._object.state, self._unknown = declared.read_state(self._actor, *source)
+        self._encoded = declared.write_state(self._actor, self._object.state, self._unknown, stored)

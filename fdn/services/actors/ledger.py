@@ -1,0 +1,262 @@
+"""The actors of one partition, on its leader: who holds each, what it has saved, and when its alarms are due.
+
+    a/ACTOR          the record            r/ACTOR ID      a kept reply
+    s/ACTOR          the state             d/TIME/ACTOR    an alarm is due, or replies expire
+
+ACTOR is `CLASS/KEY`, and U+0001 precedes ID.
+Each decision reads and writes without waiting in between, so the token fences a former holder.
+"""
+
+import asyncio
+import contextvars
+import itertools
+import logging
+import math
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+import msgspec
+
+from fdn.errors import Error
+from fdn.services.actors.messages import (
+    ActorGrant,
+    ActorRecord,
+    ActorRedirect,
+    ClaimActor,
+    CommitActor,
+    InspectActor,
+    KeptReply,
+    LedgerRequest,
+    ScanActors,
+)
+from fdn.services.partitions.tenant import OutboxEntry, Table
+
+__all__ = ("ActorLedger",)
+
+_log = logging.getLogger(__name__)
+_encode = msgspec.msgpack.Encoder().encode
+_decode_request = msgspec.msgpack.Decoder(LedgerRequest).decode
+_decode_record = msgspec.msgpack.Decoder(ActorRecord).decode
+_decode_reply = msgspec.msgpack.Decoder(KeptReply).decode
+_LAST: Final = "\U0010ffff"
+_REPLIES_MAX: Final = 100_000  # above every `actors.replies_max`
+_PAGE: Final = 256  # due rows in one pass of the loop
+_WAKING_MAX: Final = 256
+_RETRY_S: Final = 1.0
+_SLEEP_S_MAX: Final = 60.0  # the wall clock may be set
+_Changes = dict[str, bytes | None]
+
+
+class ActorLedger:
+    """The tenant `actors` of one partition.
+
+    Args:
+        wall: Returns the seconds since 1970.
+        serves: Returns whether a node id offers an actor class.
+        wake: Runs the due alarms of an actor on its holder.
+        check: Raises `Denied` if a node id may not do the act to the subject.
+
+    Attributes:
+        overdue: The reason why the last wake-up of an actor class has failed, and when it first did, by class.
+        failing: The last error of an alarm whose method has raised, by actor.
+    """
+
+    def __init__(
+        self,
+        table: Table,
+        wall: Callable[[], float],
+        serves: Callable[[str, str], bool],
+        wake: Callable[[str], Awaitable[None]],
+        check: Callable[[str, str, str], None] = lambda node, act, subject: None,
+    ) -> None:
+        self._table, self._wall, self._serves, self._wake, self._check = table, wall, serves, wake, check
+        self._loop = asyncio.get_running_loop()
+        self._alive: frozenset[str] = frozenset()
+        self._grants = itertools.count(1)
+        self._waking: dict[str, asyncio.Task[None]] = {}
+        self._cursor = "d/"
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_closed = False
+        self.due_at = math.inf
+        self.overdue: dict[str, tuple[str, float]] = {}
+        self.failing: dict[str, str] = {}
+        self.look_at(0.0)
+
+    def on_members(self, alive: frozenset[str]) -> None:
+        """Take the ids of the living nodes. The next claim frees an actor whose holder is not among them."""
+        self._alive = alive
+
+    def close(self) -> None:
+        """End the timers, because the leadership has ended."""
+        self._is_closed = True
+        for each in (self._timer, *self._waking.values()):
+            if each is not None:
+                each.cancel()
+
+    async def answer(self, sender: str, request: bytes) -> bytes:
+        """Decide a member's request, and answer when a majority has everything that the answer shows."""
+        changes: _Changes = {}
+        outbox: list[OutboxEntry] = []
+        answer: Any
+        match asked := _decode_request(request):
+            case CommitActor():
+                answer = self._commit(sender, asked, changes, outbox)
+            case ClaimActor():
+                answer = self._claim(sender, asked, changes)
+            case ScanActors(prefix, limit):
+                self._check(sender, "admin", "actors.ls")
+                rows = self._table.scan(f"a/{prefix}", f"a/{prefix}{_LAST}", limit)
+                answer = {key[2:]: self._shown(_decode_record(value)) for key, value in rows}
+            case InspectActor(actor):
+                self._check(sender, "read", f"fdn.actors/{actor}")
+                record = self._record(actor)
+                answer = record and ActorGrant(self._shown(record), self._table.get(f"s/{actor}") or b"")
+        await self._table.write(changes, outbox)
+        return _encode(answer)
+
+    # -- holding
+
+    def _claim(self, sender: str, claim: ClaimActor, changes: _Changes) -> ActorGrant | ActorRedirect:
+        actor, kind = claim.actor, claim.actor.partition("/")[0]
+        self._check(sender, "serve", kind)
+        record = self._record(actor) or ActorRecord()
+        holder = record.holder
+        if holder != sender and holder in self._alive and self._serves(holder, kind):
+            return ActorRedirect(holder)
+        due_before = _due_rows(actor, record)
+        if claim.declines or claim.version < record.version:
+            if holder == sender:
+                self._hand_to(record, "")
+                self._save(actor, record, due_before, changes)
+            return ActorRedirect(version=record.version)
+        record.is_pinned &= holder == sender
+        self._hand_to(record, sender)
+        self._save(actor, record, due_before, changes)
+        return ActorGrant(record, self._table.get(f"s/{actor}") or b"", self._replies(actor) if record.sweep_at else {})
+
+    def _commit(self, sender: str, commit: CommitActor, changes: _Changes, outbox: list[OutboxEntry]) -> bool:
+        actor, record = commit.actor, self._record(commit.actor)
+        if record is None or (record.holder, record.token) != (sender, commit.token):
+            return False
+        if commit.number <= record.number:
+            return True
+        if self._table.refusal is not None and (commit.outbox or len(commit.state or b"") > record.state_bytes):
+            raise self._table.refusal
+        due_before, record.number = _due_rows(actor, record), commit.number
+        if commit.state is not None:
+            changes[f"s/{actor}"] = commit.state or None
+            record.version, record.state_bytes = commit.version if commit.state else 0, len(commit.state)
+        if commit.alarms is not None:
+            record.alarms = commit.alarms
+            self._note_failures(actor, record)
+        for call_id, reply in commit.replies.items():
+            changes[f"r/{actor}\1{call_id}"] = reply and _encode(reply)
+            if reply and not record.sweep_at:
+                record.sweep_at = reply.expires_at
+        if commit.successor is not None:
+            self._hand_to(record, commit.successor)
+            record.is_pinned = commit.pins
+        outbox += (OutboxEntry(*entry) for entry in commit.outbox)
+        self._save(actor, record, due_before, changes)
+        return True
+
+    def _hand_to(self, record: ActorRecord, node: str) -> None:
+        record.holder, record.token, record.number = node, (self._table.epoch, next(self._grants)), 0
+
+    def _record(self, actor: str) -> ActorRecord | None:
+        row = self._table.get(f"a/{actor}")
+        return None if row is None else _decode_record(row)
+
+    def _shown(self, record: ActorRecord) -> ActorRecord:
+        return record if record.holder in self._alive else msgspec.structs.replace(record, holder="")
+
+    def _replies(self, actor: str) -> dict[str, KeptReply]:
+        start = f"r/{actor}\1"
+        rows = self._table.scan(start, f"r/{actor}\2", _REPLIES_MAX)
+        return {key[len(start) :]: _decode_reply(value) for key, value in rows}
+
+    def _save(self, actor: str, record: ActorRecord, due_before: dict[str, float], changes: _Changes) -> None:
+        due = _due_rows(actor, record)
+        changes[f"a/{actor}"] = _encode(record) if record.holder or record.state_bytes or due else None
+        changes.update(dict.fromkeys(due_before.keys() - due.keys()))
+        for row in due.keys() - due_before.keys():
+            changes[row] = b"1"
+            self.look_at(due[row])
+
+    # -- time
+
+    def look_at(self, at: float) -> None:
+        """Look for due rows at the wall time `at`, unless an earlier look is planned."""
+        if at < self.due_at and not self._is_closed:
+            if self._timer is not None:
+                self._timer.cancel()
+            self.due_at, wait_s = at, min(max(at - self._wall(), 0.001), _SLEEP_S_MAX)
+            self._timer = self._loop.call_later(wait_s, self._look, context=contextvars.Context())
+
+    def idle_s(self) -> float:
+        """Return the seconds until the next due row; 0 while an alarm runs."""
+        return 0.0 if self._waking else max(0.0, self.due_at - self._wall())
+
+    def _look(self) -> None:
+        """Handle one page of due rows. A pass goes through all of them, so a stuck class holds no other class up."""
+        now, self.due_at = self._wall(), math.inf
+        if not (room := min(_PAGE, _WAKING_MAX - len(self._waking))):
+            self.look_at(now + _RETRY_S)
+            return
+        end = f"d/{int(now * 1000) + 1:012x}"
+        rows = self._table.scan(self._cursor, end, room)
+        for row, _ in rows:
+            self._on_due(row.split("/", 2)[2], now)
+        if len(rows) == room:
+            self._cursor = rows[-1][0] + "\1"
+            self.look_at(now)
+            return
+        self._cursor = "d/"
+        self.overdue = {kind: it for kind, it in self.overdue.items() if self._table.scan("d/", end, 1)}
+        if self._table.scan("d/", end, 1):
+            self.look_at(now + _RETRY_S)
+        for row, _ in self._table.scan(end, "d0", 1):
+            self.look_at(int(row.split("/")[1], 16) / 1000)
+
+    def _on_due(self, actor: str, now: float) -> None:
+        if (record := self._record(actor)) is None:
+            return
+        if 0 < record.sweep_at <= now:
+            due_before, replies = _due_rows(actor, record), self._replies(actor)
+            changes: _Changes = {f"r/{actor}\1{key}": None for key, it in replies.items() if it.expires_at <= now}
+            record.sweep_at = max((it.expires_at for it in replies.values() if it.expires_at > now), default=0.0)
+            self._save(actor, record, due_before, changes)
+            self._table.write(changes)
+        if actor not in self._waking and any(alarm.at <= now for alarm in record.alarms.values()):
+            self._waking[actor] = self._loop.create_task(self._ring(actor), name="fdn-actor-alarm")
+
+    async def _ring(self, actor: str) -> None:
+        kind = actor.partition("/")[0]
+        try:
+            await self._wake(actor)
+        except Error as error:
+            self.overdue[kind] = error.message, self.overdue.get(kind, ("", self._wall()))[1]
+            _log.debug("the alarm of actor %s waits: %s", actor, error)
+        else:
+            self.overdue.pop(kind, None)
+        finally:
+            del self._waking[actor]
+        record = self._record(actor)
+        if self._cursor != "d/":
+            self.look_at(self._wall())
+        elif record and record.alarms and kind not in self.overdue:
+            self.look_at(max(min(alarm.at for alarm in record.alarms.values()), self._wall() + 0.01))
+
+    def _note_failures(self, actor: str, record: ActorRecord) -> None:
+        self.failing.pop(actor, None)
+        for name, alarm in record.alarms.items():
+            if alarm.failures and len(self.failing) < _PAGE:
+                self.failing[actor] = f"{name}: {alarm.error}"
+
+
+def _due_rows(actor: str, record: ActorRecord) -> dict[str, float]:
+    """Return the keys of an actor's due rows, each with its time."""
+    times = [record.sweep_at] if record.sweep_at else []
+    if record.alarms:
+        times.append(min(alarm.at for alarm in record.alarms.values()))
+    return {f"d/{math.ceil(at * 1000):012x}/{actor}": at for at in times}

@@ -1,0 +1,369 @@
+"""Actors as a part of a node: serves the node's actor classes, leads their partitions, and answers operators."""
+
+import asyncio
+import contextvars
+import functools
+import heapq
+import math
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Final, cast
+
+import msgspec
+
+from fdn._dataclass import dataclass
+from fdn.context import Context
+from fdn.errors import BadRequest, Denied, Error, NotFound, Unreachable
+from fdn.messages.payloads import decoder_of
+from fdn.parts import PartOf
+from fdn.port import A, Request
+from fdn.problems import Problem
+from fdn.registry.description import Description
+from fdn.runtime.part import Part
+from fdn.runtime.responding import answers
+from fdn.runtime.view import View
+from fdn.services.actors.activation import Activation
+from fdn.services.actors.balancer import ActorBalancer
+from fdn.services.actors.declaration import ActorClass
+from fdn.services.actors.host import ActorHost
+from fdn.services.actors.ledger import ActorLedger
+from fdn.services.actors.messages import (
+    ActorCall,
+    ActorGrant,
+    ActorRecord,
+    ActorRedirect,
+    CallOutcome,
+    InspectActor,
+    ScanActors,
+    pack,
+    valid_key,
+)
+from fdn.services.actors.placement import ActorNode
+from fdn.services.actors.problems import actor_problems
+from fdn.services.actors.requests import (
+    ActorInfo,
+    ActorList,
+    DirectActor,
+    HeldActors,
+    HostSummary,
+    ListActors,
+    MoveActor,
+    ProbeActors,
+    ShowActor,
+    StopActor,
+)
+from fdn.services.actors.settings import ActorSettings
+from fdn.services.partitions.part import PartitionsPart
+from fdn.services.partitions.tenant import PARTITIONS, Table, partition_of
+
+if TYPE_CHECKING:
+    from fdn.kernel import Kernel
+
+__all__ = ("ActorStats", "ActorsPart")
+
+_TENANT: Final = "actors"
+_CAPABILITY: Final = "actor"  # marks a service as an actor class
+_RELEASE_S: Final = 1.0
+_ANSWER: Final = decoder_of(CallOutcome | ActorRedirect)
+
+
+@dataclass(frozen=True, slots=True)
+class ActorStats:
+    """The actors in one node's memory."""
+
+    active: int
+    mailbox: int  # unanswered calls
+    busy: float  # seconds in methods per second
+    moves: int  # actors that rebalancing has given away
+
+
+class ActorsPart(Part):
+    """Loaded by an app with an actor, by the first request, or by a partition that holds actors."""
+
+    def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
+        super().__init__(kernel, declared)
+        self.node, self.name, self.rng, self.injected = (
+            kernel.identity.node,
+            kernel.identity.name,
+            kernel.rng,
+            kernel.injected,
+        )
+        self.hosts: dict[str, ActorHost] = {}
+        self._settings: ActorSettings = kernel.settings.section("actors")
+        self._balancer = ActorBalancer(self.hosts, self._settings, self)
+        self._balancing: asyncio.Task[None] | None = None
+        self._nodes: dict[str, tuple[int, dict[str, ActorNode]]] = {}  # by class, with the registry's revision
+        self._waits: dict[asyncio.Timeout, str] = {}  # for other nodes, by their id
+        self.busy: Mapping[str, float] = self._balancer.busy
+
+    def serve(self, declared: ActorClass) -> dict[str, Any]:
+        """Add an app's actor class. Returns the options of the service through which callers reach it."""
+        host = self.hosts[declared.name] = ActorHost(declared, self._settings, self)
+
+        def entry(method: str) -> Callable[..., Any]:
+            async def run(_: object, call: ActorCall, context: Context) -> Any:
+                answer = await host.call(method, call, context)
+                return answer if call.hop or isinstance(answer, ActorRedirect) else msgspec.Raw(answer.result)
+
+            run.__doc__ = getattr(declared.target, method).__doc__
+            return run
+
+        return {
+            "name": declared.name,
+            "target": type(declared.target.__name__, (), {method: entry(method) for method in declared.methods})(),
+            "version": str(declared.version),
+            "capabilities": (_CAPABILITY,),
+            "concurrency": self._settings.calls_max,
+            "mailbox_max": None,
+            "threads": 0,
+            "description": Description(declared.name, weight=self._settings.weight),
+            "checks": (),
+            "retries": 0,
+        }
+
+    def lead(self, table: Table) -> ActorLedger:
+        """Return the tenant of a partition that this node has begun to lead."""
+
+        def serves(node: str, name: str) -> bool:
+            return any(it.node == node for it in self.kernel.directory.index.instances(name))
+
+        async def wake(actor: str) -> None:
+            name, _, key = actor.partition("/")
+            await self._direct(DirectActor(name, key, "ring"))
+
+        return ActorLedger(table, self.kernel.wall, serves, wake, self._check)
+
+    # -- life cycle
+
+    def on_view(self, view: View) -> None:
+        for wait, node in self._waits.items():
+            if not wait.expired() and (node not in view.members or view.members[node].status != "alive"):
+                wait.reschedule(0)
+
+    def idle_s(self) -> float:
+        return min((ledger.idle_s() for ledger in self._ledgers()), default=math.inf)
+
+    def skip(self, seconds: float) -> None:
+        for ledger in self._ledgers():
+            ledger.look_at(0.0)
+        for each in self._activations():
+            each.used_at -= seconds
+            each.check_idle()
+
+    async def drain(self) -> None:
+        await asyncio.gather(*(host.drain() for host in self.hosts.values()))
+
+    def unfinished(self) -> int:
+        return sum(len(host.active) for host in self.hosts.values() if host.eligible(without=self.node))
+
+    async def leave(self) -> None:
+        if remaining := self._activations():
+            for each in remaining:
+                each.leave()
+            await asyncio.wait([each.task for each in remaining], timeout=_RELEASE_S)
+
+    async def close(self) -> None:
+        await asyncio.gather(*(host.close() for host in self.hosts.values()))
+        if self._balancing is not None:
+            self._balancing.cancel()
+            await asyncio.wait([self._balancing])
+
+    def stats(self) -> ActorStats:
+        summary, mailbox = self._balancer.summary(), sum(each.open_calls for each in self._activations())
+        return ActorStats(summary.active, mailbox, summary.busy, self._balancer.moves)
+
+    def problems(self) -> Iterable[Problem]:
+        return actor_problems(self.name, self.hosts.values(), self._ledgers())
+
+    def _activations(self) -> list[Activation]:
+        return [each for host in self.hosts.values() for each in host.active.values()]
+
+    def _ledgers(self) -> list[ActorLedger]:
+        partitions: PartitionsPart | None = self.kernel.started("partitions")
+        return cast("list[ActorLedger]", [*partitions.led(_TENANT).values()] if partitions else [])
+
+    # -- `ActorPeers`
+
+    def wall(self) -> float:
+        """Return the seconds since 1970."""
+        return self.kernel.wall()
+
+    def active(self) -> int:
+        """Return the number of actors in memory."""
+        return sum(len(host.active) for host in self.hosts.values())
+
+    def on_activation(self) -> None:
+        """Start the balancer, unless it runs."""
+        if self._balancing is None or self._balancing.done():
+            run = self._balancer.run()
+            self._balancing = asyncio.create_task(run, name="fdn-actor-balancer", context=contextvars.Context())
+
+    def nodes(self, declared: ActorClass) -> Mapping[str, ActorNode]:
+        """Return the living nodes that have a class, by id."""
+        index = self.kernel.directory.index
+        revision, nodes = self._nodes.get(declared.name, (-1, {}))
+        if revision != index.revision:
+            members, match, nodes = self.kernel.view().members, declared.match, {}
+            for it in index.instances(declared.name):
+                if _CAPABILITY in it.capabilities and it.beyond is None and it.node in members:
+                    tagged = msgspec.structs.replace(it, labels=members[it.node].tags)
+                    score = 0 if match is None else match.score(tagged) if match.test(tagged) else -1
+                    version = int(it.version) if it.version.isdecimal() else 0
+                    facts = version, it.weight, score if it.ready else -1, it.status != "alive"
+                    nodes[it.node] = ActorNode(it.node, it.node_name, *facts)
+            self._nodes[declared.name] = index.revision, nodes
+        return nodes
+
+    async def ask_leader(self, actor: str, request: bytes) -> bytes:
+        """Ask the leader of an actor's partition."""
+        return await (await self.kernel.load(PartitionsPart)).ask(partition_of(actor), _TENANT, request)
+
+    async def forward(self, node: str, target: str, call: ActorCall) -> CallOutcome | ActorRedirect:
+        """Call a node within the deadline of the running call."""
+        send = functools.partial(self.kernel.caller.call, f"{target}@{node}", call, 86_400.0, _ANSWER, None)
+        return cast("CallOutcome | ActorRedirect", await self._while_alive(node, send))
+
+    async def ask_node(self, node: str, request: Request[A]) -> A:
+        """Send a request to a member."""
+        kernel, payload = self.kernel, request.to_payload()
+        timeout_s = self._timeout_s(request)
+        send = functools.partial(kernel.control.requests.request, node, request.NAME, payload, timeout_s)
+        return request.read_answer(await self._while_alive(node, lambda: kernel.host.run(send())))
+
+    async def _while_alive(self, node: str, send: Callable[[], Any]) -> Any:
+        """Wait for a node's answer, until the node becomes suspect."""
+        wait = asyncio.timeout(None)
+        try:
+            async with wait:
+                self._waits[wait] = node
+                return await send()
+        except TimeoutError:
+            if wait.expired():
+                raise Unreachable(f"node {node} has stopped answering", maybe_carried_out=True) from None
+            raise
+        finally:
+            self._waits.pop(wait, None)
+
+    def _timeout_s(self, request: Request[Any]) -> float:
+        rings = isinstance(request, DirectActor) and request.act == "ring"
+        return self.kernel.settings.calls.timeout_s + rings * self._settings.alarm_timeout_s
+
+    def _check(self, node: str, act: str, subject: str) -> None:
+        if self.kernel.allows is not None and not self.kernel.allows(node, act, subject):
+            raise Denied(f"node {node} may not {act} {subject}", hint="see `fdn keys rules`")
+
+    # -- requests of members
+
+    @answers(DirectActor)
+    async def _direct(self, request: DirectActor) -> CallOutcome | ActorRedirect:
+        if (host := self.hosts.get(request.name)) is not None:
+            return await host.direct(request, self._timeout_s(request))
+        nodes = [it for it in self.kernel.directory.index.instances(request.name) if _CAPABILITY in it.capabilities]
+        nodes = [it for it in nodes if it.node != self.node and it.beyond is None]
+        if request.is_forwarded or not nodes:
+            raise self._unknown(request.name)
+        return await self.ask_node(self.rng.choice([it for it in nodes if it.is_well] or nodes).node, request)
+
+    @answers(ProbeActors)
+    async def _probe(self, request: ProbeActors) -> list[str]:
+        return self.hosts[request.name].answer_probe(request) if request.name in self.hosts else []
+
+    @answers(HeldActors)
+    async def _held(self, request: HeldActors) -> HostSummary:
+        found = (it for it in self._activations() if it.record is not None and it.actor.startswith(request.prefix))
+        first = heapq.nsmallest(request.limit, found, key=lambda it: it.actor)
+        return msgspec.structs.replace(self._balancer.summary(), actors=[*map(self._describe, first)])
+
+    def _describe(self, held: Activation) -> ActorInfo:
+        assert held.record is not None
+        return msgspec.structs.replace(
+            _info(held.actor, held.record),
+            node=self.name,
+            status="running" if held.running else "idle",
+            running=held.running.method if held.running else "",
+            mailbox=held.open_calls,
+            calls=held.calls,
+            load=round(held.load, 6),
+            state_bytes=len(held.state),
+        )
+
+    # -- requests of operators
+
+    @answers(ListActors)
+    async def _list(self, request: ListActors) -> ActorList:
+        if request.prefix and not request.name:
+            raise BadRequest("a prefix of keys needs the name of an actor class", hint="name the class too")
+        prefix, limit = request.name and f"{request.name}/{request.prefix}", request.limit + 1
+        nodes, missing = await self._ask_hosts(HeldActors(prefix, limit), request.node)
+        found: dict[str, ActorInfo] = {}
+        if not request.active and not request.node and (partitions := await self._partitions()):
+            scan = pack(ScanActors(prefix, limit))
+            for page in await asyncio.gather(*(partitions.ask(it, _TENANT, scan) for it in range(PARTITIONS))):
+                records = msgspec.msgpack.decode(page, type=dict[str, ActorRecord])
+                found |= {actor: _info(actor, it) for actor, it in records.items() if it.state_bytes or it.alarms}
+        found |= {f"{it.name}/{it.key}": it for summary in nodes.values() for it in summary.actors}
+        if request.name and not found and request.name not in self._classes():
+            raise self._unknown(request.name)
+        summaries = {name: HostSummary(it.active, it.busy) for name, it in nodes.items()}
+        return ActorList([found[it] for it in sorted(found)[: request.limit]], len(found) >= limit, summaries, missing)
+
+    @answers(ShowActor)
+    async def _show(self, request: ShowActor) -> ActorInfo:
+        actor, stored = f"{request.name}/{valid_key(request.key)}", None
+        if await self._partitions():
+            answer = await self.ask_leader(actor, pack(InspectActor(actor)))
+            stored = msgspec.msgpack.decode(answer, type=ActorGrant | None)
+        nodes, _ = await self._ask_hosts(HeldActors(actor, 1))
+        info = next((it for node in nodes.values() for it in node.actors if it.key == request.key), None)
+        if info is None and stored is not None and (stored.state or stored.record.alarms):
+            info = _info(actor, stored.record)
+        if info is None:
+            if request.name not in self._classes():
+                raise self._unknown(request.name)
+            raise NotFound(
+                f"actor {actor} has no state, and is not in memory", hint=f"see `fdn actor ls {request.name}`"
+            )
+        return msgspec.structs.replace(
+            info, state=msgspec.msgpack.decode(stored.state) if stored and stored.state else None
+        )
+
+    @answers(MoveActor)
+    async def _move(self, request: MoveActor) -> str:
+        await self._show(ShowActor(request.name, request.key))
+        holder = (await self._direct(DirectActor(request.name, request.key, "move", request.to))).holder
+        member = self.kernel.view().members.get(holder)
+        return member.name if member else holder
+
+    @answers(StopActor)
+    async def _stop(self, request: StopActor) -> None:
+        if (await self._show(ShowActor(request.name, request.key))).node or request.delete:
+            await self._direct(DirectActor(request.name, request.key, "delete" if request.delete else "stop"))
+
+    async def _ask_hosts(self, request: HeldActors, only: str = "") -> tuple[dict[str, HostSummary], dict[str, str]]:
+        """Ask the nodes that have an actor class. Returns their answers, and why the others gave none, by name."""
+        if only and (member := self.kernel.view().named(only)) is None:
+            raise NotFound(f"no member is named {only!r}", hint="`fdn members` lists them")
+        every = self.kernel.directory.index.every()
+        nodes = {it.node for it in every if _CAPABILITY in it.capabilities and it.beyond is None}
+        nodes &= {member.node} if only and member else nodes
+        asked = await self.ask_all(request, members=lambda it: it.node in nodes, timeout_s=2.0)
+        summaries = {name: request.read_answer(answer) for name, answer in asked.answers.items()}
+        return summaries, {name: why.reason for name, why in asked.missing.items()}
+
+    async def _partitions(self) -> PartitionsPart | None:
+        partitions = await self.kernel.load(PartitionsPart)
+        return partitions if await partitions.exists() else None
+
+    def _classes(self) -> list[str]:
+        return sorted({it.service for it in self.kernel.directory.index.every() if _CAPABILITY in it.capabilities})
+
+    def _unknown(self, name: str) -> Error:
+        hint = f"the running nodes have {', '.join(self._classes()) or 'no actor class'}"
+        return NotFound(f"no running node has the actor class {name!r}", hint=hint)
+
+
+def _info(actor: str, record: ActorRecord) -> ActorInfo:
+    name, _, key = actor.partition("/")
+    alarms = {alarm: it.at for alarm, it in record.alarms.items()}
+    return ActorInfo(
+        name, key, state_bytes=record.state_bytes, version=record.version, alarms=alarms, pinned=record.is_pinned
+    )

@@ -1,0 +1,85 @@
+"""Where an actor starts, and which actors a busy node gives away. Pure.
+
+Placement is weighted rendezvous hashing (Thaler and Ravishankar, 1998), which skips overloaded nodes.
+"""
+
+import hashlib
+import math
+from collections.abc import Collection, Mapping, MutableMapping
+from typing import Final
+
+from fdn._dataclass import dataclass
+
+__all__ = ("BUSY_MIN", "ActorNode", "home_of", "overloaded", "plan_moves")
+
+BUSY_MIN: Final = 0.05  # seconds in methods per second, below which the number of actors decides
+_SHED_ABOVE: Final = 1.1  # times the mean
+_SKIP_ABOVE: Final = 1.25
+
+
+@dataclass(frozen=True, slots=True)
+class ActorNode:
+    """A living node that has the code of an actor class.
+
+    Attributes:
+        score: The number of the class's wishes that the node fulfils; -1 if the node must get no actor.
+        is_suspect: Whether the node has stopped answering probes.
+    """
+
+    node: str
+    name: str
+    version: int = 1
+    weight: int = 1
+    score: int = 0
+    is_suspect: bool = False
+
+
+def home_of(name: str, nodes: Collection[ActorNode]) -> str:
+    """Return the id of the node that `name` hashes to. A change of one node moves only that node's share."""
+
+    def rank(node: ActorNode) -> float:
+        digest = hashlib.blake2b(f"{name}\0{node.name}".encode(), digest_size=6).digest()
+        return node.weight / -math.log((int.from_bytes(digest) + 1) / (2**48 + 1))
+
+    return max(nodes, key=rank).node
+
+
+def overloaded(nodes: Collection[ActorNode], busy: Mapping[str, float]) -> set[str]:
+    """Return the ids of the nodes whose measured load is far above their share."""
+    known = [it for it in nodes if it.node in busy]
+    mean = sum(busy[it.node] for it in known) / max(1, sum(it.weight for it in known))
+    return {it.node for it in known if busy[it.node] > max(BUSY_MIN, _SKIP_ABOVE * mean * it.weight)}
+
+
+def plan_moves(
+    own: str, nodes: Collection[ActorNode], loads: MutableMapping[str, float], costs: Mapping[str, float], limit: int
+) -> dict[str, str]:
+    """Return a target for each key that the node `own` should give away, and book the moves in `loads`.
+
+    Other nodes plan at the same time, so a target gets only this node's part of the room that it has.
+
+    Args:
+        loads: The load of each node by id.
+        costs: The load of each movable actor by key, in the unit of `loads`.
+        limit: The maximum number of moves.
+    """
+    weights = {it.node: it.weight for it in nodes if it.node in loads}
+    if own not in weights:
+        return {}
+    mean = sum(loads[node] for node in weights) / sum(weights.values())
+    excess = {node: loads[node] - mean * weight for node, weight in weights.items()}
+    if loads[own] <= _SHED_ABOVE * mean * weights[own]:
+        return {}
+    part = excess[own] / sum(each for each in excess.values() if each > 0)
+    room = {node: -each * part for node, each in excess.items() if each < 0}
+    moves: dict[str, str] = {}
+    for key in sorted(costs, key=costs.__getitem__, reverse=True):
+        cost, target = costs[key], max(room, key=room.__getitem__)
+        if len(moves) >= limit or cost <= 0 or loads[own] <= mean * weights[own]:
+            break
+        if cost < 2 * room[target] and (loads[target] + cost) / weights[target] < 0.98 * loads[own] / weights[own]:
+            moves[key] = target
+            room[target] -= cost
+            loads[target] += cost
+            loads[own] -= cost
+    return moves

@@ -1,0 +1,149 @@
+"""The `fdn.actors.*` requests. Calls of actors are ordinary calls, and need the permission `call CLASS.METHOD`."""
+
+from typing import Annotated, Any, Literal
+
+import msgspec
+
+from fdn.parts import ADMIN, Permission
+from fdn.port import Request, request
+from fdn.services.actors.messages import ActorRedirect, CallOutcome
+
+__all__ = (
+    "ActorInfo",
+    "ActorList",
+    "DirectActor",
+    "HeldActors",
+    "HostSummary",
+    "ListActors",
+    "MoveActor",
+    "ProbeActors",
+    "ShowActor",
+    "StopActor",
+)
+
+
+class ActorInfo(msgspec.Struct, frozen=True):
+    """One actor, as `node.actors` and `fdn actor` show it.
+
+    Attributes:
+        name: The name of the actor's class.
+        key: The actor's key.
+        node: The name of the node that has the actor in memory; empty while the actor is put away.
+        status: `running` during a call, `idle` in memory, or `stored`.
+        mailbox: The number of unanswered calls.
+        calls: The number of calls since the actor has started on `node`.
+        load: Seconds in methods per second, smoothed.
+        state_bytes: The size of the saved state.
+        version: The version of the class that wrote the state; 0 without state.
+        alarms: The due time of each alarm by name, in seconds since 1970.
+        pinned: Whether an operator has chosen the node, so that rebalancing leaves the actor there.
+        running: The method that runs now, or empty.
+        state: The saved state as plain values. Only `show` fills it in.
+    """
+
+    name: str
+    key: str
+    node: str = ""
+    status: str = "stored"
+    mailbox: int = 0
+    calls: int = 0
+    load: float = 0.0
+    state_bytes: int = 0
+    version: int = 0
+    alarms: dict[str, float] = {}
+    pinned: bool = False
+    running: str = ""
+    state: Any = None
+
+    _columns = ("name", "key", "node", "status", "mailbox", "state_bytes")
+
+
+class HostSummary(msgspec.Struct, frozen=True):
+    """The actors in one node's memory: their number, their seconds in methods per second, and some of them."""
+
+    active: int
+    busy: float
+    actors: list[ActorInfo] = []
+
+
+class ActorList(msgspec.Struct, frozen=True):
+    """The first actors by name, whether there are more, each node's summary, and the nodes that did not answer."""
+
+    actors: list[ActorInfo]
+    truncated: bool
+    nodes: dict[str, HostSummary]
+    missing: dict[str, str]
+
+
+@request("fdn.actors.ls", ADMIN)
+class ListActors(Request[ActorList]):
+    """Asks for the cluster's actors whose key begins with `prefix`. `node` or `active` omit the stored actors."""
+
+    name: str = ""
+    prefix: str = ""
+    node: str = ""
+    active: bool = False
+    limit: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 100
+
+
+@request("fdn.actors.show", Permission("read", "fdn.actors/{name}/{key}"))
+class ShowActor(Request[ActorInfo]):
+    """Asks for one actor with its state. The request does not start the actor."""
+
+    name: str
+    key: str
+
+
+@request("fdn.actors.move", ADMIN, audited=True)
+class MoveActor(Request[str]):
+    """Moves an actor to the node `to`, or to another node. The answer is the name of the new holder."""
+
+    name: str
+    key: str
+    to: str = ""
+
+
+@request("fdn.actors.stop", ADMIN, audited=True)
+class StopActor(Request[None]):
+    """Puts an actor away. With `delete`, its state and alarms are deleted."""
+
+    name: str
+    key: str
+    delete: bool = False
+
+
+@request("fdn.actors.held", ADMIN)
+class HeldActors(Request[HostSummary]):
+    """Asks one node for its load, and for the first `limit` actors whose `CLASS/KEY` begins with `prefix`."""
+
+    prefix: str = ""
+    limit: int = 0
+
+
+@request("fdn.actors.direct", ADMIN)
+class DirectActor(Request[CallOutcome | ActorRedirect]):
+    """Asks a node with the class's code to act on an actor's holder. With `is_forwarded`, only a holder acts.
+
+    `start` brings the actor into memory with the measured `load`, and `ring` runs its due alarms. The outcome of
+    `move` names the successor.
+    """
+
+    name: str
+    key: str
+    act: Literal["start", "ring", "move", "stop", "delete"]
+    to: str = ""
+    load: float = 0.0
+    is_forwarded: bool = False
+
+
+@request("fdn.actors.probe", ADMIN)
+class ProbeActors(Request[list[str]]):
+    """Asks which of these actors without saved state a node holds.
+
+    `claimant` is the id of a node that starts them. `running` leaves out the actors that the node only claims.
+    """
+
+    name: str
+    keys: list[str]
+    claimant: str = ""
+    running: bool = False
