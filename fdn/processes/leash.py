@@ -23,14 +23,16 @@ _PR_SET_PDEATHSIG: Final = 1  # prctl(2)
 def command(module: str, *arguments: str) -> list[str]:
     """The command line that runs a module on a leash held by this process.
 
-    Start it from the main thread: the kernel goes by the thread that made the process, not by its process.
+    The kernel's signal follows the thread that made the process. A child of another thread than the main one therefore
+    gets the parent 0, and only the pipe holds it.
     """
-    return [sys.executable, "-m", "fdn.processes.leash", str(os.getpid()), module, *arguments]
+    parent = os.getpid() if threading.current_thread() is threading.main_thread() else 0
+    return [sys.executable, "-m", "fdn.processes.leash", str(parent), module, *arguments]
 
 
 def die_with(parent: int) -> None:
     """End this process, by SIGKILL, as soon as `parent` has ended."""
-    if sys.platform == "linux":
+    if sys.platform == "linux" and parent:
         ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
         if os.getppid() != parent:  # it ended before we asked to be told
             _die()

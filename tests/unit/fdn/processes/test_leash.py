@@ -1,3 +1,4 @@
+import concurrent.futures
 import os
 import signal
 import subprocess
@@ -79,3 +80,20 @@ def test_a_parent_that_is_gone_already_is_noticed():
 
 def test_the_command_names_this_process_as_the_parent():
     assert leash.command("fdn.cli", "version")[2:] == ["fdn.processes.leash", str(os.getpid()), "fdn.cli", "version"]
+
+
+def test_a_child_outlives_the_thread_that_started_it(tmp_path):
+    (tmp_path / "echo.py").write_text("import sys\nprint(flush=True)\nprint(open(sys.argv[1]).read(), flush=True)\n")
+    os.mkfifo(tmp_path / "fifo")
+
+    def start():
+        command, pipe = leash.command("echo", "fifo"), subprocess.PIPE
+        child = subprocess.Popen(command, cwd=tmp_path, stdin=pipe, stdout=pipe)
+        child.stdout.readline()
+        return child
+
+    with concurrent.futures.ThreadPoolExecutor(1) as pool:
+        child = pool.submit(start).result()
+    with child:
+        (tmp_path / "fifo").write_text("alive")
+        assert child.stdout.readline() == b"alive\n"
