@@ -12,6 +12,7 @@ from fdn.cli.gathered import clock, echo
 from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import Column, note, printable
 from fdn.services.actors.requests import ListActors, MoveActor, ShowActor, StopActor
+from fdn.services.supervision.commands import tree
 from fdn.units import format_size
 
 __all__ = ("command",)
@@ -37,6 +38,9 @@ _ACTOR: Final = click.argument("actor", nargs=-1, required=True, metavar="CLASS/
 @click.group("actor")
 def command() -> None:
     """List, show, move and stop actors."""
+
+
+command.add_command(tree)
 
 
 @examples("fdn actor ls", "fdn actor ls cart/user- --json", "fdn actor ls --node n2 -o wide")

@@ -1,6 +1,7 @@
 """Supervision trees through the public API, in virtual time."""
 
 import asyncio
+import os
 import uuid
 
 import pytest
@@ -8,6 +9,7 @@ import pytest
 import fdn
 from fdn.settings import ConsensusSettings
 from fdn.testing import Cluster, virtual
+from tests.unit.fdn.services.federation.bridges import World
 
 _CALM = ConsensusSettings(heartbeat_interval_s=0.4, election_timeout_s=0.9)  # fewer messages to simulate
 
@@ -171,6 +173,46 @@ async def test_a_tree_that_cannot_work_is_refused():
             with pytest.raises(error) as raised:
                 await attempt()
             assert words in f"{raised.value} {raised.value.hint}"
+
+
+@virtual
+async def test_another_cluster_spawns_and_steers_only_what_is_exported(monkeypatch):
+    crew = Crew()
+
+    @crew.app.child
+    async def secret():
+        await asyncio.Event().wait()
+
+    async with World(monkeypatch) as world:
+        west = await world.start("west", "w1", crew.app, east={"exports": ["worker"]})
+        east = await world.start("east", "e1", west={"gateways": ["w1"]})
+        await west.spawn(secret, name="private")
+        await asyncio.sleep(3)
+        tree = await east.spawn("worker", cluster="west")
+        await asyncio.sleep(1)
+        assert [each.node for each in await tree.children()] == ["", "w1"]
+        with pytest.raises(fdn.NotFound):
+            await east.spawn("secret", cluster="west")
+        with pytest.raises(fdn.Denied):
+            await east.spawn(fdn.Supervisor("both", crew.worker, secret), cluster="west")
+        with pytest.raises(fdn.Denied):
+            await east.call("west.worker.stop", {"name": "private"})
+        await tree.stop()
+        assert [each.kind for each in await _collect(tree)] == ["stopped"]
+
+
+def test_a_plain_function_gets_a_process_whose_death_is_a_restart():
+    app = fdn.App("crew")
+
+    @app.child
+    def fragile(code: int):
+        os._exit(code)
+
+    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as node:
+        tree = node.spawn(fdn.Supervisor("t", fdn.Child(fragile, 7), restarts_max=1))
+        deaths = [*tree.monitor()]
+    assert [each.kind for each in deaths] == ["raised", "raised", "escalated"]
+    assert deaths[0].reason.startswith("WorkerDied")
 
 
 async def _collect(tree):
