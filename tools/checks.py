@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NoReturn
 
+from tools import foundation_ledger
 from tools.progress import Step
 
 __all__ = ("CHECKS", "become_pytest", "check", "long_tests", "test")
@@ -52,10 +53,12 @@ def check(root: Path, arguments: Sequence[str] = (), meanwhile: Callable[[], Non
                 failed += 1
                 output.seek(0)
                 print(output.read())
+    ledger, missing = foundation_ledger.summary(root)
+    print(f"behaviours of Foundation 1.x: {ledger}")
     if failed:
         print(f"{failed} of {len(CHECKS)} checks failed; what ruff can mend by itself:")
         print("    .venv/bin/ruff check --fix . && .venv/bin/ruff format .")
-    return 1 if failed else 0
+    return 1 if failed or missing else 0
 
 
 def test(root: Path, arguments: Sequence[str], install: Callable[[], None]) -> int:

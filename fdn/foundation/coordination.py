@@ -1,0 +1,124 @@
+"""`Foundation.Coordination.Primitives`, over fdn's consensus. Timeouts are in milliseconds."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from fdn.errors import DeadlineExceeded, Error
+from fdn.foundation.results import OK, Err, Ok, Result
+from fdn.foundation.session import FoundationSession, current, served
+from fdn.foundation.terms import encode
+from fdn.foundation.values import monotonic_timestamp
+
+__all__ = (
+    "acquire_lock",
+    "barrier_sync",
+    "compare_vector_clocks",
+    "consensus",
+    "elect_leader",
+    "get_counter",
+    "increment_counter",
+    "increment_vector_clock",
+    "merge_vector_clocks",
+    "new_vector_clock",
+    "release_lock",
+)
+
+
+def consensus(value: Any, *, timeout: float = 5000) -> tuple[Any, ...]:
+    """Commit a value to the key `foundation/consensus`: `("committed", value, index)`, `aborted` or `timeout`."""
+    try:
+        return "committed", value, current().node.kv.put("foundation/consensus", encode(value), timeout=timeout / 1000)
+    except (Error, TypeError, ValueError) as error:
+        return "timeout" if isinstance(error, DeadlineExceeded) else "aborted", error
+
+
+def elect_leader(*, timeout: float = 3000) -> tuple[Any, ...]:
+    """Return `("leader_elected", node, term)` or `("election_failed", error)`. A leader leads until its shutdown."""
+    ends_at = monotonic_timestamp() + timeout
+    try:
+        session = current()
+        election = session.node.election("foundation/leader", timeout=timeout / 1000)
+        while (leader := election.leader()) is None and monotonic_timestamp() < ends_at:
+            if hold := election.try_acquire():
+                session.state(_holds).add(hold)
+    except Error as error:
+        return "election_failed", error
+    return ("election_failed", "timeout") if leader is None else ("leader_elected", leader.node, leader.token)
+
+
+def acquire_lock(resource: str, *, timeout: float = 5000) -> tuple[str, Any]:
+    """Return `("acquired", reference)`, `("timeout", resource)` or `("error", error)`. A shutdown releases the lock."""
+    try:
+        session = current()
+        hold = session.node.lock(resource).acquire(timeout=timeout / 1000)
+    except Error as error:
+        return ("timeout", resource) if isinstance(error, DeadlineExceeded) else ("error", error)
+    session.state(_holds).add(hold)
+    return "acquired", hold
+
+
+@served()
+def release_lock(reference: Any) -> Result[None]:
+    """Release a lock. `Err("lock_lost")` means that the lock had expired, or was released before."""
+    holds = current().state(_holds)
+    is_held = reference in holds
+    holds.discard(reference)
+    return OK if is_held and reference.release() else Err("lock_lost")
+
+
+@served()
+def barrier_sync(name: str, count: int, timeout: float = 10_000) -> Ok[None] | tuple[str, int]:
+    """Wait until `count` participants have arrived, or return `("timeout", participants that have arrived)`."""
+    barrier = current().node.barrier(name, count)
+    try:
+        barrier.wait(timeout=timeout / 1000)
+    except DeadlineExceeded:
+        line = barrier.look()
+        return "timeout", min(count - 1, 1 + (line.waits if line else 0))
+    return OK
+
+
+@served()
+def increment_counter(name: str, amount: int = 1) -> Result[int]:
+    """Add to a cluster-wide counter, and return its new value."""
+    return Ok(current().node.counter(name).add(amount))
+
+
+@served()
+def get_counter(name: str) -> Result[int]:
+    """Return the value of a cluster-wide counter."""
+    return Ok(current().node.counter(name).get())
+
+
+def new_vector_clock() -> dict[str, int]:
+    """Return an empty vector clock."""
+    return {}
+
+
+def increment_vector_clock(clock: Mapping[str, int], node: str = "") -> dict[str, int]:
+    """Return a copy in which `node`, or this node, has counted one more event."""
+    node = node or current().name
+    return {**clock, node: clock.get(node, 0) + 1}
+
+
+def merge_vector_clocks(left: Mapping[str, int], right: Mapping[str, int]) -> dict[str, int]:
+    """Return the greater count of each node."""
+    return {node: max(left.get(node, 0), right.get(node, 0)) for node in {**left, **right}}
+
+
+def compare_vector_clocks(left: Mapping[str, int], right: Mapping[str, int]) -> str:
+    """Return `before`, `after`, `concurrent` or `equal`."""
+    is_ahead = any(count > right.get(node, 0) for node, count in left.items())
+    is_behind = any(count > left.get(node, 0) for node, count in right.items())
+    return ("concurrent" if is_behind else "after") if is_ahead else "before" if is_behind else "equal"
+
+
+def _holds(session: FoundationSession) -> set[Any]:
+    holds: set[Any] = set()
+
+    def release() -> None:
+        for hold in list(holds):
+            hold.release()
+
+    session.on_end(release)
+    return holds

@@ -1,0 +1,63 @@
+"""The 2.0 names of `Foundation.Intelligence`: work and questions for the services of the cluster."""
+
+import concurrent.futures
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final
+
+from fdn.foundation import config, events, telemetry
+from fdn.foundation.beam import BEAM
+from fdn.foundation.results import Err, Ok, Result, catalogued
+from fdn.foundation.session import current, served
+from fdn.tracing import carry
+
+__all__ = ("coordinate_ai_inference", "coordinate_work", "create_adaptive_infrastructure")
+
+_CALLS_MAX: Final = 32
+
+
+def create_adaptive_infrastructure(*, auto_optimize: bool = False) -> Result[dict[str, Any]]:
+    """Turn on correlation by trace and the monitoring of problems, and return `Config.enable_adaptive_config`."""
+    for enable in (events.enable_intelligent_correlation, telemetry.enable_predictive_monitoring):
+        if isinstance(result := enable(), Err):
+            return result
+    return config.enable_adaptive_config(auto_optimize=auto_optimize)
+
+
+@served()
+def coordinate_work(
+    items: Iterable[Any], worker: str | Callable[[Any], Any], *, strategy: str = "work_stealing"
+) -> Result[list[Any]]:
+    """Return the result of each item, in order. `worker` is a service of the cluster, or a function for this host."""
+    if strategy != "work_stealing":
+        return Err(catalogued("invalid_input", f"strategy={strategy!r}; expected work_stealing"))
+    if not isinstance(worker, str):
+        return Ok(BEAM.Schedulers.balance_work_across_schedulers(items, worker))
+    node = current().node
+    with concurrent.futures.ThreadPoolExecutor(_CALLS_MAX) as threads:
+        return Ok(list(threads.map(carry(lambda item: node.call(worker, item)), items)))
+
+
+def coordinate_ai_inference(
+    models: Sequence[str],
+    request: Any,
+    *,
+    strategy: str = "parallel_consensus",
+    fallback: str = "",
+    timeout: float = 30_000,
+) -> Result[Any]:
+    """Ask the services `models` at once, and return the answer of their majority. Without one, `fallback` answers."""
+    if strategy != "parallel_consensus":
+        return Err(catalogued("invalid_input", f"strategy={strategy!r}; expected parallel_consensus"))
+
+    @served()
+    def ask(model: str) -> Result[Any]:
+        return Ok(current().node.call(model, request, timeout=timeout / 1000))
+
+    with concurrent.futures.ThreadPoolExecutor(_CALLS_MAX) as threads:
+        answers = list(threads.map(carry(ask), models))
+    if agreed := next((answer for answer in answers if answer and 2 * answers.count(answer) > len(models)), None):
+        return agreed
+    if fallback:
+        return ask(fallback)
+    context = {"answers": dict(zip(models, answers, strict=True))}
+    return Err(catalogued("external_service_error", "no answer has a majority of the models", context=context))
