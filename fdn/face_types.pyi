@@ -61,6 +61,9 @@ from fdn.runtime.hand_over import PendingMove, RetireReport
 from fdn.runtime.send_options import Key
 from fdn.runtime.view import Member
 from fdn.services.alerts.api import ProblemReader
+from fdn.services.code.api import CodeIndex
+from fdn.services.code.outline import CodeDefinition
+from fdn.services.code.requests import CodeAnswer, CodeCaller, IndexShare, ModuleVersion, SourceText
 from fdn.services.config.api import _C as _C_
 from fdn.services.config.api import ClusterConfig
 from fdn.services.config.clients import _C
@@ -133,6 +136,9 @@ class NodeOptions(SettingOverrides, total=False):
 
 class NodeHandles:
     @property
+    def code(self) -> CodeIndex:
+        """The code that the cluster's members run. Each method raises `NotFound` for a name that matches nothing."""
+    @property
     def models(self) -> Models:
         """The state of the cluster's models. To use a model, call its name like any service."""
     @property
@@ -190,6 +196,9 @@ class NodeHandles:
         """Finds, counts, cancels and retries the cluster's stored tasks: `node.tasks`."""
 
 class ClientHandles:
+    @property
+    def code(self) -> CodeIndex:
+        """The code that the cluster's members run. Each method raises `NotFound` for a name that matches nothing."""
     def config(self, section: type[_C]) -> ClusterConfig[_C]:
         """Return a section of the live configuration: `client.config(Shop).now.timeout_s`."""
     @property
@@ -306,6 +315,9 @@ class BlockingNodeVerbs:
         headers: Mapping[str, str] | None = ...,
     ) -> None:
         """Send a one-way message to one instance of a service. The default delivery is at most once."""
+    @property
+    def code(self) -> BlockingCodeIndex:
+        """The code that the cluster's members run. Each method raises `NotFound` for a name that matches nothing."""
     def counter(self, name: str) -> BlockingCounter:
         """Return a cluster-wide atomic counter."""
     @property
@@ -533,6 +545,9 @@ class BlockingClientVerbs:
         self, name: str, parties: int, *, party: str = ..., ttl: Duration | None = ..., timeout: Duration | None = ...
     ) -> BlockingBarrier:
         """Return a reusable barrier."""
+    @property
+    def code(self) -> BlockingCodeIndex:
+        """The code that the cluster's members run. Each method raises `NotFound` for a name that matches nothing."""
     def config(self, section: type[_C]) -> BlockingClusterConfig[_C]:
         """Return a section of the live configuration: `client.config(Shop).now.timeout_s`."""
     def counter(self, name: str) -> BlockingCounter:
@@ -706,6 +721,18 @@ class BlockingBarrier:
         """Leave the barrier. Without `error`, wait until all participants have left."""
     def wait(self, *, timeout: Duration | None = ...) -> int:
         """Wait until all participants have arrived, and return the number of the round."""
+
+class BlockingCodeIndex:
+    def running(self, module: str = ..., *, timeout: Duration | None = ...) -> CodeAnswer[ModuleVersion]:
+        """Return which version of a module and its submodules runs where. The default is the whole application."""
+    def find(self, name: str, *, timeout: Duration | None = ...) -> CodeAnswer[CodeDefinition]:
+        """Return the definitions of a Python name, of the end of one, or of a service's method. `*` is a wildcard."""
+    def callers(self, name: str, *, timeout: Duration | None = ...) -> CodeAnswer[CodeCaller]:
+        """Return the callers that were read in the source, and those that were seen in real calls."""
+    def source(self, name: str, *, digest: str = ..., timeout: Duration | None = ...) -> CodeAnswer[SourceText]:
+        """Return the source of a module or definition as the members loaded it. `digest` selects one version."""
+    def index(self, *, timeout: Duration | None = ...) -> CodeAnswer[IndexShare]:
+        """Parse all modules now, and return each member's share. A search otherwise parses what it needs."""
 
 class BlockingCounter:
     def add(self, amount: int = ..., *, timeout: Duration | None = ...) -> int:

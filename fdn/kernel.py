@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from fdn.access import Access
     from fdn.coordination.election import Election
     from fdn.coordination.kv import Kv
+    from fdn.declarations import AppContents
     from fdn.events.queue import Gap
     from fdn.events.subscriptions import Event, Subscription
     from fdn.handlers.draining import DrainReport
@@ -64,6 +65,9 @@ class KernelNode(Protocol):
     def metrics(self) -> "Metrics": ...
     @property
     def kv(self) -> "Kv": ...
+
+    @property
+    def _apps(self) -> "tuple[AppContents, ...]": ...
 
     def election(self, name: str) -> "Election": ...
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 from fdn.app import App
 from fdn.errors import BadRequest, Error
 
-__all__ = ("load_app", "source_folders")
+__all__ = ("load_app", "load_apps", "source_folders")
 
 _log = logging.getLogger(__name__)
 _NAME = "expected MODULE:APP: shop:app is `app = fdn.App()` in shop.py"
@@ -49,6 +49,13 @@ def load_app(name: str) -> App:
         f'"{name}": {module_name} holds {what}',
         hint=f"it has {', '.join(there)}" if there else "it has no fdn.App",
     )
+
+
+def load_apps(module_name: str) -> list[App]:
+    """Return every app that a module holds in a global variable. It raises what `load_app` raises."""
+    here = _look_here()
+    module = _theirs(f"{module_name} cannot be imported", lambda: _imported(module_name, module_name, here))
+    return [*dict.fromkeys(value for value in vars(module).values() if isinstance(value, App))]
 
 
 def source_folders(names: Sequence[str]) -> list[Path]:

@@ -301,6 +301,21 @@ PARTS: Final = [
         requests={"fdn.node.called": ADMIN},
         exports=("fdn.services.dependencies.graph",),
     ),
+    PartOf(
+        "code",
+        "fdn.services.code.part:CodePart",
+        plane="control",
+        settings=("fdn.services.code.settings:CodeSettings",),
+        commands={
+            "code": (
+                "fdn.services.code.commands.code",
+                "Show which code runs where, its callers, and what a new build would break.",
+            )
+        },
+        requests=Requests("fdn.code.", "fdn.services.code.requests"),
+        handle={"code": "fdn.services.code.api:CodeIndex"},
+        exports=("fdn.services.code.requests",),
+    ),
     PartOf("timers", "fdn.services.timers.part:TimersPart", drains_before="calls"),
     PartOf(
         "models",

@@ -90,6 +90,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
     if arguments[:1] == ["tests"]:
         return checks.long_tests(root, arguments[1:])
     from tools import (  # here, because it imports fdn, which is only in .venv
+        code_index,
         consumer_growth,
         cuts,
         durable,
@@ -113,6 +114,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
 
     kinds = {
         "cluster": large_cluster.run,
+        "code": code_index.run,
         "consumers": consumer_growth.run,
         "cuts": cuts.run,
         "founding": founding.run,
@@ -172,7 +174,7 @@ VERBS: Final = {
     ),
     "sim": Verb("a scenario in virtual time with many seeds; a failure comes with its replay; --help", _RUN, sim),
     "soak": Verb(
-        "many real nodes; also cluster, consumers, cuts, founding, half, incidents, mesh, metrics, "
+        "many real nodes; also cluster, code, consumers, cuts, founding, half, incidents, mesh, metrics, "
         "orders, power-cuts, propagation, snapshot, streams, tasks, tests, topologies, "
         "traces, upgrade, witness",
         _RUN,

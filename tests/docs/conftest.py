@@ -45,9 +45,9 @@ class Stage:
         return path
 
     def run(self, command: str) -> str:
-        """What a command prints. It must end with 0."""
+        """What a command prints. It must end with 0, or fail if it ends with `|| true`."""
         done = subprocess.run(
-            self._command(command),
+            self._command(command.removesuffix(" || true")),
             cwd=self.folder,
             env=self._env,
             capture_output=True,
@@ -55,7 +55,8 @@ class Stage:
             timeout=60,
             check=False,
         )
-        assert done.returncode == 0, f"{command}: exit status {done.returncode}\n{done.stdout}\n{done.stderr}"
+        is_expected = bool(done.returncode) == command.endswith(" || true")
+        assert is_expected, f"{command}: exit status {done.returncode}\n{done.stdout}\n{done.stderr}"
         return done.stdout
 
     def popen(self, command: str) -> subprocess.Popen[str]:

@@ -1,31 +1,52 @@
 """Writes the kernel's changes into the journal: members, leaders, topology, keys, services and the node's start."""
 
 import binascii
-import contextlib
 import dataclasses
 import functools
-import sys
+import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Final
+
+import msgspec
 
 from fdn import __version__
 from fdn.registry.index import Change
 from fdn.runtime import facts
 from fdn.runtime.journal import AFTER_CRASH, AFTER_SILENCE, Journal
+from fdn.runtime.loaded_code import LOADED
 from fdn.runtime.view import View
 from fdn.settings import Settings
 
 if TYPE_CHECKING:
     from fdn.declarations import AppContents
 
-__all__ = ("ChangeRecorder",)
+__all__ = ("ChangeRecorder", "CodeDeployment", "own_deployment")
 
 _REQUESTS: Final = {"fdn.topology.set": "topology", "fdn.keys.put": "keys", "fdn.raft.transfer": "leader"}
 _REQUEST_EFFECT_S: Final = 10.0
 _PER_NODE: Final = ("name", "bind", "advertise", "join", "data_dir", "key_file", "audit_file", "http", "dns")
 _GONE: Final = {"dead": "its node is dead", "left": "its node has left"}
-_FILES_MAX: Final = 2000
 _RUNS_MAX: Final = 10_000
+
+
+class CodeDeployment(msgspec.Struct, frozen=True):
+    """The start with which a node began to run its present code. `code` and `replaced` are the journal's checksums."""
+
+    code: str
+    at: float
+    node: str
+    replaced: str = ""
+
+
+def own_deployment(journal: Journal, name: str) -> CodeDeployment | None:
+    """Return the deployment of this node's code. With a stored journal, a mere restart is no deployment."""
+    found = None
+    for entry in journal.recent(["deployment"], 0.0):
+        if entry.subject == name and entry.cause == "process start":
+            code = match[1] if (match := re.search(r", code (\w{8}),", entry.text)) else ""
+            if found is None or found.code != code:
+                found = CodeDeployment(code, entry.at, name, found.code if found else "")
+    return found
 
 
 class ChangeRecorder:
@@ -43,7 +64,7 @@ class ChangeRecorder:
         return {request: functools.partial(self._on_request, kind) for request, kind in _REQUESTS.items()}
 
     def on_joined(self, name: str, settings: Settings, apps: Sequence["AppContents"]) -> None:
-        """Record the node's start, with checksums of its settings and of its handlers' packages."""
+        """Record the node's start, with checksums of its settings and of its application's code."""
         self._has_joined = True
         handlers = [each.target for app in apps for each in app.services]
         handlers += [each.handler for app in apps for each in app.subscriptions]
@@ -51,7 +72,8 @@ class ChangeRecorder:
         modules = {getattr(getattr(each, "func", each), "__module__", None) or "fdn" for each in handlers}
         packages = frozenset(module.partition(".")[0] for module in modules) - {"fdn"}
         shared = [getattr(settings, each.name) for each in dataclasses.fields(settings) if each.name not in _PER_NODE]
-        code = f", code {_code_checksum(packages):08x}" if packages else ""
+        checksum = LOADED.remember(packages)
+        code = f", code {checksum:08x}" if checksum and apps else ""
         text = f"{name} started: fdn {__version__}{code}, settings {binascii.crc32(ascii(shared).encode()):08x}"
         self._journal.write("deployment", name, text, cause="process start", actor=name)
 
@@ -139,14 +161,3 @@ class ChangeRecorder:
 
 def _name(peer: str) -> str:
     return peer.rpartition("-")[0] or peer
-
-
-@functools.lru_cache(16)
-def _code_checksum(packages: frozenset[str]) -> int:
-    checksum = 0
-    for name in sorted(name for name in list(sys.modules) if name.partition(".")[0] in packages)[:_FILES_MAX]:
-        path = str(getattr(sys.modules.get(name), "__file__", ""))
-        if path.endswith(".py"):
-            with contextlib.suppress(OSError), open(path, "rb") as file:
-                checksum = binascii.crc32(file.read(), checksum)
-    return checksum

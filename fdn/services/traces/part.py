@@ -14,7 +14,9 @@ from fdn._dataclass import dataclass
 from fdn.context import new_trace
 from fdn.errors import BadRequest, NotFound, Unreachable
 from fdn.messages.spans import Symptom
+from fdn.registry.system.change_recorder import CodeDeployment, own_deployment
 from fdn.runtime.gathering import ClusterQuery, gather
+from fdn.runtime.loaded_code import LOADED
 from fdn.runtime.part import Part
 from fdn.runtime.responding import answers
 from fdn.services.traces.receivers import possible_receivers
@@ -22,6 +24,7 @@ from fdn.services.traces.requests import GetTrace, ListErrors, ListTraces, ReadS
 from fdn.services.traces.search import RingSearch
 from fdn.services.traces.store import TraceStore, TraceSummary
 from fdn.services.traces.tree import SpanRecord, assemble, flatten
+from fdn.transports.offload import offload
 
 __all__ = ("TraceStats", "TracesPart")
 
@@ -63,6 +66,9 @@ class _GroupRow(msgspec.Struct):
     last_at: float
     trace_id: str
     nodes: list[str]
+    module: str = ""
+    digest: str = ""  # of the module on the node with the last failure
+    deployment: CodeDeployment | None = None  # the earliest among the failing nodes
 
 
 class TracesPart(Part):
@@ -285,6 +291,9 @@ class TracesPart(Part):
     async def _errors(self, query: ListErrors) -> Any:
         if query.local:
             await self._catch_up(query)
+            own = {kind: group for kind, group in self._ring.groups.copy().items() if query.covers(group.target)}
+            versions = await offload(_versions, {group.failure.file for group in own.values()}) if own else {}
+            deployment = own_deployment(self.kernel.journal, self.kernel.identity.name)
             return [
                 _GroupRow(
                     **msgspec.structs.asdict(await self._search.with_code(group.failure)),
@@ -294,9 +303,10 @@ class TracesPart(Part):
                     last_at=self._search.wall(group.last),
                     trace_id=next(reversed(self._store.of_kind(kind)), group.trace_id.hex()),
                     nodes=[self.kernel.identity.name],
+                    **versions.get(group.failure.file, {}),
+                    deployment=deployment,
                 )
-                for kind, group in self._ring.groups.copy().items()
-                if query.covers(group.target)
+                for kind, group in own.items()
             ]
         answers, coverage = await gather(self, query.NAME, query, list[_GroupRow])
         groups: dict[object, _GroupRow] = {}
@@ -308,7 +318,14 @@ class TracesPart(Part):
             if group is not row:
                 group.count += row.count
                 group.first_at, group.nodes = min(group.first_at, row.first_at), sorted({*group.nodes, *row.nodes})
+                known = filter(None, (group.deployment, row.deployment))
+                group.deployment = min(known, key=lambda it: it.at, default=None)
         return {"groups": list(groups.values())[: query.limit], "truncated": len(groups) > query.limit, **coverage}
+
+
+def _versions(files: Iterable[str]) -> dict[str, dict[str, str]]:
+    """Return the name and the digest of the module that was loaded from each file."""
+    return {file: {"module": it.name, "digest": it.digest} for file in files if (it := LOADED.at(file))}
 
 
 def _unanswered(coverage: dict[str, Any]) -> str:

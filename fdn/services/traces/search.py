@@ -11,6 +11,7 @@ import msgspec
 from fdn.context import Scope
 from fdn.log_ring import clipped
 from fdn.messages.spans import RingEntry, SpanFailure, trace_id_of
+from fdn.runtime.loaded_code import LOADED
 from fdn.runtime.redaction import redacted, redacted_source
 from fdn.services.traces.tree import SpanRecord
 from fdn.transports.offload import offload
@@ -77,8 +78,15 @@ class RingSearch:
         """Add the line of source to a failure of this node, and redact credentials."""
         place = failure.file, failure.line
         if failure.file and place not in self._code:
-            self._code[place] = clipped(redacted_source((await offload(linecache.getline, *place)).strip()), 200)
+            self._code[place] = clipped(redacted_source((await offload(_line, *place)).strip()), 200)
         return msgspec.structs.replace(failure, message=redacted(failure.message), code=self._code.get(place, ""))
+
+
+def _line(file: str, number: int) -> str:
+    """Return a line as the process loaded it; the file may have been replaced since."""
+    if (source := LOADED.at(file)) is None:
+        return linecache.getline(file, number)
+    return "".join(source.text.split("\n")[number - 1 : number]) if source.is_exact else ""
 
 
 def _matching(entries: list[RingEntry], wanted: set[_Key]) -> dict[_Key, list[RingEntry]]:

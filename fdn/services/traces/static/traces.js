@@ -12,6 +12,7 @@ const failure = (type, row) => [
   " ",
   row.message,
   row.file && h("p.quiet", ui.code(`${place(row)}  ${row.code}`)),
+  row.deployment?.code && h("p.quiet", `Deployed ${time(row.deployment.at)} as code ${row.deployment.code}`),
 ];
 
 const TRACES = [

@@ -1,0 +1,58 @@
+"""`node.code` and `client.code`: ask which code the cluster runs."""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from fdn.durations import Duration
+from fdn.handle import Handle
+from fdn.port import A, Port
+from fdn.services.code.outline import CodeDefinition
+from fdn.services.code.requests import (
+    CodeAnswer,
+    CodeCaller,
+    CodeQuery,
+    FindCallers,
+    FindDefinitions,
+    GetSource,
+    IndexCode,
+    IndexShare,
+    ListRunning,
+    ModuleVersion,
+    SourceText,
+)
+
+__all__ = ("SEARCH_TIMEOUT_S", "CodeIndex")
+
+SEARCH_TIMEOUT_S: Final = 180.0  # the first search parses source, and may outlast a member that fails meanwhile
+
+
+class CodeIndex(Handle):
+    """The code that the cluster's members run. Each method raises `NotFound` for a name that matches nothing."""
+
+    def __init__(self, port: Port) -> None:
+        self._port = port
+
+    async def running(self, module: str = "", *, timeout: Duration | None = None) -> CodeAnswer[ModuleVersion]:
+        """Return which version of a module and its submodules runs where. The default is the whole application."""
+        return await self._ask(ListRunning(module), timeout)
+
+    async def find(self, name: str, *, timeout: Duration | None = None) -> CodeAnswer[CodeDefinition]:
+        """Return the definitions of a Python name, of the end of one, or of a service's method. `*` is a wildcard."""
+        return await self._ask(FindDefinitions(name), timeout)
+
+    async def callers(self, name: str, *, timeout: Duration | None = None) -> CodeAnswer[CodeCaller]:
+        """Return the callers that were read in the source, and those that were seen in real calls."""
+        return await self._ask(FindCallers(name), timeout)
+
+    async def source(self, name: str, *, digest: str = "", timeout: Duration | None = None) -> CodeAnswer[SourceText]:
+        """Return the source of a module or definition as the members loaded it. `digest` selects one version."""
+        return await self._ask(GetSource(name, digest), timeout)
+
+    async def index(self, *, timeout: Duration | None = None) -> CodeAnswer[IndexShare]:
+        """Parse all modules now, and return each member's share. A search otherwise parses what it needs."""
+        return await self._ask(IndexCode(), timeout)
+
+    async def _ask(self, query: CodeQuery[A], timeout: Duration | None) -> A:
+        patient = replace(query, wait_s=min(self._port.timeout_s, SEARCH_TIMEOUT_S / 4))
+        return await self._port.ask(patient, SEARCH_TIMEOUT_S if timeout is None else timeout)

@@ -1,0 +1,123 @@
+"""Compares the contracts of running handlers with those of a new build, and names the affected callers. Pure."""
+
+from collections.abc import Collection, Iterator, Sequence
+
+from fdn.services.code.breaks.findings import BuildBreak
+from fdn.services.code.contracts import Contract
+from fdn.services.code.lookup import CodeLookup, reaches, seen_callers
+from fdn.services.code.requests import CodeCaller, NodeApps
+from fdn.services.code.shapes import ANY, NONE, WireShape, misfits
+
+__all__ = ("handler_breaks", "payload_misfits")
+
+
+def payload_misfits(payload: WireShape, contract: Contract) -> list[str]:
+    """Return why a payload would not fit a handler: one parameter takes it whole, and several take a map or a list."""
+    if payload.kind == "union":
+        return [reason for each in payload.items for reason in payload_misfits(each, contract)]
+    parameters = contract.parameters
+    if len(parameters) == 1:
+        only = parameters[0]
+        if payload == NONE and not only.is_required:
+            return []
+        reasons = list(misfits(payload, only.shape, only.name))
+        return [f"{only.name} is required, and is not sent"] if reasons and payload == NONE else reasons
+    if not parameters:
+        return [] if payload in (NONE, ANY) else ["a payload is sent, and the handler takes none"]
+    if payload.kind not in ("any", "record", "dict", "tuple", "list"):
+        return [f"the payload is {payload}, and the handler takes a map of {', '.join(it.name for it in parameters)}"]
+    return list(
+        misfits(payload, WireShape("tuple" if payload.kind in ("tuple", "list") else "record", fields=parameters), "")
+    )
+
+
+def handler_breaks(
+    running: Collection[Contract], new: Sequence[Contract], lookup: CodeLookup, members: Collection[NodeApps]
+) -> Iterator[BuildBreak]:
+    """Yield one finding for each running handler whose callers the new build could not serve."""
+    for kind, name in sorted({(it.kind, it.name) for it in running}):
+        versions = [it for it in running if (it.kind, it.name) == (kind, name)]
+        successors = [it for it in new if it.kind == kind and reaches(name, it)]
+        if kind == "subscription":  # handlers of overlapping patterns may expect different events
+            same = [it for it in successors if it.definition in {each.definition for each in versions}]
+            successors = same or [it for it in successors if it.name == name]
+            versions = [it for it in versions if not same or it.definition in {each.definition for each in same}]
+        pairs = [(old, successor) for old in versions for successor in successors]
+        of_request = [reason for pair in pairs for reason in _request_changes(*pair)]
+        of_all = [reason for pair in pairs for reason in _changes_for_all(*pair)]
+        of_all += ["the new build does not have it"] * (not successors and kind != "subscription")
+        read, unaffected = [], []
+        for caller, site in lookup.cluster_calls(versions[0]):
+            spelled = [
+                reason
+                for old, successor in pairs
+                if not payload_misfits(site.payload, old)
+                for reason in payload_misfits(site.payload, successor)
+            ]
+            is_affected = of_all or spelled or (of_request and not _is_literal(site.payload, pairs))
+            (read if is_affected else unaffected).append(caller)
+            of_request += spelled if not of_request else ()
+        if reasons := [*dict.fromkeys(of_all + of_request)]:
+            seen = [it for it in seen_callers(members, versions[0]) if not _is_cleared(it, read, unaffected, members)]
+            yield BuildBreak(kind, name, reasons, read + seen)
+
+
+def _request_changes(old: Contract, new: Contract) -> Iterator[str]:
+    """Yield why a request that the old handler accepts could fail with the new one, or change its meaning."""
+    before, after = ([it.name for it in each.parameters] for each in (old, new))
+    if before == after and old.parameters == new.parameters:
+        return
+    if old.kind in ("task", "actor") or (len(before) > 1 and len(after) > 1):
+        yield from misfits(WireShape("record", fields=old.parameters), WireShape("record", fields=new.parameters), "")
+        yield from (f"the parameter {it} is gone" for it in before if it not in after)
+        if moved := [it for it in before if it in after and before.index(it) != after.index(it)]:
+            yield f"the position of {', '.join(moved)} has changed"
+    elif len(before) > 1:
+        reasons = payload_misfits(WireShape("record", f"a map of {', '.join(before)}", fields=old.parameters), new)
+        yield from reasons or [f"{after[0]} would get the whole payload"] * (new.parameters[0].shape == ANY)
+    elif before and old.parameters[0].shape == ANY and len(after) != 1:
+        yield f"the payload was {before[0]}, and the handler takes " + (
+            f"a map of {', '.join(after)}" if after else "none"
+        )
+    else:
+        yield from (reason for it in old.parameters for reason in payload_misfits(it.shape, new))
+        if not any(it.is_required for it in old.parameters):
+            yield from payload_misfits(NONE, new) or ["a payload is required"] * any(
+                it.is_required for it in new.parameters
+            )
+
+
+def _changes_for_all(old: Contract, new: Contract) -> Iterator[str]:
+    if old.kind == "subscription":
+        return
+    for side in sorted({*old.streams} ^ {*new.streams}):
+        yield f"the {side} is {'a stream' if side in new.streams else 'a single value instead of a stream'}"
+    if old.reply != NONE and old.reply != new.reply:
+        yield from misfits(new.reply, old.reply, "the reply")
+
+
+def _is_literal(payload: WireShape, pairs: Sequence[tuple[Contract, Contract]]) -> bool:
+    """Return whether the source spells out enough of a payload to show that the changes do not affect it."""
+    for old, new in pairs:
+        if len(old.parameters) < 2 or len(new.parameters) < 2 or payload.kind not in ("record", "tuple"):
+            if payload.kind not in ("choice", "None"):
+                return False
+            continue
+        for field in payload.fields:
+            before, after = (
+                next((it for place, it in enumerate(each.parameters) if field.name in (it.name, str(place))), None)
+                for each in (old, new)
+            )
+            if before is not None and (after is None or before.name != after.name):
+                return False
+            if before and after and field.shape.kind != "choice" and any(misfits(before.shape, after.shape, "")):
+                return False
+    return True
+
+
+def _is_cleared(
+    seen: CodeCaller, affected: list[CodeCaller], unaffected: list[CodeCaller], members: Collection[NodeApps]
+) -> bool:
+    """Return whether the source shows the calls of a calling service's handlers, and no call is affected."""
+    handlers = {it.definition for member in members for it in member.contracts if it.owner == seen.caller}
+    return not affected and any(it.caller in handlers for it in unaffected)

@@ -1,0 +1,3 @@
+"""The command `fdn code`."""
+
+__all__ = ()

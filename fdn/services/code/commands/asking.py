@@ -1,0 +1,42 @@
+"""What the `fdn code` commands share: sending a question, and printing what its answer lacks."""
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from msgspec.structs import replace
+
+from fdn.cli.connection import ask
+from fdn.cli.output import note, printable
+from fdn.services.code.api import SEARCH_TIMEOUT_S
+from fdn.services.code.requests import CodeAnswer, CodeQuery
+
+if TYPE_CHECKING:
+    from fdn.sync import Client
+
+__all__ = ("ask_code", "lacks_of", "note_lacks", "some_names")
+
+_Row = TypeVar("_Row")
+_NAMES_SHOWN: Final = 6
+
+
+def ask_code(client: "Client", query: CodeQuery[CodeAnswer[_Row]]) -> CodeAnswer[_Row]:
+    """Send a question. `--timeout` is the patience with a silent member; parsing may take longer."""
+    wait_s = min(float(client.timeout), 600.0)
+    return ask(client, replace(query, wait_s=wait_s), timeout=max(SEARCH_TIMEOUT_S, 4 * wait_s))
+
+
+def lacks_of(answer: CodeAnswer[_Row]) -> list[str]:
+    """Return a sentence for each reason why an answer may be incomplete."""
+    return [*(f"no answer from {name} ({why})" for name, why in answer.missing.items()), *answer.warnings]
+
+
+def note_lacks(answer: CodeAnswer[_Row]) -> None:
+    """Print why an answer may be incomplete."""
+    for line in lacks_of(answer):
+        note(printable(f"note: {line}"))
+
+
+def some_names(names: Sequence[str]) -> str:
+    """Join the first names, and count the others."""
+    more = len(names) - _NAMES_SHOWN
+    return ", ".join(names[:_NAMES_SHOWN]) + (f" and {more} more" if more > 0 else "") or "-"

@@ -1,0 +1,136 @@
+"""Collects the running code and the new build for `fdn code breaks`, and runs each comparison."""
+
+import fnmatch
+from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from fdn.app import App
+from fdn.errors import BadRequest, NotFound
+from fdn.loading import load_app, load_apps
+from fdn.node import Node
+from fdn.services.code.breaks.build import NewBuild
+from fdn.services.code.breaks.findings import BuildReport
+from fdn.services.code.breaks.functions import InterfaceChange, function_breaks, interface_changes
+from fdn.services.code.breaks.handlers import handler_breaks
+from fdn.services.code.commands.asking import ask_code, lacks_of, some_names
+from fdn.services.code.commands.stored import StoredCheck
+from fdn.services.code.contracts import Contract, contracts_of
+from fdn.services.code.lookup import CodeLookup
+from fdn.services.code.outline import ModuleOutline, outline_of, stub_of
+from fdn.services.code.requests import DescribeApps, GetSource, ListRunning, NodeApps, SearchCode
+
+if TYPE_CHECKING:
+    from fdn.sync import Client
+
+__all__ = ("compare", "judged")
+
+_NAME_THE_APP: Final = "name the build's app with --app MODULE:APP"
+
+
+def compare(client: "Client", build: NewBuild, stored_max: int) -> BuildReport:
+    """Return every finding under `breaks`."""
+    described = ask_code(client, DescribeApps())
+    members, report = described.rows, BuildReport(incomplete=lacks_of(described))
+    with build.importing():
+        apps = _new_apps(build, members)
+        new = [each for app in apps for each in contracts_of(app, {Node: None})]
+        running = _replaced(build, members, {app.name for app in apps})
+        report.checked["handlers"] = len({(it.kind, it.name) for it in running})
+        changes, packages = _changed_modules(client, build, report)
+        if not apps and not packages:
+            raise NotFound(
+                f"no node runs a module of this build, which has {some_names(sorted(build.packages))}",
+                hint=_NAME_THE_APP,
+            )
+        words = sorted({word for change in changes for word in change.obj.path.split(".")[-2:]})
+        found = ask_code(client, SearchCode(words, verbs=True))
+        report.incomplete += lacks_of(msgspec.structs.replace(found, warnings=[]))
+        report.notes += found.warnings
+        report.breaks += handler_breaks(running, [it for it, _ in new], CodeLookup(found.rows), members)
+        if changes:
+            staying = [row for row in found.rows if _package(row[0].name) not in packages]
+            report.breaks += function_breaks(changes, CodeLookup([*staying, *_outlines(build, packages)]))
+        if stored_max:
+            StoredCheck(client, running, new, report, stored_max).run()
+    served = {
+        it.owner for each in members for it in each.contracts if not it.app and _package(it.definition) in packages
+    }
+    if served:
+        report.notes.append(f"services of node.serve are not compared: {some_names(sorted(served))}")
+    return report
+
+
+def judged(report: BuildReport, allow: Sequence[str], *, strict: bool) -> BuildReport:
+    """Move the findings that do not stop a rollout out of `breaks`."""
+    findings, report.breaks = report.breaks, []
+    unmatched = dict.fromkeys(name.strip() for given in allow for name in given.split(",") if name.strip())
+    patterns = [*unmatched]
+    for finding in findings:
+        if matched := [it for it in patterns if fnmatch.fnmatchcase(finding.name, it)]:
+            unmatched = {it: None for it in unmatched if it not in matched}
+            report.allowed.append(finding)
+        else:
+            (report.breaks if strict or finding.callers or finding.count else report.unused).append(finding)
+    report.notes += [f"--allow {name} matches no finding" for name in unmatched]
+    report.incomplete = [*dict.fromkeys(report.incomplete)]
+    return report
+
+
+def _package(name: str) -> str:
+    return name.partition(":")[0].partition(".")[0]
+
+
+def _new_apps(build: NewBuild, members: Collection[NodeApps]) -> list[App]:
+    """Load the apps that the command names, or else the build's versions of the running apps."""
+    if build.apps:
+        return [*dict.fromkeys(map(load_app, build.apps))]
+    if build.only_module and (apps := load_apps(build.only_module)):
+        return apps
+    places = set()
+    for member in members:
+        for app in {it.app for it in member.contracts if it.app and _package(it.definition) in build.packages}:
+            place = member.apps.get(app, "")
+            if place.partition(":")[0] not in build.paths:
+                where = f"has no {place}" if place else "holds it in no global variable"
+                raise BadRequest(f"{member.node} runs the app {app!r}, and the build {where}", hint=_NAME_THE_APP)
+            places.add(place)
+    return [*dict.fromkeys(map(load_app, sorted(places)))]
+
+
+def _replaced(build: NewBuild, members: Collection[NodeApps], apps: Collection[str]) -> list[Contract]:
+    """Return the running contracts that the build replaces. Apps of other builds may have the same name."""
+    declared = list({msgspec.msgpack.encode(it): it for each in members for it in each.contracts if it.app}.values())
+    of_packages = [it for it in declared if _package(it.definition) in build.packages]
+    if not build.apps and not build.only_module:
+        return of_packages
+    return [it for it in of_packages if it.app in apps] or [it for it in declared if it.app in apps] or of_packages
+
+
+def _changed_modules(client: "Client", build: NewBuild, report: BuildReport) -> tuple[list[InterfaceChange], set[str]]:
+    """Return the changes of the running modules' interfaces, and the running packages that the build has."""
+    versions = [it for it in ask_code(client, ListRunning()).rows if _package(it.module) in build.packages]
+    report.checked["modules"] = len({it.module for it in versions})
+    changes: list[InterfaceChange] = []
+    for version in versions:
+        source = build.source(version.module)
+        if source is None or source.digest != version.digest:
+            try:
+                new = stub_of(source.text) if source else ""
+            except SyntaxError as error:
+                report.incomplete.append(f"{version.module} of the build cannot be parsed: {error}")
+                continue
+            old = ask_code(client, GetSource(version.module, version.digest, as_stub=True))
+            report.incomplete += lacks_of(msgspec.structs.replace(old, warnings=[]))
+            changes += [change for stub in old.rows for change in interface_changes(version.module, stub.text, new)]
+    return changes, {_package(it.module) for it in versions}
+
+
+def _outlines(build: NewBuild, packages: Collection[str]) -> list[tuple[ModuleOutline, tuple[str, ...]]]:
+    sources = (build.source(name) for name in build.paths if _package(name) in packages)
+    return [
+        (outline_of(it.name, it.digest, it.text, is_package=it.path.endswith("__init__.py")), ("new build",))
+        for it in sources
+        if it is not None
+    ]

@@ -1,0 +1,110 @@
+"""Reads what the cluster has stored, and decodes it as the handlers of a new build would."""
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from fdn.cli.connection import ask
+from fdn.errors import BadRequest, Error
+from fdn.messages.payloads import decode, signature_of
+from fdn.services.code.breaks.findings import BuildBreak, BuildReport
+from fdn.services.code.breaks.handlers import payload_misfits
+from fdn.services.code.contracts import Contract
+from fdn.services.code.lookup import reaches
+from fdn.services.code.shapes import shape_of_value
+
+if TYPE_CHECKING:
+    from fdn.sync import Client
+
+__all__ = ("StoredCheck",)
+
+_SHOWN_MAX: Final = 5  # examples, and distinct reasons
+_Verdict = tuple[str, str]  # a stored value's label, and why it does not fit; empty if it fits
+
+
+class StoredCheck:
+    """Adds the findings about stored values to a report.
+
+    Args:
+        client: Connected to the cluster.
+        running: The contracts that the build replaces.
+        new: The build's contracts, each with its handler.
+        report: Receives the findings.
+        values_max: The number of values to read for each handler.
+    """
+
+    def __init__(
+        self,
+        client: "Client",
+        running: Sequence[Contract],
+        new: Sequence[tuple[Contract, Callable[..., Any]]],
+        report: BuildReport,
+        values_max: int,
+    ) -> None:
+        self._client, self._running, self._new, self._report, self._max = client, running, new, report, values_max
+
+    def run(self) -> None:
+        """Check each kind of stored value."""
+        self._events()
+
+    def _events(self) -> None:
+        durable = [(it, handler) for it, handler in self._new if it.kind == "subscription" and it.owner]
+        for contract, handler in durable:
+            self._tally("stored events", contract.name, self._decoded_events(contract, handler))
+        kept = {it.owner for it, _ in durable}
+        gone = {it.owner: it.name for it in self._running if it.kind == "subscription" and it.owner}
+        for group in sorted(gone.keys() - kept):
+            with self._noting_failure("stored events", gone[group]):
+                streams = ask(self._client, "fdn.stream.find", {"pattern": gone[group]})
+                rows = [row for it in streams for row in ask(self._client, "fdn.stream.groups", {"stream": it})]
+                if lag := sum(row["lag"] for row in rows if row["group"] == group):
+                    reason = f"the group {group} has unhandled events, and the new build does not consume it"
+                    self._report.breaks.append(BuildBreak("stored events", gone[group], [reason], count=lag))
+
+    def _decoded_events(self, contract: Contract, handler: Callable[..., Any]) -> Iterator[_Verdict]:
+        read = signature_of(contract.name, handler, strict=False).arguments
+        former = [it for it in self._running if it.kind == "subscription" and it.owner == contract.owner]
+        if ask(self._client, "fdn.stream.find", {"pattern": contract.name}):
+            for event in self._client.replay(contract.name, payload=msgspec.Raw):
+                reason = _refusal(functools.partial(read, event.payload))
+                if reason and (olds := [it for it in former if reaches(event.subject, it)]):
+                    shape = shape_of_value(decode(event.payload))
+                    reason *= not all(payload_misfits(shape, it) for it in olds)  # the running build refuses it too
+                yield f"{event.stream} #{event.sequence}", reason
+
+    def _tally(self, kind: str, name: str, verdicts: Iterable[_Verdict]) -> None:
+        reasons, examples, read, count = dict[str, None](), list[str](), 0, 0
+        with self._noting_failure(kind, name):
+            for label, reason in verdicts:
+                if read == self._max:
+                    self._report.incomplete.append(f"{name} has more than {read} {kind}; raise --stored-max")
+                    break
+                read, count = read + 1, count + bool(reason)
+                if reason and len(examples) < _SHOWN_MAX:
+                    examples.append(label)
+                if reason and len(reasons) < _SHOWN_MAX:
+                    reasons[reason] = None
+        self._report.checked[kind] = self._report.checked.get(kind, 0) + read
+        if count:
+            self._report.breaks.append(BuildBreak(kind, name, [*reasons], count=count, examples=examples))
+
+    @contextlib.contextmanager
+    def _noting_failure(self, kind: str, name: str) -> Iterator[None]:
+        try:
+            yield
+        except Error as error:
+            self._report.incomplete.append(f"the {kind} of {name} cannot be read: {error.message}")
+
+
+def _refusal(read: Callable[[], object]) -> str:
+    """Return why a value does not decode. A class's own validation may raise anything."""
+    try:
+        read()
+    except BadRequest as error:
+        return error.message.removeprefix("payload does not fit: ")
+    except Exception as error:
+        return f"{type(error).__name__}: {error}"
+    return ""

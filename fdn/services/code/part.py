@@ -1,0 +1,196 @@
+"""Answers questions about the cluster's code, and searches this node's share of the index."""
+
+import collections
+import difflib
+from collections.abc import Collection, Iterable
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from fdn.errors import BadRequest, NotFound
+from fdn.runtime.part import Part
+from fdn.runtime.responding import answers
+from fdn.services.code import requests as asked
+from fdn.services.code.contracts import Contract
+from fdn.services.code.lookup import CodeLookup, clean_name, reaches, seen_callers
+from fdn.services.code.outline import CodeDefinition, ModuleOutline
+from fdn.services.code.own_apps import OwnApps
+from fdn.services.code.requests import CodeAnswer, CodeCaller, IndexShare, ModuleVersion, NodeApps, SourceText
+from fdn.services.code.shelf import SourceShelf
+from fdn.services.code.survey import ClusterSurvey
+from fdn.transports.offload import offload
+
+__all__ = ("CodePart",)
+
+_EVIDENCE: Final = ("read", "seen", "possible")
+_SOURCES_MAX: Final = 20  # versions and definitions in one answer
+_INCLUDE: Final = "the index holds the modules that the nodes have imported; the setting code.include adds others"
+
+
+class CodePart(Part):
+    """Loaded by the first request. It has no task and stores nothing."""
+
+    async def start(self) -> None:
+        self._settings = self.kernel.settings.section("code")
+        self._shelf = SourceShelf(self._settings, self.kernel.identity.name)
+        self._apps = await offload(OwnApps, self.kernel)
+
+    async def close(self) -> None:
+        if hasattr(self, "_shelf"):
+            self._shelf.is_closed = True
+
+    # -- for this member
+
+    @answers(asked.ReadModules)
+    async def _modules(self, query: asked.ReadModules) -> asked.NodeModules:
+        return await offload(self._shelf.modules, query, self._apps.packages)
+
+    @answers(asked.SearchShare)
+    async def _search_share(self, query: asked.SearchShare) -> tuple[list[ModuleOutline], IndexShare, list[str]]:
+        return await offload(self._shelf.search, query)
+
+    @answers(asked.ReadSource)
+    async def _read_source(self, query: asked.ReadSource) -> SourceText:
+        return await offload(self._shelf.text, query)
+
+    @answers(asked.ReadApps)
+    async def _read_apps(self, query: asked.ReadApps) -> NodeApps:
+        return self._apps.describe()
+
+    # -- for the cluster
+
+    @answers(asked.ListRunning)
+    async def _running(self, query: asked.ListRunning) -> CodeAnswer[ModuleVersion]:
+        survey, name = self._survey(query), clean_name(query.name)
+        await survey.list_modules(name, indexed=False)
+        if name and not survey.holders:
+            await survey.list_modules(indexed=False)
+            raise _not_found(f'no node has imported a module "{name}"', name, (it for it, _ in survey.holders), survey)
+        versions = collections.Counter(module for module, _ in survey.holders)
+        return survey.answer(
+            ModuleVersion(*key, nodes, versions[key[0]] > 1, key not in survey.inexact)
+            for key, nodes in survey.holders.items()
+        )
+
+    @answers(asked.IndexCode)
+    async def _index(self, query: asked.IndexCode) -> CodeAnswer[IndexShare]:
+        survey = self._survey(query)
+        await survey.list_modules()
+        await survey.search(lambda modules: asked.SearchShare(modules, parse_all=True))
+        return survey.answer(sorted(survey.shares, key=lambda share: share.node))
+
+    @answers(asked.SearchCode)
+    async def _search(self, query: asked.SearchCode) -> CodeAnswer[tuple[ModuleOutline, tuple[str, ...]]]:
+        survey = self._survey(query)
+        await survey.list_modules()
+        return survey.answer(await survey.search(lambda modules: asked.SearchShare(modules, query.words, query.verbs)))
+
+    @answers(asked.DescribeApps)
+    async def _describe(self, query: asked.DescribeApps) -> CodeAnswer[NodeApps]:
+        survey = self._survey(query)
+        return survey.answer((await survey.ask(asked.ReadApps())).values())
+
+    @answers(asked.FindDefinitions)
+    async def _find(self, query: asked.FindDefinitions) -> CodeAnswer[CodeDefinition]:
+        survey = self._survey(query)
+        members = (await survey.ask(asked.ReadApps())).values()
+        return survey.answer((await _resolve(survey, query.name, members))[0])
+
+    @answers(asked.FindCallers)
+    async def _callers(self, query: asked.FindCallers) -> CodeAnswer[CodeCaller]:
+        survey, name = self._survey(query), clean_name(query.name)
+        members = (await survey.ask(asked.ReadApps())).values()
+        definitions, lookup = await _resolve(survey, name, members, must_exist=False)
+        names = {it.name for it in definitions}
+        contracts = [it for each in members for it in each.contracts if it.definition in names or _is_named(it, name)]
+        if not definitions:  # a target or subject that no member serves may still have callers
+            contracts += [Contract(kind, name, "") for kind in ("service", "subscription")]
+        words = lookup.words(names)
+        lookup = await _lookup(survey, words, verbs=bool(contracts))
+        if not lookup.words(names) <= words:
+            lookup = await _lookup(survey, lookup.words(names), verbs=bool(contracts))
+        rows = await offload(_callers, lookup, definitions, contracts, members)
+        if not rows and not definitions:
+            raise _unknown(name, members, survey)
+        return survey.answer(rows)
+
+    @answers(asked.GetSource)
+    async def _source(self, query: asked.GetSource) -> CodeAnswer[SourceText]:
+        survey, name = self._survey(query), clean_name(query.name)
+        await survey.list_modules()
+        if not any(module == name for module, _ in survey.holders):
+            await survey.list_modules(name)  # an installed module
+        found = [
+            CodeDefinition(name, "module", 1, 2**31, "", name, digest, nodes)
+            for (module, digest), nodes in survey.holders.items()
+            if module == name
+        ] or (await _resolve(survey, name, (await survey.ask(asked.ReadApps())).values()))[0]
+        chosen = [it for it in found if it.digest.startswith(query.digest.strip().lower())]
+        if not chosen:
+            hint = f"the nodes have {', '.join(sorted({it.digest for it in found}))}"
+            raise NotFound(f"no node has version {query.digest} of {name}", hint=hint)
+        if len(chosen) > _SOURCES_MAX:
+            raise BadRequest(f'"{name}" has {len(chosen)} definitions', hint="name one that `fdn code find` lists")
+        rows = []
+        for each in chosen:
+            request = asked.ReadSource(each.module, each.digest, each.line, each.end_line, query.as_stub)
+            if text := await survey.ask_one_of(each.nodes, request):
+                rows.append(replace(text, name=each.name, nodes=each.nodes))
+        return survey.answer(rows)
+
+    def _survey(self, query: asked.CodeQuery[Any]) -> ClusterSurvey:
+        return ClusterSurvey(self, query.wait_s, self._settings.search_timeout_s)
+
+
+async def _lookup(survey: ClusterSurvey, words: Collection[str], *, verbs: bool = False) -> CodeLookup:
+    return CodeLookup(await survey.search(lambda modules: asked.SearchShare(modules, sorted(words), verbs)))
+
+
+async def _resolve(
+    survey: ClusterSurvey, text: str, members: Collection[NodeApps], *, must_exist: bool = True
+) -> tuple[list[CodeDefinition], CodeLookup]:
+    """Return the definitions of a Python name, and those of the handlers that callers know by this name."""
+    if not (name := clean_name(text)):
+        raise BadRequest("the name is empty", hint="pass a name such as charge or shop.billing.charge")
+    handlers = {it.definition for member in members for it in member.contracts if _is_named(it, name)}
+    words = {*name.split(".")[-1:], *(it.rpartition(".")[2] for it in handlers)}
+    words.update(it for it in name.split(".")[-2:-1] if it.isidentifier())
+    await survey.list_modules()
+    lookup = await _lookup(survey, words)
+    if renamed := {it.rpartition(".")[2] for it in lookup.origins(name)} - words:
+        lookup = await _lookup(survey, words | renamed)
+    if not (found := lookup.definitions(name, handlers)) and must_exist:
+        raise _unknown(name, members, survey)
+    return found, lookup
+
+
+def _is_named(contract: Contract, name: str) -> bool:
+    is_subject = contract.kind == "subscription"
+    return name in (contract.name, contract.owner) or (
+        is_subject and contract.name[0] not in "*>" and reaches(name, contract)
+    )
+
+
+def _callers(
+    lookup: CodeLookup, definitions: list[CodeDefinition], contracts: list[Contract], members: Collection[NodeApps]
+) -> list[CodeCaller]:
+    rows = {caller for caller, _ in lookup.python_calls(definitions)}
+    for contract in {(it.kind, it.name, it.definition): it for it in contracts}.values():
+        rows.update(seen_callers(members, contract), (caller for caller, _ in lookup.cluster_calls(contract)))
+    return sorted(
+        rows, key=lambda it: (_EVIDENCE.index(it.evidence), it.module, it.line, it.caller, it.callee, it.digest)
+    )
+
+
+def _unknown(name: str, members: Iterable[NodeApps], survey: ClusterSurvey) -> NotFound:
+    handlers = [it for member in members for it in member.contracts]
+    known = {each for it in handlers for each in (it.name, it.definition, it.definition.rpartition(".")[2])}
+    return _not_found(f'nothing in the index is named "{name}"', name, known | {it for it, _ in survey.holders}, survey)
+
+
+def _not_found(message: str, name: str, known: Iterable[str], survey: ClusterSurvey) -> NotFound:
+    lacks, near = survey.answer(()), difflib.get_close_matches(name, set(known) - {name}, n=1, cutoff=0.75)
+    silent = f" (no answer from {', '.join(lacks.missing)})" if lacks.missing else ""
+    return NotFound(
+        message + silent, hint=f'did you mean "{near[0]}"?' if near else "; ".join(lacks.warnings[:3]) or _INCLUDE
+    )

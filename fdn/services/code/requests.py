@@ -1,0 +1,235 @@
+"""The `fdn.code.*` requests and their answers. Digests need `admin code.running`; source needs `admin code.source`."""
+
+import functools
+from typing import Annotated, Generic, TypeVar
+
+import msgspec
+
+from fdn.parts import Permission
+from fdn.port import A, Request, request
+from fdn.services.code.contracts import Contract
+from fdn.services.code.outline import CodeDefinition, ModuleOutline
+
+__all__ = (
+    "CodeAnswer",
+    "CodeCaller",
+    "CodeQuery",
+    "DescribeApps",
+    "FindCallers",
+    "FindDefinitions",
+    "GetSource",
+    "IndexCode",
+    "IndexShare",
+    "ListRunning",
+    "ModuleVersion",
+    "NodeApps",
+    "NodeModules",
+    "ReadApps",
+    "ReadModules",
+    "ReadSource",
+    "SearchCode",
+    "SearchShare",
+    "SeenCall",
+    "SourceText",
+)
+
+_Row = TypeVar("_Row")
+_Name = Annotated[str, msgspec.Meta(max_length=1000)]
+_of_digests = functools.partial(request, permission=Permission("admin", "code.running"))
+_of_source = functools.partial(request, permission=Permission("admin", "code.source"))
+
+
+class CodeAnswer(msgspec.Struct, Generic[_Row], frozen=True):
+    """The cluster's answer to a question about code.
+
+    Attributes:
+        rows: The results, sorted.
+        missing: The members that did not answer, each with the reason. Code that only they have is left out.
+        warnings: Other reasons why `rows` may be incomplete, such as a module that cannot be parsed.
+    """
+
+    rows: list[_Row]
+    missing: dict[str, str] = {}
+    warnings: list[str] = []
+
+
+class ModuleVersion(msgspec.Struct, frozen=True):
+    """One version of a module, and the members that run it.
+
+    Attributes:
+        module: The dotted name.
+        digest: The first 12 digits of the file's SHA-256.
+        nodes: The names of the members.
+        is_mixed: Whether another member runs another version.
+        is_exact: False if a member read the file only after it had changed on disk.
+    """
+
+    module: str
+    digest: str
+    nodes: tuple[str, ...]
+    is_mixed: bool = False
+    is_exact: bool = True
+
+    _columns = ("module", "digest", "nodes", "is_mixed")
+
+
+class CodeCaller(msgspec.Struct, frozen=True):
+    """One caller of a function, method, service or subscription.
+
+    Attributes:
+        evidence: `read` in the source, `seen` in real calls, or `possible`: a method of this name is called on an
+            object of unknown class.
+        caller: The calling function. For `seen`: a service, `@NODE` for other code of a node, or `client`.
+        callee: The dotted Python name, the target or the subject.
+        via: The verb, such as `call` or `publish`. Empty for a Python call.
+        module: The module of the call. Empty for `seen`.
+        line: The line of the call. 0 for `seen`.
+        digest: The version of the module.
+        nodes: The members that have this source, or that saw the calls.
+    """
+
+    evidence: str
+    caller: str
+    callee: str
+    via: str = ""
+    module: str = ""
+    line: int = 0
+    digest: str = ""
+    nodes: tuple[str, ...] = ()
+
+    _columns = ("evidence", "caller", "line", "callee", "nodes")
+
+
+class SourceText(msgspec.Struct, frozen=True):
+    """The source of one version of a module or definition, with credentials redacted. `line` numbers its first line."""
+
+    name: str
+    digest: str
+    nodes: tuple[str, ...]
+    line: int
+    text: str
+    is_exact: bool = True
+
+
+class IndexShare(msgspec.Struct, frozen=True):
+    """The part of the index that one member holds."""
+
+    node: str
+    modules: int
+    lines: int
+    definitions: int
+    calls: int
+
+
+class SeenCall(msgspec.Struct, frozen=True, array_like=True):
+    """A caller and its target or subject, as one member has seen them since its start."""
+
+    caller: str
+    target: str
+    verb: str
+
+
+class NodeModules(msgspec.Struct, frozen=True):
+    """The modules of one member: name, digest, and whether the digest is exact. `build` is a digest of this list."""
+
+    build: str
+    modules: list[tuple[str, str, bool]] = []
+    warnings: list[str] = []
+
+
+class NodeApps(msgspec.Struct, frozen=True):
+    """The handlers of one member, and its callers. `apps` maps each app's name to `MODULE:ATTRIBUTE`, if it has one."""
+
+    node: str
+    apps: dict[str, str]
+    contracts: list[Contract]
+    seen: list[SeenCall]
+
+
+class CodeQuery(Request[A], kw_only=True):
+    """A request that one node answers for the cluster. `wait_s` is its patience with a silent member."""
+
+    wait_s: Annotated[float, msgspec.Meta(gt=0, le=3600)] = 4.0
+
+
+@_of_digests("fdn.code.running")
+class ListRunning(CodeQuery[CodeAnswer[ModuleVersion]]):
+    """Asks for the versions of a module and its submodules. An empty name selects the application's modules."""
+
+    name: _Name = ""
+
+
+@_of_source("fdn.code.find")
+class FindDefinitions(CodeQuery[CodeAnswer[CodeDefinition]]):
+    """Asks for the definitions whose dotted name ends with `name`."""
+
+    name: _Name
+
+
+@_of_source("fdn.code.callers")
+class FindCallers(CodeQuery[CodeAnswer[CodeCaller]]):
+    """Asks for the callers of a Python name, a service, a target or a subject."""
+
+    name: _Name
+
+
+@_of_source("fdn.code.source", audited=True)
+class GetSource(CodeQuery[CodeAnswer[SourceText]]):
+    """Asks for each version of a module or definition. `as_stub` asks for a module's interface instead."""
+
+    name: _Name
+    digest: _Name = ""
+    as_stub: bool = False
+
+
+@_of_source("fdn.code.index")
+class IndexCode(CodeQuery[CodeAnswer[IndexShare]]):
+    """Lets every member parse its share of the modules."""
+
+
+@_of_source("fdn.code.search")
+class SearchCode(CodeQuery[CodeAnswer[tuple[ModuleOutline, tuple[str, ...]]]]):
+    """Asks for the entries whose last name matches one of `words`, and with `verbs` for all calls over the cluster."""
+
+    words: list[_Name]
+    verbs: bool = False
+
+
+@_of_source("fdn.code.apps")
+class DescribeApps(CodeQuery[CodeAnswer[NodeApps]]):
+    """Asks for the handlers and the callers of every member."""
+
+
+@_of_digests("fdn.code.member.modules")
+class ReadModules(Request[NodeModules]):
+    """Asks a member for the modules that it runs, or with `indexed` for those that it offers to the index."""
+
+    name: _Name = ""
+    indexed: bool = False
+    build_only: bool = False
+
+
+@_of_source("fdn.code.member.search")
+class SearchShare(Request[tuple[list[ModuleOutline], IndexShare, list[str]]]):
+    """Asks a member to search modules, given by name and digest. `parse_all` also parses those that cannot match."""
+
+    modules: list[tuple[str, str]]
+    words: list[_Name] = []
+    verbs: bool = False
+    parse_all: bool = False
+
+
+@_of_source("fdn.code.member.source")
+class ReadSource(Request[SourceText]):
+    """Asks a member for lines of a module."""
+
+    module: _Name
+    digest: _Name
+    line: int = 1
+    end_line: int = 2**31
+    as_stub: bool = False
+
+
+@_of_source("fdn.code.member.apps")
+class ReadApps(Request[NodeApps]):
+    """Asks a member for its handlers and callers."""

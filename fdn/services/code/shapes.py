@@ -1,0 +1,220 @@
+"""The form that a value has on the wire, and whether every value of one form decodes as another. Pure.
+
+A node describes its handlers' types as shapes, so a pipeline compares them with a new build without the old code.
+"""
+
+import enum
+import types
+import typing
+from collections.abc import Iterator
+from typing import Any, Final
+
+import msgspec
+from msgspec import inspect as kinds
+
+from fdn.messages.models import is_model
+
+__all__ = ("ANY", "NONE", "ShapeField", "WireShape", "misfits", "shape_of_type", "shape_of_value")
+
+_DEPTH_MAX: Final = 8
+_SCALARS: Final = {
+    kinds.NoneType: "None",
+    kinds.BoolType: "bool",
+    kinds.IntType: "int",
+    kinds.FloatType: "float",
+    kinds.StrType: "str",
+    kinds.BytesType: "bytes",
+    kinds.ByteArrayType: "bytes",
+    kinds.MemoryViewType: "bytes",
+    kinds.DateTimeType: "datetime",
+    kinds.DateType: "date",
+    kinds.TimeType: "time",
+    kinds.TimeDeltaType: "timedelta",
+    kinds.UUIDType: "UUID",
+    kinds.DecimalType: "Decimal",
+}
+_AS_TEXT: Final = ("datetime", "date", "time", "timedelta", "UUID", "Decimal")
+_WIDENINGS: Final = {
+    *((kind, "str") for kind in _AS_TEXT if kind != "datetime"),
+    *(("int", "float"), ("int", "Decimal"), ("float", "Decimal")),
+}
+_LOWER: Final = ("gt", "ge", "min_length")
+_UPPER: Final = ("lt", "le", "max_length")
+
+
+class WireShape(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A type as MessagePack carries it.
+
+    Attributes:
+        kind: A scalar such as `int`, or `any`, `choice`, `union`, `list`, `dict`, `record` or `tuple`.
+        name: The name of the class, for messages.
+        items: The alternatives of a union, the item of a list, or the key and the value of a dict.
+        fields: The fields of a record, or the positions of a tuple.
+        values: The values of a choice: an Enum, a Literal, or a constant.
+        limits: The constraints of `msgspec.Meta`.
+        is_closed: Whether a record or tuple refuses further fields.
+    """
+
+    kind: str = "any"
+    name: str = ""
+    items: tuple["WireShape", ...] = ()
+    fields: tuple["ShapeField", ...] = ()
+    values: tuple[Any, ...] = ()
+    limits: dict[str, float] = {}
+    is_closed: bool = False
+
+    def __str__(self) -> str:
+        if self.kind == "union":
+            return " | ".join(map(str, self.items))
+        return self.name or " | ".join(map(repr, self.values)) or self.kind
+
+
+class ShapeField(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A field of a record, or a parameter of a handler."""
+
+    name: str
+    shape: WireShape
+    is_required: bool = True
+
+
+ANY: Final = WireShape()
+NONE: Final = WireShape("None")
+
+
+def shape_of_type(kind: Any, within: tuple[type, ...] = ()) -> WireShape:
+    """Describe an annotation. Whatever has no known form is `ANY`."""
+    if typing.get_origin(kind) in (typing.Union, types.UnionType):
+        return WireShape("union", items=tuple(shape_of_type(each, within) for each in typing.get_args(kind)))
+    try:
+        return _shape(kinds.type_info(kind), within)
+    except (TypeError, NameError):
+        return ANY
+
+
+def _shape(info: Any, within: tuple[type, ...]) -> WireShape:
+    limits = {name: limit for name in _LOWER + _UPPER if (limit := getattr(info, name, None)) is not None}
+    cls: Any = getattr(info, "cls", None)
+    if type(info) in _SCALARS:
+        return WireShape(_SCALARS[type(info)], limits=limits)
+    if cls in within or len(within) > _DEPTH_MAX:
+        return ANY
+    match info:
+        case kinds.Metadata():
+            return _shape(info.type, within)
+        case kinds.EnumType():
+            return WireShape("choice", cls.__name__, values=tuple(each.value for each in cls))
+        case kinds.LiteralType():
+            return WireShape(
+                "choice", values=tuple(it.value if isinstance(it, enum.Enum) else it for it in info.values)
+            )
+        case kinds.UnionType():
+            return WireShape("union", items=tuple(_shape(each, within) for each in info.types))
+        case kinds.CollectionType():
+            return WireShape("list", items=(_shape(info.item_type, within),), limits=limits)
+        case kinds.DictType():
+            return WireShape(
+                "dict", items=(_shape(info.key_type, within), _shape(info.value_type, within)), limits=limits
+            )
+        case kinds.TupleType():
+            places = tuple(ShapeField(str(at), _shape(each, within)) for at, each in enumerate(info.item_types))
+            return WireShape("tuple", fields=places, is_closed=True)
+        case kinds.StructType() | kinds.DataclassType() | kinds.TypedDictType() | kinds.NamedTupleType():
+            fields = [ShapeField(it.encode_name, _shape(it.type, (*within, cls)), it.required) for it in info.fields]
+            if isinstance(info, kinds.StructType) and info.tag is not None:
+                fields.insert(0, ShapeField(str(info.tag_field), shape_of_value(info.tag), info.array_like))
+            is_tuple = isinstance(info, kinds.NamedTupleType)
+            is_closed = getattr(info, "forbid_unknown_fields", is_tuple)
+            kind = "tuple" if getattr(info, "array_like", is_tuple) else "record"
+            return WireShape(kind, cls.__name__, fields=tuple(fields), is_closed=is_closed)
+        case kinds.CustomType() if is_model(cls):
+            return _model_shape(cls, (*within, cls))
+    return ANY
+
+
+def _model_shape(model: Any, within: tuple[type, ...]) -> WireShape:
+    if hasattr(model, "original"):  # stands in for a union of models
+        return shape_of_type(model.original, within)
+    if model.__pydantic_root_model__:
+        return shape_of_type(model.model_fields["root"].annotation, within)
+    fields = (
+        ShapeField(field.alias or name, shape_of_type(field.annotation, within), field.is_required())
+        for name, field in model.model_fields.items()
+    )
+    return WireShape(
+        "record", model.__name__, fields=tuple(fields), is_closed=model.model_config.get("extra") == "forbid"
+    )
+
+
+def shape_of_value(value: Any, depth: int = 0) -> WireShape:
+    """Describe one plain value."""
+    if depth > _DEPTH_MAX:
+        return ANY
+    if value is None:
+        return NONE
+    if type(value) in (bool, int, float, str):
+        return WireShape("choice", values=(value,))
+    if type(value) is list:
+        places = (ShapeField(str(at), shape_of_value(each, depth + 1)) for at, each in enumerate(value))
+        return WireShape("tuple", "list", fields=tuple(places))
+    if type(value) is dict and all(type(key) is str for key in value):
+        fields = (ShapeField(key, shape_of_value(each, depth + 1)) for key, each in value.items())
+        return WireShape("record", "dict", fields=tuple(fields))
+    return WireShape("bytes") if type(value) is bytes else ANY
+
+
+def misfits(sent: WireShape, accepted: WireShape, path: str) -> Iterator[str]:
+    """Yield each reason why a value of the shape `sent` could fail to decode. A sender of unknown shape passes."""
+    if "any" in (sent.kind, accepted.kind):
+        return
+    if sent.kind == "union":
+        for each in sent.items:
+            yield from misfits(each, accepted, path)
+    elif sent.kind == "choice":
+        if refused := [repr(value) for value in sent.values if not _takes(accepted, value)]:
+            yield f"{path} can be {', '.join(refused)}, which {accepted} does not accept"
+    elif accepted.kind == "union":
+        reasons = [(each, list(misfits(sent, each, path))) for each in accepted.items]
+        if all(found for _, found in reasons):
+            alike = [found for each, found in reasons if each.kind == sent.kind]
+            yield from min(alike, key=len, default=[f"{path} is sent as {sent}, and read as {accepted}"])
+    elif sent.kind == accepted.kind:
+        yield from _field_misfits(sent, accepted, path)
+        for one, other in zip(sent.items, accepted.items, strict=True):
+            yield from misfits(one, other, f"{path}[]")
+        for name, limit in accepted.limits.items():
+            known = sent.limits.get(name)
+            if known is None or (known < limit if name in _LOWER else known > limit):
+                yield f"{path} is read with the limit {name}={limit:g}, which its sender does not keep"
+    elif (sent.kind, accepted.kind) in (("record", "dict"), ("tuple", "list")):
+        for field in sent.fields:
+            yield from misfits(field.shape, accepted.items[-1], f"{path}.{field.name}")
+    elif (sent.kind, accepted.kind) in (("dict", "record"), ("list", "tuple")):
+        for field in accepted.fields:
+            yield from misfits(sent.items[-1], field.shape, f"{path}.{field.name}") if field.is_required else ()
+    elif (sent.kind, accepted.kind) not in _WIDENINGS:
+        yield f"{path} is sent as {sent}, and read as {accepted}"
+
+
+def _field_misfits(sent: WireShape, accepted: WireShape, path: str) -> Iterator[str]:
+    given, wanted = (
+        {at if shape.kind == "tuple" else field.name: field for at, field in enumerate(shape.fields)}
+        for shape in (sent, accepted)
+    )
+    for key, field in wanted.items():
+        place = f"{path}.{field.name}".lstrip(".")
+        if field.is_required and not (key in given and given[key].is_required):
+            yield f"{place} is required, and {'may be left out' if key in given else 'is not sent'}"
+        if key in given:
+            yield from misfits(given[key].shape, field.shape, place)
+    for key, field in given.items():
+        if accepted.is_closed and key not in wanted:
+            yield f"{path}.{field.name} is sent, and {accepted} refuses it".lstrip(".")
+
+
+def _takes(shape: WireShape, value: Any) -> bool:
+    if shape.kind == "union":
+        return any(_takes(each, value) for each in shape.items)
+    if shape.kind == "choice":
+        return value in shape.values
+    kind = "None" if value is None else type(value).__name__
+    return shape.kind in ("any", kind) or (kind, shape.kind) in _WIDENINGS or (kind == "str" and shape.kind in _AS_TEXT)

@@ -1,0 +1,109 @@
+"""One question to the cluster's index.
+
+Each version of a module belongs to one of the members that have its source, chosen by rendezvous hashing of its digest.
+The index is therefore a cache: when a member dies, the next member in that order parses the module.
+"""
+
+import asyncio
+import collections
+import hashlib
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Final, TypeVar
+
+from fdn.errors import Error
+from fdn.port import Request
+from fdn.runtime.part import Part
+from fdn.services.code.outline import ModuleOutline
+from fdn.services.code.requests import CodeAnswer, IndexShare, ReadModules, SearchShare
+
+__all__ = ("ClusterSurvey", "ModuleKey")
+
+ModuleKey = tuple[str, str]  # name and digest
+_A = TypeVar("_A")
+_SHARERS_MAX: Final = 16  # members that share the work on one module's build
+
+
+class ClusterSurvey:
+    """Asks the members, goes on without those that fail, and notes what the answer lacks.
+
+    Attributes:
+        holders: The members that have each version of a module, after `list_modules`.
+        inexact: The versions that a member read only after the file had changed.
+        shares: The size of each member's share, after `search`.
+    """
+
+    def __init__(self, part: Part, wait_s: float, search_s: float) -> None:
+        self._part, self._wait_s, self._search_s = part, wait_s, search_s
+        self._missing: dict[str, str] = {}
+        self._warnings: set[str] = set()
+        self.holders: dict[ModuleKey, tuple[str, ...]] = {}
+        self.inexact: set[ModuleKey] = set()
+        self.shares: list[IndexShare] = []
+
+    def answer(self, rows: Iterable[_A]) -> CodeAnswer[_A]:
+        """Return the rows with the account of what they lack."""
+        return CodeAnswer(list(rows), dict(sorted(self._missing.items())), sorted(self._warnings))
+
+    async def ask(self, request: Request[_A], member: str = "", timeout_s: float = 0.0) -> dict[str, _A]:
+        """Ask one member, or all living members that have not failed yet."""
+
+        def is_asked(each: Any) -> bool:
+            return each.status in ("alive", "suspect") and each.name not in self._missing
+
+        members = [member] if member else is_asked
+        result = await self._part.ask_all(request, members=members, timeout_s=timeout_s or self._wait_s)
+        self._missing |= {name: f"{why.reason}: {why.detail}" for name, why in result.missing.items()}
+        answers = {}
+        for name, answer in result.answers.items():
+            try:
+                answers[name] = request.read_answer(answer)
+            except Error as error:
+                self._missing[name] = f"failed: {error.message}"
+        return answers
+
+    async def ask_one_of(self, members: Iterable[str], request: Request[_A]) -> _A | None:
+        """Return the answer of the first member that gives one."""
+        for member in members:
+            if member not in self._missing and (answers := await self.ask(request, member)):
+                return answers[member]
+        return None
+
+    async def list_modules(self, name: str = "", *, indexed: bool = True) -> None:
+        """Learn who has which module. Of the members with equal modules, only one sends the list."""
+        builds: dict[str, list[str]] = collections.defaultdict(list)
+        for member, answer in (await self.ask(ReadModules(name, indexed, build_only=True))).items():
+            builds[answer.build].append(member)
+            self._warnings.update(answer.warnings)
+        lists = await asyncio.gather(*(self.ask_one_of(it, ReadModules(name, indexed)) for it in builds.values()))
+        groups: dict[ModuleKey, tuple[str, ...]] = collections.defaultdict(tuple)
+        for build, found in zip(builds, lists, strict=True):
+            for module, digest, is_exact in found.modules if found else ():
+                groups[module, digest] += (build,)
+                self.inexact.update([] if is_exact else [(module, digest)])
+        members = {group: tuple(sorted(it for build in group for it in builds[build])) for group in {*groups.values()}}
+        self.holders = {key: members[group] for key, group in sorted(groups.items())}
+
+    async def search(
+        self, make: Callable[[list[ModuleKey]], SearchShare]
+    ) -> list[tuple[ModuleOutline, tuple[str, ...]]]:
+        """Send each member the search for its share, and pass the share of a failed member on."""
+        found: list[ModuleOutline] = []
+        waiting = list(self.holders)
+        while shares := _shares({key: self.holders[key] for key in waiting}, self._missing):
+            asked = (self.ask(make(keys), member, self._search_s) for member, keys in shares.items())
+            answers = {member: it for each in await asyncio.gather(*asked) for member, it in each.items()}
+            waiting = [key for member, keys in shares.items() if member not in answers for key in keys]
+            for outlines, share, warnings in answers.values():
+                found += outlines
+                self.shares.append(share)
+                self._warnings.update(warnings)
+        return [(it, self.holders[it.name, it.digest]) for it in found if (it.name, it.digest) in self.holders]
+
+
+def _shares(holders: Mapping[ModuleKey, tuple[str, ...]], failed: Mapping[str, str]) -> dict[str, list[ModuleKey]]:
+    able = {members: [it for it in members if it not in failed][:_SHARERS_MAX] for members in {*holders.values()}}
+    shares: dict[str, list[ModuleKey]] = collections.defaultdict(list)
+    for key, members in holders.items():
+        if ranks := [(hashlib.blake2s(f"{key[1]} {it}".encode()).digest(), it) for it in able[members]]:
+            shares[max(ranks)[1]].append(key)
+    return shares

@@ -1,0 +1,138 @@
+"""Which changes of a handler break its callers."""
+
+import enum
+import uuid
+from collections.abc import AsyncIterator
+from typing import Annotated, Any, Literal
+
+import msgspec
+import pydantic
+import pytest
+
+import fdn
+from fdn.errors import BadRequest
+from fdn.messages.payloads import decode, decoder_of, encode, wire
+from fdn.services.code.breaks.findings import BuildBreak
+from fdn.services.code.breaks.functions import function_breaks, interface_changes
+from fdn.services.code.breaks.handlers import handler_breaks
+from fdn.services.code.contracts import Contract, contracts_of
+from fdn.services.code.lookup import CodeLookup
+from fdn.services.code.outline import outline_of, stub_of
+from fdn.services.code.shapes import misfits, shape_of_type
+
+Item = msgspec.defstruct("Item", [("name", str)])
+Counted = msgspec.defstruct("Counted", [("name", str), ("count", int)])
+Optional = msgspec.defstruct("Optional", [("name", str), ("count", int, 1)])
+Closed = msgspec.defstruct("Closed", [("name", str)], forbid_unknown_fields=True)
+Renamed = msgspec.defstruct("Renamed", [("title", str)], rename={"title": "name"})
+Row = msgspec.defstruct("Row", [("name", str)], array_like=True)
+Model = pydantic.create_model("Model", name=(str, ...), count=(int, ...))
+Color = enum.Enum("Color", {"RED": "red", "BLUE": "blue"})
+
+
+class Tree(msgspec.Struct):
+    below: list["Tree"]
+
+
+@pytest.mark.parametrize(
+    ("sent", "value", "accepted"),
+    [
+        (int, 1, float),
+        (float, 1.5, int),
+        (int, 1, int | None),
+        (int | None, None, int),
+        (bool, True, int),
+        (str, "x", uuid.UUID),
+        (uuid.UUID, uuid.UUID(int=1), str),
+        (str, "x", bytes),
+        (int, 0, Annotated[int, msgspec.Meta(ge=1)]),
+        (Color, Color.BLUE, Literal["red"]),
+        (Color, Color.BLUE, str),
+        (str, "x", Color),
+        (list[int], [1], list[str]),
+        (list[int], [1], set[int]),
+        (tuple[int, int], (1, 2), tuple[int]),
+        (dict[str, int], {"a": 1}, dict[str, str]),
+        *((Item, Item("tea"), each) for each in (Counted, Optional, Renamed, Row, Model, dict[str, str], Item | None)),
+        *((Counted, Counted("tea", 1), each) for each in (Item, Closed, Model, dict[str, str])),
+        (Tree, Tree([Tree([])]), Tree),
+    ],
+)
+def test_the_comparison_of_types_agrees_with_the_decoder(sent: Any, value: Any, accepted: Any):
+    try:
+        decode(wire(encode(value)), decoder_of(accepted))
+        is_refused = False
+    except BadRequest:
+        is_refused = True
+    assert any(misfits(shape_of_type(sent), shape_of_type(accepted), "value")) == is_refused
+
+
+def contract(signature: str) -> Contract:
+    names: dict[str, Any] = {"fdn": fdn, "Item": Item, "Counted": Counted, "AsyncIterator": AsyncIterator}
+    exec(f"async def handler{signature}: {'yield' if 'Iterator' in signature else '...'}", names)  # noqa: S102
+    app = fdn.App()
+    app.service("pay")(names["handler"])
+    return next(contracts_of(app, {fdn.Node: None}))[0]
+
+
+def breaks(old: str, new: str, caller: str = "") -> list[BuildBreak]:
+    lookup = CodeLookup([(outline_of("front", "0", caller, is_package=False), ())])
+    return [*handler_breaks([contract(old)], [contract(new)], lookup, [])]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "reason"),
+    [
+        ("(a: int)", "(b: int, node: fdn.Node, context: fdn.Context)", ""),
+        ("()", "(a: int = 1)", ""),
+        ("(a: int, b: int)", "(a: int, b: int, c: int = 1)", ""),
+        ("(item: Counted)", "(name: str, count: int)", ""),
+        ("(name: str, count: int)", "(item: Counted)", ""),
+        ("() -> None", "() -> int", ""),
+        ("() -> Item", "() -> Counted", ""),
+        ("(a: int)", "(a: int, b: int = 1)", "takes a map of a, b"),
+        ("(a)", "(a, b=1)", "takes a map of a, b"),
+        ("()", "(a: int)", "a is required"),
+        ("()", "(a: int = 1, b: int = 1)", "takes a map"),
+        ("(a: int)", "()", "takes none"),
+        ("(a: int, b: int)", "(a: int)", "read as int"),
+        ("(a: int, b: int = 1)", "(a: int, b: int)", "b is required"),
+        ("(a: int, b: int)", "(b: int, a: int)", "position"),
+        ("(a: int, b: int, c: int = 1)", "(a: int, b: int)", "c is gone"),
+        ("() -> Counted", "() -> Item", "the reply.count"),
+        ("() -> int", "() -> int | None", "sent as None"),
+        ("() -> int", "() -> AsyncIterator[int]", "the reply is a stream"),
+    ],
+)
+def test_a_changed_signature_is_judged_by_its_payload(old: str, new: str, reason: str):
+    found = "; ".join(text for each in breaks(old, new) for text in each.reasons)
+    assert reason in found
+    assert bool(found) == bool(reason)
+
+
+def test_a_caller_that_already_sends_the_parameter_is_not_named():
+    source = "n.call('pay', {'a': x, 'b': 2})\nn.call('pay', {'a': x})\nn.call('pay', payload)"
+    [found] = breaks("(a: int, b: int = 1)", "(a: int, b: int)", source)
+    assert [it.line for it in found.callers] == [2, 3]
+
+
+def test_a_literal_payload_is_compared_with_a_new_annotation():
+    [found] = breaks("(a)", "(a: int)", "n.call('pay', 1)\nn.call('pay', 'one')")
+    assert [it.line for it in found.callers] == [2]
+
+
+@pytest.mark.parametrize(
+    ("new", "lines"),
+    [
+        ("def net(a, b=1, c=2): ...", []),
+        ("def net(a, b): ...", [2]),
+        ("def net(b=1, a=0): ...", [2, 3]),
+        ("def gross(a, b=1): ...", [2, 3, 4]),
+        ("from elsewhere import net", []),
+    ],
+)
+def test_a_changed_function_names_the_calls_that_do_not_fit(new: str, lines: list[int]):
+    changes = interface_changes("shop.prices", stub_of("def net(a, b=1): ..."), stub_of(new))
+    caller = "from shop.prices import net\nnet(1)\nnet(1, 2)\nnet(a=1, b=2)"
+    lookup = CodeLookup([(outline_of("front", "0", caller, is_package=False), ())])
+    assert [it.line for each in function_breaks(changes, lookup) for it in each.callers] == lines
