@@ -14,6 +14,7 @@ from fdn.durations import Duration, to_seconds
 from fdn.errors import ConfigError
 from fdn.events.handlers import OrderedBy
 from fdn.events.subscriptions import policy_of
+from fdn.handlers.pools import handler_pool, mark_service, service_pool
 from fdn.handlers.services import valid_name
 from fdn.messages.rerun_pauses import subscription_retries, valid_retries
 from fdn.messages.subjects import valid_pattern, valid_queue
@@ -80,11 +81,15 @@ class App(AppContents):
         endpoint: str = "",
         checks: Sequence[Looking] = (),
         retries: int = 0,
+        processes: int | str = 0,
+        memory: int | str | None = None,
+        recycle_after: int | None = None,
+        timeout: Duration | None = None,
     ) -> Callable[[T], T]:
         """Declare a service. Callers reach a class's public methods as `name.method`, and a function as `name`.
 
         The return value is the reply. An `async def` runs on worker tasks. A plain `def` runs on the event loop; set
-        `threads` if it blocks.
+        `threads` if it blocks, and `processes` if it computes.
 
         Args:
             name: Dotted name, unique on the node.
@@ -99,6 +104,11 @@ class App(AppContents):
             endpoint: The service's own `host:port`, for consumers outside fdn.
             checks: Health checks, as `fdn.Check` objects, strings or functions.
             retries: How often the handler of a cast runs again after it has raised. Calls use their caller's `retry`.
+            processes: The number of worker processes that run the handlers, or "auto" for one on each core. Each
+                process has its own instance of a class. See docs/how-to/use-all-cores.md.
+            memory: The limit of a worker process's memory, such as "512MiB". A call beyond it raises `WorkerDied`.
+            recycle_after: The number of calls after which a worker process is replaced.
+            timeout: The time limit of a call in a worker process. A call beyond it raises `WorkerTimeout`.
 
         Raises:
             ConfigError: The name is invalid or reserved, or an option is invalid.
@@ -108,12 +118,13 @@ class App(AppContents):
         valid_name(name)
         description = Description(name, labels or {}, weight, endpoint)
         looking = checks_of(name, checks)
+        pool = service_pool(name, processes, threads, timeout, memory, recycle_after)
 
         def declare(target: T) -> T:
             valid_retries(retries, target)
             can = tuple(capabilities)
             service = Declared(
-                name, target, version, can, concurrency, mailbox_max, threads, description, looking, retries
+                name, target, version, can, concurrency, mailbox_max, threads, description, looking, retries, pool
             )
             self._check_unused(f"the service {name!r}", f"serve it with node.serve({name!r}, ...)")
             check_service(service)
@@ -123,6 +134,7 @@ class App(AppContents):
                     f"the app {self.name!r} declares the service {name!r} twice", hint="give each service its own name"
                 )
             self.services[:] = [*kept, service]
+            mark_service(target, name)
             return target
 
         return declare
@@ -140,6 +152,11 @@ class App(AppContents):
         durable: str = "",
         since: "Moment | None" = None,
         backoff: Duration | None = None,
+        processes: int | str = 0,
+        threads: int = 0,
+        memory: int | str | None = None,
+        recycle_after: int | None = None,
+        handler_timeout: Duration | None = None,
     ) -> Callable[[H], H]:
         """Declare a handler for the events of a subject or pattern. `fdn.Node.subscribe` describes the options.
 
@@ -159,8 +176,10 @@ class App(AppContents):
             count = subscription_retries(retries, handler, durable)
             is_durable = durable or since is not None or backoff is not None
             durability = {"durable": durable, "since": since, "backoff": backoff} if is_durable else None
+            pool = handler_pool(pattern, handler, processes, threads, handler_timeout, memory, recycle_after)
+            at_once = pool.size if pool and concurrency == 1 else concurrency
             wish = DeclaredSubscription(
-                pattern, handler, queue, policy, queue_max, concurrency, ordered_by, count, durability
+                pattern, handler, queue, policy, queue_max, at_once, ordered_by, count, durability, pool
             )
             self._check_unused(f"the handler of {pattern}", f"call node.subscribe({pattern!r}, handler)")
             check_subscription(wish)

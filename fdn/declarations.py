@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
     from fdn.services.tasks.definition import TaskDefinition
+    from fdn.workers.limits import PoolLimits
 
 __all__ = ("AppContents", "Declared", "DeclaredSubscription", "DeclaredTimer", "with_streams")
 
@@ -39,6 +40,7 @@ class Declared:
     description: Description
     checks: tuple[Check, ...]
     retries: int = 0
+    pool: "PoolLimits | None" = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +56,7 @@ class DeclaredSubscription:
     ordered_by: OrderedBy | None
     retries: int = 0
     durability: dict[str, Any] | None = None  # the arguments `durable`, `since` and `backoff`
+    pool: "PoolLimits | None" = None
 
 
 @dataclass(frozen=True, slots=True)

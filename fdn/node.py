@@ -27,6 +27,7 @@ from fdn.errors import ConfigError, Error, Overloaded
 from fdn.faces import add_handles
 from fdn.handlers.draining import DrainReport, DrainStage, Stage, drain
 from fdn.handlers.injection import given
+from fdn.handlers.pools import mark_service, service_pool
 from fdn.handlers.services import Service
 from fdn.lifespans import Lifespans
 from fdn.messages.interceptors import Interceptor
@@ -56,6 +57,7 @@ if TYPE_CHECKING:
     from fdn.app import App
     from fdn.coordination.queue_takers import QueueTakers
     from fdn.face_types import NodeHandles, SettingOverrides
+    from fdn.workers.limits import PoolLimits
 else:
     NodeHandles = object
 
@@ -172,7 +174,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         try:
             self._identity = establish(self._name_to_go_by(), self.settings.data_dir)
             await self._assemble(self._identity, self._stop_soon)
-            self._closers.append(self._lifespans.leave)
+            self._closers += [self._close_work, self._lifespans.leave]
             if not self._lifespans:
                 await self._add_declared(classes=not has_sections())
             if self.settings.joins or self._identity.cluster_id:
@@ -327,6 +329,10 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         endpoint: str = "",
         checks: Sequence[Looking] = (),
         retries: int = 0,
+        processes: int | str = 0,
+        memory: int | str | None = None,
+        recycle_after: int | None = None,
+        timeout: Duration | None = None,
     ) -> None:
         """Serve a class, an instance or a function under `name`. `fdn.App.service` describes the options.
 
@@ -337,7 +343,11 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         self._check_running()
         description, looking = Description(name, labels or {}, weight, endpoint), checks_of(name, checks)
         can = tuple(capabilities)
-        self._add_service(name, target, version, can, concurrency, mailbox_max, threads, description, looking, retries)
+        pool = service_pool(name, processes, threads, timeout, memory, recycle_after)
+        self._add_service(
+            name, target, version, can, concurrency, mailbox_max, threads, description, looking, retries, pool
+        )
+        mark_service(target, name)
         try:
             self._announcer.service_changed(name)
         except Overloaded:
@@ -359,6 +369,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         self._own_services.end(name)
         await ending
         self._announcer.service_changed(name)
+        if "_pools" in vars(self):
+            await self._pools.withdraw(name)
 
     # -- the start
 
@@ -409,6 +421,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
                 (await self._parts.load("models")).add(models)
             if consumers := self._parts.get("consumers"):
                 await consumers.check_declared()
+            if "_pools" in vars(self):
+                await self._pools.warm()
             self._closers += [app._in_use(self.name, self._loop) for app in self._apps]
             await self._own_services.start(_SETTLE_S)
             self._announcer.is_offering = True
@@ -442,7 +456,8 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             for child in filter(is_new, app.children):
                 self._add_service(**(await self._parts.load("supervision")).serve(child))
             for wish in filter(is_new, app.subscriptions):
-                wanted = _fields(wish) | {"handler": given(wish.handler, self._injected)}
+                wanted = _fields(wish)
+                wanted["handler"] = given(self._in_pool(wish.pattern, wish.handler, wanted.pop("pool")), self._injected)
                 if durability := wanted.pop("durability"):
                     (await self._parts.load("consumers")).declare(**wanted, **durability)
                 else:
@@ -453,6 +468,7 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
                 (await self._parts.load("timers")).add(**_fields(timer))
             for task in filter(is_new, app.tasks.values()):
                 (await self._parts.load("tasks")).add(task)
+                self._serve_map()
 
     def _add_service(
         self,
@@ -466,8 +482,12 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
         description: Description,
         checks: Sequence[Check],
         retries: int,
+        pool: "PoolLimits | None" = None,
     ) -> None:
         calls = self.settings.calls
+        if pool is not None:
+            pooled = self._pools.pooled(name, target, pool)
+            target, concurrency = pooled.front(), pool.size if concurrency is None else concurrency
         self._dispatcher.add(
             Service(
                 name,
@@ -481,6 +501,9 @@ class Node(RequestVerbs, EventVerbs, ObjectVerbs, ConfigVerbs, AgreementVerbs, M
             )
         )
         self._own_services.begin(description, checks)
+        if pool is not None:
+            self._pools.offer(pooled)
+            self._serve_map()
 
     # -- the end
 

@@ -11,8 +11,8 @@ import logging
 import os
 import threading
 import weakref
-from collections.abc import AsyncIterable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypedDict, TypeVar, Unpack, overload
+from collections.abc import AsyncIterable, Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, TypeVar, Unpack, overload
 
 from fdn import node as async_node
 from fdn.app import App
@@ -34,6 +34,7 @@ from fdn.sync.blocking import Blocking, Run, add_blocking_forms, at_once, blocki
 from fdn.sync.node_streams import NodeStream, NodeSubscription, aside
 from fdn.verbs.config import SectionHandles
 from fdn.verbs.options import T, WhenFull
+from fdn.verbs.work import MapProgress
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -50,6 +51,7 @@ __all__ = ("Node",)
 
 _log = logging.getLogger(__name__)
 _EXIT_S: Final = 2.0  # what the end of a program may wait for a node to say goodbye
+_R = TypeVar("_R")
 _HANDLER_THREADS: Final = 4
 # These members of `fdn.Node` need no visit to the loop, and work before the start and after the stop.
 _ANY_THREAD: Final = {
@@ -262,6 +264,10 @@ class Node(BlockingNodeVerbs):
         weight: int = 1,
         endpoint: str = "",
         checks: Sequence[Looking] = (),
+        processes: int | str = 0,
+        memory: int | str | None = None,
+        recycle_after: int | None = None,
+        timeout: Duration | None = None,
     ) -> None:
         """Serve a class, an instance or a function under `name`. `fdn.App.service` describes the options.
 
@@ -269,9 +275,50 @@ class Node(BlockingNodeVerbs):
         """
         options: dict[str, Any] = {"version": version, "capabilities": capabilities, "concurrency": concurrency}
         options |= {"mailbox_max": mailbox_max, "threads": threads, "retries": retries, "labels": labels}
+        options |= {"processes": processes, "memory": memory, "recycle_after": recycle_after, "timeout": timeout}
+        if processes and threads == _HANDLER_THREADS:
+            options["threads"] = 0
         call_blocking(
             self._do, self._node.serve, name, target, weight=weight, endpoint=endpoint, checks=checks, **options
         )
+
+    @overload
+    def map(
+        self,
+        function: Callable[..., Coroutine[Any, Any, _R]] | Callable[..., _R],
+        items: Iterable[Any],
+        *,
+        ordered: bool = True,
+        return_exceptions: Literal[False] = False,
+        progress: MapProgress = False,
+    ) -> Iterator[_R]: ...
+
+    @overload
+    def map(
+        self,
+        function: Callable[..., Any] | str,
+        items: Iterable[Any],
+        *,
+        ordered: bool = True,
+        return_exceptions: bool = False,
+        progress: MapProgress = False,
+    ) -> Iterator[Any]: ...
+
+    def map(
+        self,
+        function: Callable[..., Any] | str,
+        items: Iterable[Any],
+        *,
+        ordered: bool = True,
+        return_exceptions: bool = False,
+        progress: MapProgress = False,
+    ) -> Iterator[Any]:
+        """Blocking form of `fdn.Node.map`. The caller's thread reads `items`, so they may block."""
+        from fdn.workers.mapping import MapRun
+
+        self._check()
+        options: dict[str, Any] = {"ordered": ordered, "return_exceptions": return_exceptions, "progress": progress}
+        return MapRun(self._node, function, items, **options).blocking_results(self._do)
 
     def once(self, name: str, work: Callable[[], bytes | str], **options: Unpack[_OnceOptions]) -> bytes:
         """Blocking form of `fdn.Node.once`. `work` is a plain function, and runs on a worker thread."""

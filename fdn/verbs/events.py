@@ -4,13 +4,14 @@ from collections.abc import Awaitable, Callable, Mapping
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Literal, overload
 
-from fdn.assembly import Assembly
 from fdn.durations import Duration, to_seconds
 from fdn.errors import ConfigError
 from fdn.events.delivery.classes import DeliveryClass, Promise, promise
 from fdn.events.handlers import OrderedBy
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription
+from fdn.handlers.injection import given
+from fdn.handlers.pools import handler_pool
 from fdn.messages.interceptors import Outgoing, compose_send
 from fdn.messages.observers import observed, observed_eagerly
 from fdn.messages.payloads import PLAIN, decoder_for
@@ -18,6 +19,7 @@ from fdn.messages.published import Published
 from fdn.messages.subjects import valid_event_id
 from fdn.runtime.send_options import NO_OPTIONS, Key, SendOptions
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
+from fdn.verbs.work import WorkVerbs
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -28,7 +30,7 @@ if TYPE_CHECKING:
 __all__ = ("EventVerbs",)
 
 
-class EventVerbs(Assembly):
+class EventVerbs(WorkVerbs):
     """A node as far as it publishes and subscribes."""
 
     __slots__ = ()
@@ -177,6 +179,11 @@ class EventVerbs(Assembly):
         ordered_by: OrderedBy | None = None,
         retries: int | None = None,
         timeout: Duration | None = None,
+        processes: int | str = 0,
+        threads: int = 0,
+        memory: int | str | None = None,
+        recycle_after: int | None = None,
+        handler_timeout: Duration | None = None,
     ) -> Subscription[Event[T]]: ...
 
     @overload
@@ -193,6 +200,11 @@ class EventVerbs(Assembly):
         ordered_by: OrderedBy | None = None,
         retries: int | None = None,
         timeout: Duration | None = None,
+        processes: int | str = 0,
+        threads: int = 0,
+        memory: int | str | None = None,
+        recycle_after: int | None = None,
+        handler_timeout: Duration | None = None,
     ) -> Subscription[Event[T] | Gap]: ...
 
     @overload
@@ -212,6 +224,11 @@ class EventVerbs(Assembly):
         durable: str,
         since: "Moment | None" = None,
         backoff: Duration | None = None,
+        processes: int | str = 0,
+        threads: int = 0,
+        memory: int | str | None = None,
+        recycle_after: int | None = None,
+        handler_timeout: Duration | None = None,
     ) -> "DurableSubscription[T]": ...
 
     async def subscribe(
@@ -230,6 +247,11 @@ class EventVerbs(Assembly):
         durable: str = "",
         since: "Moment | None" = None,
         backoff: Duration | None = None,
+        processes: int | str = 0,
+        threads: int = 0,
+        memory: int | str | None = None,
+        recycle_after: int | None = None,
+        handler_timeout: Duration | None = None,
     ) -> "Subscription[Any] | DurableSubscription[T]":
         """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`.
 
@@ -259,6 +281,12 @@ class EventVerbs(Assembly):
                 letter. See docs/how-to/durable-streams.md.
             since: Where a new durable group starts: `"now"`, or a moment as in `replay`. None is the oldest event.
             backoff: A durable subscription's first pause after a failure; the pauses double. None is 0.5 s.
+            processes: The number of worker processes that run the handler, or "auto" for one on each core. It also
+                becomes the `concurrency`, unless that is above 1. See docs/how-to/use-all-cores.md.
+            threads: The number of threads that run a plain `def` handler, instead of `processes`.
+            memory: The limit of a worker process's memory, such as "512MiB".
+            recycle_after: The number of events after which a worker process is replaced.
+            handler_timeout: The time limit of one run in a worker process or on a thread.
 
         Raises:
             ConfigError: The pattern, the handler or an option is invalid.
@@ -266,6 +294,10 @@ class EventVerbs(Assembly):
             NotFound: With `durable`, no stream stores `pattern`.
             Conflict: The durable group exists with another `pattern` or `ordered_by`.
         """
+        if pool := handler_pool(pattern, handler, processes, threads, handler_timeout, memory, recycle_after):
+            self._check_running()
+            handler = given(self._in_pool(pattern, handler, pool), self._injected)
+            concurrency = pool.size if concurrency == 1 else concurrency
         if durable or since is not None or backoff is not None:
             return await self._subscribe_durably(
                 pattern,

@@ -19,6 +19,11 @@ class PoolLimits(NamedTuple):
     memory: int | None = None
     recycle_after: int | None = None
 
+    @property
+    def size(self) -> int:
+        """The number of workers."""
+        return self.processes or self.threads
+
 
 def cores() -> int:
     """Return the number of cores that this process may use, within its affinity and its cgroup's quota."""

@@ -71,6 +71,11 @@ class _WorkerPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle 
             self.modules.add(value.__module__)
             if isinstance(value, type):
                 return self._reduce_class(value)
+            if (reduced := super().reducer_override(value)) is not NotImplemented:
+                attributes, slots = reduced[2]  # a declaration that a decorator has attached stays with the node
+                kept = {name: it for name, it in attributes.items() if not name.startswith("__fdn_")}
+                reduced = (*reduced[:2], (kept, slots), *reduced[3:])
+            return reduced
         elif isinstance(value, BaseException) and type(value).__reduce__ is BaseException.__reduce__:
             return _make_error, (type(value), value.args, vars(value))
         elif self.replace is not None and (replaced := self.replace(value)) is not None:

@@ -67,7 +67,7 @@ class WorkerPool:
         self.function = function
         self.name = name or getattr(function, "__qualname__", type(function).__qualname__)
         self.limits = pool_limits(self.name, processes, threads, timeout, memory, recycle_after)
-        self.size = self.limits.processes or self.limits.threads
+        self.size = self.limits.size
         if not self.size:
             raise ConfigError(f"the pool of {self.name} has no workers", hint="pass processes=N or threads=N")
         self._slots = asyncio.Semaphore(self.size)
@@ -109,7 +109,9 @@ class WorkerPool:
             run = self._run_in_process if self._threads is None else self._run_on_thread
             return await run(function, arguments, keywords or {})
         except (WorkerDied, WorkerTimeout) as error:
-            counts["died" if isinstance(error, WorkerDied) else "timed_out"] += 1
+            counts[kind := "died" if isinstance(error, WorkerDied) else "timed_out"] += 1
+            if counts[kind].bit_count() == 1:  # the first, second, fourth and so on
+                _log.warning("%s", error.message, extra={"pool": self.name, kind: counts[kind]})
             raise
         finally:
             counts["running"] -= 1

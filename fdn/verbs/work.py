@@ -1,0 +1,172 @@
+"""Work on all cores: `map`, `executor` and `joblib`, and the pools behind `processes=`. The code loads at first use."""
+
+import asyncio
+import concurrent.futures
+import functools
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterable
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar, cast, overload
+
+import msgspec
+
+from fdn.assembly import Assembly
+from fdn.context import Context
+from fdn.handlers.services import Service
+
+if TYPE_CHECKING:
+    from fdn.node import Node
+    from fdn.workers.executor import NodeExecutor
+    from fdn.workers.host import PoolHost
+    from fdn.workers.limits import PoolLimits
+
+__all__ = ("MapProgress", "WorkVerbs")
+
+_T = TypeVar("_T")
+_CHUNKS_MAX: Final = 1024  # that run or wait for a worker on one node
+MapProgress: TypeAlias = bool | Callable[[int, int | None], object]
+
+
+class WorkVerbs(Assembly):
+    """A node as far as it runs functions in worker processes."""
+
+    __slots__ = ()
+
+    @overload
+    def map(
+        self,
+        function: Callable[..., Coroutine[Any, Any, _T]],
+        items: Iterable[Any] | AsyncIterable[Any],
+        *,
+        ordered: bool = True,
+        return_exceptions: Literal[False] = False,
+        progress: MapProgress = False,
+    ) -> AsyncIterator[_T]: ...
+
+    @overload
+    def map(
+        self,
+        function: Callable[..., _T],
+        items: Iterable[Any] | AsyncIterable[Any],
+        *,
+        ordered: bool = True,
+        return_exceptions: Literal[False] = False,
+        progress: MapProgress = False,
+    ) -> AsyncIterator[_T]: ...
+
+    @overload
+    def map(
+        self,
+        function: Callable[..., Any] | str,
+        items: Iterable[Any] | AsyncIterable[Any],
+        *,
+        ordered: bool = True,
+        return_exceptions: bool = False,
+        progress: MapProgress = False,
+    ) -> AsyncIterator[Any]: ...
+
+    def map(
+        self,
+        function: Callable[..., Any] | str,
+        items: Iterable[Any] | AsyncIterable[Any],
+        *,
+        ordered: bool = True,
+        return_exceptions: bool = False,
+        progress: MapProgress = False,
+    ) -> AsyncIterator[Any]:
+        """Call `function` with each item, on the workers of all nodes that have it, and yield the results.
+
+        Nothing is stored. Items travel in chunks of about 50 ms of work. The chunk of a dead worker or node runs again.
+
+        Args:
+            function: A service or task, a `functools.partial` of one, or its name.
+            items: An iterable or async iterable. It is read as fast as the workers and the consumer go.
+            ordered: Yield in the order of `items`. False yields each result when it is ready.
+            return_exceptions: Yield an item's exception in its place. False raises it, and cancels the rest.
+            progress: True draws a bar on stderr. A function gets the number of finished items, and the total or None.
+
+        Raises:
+            BadRequest: `function` is not registered, or an item does not fit its annotation.
+            NotFound: No node has the function.
+            RemoteError: The function raised. For a built-in exception, the error is also an instance of its class.
+            WorkerDied: One item killed its worker three times.
+        """
+        from fdn.workers.mapping import MapRun
+
+        self._check_running()
+        node = cast("Node", self)
+        run = MapRun(node, function, items, ordered=ordered, return_exceptions=return_exceptions, progress=progress)
+        return run.results()
+
+    def executor(self, *, local: bool = False, processes: int | str = "auto") -> concurrent.futures.Executor:
+        """Return a `concurrent.futures.Executor` that runs services and tasks on all nodes that have them.
+
+        Any thread may submit. On the node's loop, use the executor through `loop.run_in_executor`.
+
+        Args:
+            local: Run any function, also a lambda, in worker processes of this node. Values then travel as pickles.
+            processes: With `local`, the number of processes. "auto" is the number of cores.
+        """
+        return self._executor(local, processes)
+
+    def joblib(self, *, local: bool = False, processes: int | str = "auto") -> Any:
+        """Return a backend for `joblib.parallel_config(backend=...)`. `executor` describes the arguments."""
+        from fdn.workers.joblib_backend import JoblibBackend
+
+        return JoblibBackend(self._executor(local, processes))
+
+    def _executor(self, local: bool, processes: int | str) -> "NodeExecutor":
+        from fdn.errors import ConfigError
+        from fdn.workers.executor import NodeExecutor
+        from fdn.workers.limits import pool_limits
+
+        self._check_running()
+        limits = pool_limits("executor", processes)
+        if not limits.processes or (processes != "auto" and not local):
+            raise ConfigError(f"executor(processes={processes!r})", hint="pass local=True, and at least 1 process")
+        return NodeExecutor(cast("Node", self), self._pools.local(limits) if local else None)
+
+    @functools.cached_property
+    def _pools(self) -> "PoolHost":
+        from fdn.workers.host import PoolHost
+
+        return PoolHost(self._injected, self._own_work)
+
+    @functools.cached_property
+    def _work(self) -> set["asyncio.Task[Any]"]:
+        return set()
+
+    def _own_work(self, task: "asyncio.Task[Any]") -> None:
+        """Keep a task, and cancel it when the node stops."""
+        self._work.add(task)
+        task.add_done_callback(self._work.discard)
+
+    def _in_pool(self, pattern: str, handler: Any, limits: "PoolLimits | None") -> Any:
+        """Return the handler that a subscription runs on the loop."""
+        return handler if limits is None else self._pools.handler(f"the handler of {pattern}", handler, limits)
+
+    def _serve_map(self) -> None:
+        """Answer `fdn.map` from now on. Only a node with tasks or pooled services does."""
+        if self._dispatcher.service("fdn.map") is not None:
+            return
+
+        def find(name: str) -> Any:
+            tasks = (task for app in cast("Node", self)._apps for task in app.tasks.values() if task.name == name)
+            task = next(tasks, None)
+            runs = task is not None and self.settings.section("tasks").runs
+            return self._pools.function(name, task if runs else None)
+
+        async def answer(body: msgspec.Raw, context: Context) -> Any:
+            from fdn.workers.map_service import MapService
+
+            access = self._access
+            allows = None if access is None else lambda *asked: access.permissions.objection(*asked) is None
+            return await MapService(find, allows).answer(body, context)
+
+        object_to, self._dispatcher.object_to = self._dispatcher.object_to, None  # each function has its own permission
+        self._dispatcher.add(Service("fdn.map", answer, concurrency=_CHUNKS_MAX, mailbox_max=_CHUNKS_MAX, system=True))
+        self._dispatcher.object_to = object_to
+
+    async def _close_work(self) -> None:
+        if tasks := [task for task in vars(self).get("_work", ()) if task.cancel()]:
+            await asyncio.wait(tasks)
+        if "_pools" in vars(self):
+            await self._pools.close()

@@ -1,0 +1,144 @@
+"""`node.executor()`: a `concurrent.futures.Executor` over the cluster's workers, or over this machine's."""
+
+import asyncio
+import concurrent.futures
+import contextlib
+import functools
+import threading
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+
+from fdn.errors import Cancelled, Error
+from fdn.workers.spreading import Failure, FunctionRoute, RegisteredFunction, registered
+
+if TYPE_CHECKING:
+    from fdn.node import Node
+    from fdn.workers.pool import WorkerPool
+
+__all__ = ("NodeExecutor",)
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+Job = tuple[Callable[..., Any], Sequence[Any], Mapping[str, Any]]
+Work = Callable[[Callable[[], bool]], Awaitable[Any]]  # takes the function that marks its future as running
+
+
+class _ExecutorFuture(concurrent.futures.Future[_T]):
+    def __init__(self, check_thread: Callable[[], None]) -> None:
+        super().__init__()
+        self._check_thread = check_thread
+
+    def result(self, timeout: float | None = None) -> _T:
+        if not self.done():
+            self._check_thread()
+        return super().result(timeout)
+
+
+class NodeExecutor(concurrent.futures.Executor):
+    """An executor for any thread. `fdn.Node.executor` describes it."""
+
+    def __init__(self, node: "Node", pool: "WorkerPool | None") -> None:
+        self._node, self._pool = node, pool
+        self._loop, self._thread = node._loop, node._thread
+        self._local_slots = asyncio.Semaphore(pool.size if pool else 1)
+        self._routes: dict[str, FunctionRoute] = {}
+        self._tasks: dict[concurrent.futures.Future[Any], asyncio.Task[None] | None] = {}
+        self._lock = threading.Lock()
+        self._is_shut = False
+
+    @property
+    def _max_workers(self) -> int:
+        """The number of workers, estimated for a cluster. Dask reads this name."""
+        from fdn.workers.limits import cores
+
+        return self._pool.size if self._pool else cores() * len(self._node.reachable())
+
+    def submit(self, fn: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> concurrent.futures.Future[_T]:
+        """Schedule `fn(*args, **kwargs)`.
+
+        Raises:
+            BadRequest: The executor is not local, and `fn` is not a registered function.
+            RuntimeError: The executor was shut down, or its node has stopped.
+        """
+        if self._pool is not None:
+            return self._schedule(functools.partial(self._run_here, (fn, args, kwargs)))
+        function = registered(fn)
+
+        async def work(begin: Callable[[], bool]) -> Any:
+            return next(iter(await self._run_anywhere([(function, args, kwargs)], begin)), None)
+
+        return self._schedule(work)
+
+    def submit_batch(self, jobs: Sequence[Job]) -> concurrent.futures.Future[list[Any]]:
+        """Schedule calls of registered functions that share chunks. The future gets all results, or the first error."""
+        calls = [(registered(function), args, kwargs) for function, args, kwargs in jobs]
+        return self._schedule(functools.partial(self._run_anywhere, calls))
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """Refuse further calls. `cancel_futures` cancels the calls that have not begun, and `wait` awaits the rest."""
+        with self._lock:
+            self._is_shut, futures = True, list(self._tasks)
+        unfinished = [it for it in futures if not (it.done() or (cancel_futures and it.cancel()))]
+        if wait and unfinished:
+            self._check_thread()
+            concurrent.futures.wait(unfinished)
+
+    def abort(self) -> None:
+        """Cancel all calls, and kill the workers that run them."""
+        with self._lock:
+            tasks = dict(self._tasks)
+        for future, task in tasks.items():
+            if not future.cancel() and task is not None:
+                with contextlib.suppress(RuntimeError):  # the loop is closed
+                    self._loop.call_soon_threadsafe(task.cancel)
+
+    def _check_thread(self) -> None:
+        if threading.get_ident() == self._thread:
+            raise Error(
+                "waiting for an executor on the node's own loop would wait for itself",
+                hint="use `await loop.run_in_executor(executor, ...)`, `await asyncio.to_thread(...)` or fdn.sync.Node",
+            )
+
+    def _schedule(self, work: Work) -> concurrent.futures.Future[Any]:
+        future = _ExecutorFuture[Any](self._check_thread)
+        with self._lock:
+            if self._is_shut or self._node._state != "running":
+                raise RuntimeError("cannot schedule new futures after shutdown")
+            self._tasks[future] = None
+        self._loop.call_soon_threadsafe(self._begin, future, work)
+        return future
+
+    def _begin(self, future: concurrent.futures.Future[Any], work: Work) -> None:
+        begin = functools.cache(future.set_running_or_notify_cancel)
+
+        def settle(task: "asyncio.Task[Any]") -> None:
+            with self._lock:
+                del self._tasks[future]
+            stopped = Cancelled("the call was stopped with its executor or node", hint="keep the node running")
+            error = stopped if task.cancelled() else task.exception()
+            if begin():
+                future.set_result(task.result()) if error is None else future.set_exception(error)
+
+        task = asyncio.ensure_future(work(begin))
+        with self._lock:
+            self._tasks[future] = task
+        task.add_done_callback(settle)
+        self._node._own_work(task)
+
+    async def _run_here(self, job: Job, begin: Callable[[], bool]) -> Any:
+        assert self._pool is not None
+        async with self._local_slots:
+            return await self._pool.apply(*job) if begin() else None
+
+    async def _run_anywhere(
+        self, calls: Sequence[tuple[RegisteredFunction, Sequence[Any], Mapping[str, Any]]], begin: Callable[[], bool]
+    ) -> list[Any]:
+        results: list[Any] = [None] * len(calls)
+        for name, first in {function.name: function for function, _, _ in calls}.items():
+            route = self._routes.get(name) or self._routes.setdefault(name, FunctionRoute(self._node, first))
+            chunk = {at: it.call(args, kwargs) for at, (it, args, kwargs) in enumerate(calls) if it.name == name}
+            for at, outcome in zip(chunk, await route.run(list(chunk.values()), begin), strict=False):
+                if type(outcome) is Failure:
+                    raise outcome.error
+                results[at] = outcome
+        return results

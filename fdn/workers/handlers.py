@@ -1,0 +1,142 @@
+"""Handlers that run in a pool. The node serves an `async def` with the handler's signature, which awaits the pool."""
+
+import asyncio
+import functools
+import inspect
+import time
+import types
+import typing
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+from fdn.errors import ConfigError, to_wire
+from fdn.messages.payloads import is_async_handler
+from fdn.workers.limits import PoolLimits
+from fdn.workers.pool import WorkerPool
+
+__all__ = ("ChunkOutcome", "PooledTarget")
+
+_CHUNK_S_MAX: Final = 1.0  # a chunk that takes longer returns what it has, and the caller spreads the rest
+
+Call = tuple[Sequence[Any], Mapping[str, Any]]
+ChunkOutcome = tuple[list[Any], dict[int, dict[str, Any]], float]  # results, errors by place, and seconds
+
+
+class _Functions:
+    """The pool's function: it holds a function or an instance, and runs one call or a chunk of calls."""
+
+    def __init__(self, make: Callable[[], Any]) -> None:
+        self._make = make
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        self._target  # noqa: B018  (a worker runs the constructor at its start, outside any call's time limit)
+
+    @functools.cached_property
+    def _target(self) -> Any:
+        return self._make()
+
+    def __call__(self, method: str, calls: Sequence[Call], *, is_chunk: bool) -> Any:
+        function = getattr(self._target, method) if method else self._target
+        if not is_chunk:
+            return function(*calls[0][0], **calls[0][1])
+        return (_run_async_chunk if is_async_handler(function) else _run_chunk)(function, calls)
+
+
+class PooledTarget:
+    """A function, class or instance whose calls run in a pool. Each worker process makes its own instance of a class.
+
+    Args:
+        name: The name in messages.
+        target: The function, class or instance.
+        limits: The pool's options. Without processes and threads, only chunks of an `async def` can run.
+        injected: The values that a constructor may ask for, by annotation.
+
+    Attributes:
+        functions: The functions by method name, for their signatures. A plain function has the empty name.
+    """
+
+    def __init__(self, name: str, target: Any, limits: PoolLimits, injected: Mapping[type, object]) -> None:
+        self.name, self.limits = name, limits
+        if inspect.isclass(target):
+            hints = typing.get_type_hints(target.__init__) if inspect.isfunction(target.__init__) else {}
+            make: Any = functools.partial(target, **{key: injected[it] for key, it in hints.items() if it in injected})
+        else:
+            make = functools.partial(_identity, target)
+        self.functions = _functions_of(target)
+        self._run = _Functions(make)
+        self.pool = WorkerPool(self._run, name=name, **limits._asdict()) if limits.processes or limits.threads else None
+
+    def front(self) -> Any:
+        """Return the function or object that the node serves in the target's place."""
+        fronts = {method: self._front(method, function) for method, function in self.functions.items()}
+        if "" in fronts:
+            return fronts[""]
+        return type(self.name, (), {method: staticmethod(front) for method, front in fronts.items()})()
+
+    async def run_chunk(self, method: str, calls: Sequence[Call]) -> ChunkOutcome:
+        """Run the first calls of a chunk, or all of them."""
+        if self.pool is None:
+            async with asyncio.timeout(self.limits.timeout):
+                return await _run_async_chunk(self.functions[method], calls)
+        outcome: ChunkOutcome = await self.pool.run(method, calls, is_chunk=True)
+        return outcome
+
+    def _front(self, method: str, function: Callable[..., Any]) -> Callable[..., Any]:
+        pool = self.pool
+        assert pool is not None
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise ConfigError(
+                f"handler {self.name}{method and '.'}{method} is a generator, which cannot run in a pool",
+                hint="return a list, or serve the stream without processes=",
+            )
+
+        async def front(*arguments: Any, **keywords: Any) -> Any:
+            return await pool.run(method, [(arguments, keywords)], is_chunk=False)
+
+        functools.update_wrapper(front, function)
+        if not inspect.isroutine(function):
+            parameters = inspect.signature(function, eval_str=True).parameters.values()
+            front.__annotations__ = {it.name: it.annotation for it in parameters if it.annotation is not it.empty}
+        return front
+
+
+def _functions_of(target: Any) -> dict[str, Callable[..., Any]]:
+    kind = target if inspect.isclass(target) else type(target)
+    if inspect.isroutine(target) or isinstance(target, functools.partial):
+        return {"": target}
+    found = {}
+    for name in dir(kind):
+        if not name.startswith("_") and inspect.isroutine(member := getattr(kind, name)):
+            is_method = inspect.isfunction(inspect.getattr_static(kind, name))
+            found[name] = types.MethodType(member, kind) if is_method else member
+    return found
+
+
+def _identity(value: Any) -> Any:
+    return value
+
+
+def _run_chunk(function: Callable[..., Any], calls: Sequence[Call]) -> ChunkOutcome:
+    results, errors, began = [], {}, time.perf_counter()
+    for place, (arguments, keywords) in enumerate(calls):
+        try:
+            results.append(function(*arguments, **keywords))
+        except Exception as error:
+            errors[place] = to_wire(error)
+        if time.perf_counter() - began > _CHUNK_S_MAX:
+            break
+    return results, errors, time.perf_counter() - began
+
+
+async def _run_async_chunk(function: Callable[..., Any], calls: Sequence[Call]) -> ChunkOutcome:
+    results, errors, clock = [], {}, asyncio.get_running_loop().time
+    began = clock()
+    for place, (arguments, keywords) in enumerate(calls):
+        try:
+            results.append(await function(*arguments, **keywords))
+        except Exception as error:
+            errors[place] = to_wire(error)
+        if clock() - began > _CHUNK_S_MAX:
+            break
+    return results, errors, clock() - began

@@ -1,0 +1,108 @@
+"""All pools of one node: those of its services, subscriptions, mapped tasks and local executors."""
+
+import asyncio
+import inspect
+import weakref
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from fdn.messages.payloads import is_async_handler
+from fdn.workers.handlers import PooledTarget
+from fdn.workers.limits import PoolLimits, cores
+from fdn.workers.map_service import MappedFunction
+from fdn.workers.pool import WorkerPool
+
+__all__ = ("PoolHost",)
+
+
+class PoolHost:
+    """Creates, finds and closes a node's pools.
+
+    Args:
+        injected: The values that functions may ask for, by annotation.
+        keep: Keeps a task until its end.
+    """
+
+    def __init__(self, injected: Mapping[type, object], keep: Callable[["asyncio.Task[Any]"], None]) -> None:
+        self._injected, self._keep = injected, keep
+        self._pools: set[WorkerPool] = set()
+        self._services: dict[str, PooledTarget] = {}
+        self._functions: dict[str, MappedFunction] = {}
+        self._local: dict[int, WorkerPool] = {}
+
+    def pooled(self, name: str, target: Any, limits: PoolLimits) -> PooledTarget:
+        """Return a target with a pool that ends with the node."""
+        pooled = PooledTarget(name, target, limits, self._injected)
+        if pooled.pool is not None:
+            self._pools.add(pooled.pool)
+        return pooled
+
+    def handler(self, name: str, handler: Callable[..., Any], limits: PoolLimits) -> Any:
+        """Return the handler of a subscription. Its pool ends when the subscription has let go of the handler."""
+        is_function = inspect.isroutine(handler) or hasattr(handler, "func")
+        pooled = self.pooled(name, handler if is_function else handler.__call__, limits)  # type: ignore[operator]
+        front, loop = pooled.front(), asyncio.get_running_loop()
+
+        def release(pool: WorkerPool | None) -> None:
+            if pool in self._pools and not loop.is_closed():
+                loop.call_soon_threadsafe(lambda: self._keep(loop.create_task(self._close(pool))))
+
+        weakref.finalize(front, release, pooled.pool).atexit = False
+        return front
+
+    def offer(self, service: PooledTarget) -> None:
+        """Let `node.map` run the methods of a service."""
+        self._services[service.name] = service
+
+    async def withdraw(self, name: str) -> None:
+        """End the pool of a service, if it has one."""
+        if (service := self._services.pop(name, None)) is not None:
+            self._functions = {key: it for key, it in self._functions.items() if it.target is not service}
+            await self._close(service.pool)
+
+    def function(self, name: str, task: Any) -> MappedFunction | None:
+        """Return the service's method with this name, or else the function of `task`, a definition or None."""
+        if name not in self._functions:
+            for service, method in ((name, ""), name.rpartition(".")[::2]):
+                if service in self._services and method in self._services[service].functions:
+                    self._functions[name] = MappedFunction(self._services[service], method, name, self._injected)
+                    break
+            else:
+                if task is not None:
+                    self._functions[name] = self._task_function(task)
+        return self._functions.get(name)
+
+    def local(self, limits: PoolLimits) -> WorkerPool:
+        """Return the pool that local executors of this size share."""
+        if limits.processes not in self._local:
+            pool = WorkerPool(print, processes=limits.processes, name="the local executor")
+            self._pools.add(self._local.setdefault(limits.processes, pool))
+        return self._local[limits.processes]
+
+    async def warm(self) -> None:
+        """Start the processes of all pools."""
+        for pool in list(self._pools):
+            await pool.warm()
+
+    def stats(self) -> dict[str, dict[str, Any]]:
+        """Return the counters of each pool by name."""
+        return {pool.name: pool.stats() for pool in self._pools}
+
+    async def close(self) -> None:
+        """End all pools."""
+        await asyncio.gather(*map(self._close, list(self._pools)))
+
+    async def _close(self, pool: WorkerPool | None) -> None:
+        if pool is not None:
+            await pool.close()
+            self._pools.discard(pool)
+
+    def _task_function(self, task: Any) -> MappedFunction:
+        limits = task.pool
+        if not limits.processes and not is_async_handler(task.function):
+            limits = limits._replace(threads=limits.threads or task.slots or cores())
+        supplied = dict(self._injected)
+        for kind in task.signature.supplied.values():
+            if hasattr(kind, "progress"):  # `fdn.TaskContext`; a mapped call has no record that takes its progress
+                supplied[kind] = kind("", task.name)
+        return MappedFunction(self.pooled(task.name, task.function, limits), "", f"fdn.task.{task.name}", supplied)

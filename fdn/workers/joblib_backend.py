@@ -1,0 +1,61 @@
+"""`node.joblib()`: a backend for `joblib.Parallel` over a node's executor."""
+
+import concurrent.futures
+from collections.abc import Callable
+from typing import Any
+
+from joblib.parallel import AutoBatchingMixin, ParallelBackendBase
+
+from fdn.transports.offload import EXECUTOR
+from fdn.workers.executor import NodeExecutor
+
+__all__ = ("JoblibBackend",)
+
+
+class JoblibBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]  # joblib has no types
+    """Runs joblib's batches. Across the cluster, a batch is unpacked, and its functions travel by name."""
+
+    default_n_jobs = -1
+    supports_retrieve_callback = True
+
+    def __init__(self, executor: NodeExecutor) -> None:
+        super().__init__(nesting_level=0)
+        self._executor = executor
+
+    def effective_n_jobs(self, n_jobs: int | None) -> int:
+        """Return the number of batches to run at once. A negative number counts down from all workers."""
+        if n_jobs == 0:
+            raise ValueError("n_jobs=0 has no meaning; pass -1 for all workers")
+        if n_jobs is not None and n_jobs > 0:
+            return n_jobs
+        return max(2, self._executor._max_workers + 1 + (n_jobs or -1))  # with 1, joblib would bypass the backend
+
+    def start_call(self) -> None:
+        """Refuse to block the node's loop."""
+        self._executor._check_thread()
+
+    def submit(self, func: Any, callback: Callable[[Any], None] | None = None) -> concurrent.futures.Future[Any]:
+        """Schedule a batch. An error goes into the future, because joblib also submits from its callbacks."""
+        executor = self._executor
+        try:
+            future = executor.submit_batch(func.items) if executor._pool is None else executor.submit(func)
+        except Exception as error:
+            future = concurrent.futures.Future()
+            future.set_exception(error)
+        if callback is not None:  # it reads the user's iterator, which must not run on the node's loop
+            future.add_done_callback(lambda done: EXECUTOR.submit(callback, done))
+        return future
+
+    apply_async = submit  # the name before joblib 1.5
+
+    def retrieve_result_callback(self, out: concurrent.futures.Future[Any]) -> Any:
+        """Return the results of a batch, or raise its error."""
+        return out.result()
+
+    def abort_everything(self, ensure_ready: bool = True) -> None:
+        """Cancel all batches."""
+        self._executor.abort()
+
+    def terminate(self) -> None:
+        """Forget the batch size. The workers stay for the next call."""
+        self.reset_batch_stats()

@@ -1,0 +1,311 @@
+"""The caller's side of `node.map` and of executors: it finds a function's nodes, and runs chunks of calls on them.
+
+A chunk goes to the node with the most free workers. The chunk of a dead worker or node is split, and repeated.
+"""
+
+import asyncio
+import builtins
+import contextlib
+import functools
+import inspect
+import logging
+import math
+import typing
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from fdn.errors import (
+    BadRequest,
+    Cancelled,
+    DeadlineExceeded,
+    Error,
+    NotFound,
+    Overloaded,
+    RemoteError,
+    Unreachable,
+    WorkerDied,
+    WorkerTimeout,
+    from_wire,
+)
+from fdn.messages.payloads import decode, decoder_for, encode
+
+if TYPE_CHECKING:
+    from fdn.node import Node
+
+__all__ = ("Failure", "FunctionRoute", "RegisteredFunction", "registered")
+
+_log = logging.getLogger("fdn.workers")
+_CHUNK_S: Final = 0.05
+_CHUNK_ITEMS_MAX: Final = 512
+_CHUNK_BYTES_MAX: Final = 1024 * 1024
+_TRIES_MAX: Final = 3  # of a call that is alone in its chunk when its worker dies
+_LOOK_S: Final = 0.25  # between two looks at the members
+_ASK_AGAIN_S: Final = 5.0  # for a node that lacked the function
+_PLAIN_SLOTS: Final = 4  # calls at once to a service without worker processes
+
+Call = tuple[Sequence[Any], Mapping[str, Any]]
+
+
+class Failure(NamedTuple):
+    """The error of one call, among results."""
+
+    error: BaseException
+
+
+class RegisteredFunction(NamedTuple):
+    """A function that nodes know by name, with the arguments of a `functools.partial`."""
+
+    name: str
+    function: Callable[..., Any] | None = None
+    arguments: tuple[Any, ...] = ()
+    keywords: Mapping[str, Any] = {}
+
+    def call(self, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> Call:
+        """Return a call with the partial's arguments."""
+        return (*self.arguments, *arguments), {**self.keywords, **keywords}
+
+
+def registered(function: Callable[..., Any] | str) -> RegisteredFunction:
+    """Return the name under which a function is a service or a task.
+
+    Raises:
+        BadRequest: The function is neither.
+    """
+    if isinstance(function, str):
+        return RegisteredFunction(function.strip())
+    if isinstance(function, functools.partial):
+        return registered(function.func)._replace(arguments=function.args, keywords=function.keywords)
+    name = getattr(function, "__fdn_service__", "") or getattr(getattr(function, "__fdn_task__", None), "name", "")
+    if not name:
+        raise BadRequest(
+            f"{getattr(function, '__qualname__', None) or repr(function)[:80]} is not a registered function",
+            hint='declare it with @app.service("NAME", processes=N) or @app.task(processes=N); '
+            "or use node.executor(local=True), which runs any function on this machine",
+        )
+    return RegisteredFunction(name, function)
+
+
+class FunctionRoute:
+    """The nodes that have one function, and the calls under way on each.
+
+    Attributes:
+        chunk_items: The number of calls that should share a chunk, by their time and size so far.
+        on_slots: Runs when a node has answered the question for its workers.
+    """
+
+    def __init__(self, node: "Node", function: RegisteredFunction) -> None:
+        self._node, self._name, self._function = node, function.name, function.function
+        self._loop = asyncio.get_running_loop()
+        self._returns = _return_type(function.function)
+        self._reply = decoder_for(_reply_type(self._returns))
+        self.chunk_items = 1
+        self.on_slots: Callable[[], None] = lambda: None
+        self._slots: dict[str, int] = {}
+        self._plain: set[str] = set()  # nodes that serve the function without worker processes
+        self._busy: dict[str, int] = {}
+        self._ask_at: dict[str, float] = {}
+        self._probes: set[asyncio.Task[None]] = set()
+        self._looked_at = -math.inf
+        self._trouble: Error | None = None
+        self._turn = asyncio.Lock()
+        self._changed = asyncio.Event()
+
+    @property
+    def slots(self) -> int:
+        """The number of the function's workers on all nodes, as far as it is known."""
+        return sum(self._slots.values()) or 1
+
+    async def run(self, calls: Sequence[Call], begin: Callable[[], bool] = lambda: True) -> list[Any]:
+        """Return a result or a `Failure` for each call. `begin` runs once when a worker is free, and may cancel.
+
+        Raises:
+            Error: No node can run the function.
+        """
+        deaths = 0
+        while True:
+            node = await self._acquire()
+            try:
+                if not begin():
+                    return []
+                begin = lambda: True  # noqa: E731
+                outcomes = await (self._call_plainly if node in self._plain else self._send)(node, calls)
+                break
+            except (BadRequest, WorkerTimeout) as error:
+                failure: Error = error
+                deaths = _TRIES_MAX
+            except (WorkerDied, Unreachable, Cancelled, NotFound, Overloaded) as error:
+                failure = error
+                if not isinstance(error, WorkerDied):
+                    self._set_aside(node, error)
+                if error.retryable or isinstance(error, NotFound):  # nothing has run
+                    continue
+                deaths += 1
+                _log.info("repeating %d call(s) of %s: %s", len(calls), self._name, error.message)
+            finally:
+                self._busy[node] -= 1
+                self._changed.set()
+            if len(calls) > 1:
+                return await self._run_halves(calls)
+            if deaths >= _TRIES_MAX:
+                return [Failure(failure)]
+        rest = calls[len(outcomes) :]
+        return outcomes + await self._run_halves(rest) if rest else outcomes
+
+    def close(self) -> None:
+        """Stop asking nodes."""
+        for probe in self._probes:
+            probe.cancel()
+
+    async def _run_halves(self, calls: Sequence[Call]) -> list[Any]:
+        middle = len(calls) // 2
+        halves = [asyncio.ensure_future(self.run(half)) for half in (calls[:middle], calls[middle:]) if half]
+        try:
+            return [outcome for half in await asyncio.gather(*halves) for outcome in half]
+        finally:
+            for half in halves:
+                half.cancel()
+
+    async def _send(self, node: str, calls: Sequence[Call]) -> list[Any]:
+        request = encode({"name": self._name, "calls": calls})
+        body = await self._node.call(f"fdn.map@{node}", request, returns=msgspec.Raw, timeout=math.inf, retry=0)
+        reply = decode(body, self._reply)
+        results, count = iter(reply.results), len(reply.results) + len(reply.errors)
+        by_time = count * _CHUNK_S / max(reply.seconds, 1e-6)
+        by_size = _CHUNK_BYTES_MAX / max(len(request) / len(calls), len(body) / count)
+        self.chunk_items = max(1, int(min(by_time, by_size, 4 * self.chunk_items, _CHUNK_ITEMS_MAX)))
+        return [Failure(_error(reply.errors[at])) if at in reply.errors else next(results) for at in range(count)]
+
+    async def _call_plainly(self, node: str, calls: Sequence[Call]) -> list[Any]:
+        """Make the first call as an ordinary call of the service."""
+        arguments, keywords = calls[0]
+        names = [] if self._function is None else _payload_names(self._function)
+        named = dict(zip(names, arguments, strict=False)) | dict(keywords)
+        payload = named if len(names) > 1 else next(iter((*arguments, *keywords.values())), None)
+        try:
+            return [await self._node.call(f"{self._name}@{node}", payload, returns=self._returns, timeout=math.inf)]
+        except Error as error:
+            if isinstance(error, Unreachable | Overloaded) and (error.retryable or not error.node):
+                raise
+            return [Failure(_with_builtin_class(error))]
+
+    async def _acquire(self) -> str:
+        async with self._turn:
+            gives_up_at = self._loop.time() + self._node.settings.calls.timeout_s
+            while True:
+                self._look()
+                ahead = self.chunk_items > 1  # a short chunk waits at the node, so that no worker idles in between
+                free = [node for node, slots in self._slots.items() if self._busy[node] < slots + ahead]
+                if free:
+                    node = min(free, key=lambda node: (self._busy[node] + 1) / self._slots[node])
+                    self._busy[node] += 1
+                    return node
+                if self._slots:
+                    gives_up_at = self._loop.time() + self._node.settings.calls.timeout_s
+                elif not self._probes and (self._trouble is None or not self._trouble.transient):
+                    self._ask_at, self._looked_at = {}, -math.inf  # an executor's next call asks again
+                    raise self._trouble or NotFound(
+                        f"no node has the function {self._name!r}",
+                        hint="start a node with the app that declares it; `fdn service ls` shows the services",
+                    )
+                elif self._loop.time() >= gives_up_at:
+                    cause = f": {self._trouble.message}" if self._trouble else ""
+                    raise Unreachable(f"no node with {self._name!r} answers{cause}", hint="see `fdn members`")
+                self._changed.clear()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(_LOOK_S):
+                        await self._changed.wait()
+
+    def _look(self) -> None:
+        """Forget the nodes that take no work, and ask the new ones."""
+        if (now := self._loop.time()) < self._looked_at + _LOOK_S:
+            return
+        self._looked_at = now
+        self._node._check_running()
+        nodes = {it.node for it in self._node.reachable() if it.state != "draining"}
+        if instances := self._node._directory.index.serving(self._name):
+            nodes &= {it.node for it in instances if it.ready}
+            if not nodes:
+                self._trouble = Unreachable("no instance is ready")
+        for node in self._slots.keys() - nodes:
+            self._set_aside(node, Unreachable(f"node {node} takes no more work"))
+        for node in nodes - self._slots.keys():
+            if now >= self._ask_at.get(node, now):
+                self._ask_at[node] = math.inf
+                probe = self._loop.create_task(self._probe(node, is_service=bool(instances)))
+                self._probes.add(probe)
+                probe.add_done_callback(self._on_probed)
+
+    async def _probe(self, node: str, *, is_service: bool) -> None:
+        try:
+            reply = await self._node.call(f"fdn.map@{node}", {"name": self._name, "calls": ()}, retry=0)
+            self._slots[node] = max(1, int(reply["slots"]))
+        except NotFound:
+            self._ask_at[node] = self._loop.time() + _ASK_AGAIN_S
+            if is_service:
+                self._slots[node] = _PLAIN_SLOTS
+                self._plain.add(node)
+        except Error as error:
+            self._set_aside(node, error)
+        self._busy.setdefault(node, 0)
+
+    def _on_probed(self, probe: "asyncio.Task[None]") -> None:
+        self._probes.discard(probe)
+        self.on_slots()
+        self._changed.set()
+
+    def _set_aside(self, node: str, error: Error) -> None:
+        self._slots.pop(node, None)
+        self._plain.discard(node)
+        self._ask_at[node] = self._loop.time() + _LOOK_S
+        may_return = isinstance(error, Cancelled | NotFound | DeadlineExceeded)
+        self._trouble = Unreachable(error.message) if may_return else error
+
+
+def _return_type(function: Callable[..., Any] | None) -> Any:
+    """Return the annotated type of the result. A type that cannot be decoded gives plain values."""
+    try:
+        kind = typing.get_type_hints(function, include_extras=True).get("return", Any)
+        decoder_for(kind)
+    except (TypeError, NameError, BadRequest):
+        return Any
+    return kind
+
+
+@functools.lru_cache(256)
+def _reply_type(returns: Any) -> Any:
+    fields = [("results", list[returns]), ("errors", dict[int, Any]), ("seconds", float)]
+    return msgspec.defstruct("reply", fields)
+
+
+@functools.lru_cache(256)
+def _payload_names(function: Callable[..., Any]) -> list[str]:
+    from fdn import Context, Node
+
+    hints = typing.get_type_hints(function)
+    return [name for name in inspect.signature(function).parameters if hints.get(name) not in (Context, Node)]
+
+
+def _error(body: Any) -> Error:
+    return _with_builtin_class(from_wire(body))
+
+
+def _with_builtin_class(error: Error) -> Error:
+    """Make a remote `ValueError` also an instance of `ValueError`, as callers of an executor expect."""
+    if isinstance(error, RemoteError) and (kind := _remote_class(error.remote_type)) is not None:
+        both = kind.__new__(kind)
+        both.args = error.args
+        vars(both).update(vars(error))
+        return both
+    return error
+
+
+@functools.lru_cache(128)
+def _remote_class(name: str) -> type[RemoteError] | None:
+    builtin = vars(builtins).get(name)
+    if not isinstance(builtin, type) or not issubclass(builtin, Exception):
+        return None
+    if builtin is Exception or issubclass(builtin, StopIteration | StopAsyncIteration | ExceptionGroup | SyntaxError):
+        return None
+    return type(RemoteError.__name__, (RemoteError, builtin), {"__module__": RemoteError.__module__})
