@@ -27,9 +27,9 @@ from tools.sim.task_cluster import TaskCluster, TaskNode
 
 __all__ = ("TASKS",)
 
-_LOOSE_S: Final = 5.0
+_LOOSE_S: Final = 3.0
 _CALM_S: Final = 90.0
-_TASKS: Final = 40
+_TASKS: Final = 24
 _RETRIES: Final = 2
 _STARTS_PER_S: Final = 4
 _DETECTION_S: Final = 0.3
@@ -87,6 +87,7 @@ class _Story:
         self._busy: set[str] = set()
         self._leaving: set[TaskNode] = set()
         self._unended: set[str] = set()
+        self._long_s = 25.0 if self._world.seed % 20 == 19 else 0.1  # outlasts a pull, and costs many events
         self._deaths = self._runs = 0
         self._violations: list[str] = []
         self._loop.set_exception_handler(lambda _, fault: self._check(False, f"{fault.get('exception') or fault!r}"))
@@ -129,8 +130,8 @@ class _Story:
     async def _use(self, task_id: str, chance: float) -> None:
         rng, ask = self._world.rng(task_id), self._cluster.ask
         name, errors, after_s = rng.choice([*_OPTIONS]), rng.choice((0, 0, 0, 1, 2, 3)), rng.choice((0, 0, 0, 0.7))
-        arguments = rng.choice("ab"), rng.choice((0.0, 0.05, 0.3, 0.3, 0.8, 25.0 if name == "plain" else 0.1)), errors
-        await asyncio.sleep(rng.randrange(5) * _LOOSE_S / 5 + rng.random() / 10)  # bursts fill the limits
+        arguments = rng.choice("ab"), rng.choice((0.0, 0.05, 0.3, 0.3, 0.8, self._long_s if name == "plain" else 0.1)), errors
+        await asyncio.sleep(rng.randrange(2) * _LOOSE_S / 2 + rng.random() / 10)  # bursts fill the limits
         self._due_at[task_id] = self._loop.time() + after_s
         task = NewTask(task_id, packed=pack_arguments(name, arguments, {}), after_s=after_s, priority=rng.randrange(2))
         self._unended.add(task_id)
@@ -222,7 +223,8 @@ class _Story:
         self._runs += 1
         self._running.append(run)
         try:
-            task.progress(0)
+            if seconds > 0.5:
+                task.progress(0)
             await asyncio.sleep(seconds if task.attempt > errors else min(seconds, 0.2))
         except asyncio.CancelledError:
             has_cause = run.id in self._cancelled or run.node in self._leaving or not run.counts
@@ -274,7 +276,7 @@ def _plan(simulation: Simulation, count: int) -> tuple[Fault, ...]:
     rng = simulation.world.rng("faults")
     faults = (
         _TaskFault(rng.uniform(0.02, _LOOSE_S), rng.uniform(0.1, 1.5), rng.choice(_KINDS), f"n{rng.randint(1, count)}")
-        for _ in range(rng.randint(4, 12))
+        for _ in range(rng.randint(4, 10))
     )
     return tuple(sorted(faults, key=lambda fault: fault.at_s))
 

@@ -160,7 +160,7 @@ async def submit(
 async def submit(port: Port, task: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> TaskRun[_R]: ...
 @overload
 async def submit(port: Port, task: str, /, *args: Any, **options: Any) -> TaskRun[Any]: ...
-async def submit(port: Port, task: Callable[..., Any] | str, /, *args: Any, **options: Any) -> TaskRun[Any]:
+async def submit(port: Port, task: Any, /, *args: Any, **options: Any) -> TaskRun[Any]:
     """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet.
 
     Args:

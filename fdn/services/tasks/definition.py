@@ -156,7 +156,7 @@ def define_task(
         retries,
         _seconds("backoff", backoff, 0.0),
         _seconds("backoff_max", backoff_max, 0.0),
-        skipped,  # type: ignore[arg-type]
+        skipped,
         slots,
         pool,
     )
@@ -178,7 +178,7 @@ def definition_of(task: Callable[..., Any] | str) -> tuple[str, TaskDefinition |
     return definition.name, definition
 
 
-def valid_task_name(name: str, error: type[Error] = BadRequest) -> str:
+def valid_task_name(name: object, error: type[Error] = BadRequest) -> str:
     """Return `name` if a task may have it."""
     if not isinstance(name, str) or len(name) > _NAME_CHARACTERS_MAX or not _NAME.fullmatch(name):
         hint = f"use letters, digits, - and _, in parts joined by dots, at most {_NAME_CHARACTERS_MAX} characters"
@@ -186,7 +186,7 @@ def valid_task_name(name: str, error: type[Error] = BadRequest) -> str:
     return name
 
 
-def valid_priority(priority: int, error: type[Error] = BadRequest) -> int:
+def valid_priority(priority: object, error: type[Error] = BadRequest) -> int:
     """Return `priority` if it is in range."""
     if not isinstance(priority, int) or abs(priority) > _PRIORITY_MAX:
         hint = f"expected a whole number from -{_PRIORITY_MAX} to {_PRIORITY_MAX}; a higher priority starts first"

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import logging
 import threading
 from collections.abc import Callable
@@ -30,7 +31,7 @@ class _ThreadCall:
     """One call on a thread. An interrupt takes effect at the thread's next Python instruction."""
 
     def __init__(self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        self._call = lambda: function(*args, **kwargs)
+        self._call = functools.partial(function, *args, **kwargs)
         self._lock = threading.Lock()
         self._thread = 0
         self._is_interrupted = False

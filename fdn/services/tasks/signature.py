@@ -75,7 +75,7 @@ class TaskSignature:
 
     def call_with(self, values: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return the positional and keyword arguments for the values of the stored and the supplied parameters."""
-        bound = inspect.BoundArguments(self._whole, values)  # type: ignore[arg-type]
+        bound = inspect.BoundArguments(self._whole, values)
         return bound.args, bound.kwargs
 
     def read_result(self, packed: bytes) -> Any:

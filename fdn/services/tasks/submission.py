@@ -69,7 +69,7 @@ def new_task_id() -> str:
     return f"{time.time_ns() // 1_000_000:011x}{os.urandom(7).hex()}"
 
 
-def valid_task_id(task_id: str | int | uuid.UUID) -> str:
+def valid_task_id(task_id: object) -> str:
     """Return an id as text, without surrounding white space.
 
     Raises:

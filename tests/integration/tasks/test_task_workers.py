@@ -5,11 +5,13 @@ import os
 import threading
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 import fdn
 import fdn.sync
+from fdn.cli.root import run as command
 
 app = fdn.App()
 ended = threading.Event()
@@ -67,3 +69,25 @@ def test_a_worker_process_is_killed_by_cancel_and_its_death_counts_as_a_crash(no
         with pytest.raises(fdn.Error, match="crashed in 3 runs"):
             dying.result(30)
         assert client.tasks.get(dying.id).attempts == 0
+
+
+def test_submitting_reading_steering_and_running_need_their_permissions(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    rules = ("allow web call fdn.task.spin", "allow web read fdn.task/spin", "deny n1 serve fdn.task.spin")
+    for line in ("keys init", "keys issue n1", "keys issue web --client", *(f"acl set {it}" for it in rules)):
+        assert command(line.split()) == 0
+    n1, web = (str(next(tmp_path.rglob(f"{name}.key"))) for name in ("n1", "web"))
+    with (
+        fdn.sync.Node(app, key_file=n1, bind="tcp://127.0.0.1:0") as node,
+        fdn.sync.Client(node.endpoint, key_file=web, timeout=60) as client,
+    ):
+        run = client.submit(spin)
+        for forbidden in (run.cancel, run.retry, client.tasks.list, client.tasks.counts, lambda: client.submit(dawdle)):
+            with pytest.raises(fdn.Denied):
+                forbidden()
+        with pytest.raises(fdn.DeadlineExceeded):
+            run.result(timeout=0.3)
+        assert (run.status(), client.tasks.counts(spin)[0].nodes) == ("waiting", [])

@@ -335,7 +335,9 @@ async def test_operators_list_count_and_steer_tasks_and_see_their_problems():
         assert await node.tasks.list(since="1m") == []
         counts = {it.name: (it.waiting, it.succeeded, it.failed, it.nodes) for it in await node.tasks.counts()}
         assert counts == {"crawl": (2, 1, 0, ["n1"]), "mail": (0, 4, 4, ["n1"]), "mial": (600, 0, 0, [])}
-        assert (await node.metrics.query("fdn_task_stored", by=["state"])).series
+        for metric, where, value in (("stored", {"state": "waiting"}, 602), ("runs_total", {"outcome": "failed"}, 4)):
+            (series,) = (await node.metrics.query(f"fdn_task_{metric}", where=where, by=[])).series
+            assert series.value == value
         is_broken.clear()
         assert (await node.tasks.cancel_all(), await node.tasks.retry_all()) == (602, 4)
         assert await problems() == []
