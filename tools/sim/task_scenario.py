@@ -130,7 +130,11 @@ class _Story:
     async def _use(self, task_id: str, chance: float) -> None:
         rng, ask = self._world.rng(task_id), self._cluster.ask
         name, errors, after_s = rng.choice([*_OPTIONS]), rng.choice((0, 0, 0, 1, 2, 3)), rng.choice((0, 0, 0, 0.7))
-        arguments = rng.choice("ab"), rng.choice((0.0, 0.05, 0.3, 0.3, 0.8, self._long_s if name == "plain" else 0.1)), errors
+        arguments = (
+            rng.choice("ab"),
+            rng.choice((0.0, 0.05, 0.3, 0.3, 0.8, self._long_s if name == "plain" else 0.1)),
+            errors,
+        )
         await asyncio.sleep(rng.randrange(2) * _LOOSE_S / 2 + rng.random() / 10)  # bursts fill the limits
         self._due_at[task_id] = self._loop.time() + after_s
         task = NewTask(task_id, packed=pack_arguments(name, arguments, {}), after_s=after_s, priority=rng.randrange(2))

@@ -9,6 +9,7 @@ from fdn.errors import BadRequest, NotFound
 from fdn.services.tasks.records import SEPARATOR, end_of
 from fdn.services.tasks.requests import CHUNK_BYTES, StoredFile
 from fdn.services.tasks.rows import PendingRows
+from fdn.services.tasks.values import chunks_of, file_of
 
 __all__ = ("TaskFiles",)
 
@@ -56,6 +57,13 @@ class TaskFiles:
         self._rows.put(self._key(file, index), data)
         self._rows.put(self._uploads + file.id, _encode(_Upload(file, index + 1, now + _UNCLAIMED_S)))
         self.sweep_at = min(self.sweep_at, now + _UNCLAIMED_S)
+
+    def store(self, file_id: str, content: bytes) -> StoredFile:
+        """Store a whole file, claimed."""
+        file = file_of(content, file_id)
+        for index, data in chunks_of(content):
+            self._rows.put(self._key(file, index), data)
+        return file
 
     def read(self, file: StoredFile, index: int) -> bytes:
         """Return a chunk.

@@ -60,7 +60,7 @@ class TaskLeader:
         self._loop, self._context = asyncio.get_running_loop(), contextvars.Context()
         self._rows = PendingRows(table)
         names = [key.removeprefix("n/") for key in self._rows.scan("n/", end_of("n/"), 2**31)]
-        self.queues = {name: TaskQueue(name, self._rows, settings) for name in names}
+        self.queues = {name: TaskQueue(name, self._rows, settings, self._checkpoint) for name in names}
         self._alive: frozenset[str] = frozenset()
         self._touched = dict.fromkeys(names)  # the names that the next turn steps
         self._step_at: dict[str, float] = {}
@@ -83,15 +83,14 @@ class TaskLeader:
             hint = "compare the versions of fdn on the nodes"
             reply.set_exception(BadRequest(f"the request for tasks cannot be read: {error}", hint=hint))
             return reply
+        if message.name in self.queues:
+            self._touched[message.name] = None
         try:
             if (value := self._apply(sender, message, reply)) is not _LATER:
                 self._replies.append((reply, _encode(value)))
         except Error as error:
             self._replies.append((reply, error))
-        if message.name in self.queues:
-            self._touched[message.name] = None
-        if self._rows.size > _WRITE_BYTES_MAX:
-            self._commit()
+        self._checkpoint()
         self._wake()
         return reply
 
@@ -99,10 +98,8 @@ class TaskLeader:
         """Free the tasks of the members that have died or restarted."""
         self._alive = alive
         for name, queue in self.queues.items():
-            queue.on_members(self._is_alive, self._wall())
             self._touched[name] = None
-            if self._rows.size > _WRITE_BYTES_MAX:
-                self._commit()
+            queue.on_members(self._is_alive, self._wall())
         self._wake()
 
     def on_restarts(self) -> None:
@@ -194,8 +191,8 @@ class TaskLeader:
                     f"the partition of task {name} has tasks.names_max={self._settings.names_max} names",
                     hint="put ids into id= instead of the name, and remove old names with tasks.forget",
                 )
-            self.queues[name] = TaskQueue(name, self._rows, self._settings)
-            self.queues[name].ledger.is_changed = True
+            self.queues[name] = TaskQueue(name, self._rows, self._settings, self._checkpoint)
+            self.queues[name].ledger.is_changed, self._touched[name] = True, None
         return self.queues[name]
 
     def _is_alive(self, node: str, generation: int) -> bool:
@@ -282,8 +279,7 @@ class TaskLeader:
                 queue.step(now)
                 self._answer_waits(name, queue)
                 self._step_at[name] = queue.next_step_at()
-                if self._rows.size > _WRITE_BYTES_MAX:
-                    self._commit()
+                self._checkpoint()
             self._commit()
         finally:
             self._turn = None
@@ -311,6 +307,10 @@ class TaskLeader:
     def _save(self) -> None:
         for name in self._touched:
             self.queues[name].ledger.save()
+
+    def _checkpoint(self) -> None:
+        if self._rows.size > _WRITE_BYTES_MAX:
+            self._commit()
 
     def _commit(self) -> None:
         self._save()

@@ -18,10 +18,11 @@ from fdn.services.tasks.arguments import NO_ARGUMENTS, has_arguments, key_of
 from fdn.services.tasks.ledger import TaskLedger
 from fdn.services.tasks.messages import ISOLATED_FROM_CRASHES, PullAnswer, PullTasks, RunReport, TaskGrant
 from fdn.services.tasks.records import QueuePolicy, TaskRecord, stamp_of
-from fdn.services.tasks.requests import ENDED, NewTask, TaskState
+from fdn.services.tasks.requests import ENDED, INLINE_BYTES_MAX, NewTask, TaskState
 from fdn.services.tasks.rows import PendingRows
 from fdn.services.tasks.schedules import first_due, next_due, run_id
 from fdn.services.tasks.settings import TaskSettings
+from fdn.services.tasks.values import outline_of
 
 __all__ = ("Puller", "TaskQueue")
 
@@ -48,6 +49,9 @@ class Puller:
 class TaskQueue:
     """All tasks of one name. After each batch of calls, call `step`, and commit before any answer leaves.
 
+    Args:
+        checkpoint: Called between the releases of tasks, where the driver may commit, so that no write grows too large.
+
     Attributes:
         pullers: The nodes that run the tasks, by node id.
         ended: The tasks that have ended since the driver last emptied this list.
@@ -55,12 +59,12 @@ class TaskQueue:
         last_error: The wire form of the latest of those errors, as MessagePack.
     """
 
-    def __init__(self, name: str, rows: PendingRows, settings: TaskSettings) -> None:
+    def __init__(self, name: str, rows: PendingRows, settings: TaskSettings, checkpoint: Callable[[], None]) -> None:
         self.ledger = TaskLedger(name, rows)
         self.pullers: dict[str, Puller] = {}
         self.ended: list[TaskRecord] = []
         self.errors_in_a_row, self.last_error = 0, b""
-        self._settings = settings
+        self._settings, self._checkpoint = settings, checkpoint
         self._by_key = collections.Counter(record.key for record in self.ledger.held.values())
         self._by_holder = collections.Counter(record.holder for record in self.ledger.held.values())
         self._grant_at = math.inf
@@ -103,6 +107,9 @@ class TaskQueue:
             record = TaskRecord(task.id, "waiting", 0, priority, task.packed, task.file, task.trace, now)
             if task.file is not None:
                 ledger.files.claim(task.file)
+            elif len(task.packed) > INLINE_BYTES_MAX:  # an outbox entry uploads no file
+                record.file = ledger.files.store(f"{ledger.next_stamp(now):016x}", task.packed)
+                record.packed = outline_of(task.packed)
             self._enter(record, "waiting", now, due_at=max(now + task.after_s, task.at))
             ledger.tally("submitted")
 
@@ -256,6 +263,7 @@ class TaskQueue:
         else:
             self._enter(record, state if record.state == "running" else record.state, now, due_at)
         self._unblock(record.key)
+        self._checkpoint()
 
     def _succeed(self, record: TaskRecord, report: RunReport, now: float) -> None:
         if report.file is not None:

@@ -16,7 +16,7 @@ import msgspec
 
 from fdn.context import Context, Scope, new_span, new_trace, scope_var
 from fdn.errors import BadRequest, ConfigError, Corrupt, Denied, Error, NotFound, WorkerDied, to_wire
-from fdn.failures import log_failure
+from fdn.failures import log_failure, release_frames
 from fdn.messages.meters import Meter
 from fdn.messages.spans import SpanRing
 from fdn.services.tasks import messages
@@ -338,6 +338,7 @@ class TaskRunner:
             _log.info(
                 "task %s %s raised %s, and runs again in %.3g s", self._name, grant.id, kind, pause_s, extra=fields
             )
+            release_frames(error)
             return RunReport(grant.token, "retry", packed, pause_s=pause_s)
         log_failure(_log, error, "task %s %s failed", self._name, grant.id, **fields)
         return RunReport(grant.token, "failed", packed)

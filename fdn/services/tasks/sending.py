@@ -28,6 +28,9 @@ _A = TypeVar("_A")
 _WAIT_S: Final = 20.0
 _OUTAGE_S_MAX: Final = 60.0  # that a wait for a result outlasts
 _PAUSE_S: Final = 0.1
+_POLLS_UNPACED: Final = 256
+_IDS_UNPACED: Final = 64
+_PACE_S: Final = 0.02
 _BATCH_BYTES_MAX: Final = 512 * 1024
 _Waiters = dict[str, list["asyncio.Future[TaskEnd]"]]
 
@@ -149,6 +152,8 @@ class TaskSender:
             _settle(stored, failure)
 
     async def _send_waits(self, name: str) -> None:
+        if (excess := len(self._background) - _POLLS_UNPACED) > 0:  # a node limits one caller's open requests
+            await asyncio.sleep(excess * _PACE_S)
         waiting = list(self._waits.pop(name).items())
         for start in range(0, len(waiting), PAGE_MAX):
             self._watch(name, dict(waiting[start : start + PAGE_MAX]))
@@ -174,6 +179,8 @@ class TaskSender:
                 for end in await self._poll(name, ids, math.inf, once=True):
                     for future in waiters.pop(end.id, ()):
                         _settle(future, end)
+                if len(waiters) > _IDS_UNPACED:  # each poll makes the leader read all its tasks
+                    await asyncio.sleep(_PACE_S)
         except Exception as error:
             failure = error
         finally:

@@ -54,9 +54,9 @@ def outline_of(packed: bytes) -> bytes:
     return encode_inline(([outlined(it) for it in args], {name: outlined(it) for name, it in kwargs.items()}))
 
 
-def file_of(packed: bytes) -> StoredFile:
-    """Name a new file for a large value."""
-    return StoredFile(os.urandom(12).hex(), len(packed), hashlib.sha256(packed).digest())
+def file_of(packed: bytes, file_id: str = "") -> StoredFile:
+    """Name a new file for a large value. The default id is random."""
+    return StoredFile(file_id or os.urandom(12).hex(), len(packed), hashlib.sha256(packed).digest())
 
 
 def chunks_of(packed: bytes) -> Iterator[tuple[int, bytes]]:

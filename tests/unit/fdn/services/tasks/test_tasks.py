@@ -13,6 +13,7 @@ import msgspec
 import pytest
 
 import fdn
+from fdn.services.tasks.outbox import task_entry
 from fdn.testing import Cluster, until, virtual
 
 
@@ -304,6 +305,25 @@ async def test_large_values_are_stored_with_the_task_and_limits_refuse_clearly()
         await cluster.skip("2h")
         (leader,) = node._parts.get("partitions").led("tasks").values()
         assert [key for key, _ in leader._table.scan("a", "z", 100)] == ["n/repeat"]
+
+
+@virtual
+async def test_an_outbox_entry_submits_once_also_above_the_limit_of_unfinished_tasks():
+    app = fdn.App()
+
+    @app.task
+    async def measure(data: bytes) -> int:
+        return len(data)
+
+    async with Cluster(1, parts={"tasks": {"unfinished_max": 1}}) as cluster:
+        node = cluster[0]
+        await node.submit(measure, b"")
+        entry = task_entry(measure, [bytes(100_000)], {}, id="once")
+        for _ in range(2):
+            await node._parts.get("partitions").ask(entry.partition, entry.tenant, entry.request)
+        await cluster.start("worker", app, data_dir="")
+        assert await node.tasks.run(measure, "once").result() == 100_000
+        assert (await node.tasks.counts())[0].totals["submitted"] == 2
 
 
 @virtual
