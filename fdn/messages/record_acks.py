@@ -24,7 +24,7 @@ __all__ = ("KNOWS", "OFFERS_BYTES_MAX", "RecordAcks")
 
 KNOWS: Final = "fdn.node.knows"
 # Beside the offers, the record holds the node's state, and each part's bytes with their name and framing.
-_PARTS_BYTES_MAX: Final = sum(each.record_bytes_max + len(each.name) + 16 for each in PARTS if each.record_bytes_max)
+_PARTS_BYTES_MAX: Final = sum(each.record_bytes_max + len(each.name) + 4 for each in PARTS if each.record_bytes_max)
 OFFERS_BYTES_MAX: Final = RecordsSettings().record_bytes_max - 256 - _PARTS_BYTES_MAX
 _PATIENCE_S: Final = 0.5  # for one question
 _WAITING_MAX: Final = 128  # requesters that wait here at once

@@ -24,6 +24,7 @@ from fdn.services.partitions.problems import copy_problems, tenant_problems
 from fdn.services.partitions.requests import (
     NAMES,
     AwaitPartitions,
+    CreatePartitions,
     ListPartitions,
     PartitionInfo,
     ReadPartitionRows,
@@ -196,6 +197,11 @@ class PartitionsPart(LogsPart[LedPartition]):
             self.kernel.journal.write(self.NOUN, "partitions", text, key=str(self.catalog.serial))
         return await self._list(ListPartitions())
 
+    @answers(CreatePartitions)
+    async def _create_asked(self, request: CreatePartitions) -> None:
+        if not self.is_created:
+            await self._steward.create_once()
+
     @answers(AwaitPartitions)
     async def _await_partitions(self, request: AwaitPartitions) -> str:
         self._has_logs.set()
@@ -219,6 +225,7 @@ class PartitionsPart(LogsPart[LedPartition]):
 
     async def _create(self) -> None:
         await self._until_ready()
+        self._has_logs.set()
         await self._steward.create(lambda: len(self._asker) > 0)
 
     async def _tenant(self, name: str) -> Callable[[Table], Tenant]:

@@ -9,7 +9,15 @@ from fdn.port import Request, request
 from fdn.services.partitions.tenant import PARTITIONS
 from fdn.services.streams.records import StreamRow
 
-__all__ = ("NAMES", "AwaitPartitions", "ListPartitions", "PartitionInfo", "ReadPartitionRows", "RecoverPartitions")
+__all__ = (
+    "NAMES",
+    "AwaitPartitions",
+    "CreatePartitions",
+    "ListPartitions",
+    "PartitionInfo",
+    "ReadPartitionRows",
+    "RecoverPartitions",
+)
 
 NAMES: Final = tuple(map(str, range(PARTITIONS)))  # of the partitions' rows
 
@@ -44,6 +52,11 @@ class RecoverPartitions(Request[list[PartitionInfo]]):
     """Lets each partition without a majority go on with its running copies. `empty` renews those without any."""
 
     empty: bool = False
+
+
+@request("fdn.partition.create", FREE)  # the first task may come from a member that may not write rows
+class CreatePartitions(Request[None]):
+    """Creates the empty partitions, unless they exist."""
 
 
 @request("fdn.partition.known", Permission("write", "fdn.partitions/>"))

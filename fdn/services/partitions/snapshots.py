@@ -6,6 +6,7 @@ batches after the base makes them consistent, because each change sets a whole r
 """
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final
@@ -16,6 +17,7 @@ from fdn.services.partitions.messages import ReadPage
 from fdn.services.partitions.store import CheckedRow, PartitionStore
 from fdn.services.streams.holder import CopyHolder
 from fdn.services.streams.messages import CopyMessage, Replicate
+from fdn.services.streams.replication import StreamCopy
 
 __all__ = ("SnapshotReceiver",)
 
@@ -51,22 +53,23 @@ class SnapshotReceiver:
         # An unsynced write may be the one that takes over the previous pages.
         if copy is not None and copy.synced == copy.last and message.stream not in self._running:
             self._running.add(message.stream)
-            self._spawn(self._receive(holder, message))
+            self._spawn(self._receive(holder, copy, message))
 
-    async def _receive(self, holder: CopyHolder[LedPartition], message: Replicate) -> None:
-        name, copy, start = message.stream, holder.copies.get(message.stream), ""
+    async def _receive(self, holder: CopyHolder[LedPartition], copy: StreamCopy, message: Replicate) -> None:
+        name, start, is_whole = message.stream, "", False
         try:
-            while copy is not None and copy is holder.copies.get(name) and copy.row.epoch == message.epoch:
+            while copy is holder.copies.get(name) and copy.row.epoch == message.epoch:
+                if is_whole:
+                    holder.on_message(message)
+                    break
                 wanted = ReadPage(message.uid, message.epoch, start)
                 rows = await self._ask_leader(name, "page", wanted, list[CheckedRow], _PAGE_S)
                 await holder.disk.run(self._store.stage, message.uid, rows, not start)
                 self.pages += 1
-                if not rows and copy is holder.copies.get(name):
-                    holder.on_message(message)
-                if not rows:
-                    return
-                start = rows[-1][0] + "\0"
+                start, is_whole = rows[-1][0] + "\0" if rows else "", not rows
         except Error as error:  # the leader sends its base again
             _log.info("the transfer of partition %s has failed, and begins again: %s", name, error)
-        finally:
-            self._running.remove(name)
+        if copy.synced == copy.last:  # the copy has not taken the base
+            with contextlib.suppress(Error):
+                await holder.disk.run(self._store.unstage, message.uid)
+        self._running.remove(name)

@@ -7,10 +7,10 @@ import secrets
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Final
 
-from fdn.errors import Error, NoQuorum
+from fdn.errors import Denied, Error, NoQuorum
 from fdn.services.partitions.led import LedPartition
 from fdn.services.partitions.placement import first_row, is_wrecked, next_hand_over
-from fdn.services.partitions.requests import NAMES, AwaitPartitions
+from fdn.services.partitions.requests import NAMES, AwaitPartitions, CreatePartitions
 from fdn.services.partitions.store import is_volatile
 from fdn.services.streams.placement import recovered
 from fdn.services.streams.records import StreamRow
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 __all__ = ("PartitionSteward",)
 
 _log = logging.getLogger(__name__)
+_ROWS: Final = "fdn.partitions/>"
 _ASK_S: Final = 3.0
 _RETRY_S: Final = 0.25
 _STEP_S: Final = 0.5  # between two looks at the leaders, while they are uneven
@@ -49,12 +50,20 @@ class PartitionSteward:
         """Try to create the partitions, as long as they are missing and wanted."""
         while not self._part.is_created and is_wanted():
             try:
-                await self._catalog.read_all()
-                if not self._part.is_created:
-                    await self._create()
+                try:
+                    await self.create_once()
+                except Denied:
+                    await self._delegate()
+                    await asyncio.sleep(_RETRY_S)
             except Error as error:
                 self.obstacle = str(error)
                 await asyncio.sleep(_RETRY_S)
+
+    async def create_once(self) -> None:
+        """Create the partitions, unless they exist."""
+        await self._catalog.read_all()
+        if not self._part.is_created:
+            await self._create()
 
     async def recover(self, may_empty: bool, is_meant: Callable[[StreamRow], bool] = lambda row: True) -> None:
         """Let the partitions without a majority go on with their running copies. `may_empty` renews those with none."""
@@ -82,8 +91,17 @@ class PartitionSteward:
             await asyncio.sleep(_STEP_S)
             self.changed.set()
 
+    async def _delegate(self) -> None:
+        """Let the leader of consensus create the partitions, because this node's key may not."""
+        kernel = self._part.kernel
+        for node, member in kernel.view().members.items():
+            if member.status == "alive" and member.standing and member.standing.role == "leader":
+                await kernel.host.run(kernel.control.ask(node, CreatePartitions.NAME, {}, 2 * _ASK_S))
+
     async def _create(self) -> None:
         part, copies = self._part, self._part.own_settings.copies
+        if (allows := part.kernel.allows) is not None and not allows(part.kernel.identity.node, "write", _ROWS):
+            raise Denied(f"this node may not write {_ROWS}")
         asked = await part.ask_all(AwaitPartitions(self._catalog.serial), timeout_s=_ASK_S)
         stores = [copy for copy in asked.answers.values() if copy and isinstance(copy, str)]
         if part.has_disks() or not all(map(is_volatile, stores)):

@@ -74,8 +74,8 @@ class PartitionStore(StreamStore):
         found = super().open(_VOLATILE + new_id[1:] if self.path == IN_MEMORY else new_id)
         self._reader = self._db if self.path == IN_MEMORY else open_reader(self.path)
         with contextlib.suppress(sqlite3.OperationalError):  # a full disk can still be read
-            for log in self._logs.values():
-                self._db.execute(f"DROP TABLE IF EXISTS incoming_{log.slot}")
+            for uid in self._logs:
+                self.unstage(uid)
         return found
 
     def close(self) -> None:
@@ -118,6 +118,12 @@ class PartitionStore(StreamStore):
                     self._renew(table)
                 self._put(table, rows)
 
+    def unstage(self, uid: str) -> None:
+        """Remove the pages of a transfer that has failed."""
+        if uid in self._logs:
+            with self._transaction():
+                self._db.execute(f"DROP TABLE IF EXISTS incoming_{self._logs[uid].slot}")
+
     def scrub(self, restart: bool) -> bool:
         if restart:
             self._unverified = [(uid, "") for uid in self._logs]
@@ -144,6 +150,11 @@ class PartitionStore(StreamStore):
         if log.uid not in self._logs:
             self._renew(f"rows_{log.slot}")
         super()._set_log(log)
+
+    def _write_row(self, row: StreamRow) -> None:
+        if self.me not in row.holders and row.uid in self._logs:
+            self._db.execute(f"DROP TABLE IF EXISTS incoming_{self._logs[row.uid].slot}")
+        super()._write_row(row)
 
     def _cleared(self, log: LogRecord) -> LogRecord:
         self._renew(f"rows_{log.slot}")

@@ -6,9 +6,11 @@ from pathlib import Path
 import pytest
 
 import fdn
+from fdn.keys.rules import Rule
 from fdn.services.partitions.requests import RecoverPartitions
 from fdn.settings import ConsensusSettings
 from fdn.testing import Cluster, until, virtual
+from tests.integration.node.keyed import HARD_TIMEOUT_S, Keys
 from tests.integration.partitions.rows import ask, listed, listing, part_of
 
 SMALL_LOG = {"partitions": {"log_bytes": 1000, "balance_after_s": 1000}}
@@ -184,3 +186,22 @@ async def test_an_outbox_entry_for_an_unknown_tenant_stays_and_is_a_problem():
         with listed("later"):
             part = await part_of(await cluster.start("n1"))
             await until(lambda: 3 in part.led("later") and part.led("later")[3].scan() == {"list": b"x"})
+
+
+def test_a_member_that_may_not_write_rows_uses_partitions_and_holds_no_copy(tmp_path):
+    keys = Keys(tmp_path / "keys")
+    keys.rule(Rule.parse("deny n2 read >"))
+    keys.rule(Rule.parse("deny n2 write >"))
+
+    async def scenario():
+        async with (
+            asyncio.timeout(HARD_TIMEOUT_S),
+            fdn.Node(name="n1", key_file=keys.of("n1"), data_dir=tmp_path / "n1", preset="wan") as one,
+            fdn.Node(key_file=keys.of("n2"), data_dir=tmp_path / "n2", preset="wan", join=[one.endpoint]) as two,
+        ):
+            await one.kv.put("founded", "yes")
+            await ask(two, 0, "put", {"a": b"1"}, timeout=HARD_TIMEOUT_S)
+            assert await ask(one, 0, "scan") == {"a": b"1"}
+            assert all(it.holders == ["n1"] for it in await listing(one))
+
+    asyncio.run(scenario())
