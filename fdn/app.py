@@ -289,7 +289,7 @@ class App(AppContents):
         files: str | Sequence[str] = (),
         batch_tokens: int = 4096,
         batch_max: int | None = None,
-        padding: float | str = 0.1,
+        padding: float | str = 0.05,
         replicas: int | tuple[int, int | None] = (0, None),
         idle: Duration | None = "10m",
         version: str = "",

@@ -26,9 +26,14 @@ def bench(root: Path, arguments: Sequence[str]) -> int:
         from tools import part_costs
 
         return part_costs.run(root, arguments[1:])
+    if arguments and arguments[0] == "model":
+        from tools import model_bench
+
+        return model_bench.run(arguments[1:])
     parser = argparse.ArgumentParser(
         prog="python3 -m tools bench",
-        epilog="`bench parts` measures observers, interceptors and an idle node; see `bench parts --help`.",
+        epilog="`bench model` serves a real embedding model on three nodes. "
+        "`bench parts` measures observers, interceptors and an idle node; see `bench parts --help`.",
         description="With --peers: all that concerns messages, fdn beside these, in one run, and a table of what was "
         "promised; the peers are installed into .venv/peers (and from Debian, for root), or left out by name. "
         "Otherwise cast, call and stream run `fdn bench`; events puts nats-py with nats-server beside fdn, and writes "

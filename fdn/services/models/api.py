@@ -14,7 +14,7 @@ class Models(Handle):
         self._port = port
 
     async def ls(self, name: str = "") -> list[ModelInfo]:
-        """Return each version of each model, or of the model `name`. A silent node is left out.
+        """Return each version of each model, or of the model `name`. A silent node has the state `unknown`.
 
         Raises:
             NotFound: No node declares the model `name`.

@@ -193,7 +193,7 @@ def share_of(option: str, value: float | str) -> float:
     raise ConfigError(f"{option}={value!r}", hint='expected 0 to 1, or a percentage such as "10%"')
 
 
-def _source(weights: "str | os.PathLike[str]", files: tuple[str, ...]) -> WeightSource:
+def _source(weights: Any, files: tuple[str, ...]) -> WeightSource:
     text = os.fspath(weights).strip() if isinstance(weights, str | os.PathLike) else ""
     prefix = next((each for each in _HUB_PREFIXES if text.startswith(each)), "")
     found = _REPOSITORY.fullmatch(text.removeprefix(prefix).rstrip("/")) if isinstance(weights, str) else None

@@ -142,6 +142,10 @@ class ModelsPart(Part):
                 sentence = f"The {replica.label} has been loading for {age_s:.0f} s"
                 reason = "its weights are still arriving, or its `load` has not returned"
                 yield problem("model_load_slow", name, version, sentence, reason, numbers={"loading_s": age_s})
+            elif replica.silent_s > self._settings.run_slow_s:
+                sentence = f"The {replica.label} has been running one batch for {replica.silent_s:.0f} s"
+                reason, numbers = "its `run` has not returned", {"running_s": replica.silent_s}
+                yield problem("model_run_slow", name, version, sentence, reason, numbers=numbers)
         for name, router in self._routers.items():
             if now - router.last_fallback[0] < _FALLBACK_SHOWN_S:
                 sentence = f"Calls of the model {name} on {node} went to {router.fallback} in the last minute"
@@ -171,6 +175,10 @@ class ModelsPart(Part):
         for replica in (it for answer in got.answers.values() for it in asked.read_answer(answer)):
             if request.name in ("", replica.model):
                 found[replica.model, replica.version].append(replica)
+        for silent in (it for it in wanted if it.node_name in got.missing):
+            for version in placement.placements(silent.service, [silent]):
+                unknown = ReplicaInfo(model=silent.service, version=version, node=silent.node_name, state="unknown")
+                found[silent.service, version].append(unknown)
         shares = {
             name: placement.traffic_shares(placement.placements(name, index.instances(name))) for name, _ in found
         }
@@ -198,14 +206,13 @@ class ModelsPart(Part):
 
     def _serve(self, name: str, target: Any, **options: Any) -> None:
         calls = self.kernel.settings.calls  # the replicas' queues are the bound, so that the mailbox hides no work
-        limits = {"concurrency": calls.in_flight_max, "mailbox_max": calls.mailbox_max}
-        self.kernel.dispatcher.add(Service(name, target, **limits, **options))
+        service = Service(name, target, concurrency=calls.in_flight_max, mailbox_max=calls.mailbox_max, **options)
+        self.kernel.dispatcher.add(service)
 
     def _host(self, model: DeclaredModel, router: Router) -> None:
-        kernel = self.kernel
-        weights = model.weights and Weights(
-            model, model.weights, kernel, lambda: router.versions().get(model.version, ())
-        )
+        kernel, weights = self.kernel, None
+        if model.weights is not None:
+            weights = Weights(model, model.weights, kernel, lambda: router.versions().get(model.version, ()))
         fetch = weights.fetch if weights else None
         replica = Replica(model, self._settings, kernel.identity.name, fetch, lambda: self._publish(model.name))
         router.replicas[model.version] = replica
@@ -243,12 +250,12 @@ class ModelsPart(Part):
         replica, model, me = hosted.replica, hosted.replica.model, self.kernel.identity.node
         placed = hosted.router.versions().get(model.version, ())
         held = sum(it.state in ("loaded", "leaving") for it in placed)
-        step_s = _TICK_S if replica.present > 1 and replica.state == "loaded" else -_TICK_S
+        step_s = _TICK_S if len(replica.waiting) + len(replica.running) > 1 and replica.state == "loaded" else -_TICK_S
         busy_s = min(max(hosted.busy_s + step_s, 0.0), self._settings.scale_after_s + _TICK_S)
         hosted.busy_s, hosted.held = busy_s if held == hosted.held else 0.0, held
         hosted.was_held |= held > 0
         if replica.state in ("loaded", "leaving"):
-            is_idle = not replica.present and now - replica.used_at >= model.idle_s
+            is_idle = not (replica.present or replica.running) and now - replica.used_at >= model.idle_s
             if not placement.should_leave(me, placed, model.replicas_min, model.replicas_max, is_idle):
                 replica.enter("loaded")
             elif replica.state == "loaded":

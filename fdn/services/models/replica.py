@@ -29,6 +29,7 @@ __all__ = ("Replica",)
 _log = logging.getLogger(__name__)
 _SPEED_KEPT: Final = 0.7  # weight of the earlier batches in the measured speed
 _SPEED_STALE_S: Final = 10.0  # after this idle time, a slow replica takes a request and is measured again
+_OVERDUE_S: Final = 1.0  # for a first batch
 _RETRY_FIRST_S, _RETRY_MAX_S = 2.0, 60.0
 _CAUSES_MAX: Final = 8
 _END: Final = object()
@@ -93,7 +94,7 @@ class Replica:
         self._is_wanted = False
         self._senders: dict[_Job, str] = {}
         self._work = collections.Counter[str]()  # by sender
-        self._seconds = self._tokens = 0.0
+        self._seconds = self._tokens = self._began_at = self._stepped_at = 0.0
         self._retry_s = _RETRY_FIRST_S
 
     @property
@@ -103,8 +104,17 @@ class Replica:
 
     @property
     def unit_s(self) -> float:
-        """The recent seconds per token, or 0 before the first batch."""
-        return self._seconds / self._tokens if self._tokens else 0.0
+        """The recent seconds per token, or 0 if unknown. A batch that is overdue raises the figure."""
+        measured = self._seconds / self._tokens if self._tokens else 0.0
+        running_s = self._loop.time() - self._began_at
+        if self.running and (measured or running_s > _OVERDUE_S):
+            return max(measured, running_s / (len(self.running) * self.running[-1].size))
+        return measured
+
+    @property
+    def silent_s(self) -> float:
+        """The seconds for which the running batch has given neither a result nor an item."""
+        return self._loop.time() - self._stepped_at if self.running else 0.0
 
     def size_of(self, value: Any) -> int | None:
         """Return the size of a plain input, or None if that needs the model and the model is not loaded.
@@ -113,6 +123,10 @@ class Replica:
             BadRequest: The input does not fit the annotation of `run`.
         """
         return self._measure(self._typed(value))
+
+    def cost(self, size: float, best_unit_s: float) -> float:
+        """Return the replica's work with one more input, in the units of the fastest replica."""
+        return cost_of(self._total_work() + size, self.unit_s, best_unit_s)
 
     def load(self) -> None:
         """Begin to load the model, unless it is loaded or loading."""
@@ -151,14 +165,16 @@ class Replica:
         """
         if self.state == "failed":
             raise self._not_loaded()
+        if asked.streams != self._streams:
+            hint = "give a model that generates items a name of its own"
+            raise Unreachable(f"{self.label} {'generates' if self._streams else 'does not generate'} items", hint=hint)
         if self.present >= self._settings.requests_max:
             message = f"{self.label} holds {self.present} requests (models.requests_max)"
             raise Overloaded(message, hint="call less often, or allow more replicas")
         job = _Job(self._typed(asked.value))
         job.size = self._measure(job.value) or 0
-        is_stale = not self.present and self._loop.time() - self.used_at > _SPEED_STALE_S
-        cost = cost_of(self._work.total() + job.size, 0.0 if is_stale else self.unit_s, asked.best_unit_s)
-        if 0 < asked.cost_max < cost and cost > job.size:
+        is_stale = not (self.present or self.running) and self._loop.time() - self.used_at > _SPEED_STALE_S
+        if asked.cost_max and not is_stale and self.cost(job.size, asked.best_unit_s) > max(asked.cost_max, job.size):
             yield self._reply(job, sender, is_declined=True)
             return
         if is_stale:
@@ -190,7 +206,11 @@ class Replica:
             self.used_at = self._loop.time()
 
     def _reply(self, job: _Job, sender: str, value: Any = None, is_declined: bool = False) -> InferenceReply:
-        return InferenceReply(value, is_declined, job.size, self._work.total() - self._work[sender], self.unit_s)
+        return InferenceReply(value, is_declined, job.size, self._total_work() - self._work[sender], self.unit_s)
+
+    def _total_work(self) -> int:
+        """Return the size of all requests. A request that its caller has left counts while it still runs."""
+        return self._work.total() + sum(job.size for job in self.running if job not in self._senders)
 
     def _typed(self, value: Any) -> Any:
         try:
@@ -299,7 +319,8 @@ class Replica:
         """Run a batch. After an exception, run each half, until the exception belongs to one input."""
         if not (jobs := [job for job in jobs if not job.is_over]):
             return
-        padded, began = len(jobs) * jobs[-1].size, self._loop.time()
+        padded = len(jobs) * jobs[-1].size
+        self._began_at = self._stepped_at = self._loop.time()
         self.counts.update(batches=1, batched=len(jobs), tokens=sum(job.size for job in jobs), padded_tokens=padded)
         self.counts["batch_max"] = max(self.counts["batch_max"], len(jobs))
         try:
@@ -310,7 +331,7 @@ class Replica:
                 jobs[0].end(error)
                 return
         else:
-            self._seconds = self._seconds * _SPEED_KEPT + self._loop.time() - began
+            self._seconds = self._seconds * _SPEED_KEPT + self._loop.time() - self._began_at
             self._tokens = self._tokens * _SPEED_KEPT + padded
             return
         await self._run_isolating(jobs[: len(jobs) // 2])
@@ -332,7 +353,7 @@ class Replica:
                 for job, item in self._paired(jobs, [None] * len(jobs) if step is _END else step):
                     if not job.is_over:
                         self._take_item(job, item, position)
-                position += 1
+                position, self._stepped_at = position + 1, self._loop.time()
                 if is_async:
                     await asyncio.sleep(0)
         finally:

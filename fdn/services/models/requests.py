@@ -28,7 +28,7 @@ class ReplicaInfo(msgspec.Struct, frozen=True, kw_only=True):
         model: The model's name.
         version: The model's version, or empty.
         node: The node's name.
-        state: `loaded`, `loading`, `leaving`, `unloaded` or `failed`.
+        state: `loaded`, `loading`, `leaving`, `unloaded` or `failed`; `unknown` if the node did not answer.
         waiting: The requests that wait for a batch.
         waiting_tokens: The size of the waiting requests, in tokens or the model's own unit.
         running: The requests in the running batch.
@@ -130,6 +130,7 @@ class Inference(msgspec.Struct, omit_defaults=True):
     model: str
     version: str
     value: Any
+    streams: bool = False
     cost_max: float = 0.0
     best_unit_s: float = 0.0
 

@@ -45,7 +45,8 @@ class _Known:
 
     def cost(self, size: float, best_unit_s: float, now: float) -> float:
         age_s = now - self.heard_at
-        work = self.mine + size + (self.others if age_s < _WORK_FRESH_S else 0)
+        fresh_s = min(max(self.others * self.unit_s / 2, _WORK_FRESH_S), _SLOW_FRESH_S)  # until half may be done
+        work = self.mine + size + (self.others if age_s < fresh_s else 0)
         return cost_of(work, self.unit_s if age_s < _SLOW_FRESH_S else 0.0, best_unit_s)
 
 
@@ -157,11 +158,12 @@ class Router:
             candidates := [it for it in self.versions().get(version, ()) if it.node not in failures]
         ):
             node, cost_max, best_unit_s = self._choose(candidates, size, context.key)
-            asked = Inference(self.name, version, value, cost_max if declines < _DECLINES_MAX else 0.0, best_unit_s)
+            cost_max = cost_max if declines < _DECLINES_MAX else 0.0
+            asked = Inference(self.name, version, value, streams, cost_max, best_unit_s)
             known, has_begun, is_declined = self._known[node, version], False, False
             known.mine += size
             try:
-                async with contextlib.aclosing(self._send(node, asked, context, streams)) as replies:
+                async with contextlib.aclosing(self._send(node, asked, context)) as replies:
                     async for reply in replies:
                         known.others, known.unit_s = reply.others, reply.unit_s
                         known.heard_at = self._kernel.loop.time()
@@ -200,18 +202,19 @@ class Router:
         first, second, *_ = sorted(
             (it.cost(size, best_unit_s, now), it.heard_at > -math.inf, rank) for rank, it in enumerate(known)
         )
+        me, own = self._kernel.identity.node, self.replicas.get(version)
+        if own and me in nodes and size < first[0] and own.cost(size, best_unit_s) <= first[0] * _SLACK:
+            return me, 0.0, 0.0  # every replica has work, and the local one has about the least: save the hop
         return nodes[first[2]], second[0] * _SLACK, best_unit_s
 
-    def _send(self, node: str, asked: Inference, context: Context, streams: bool) -> AsyncGenerator[Any, None]:
+    def _send(self, node: str, asked: Inference, context: Context) -> AsyncGenerator[InferenceReply, None]:
         if node == self._kernel.identity.node:
             return self.replicas[asked.version].infer(asked, node)
-        return self._send_away(node, asked, time_left_s(context), streams)
+        return self._send_away(node, asked, time_left_s(context))
 
-    async def _send_away(
-        self, node: str, asked: Inference, timeout_s: float, streams: bool
-    ) -> AsyncGenerator[InferenceReply, None]:
+    async def _send_away(self, node: str, asked: Inference, timeout_s: float) -> AsyncGenerator[InferenceReply, None]:
         kernel = self._kernel
-        if not streams:
+        if not asked.streams:
             with kernel.caller.attempts.begin(node, self.name, None):  # ends the wait for a suspect node
                 decoder = decoder_for(InferenceReply)
                 reply = await kernel.caller.call(f"fdn.replica.run@{node}", asked, timeout_s, decoder, None)

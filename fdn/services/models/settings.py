@@ -26,3 +26,5 @@ class ModelSettings:
     scale_after_s: Seconds = duration(2.0, 0.5, 86_400.0)
     # Seconds after which a load that has not ended is listed as a problem.
     load_slow_s: Seconds = duration(600.0, 0.1, 86_400.0)
+    # Seconds after which a batch that gives neither a result nor an item is listed as a problem.
+    run_slow_s: Seconds = duration(60.0, 0.1, 86_400.0)

@@ -33,6 +33,7 @@ PAGES = {
     "topology?node=n2": ["full-mesh", "3 of 3 nodes", "orders", "open"],
     "consensus": ["leader", "invoices"],
     "queues": ["invoices", "Oldest", "Waiting items"],
+    "models": ["No node declares a model"],
     "locks": ["Nothing is held"],
     "alerts": ["Open alerts", "History"],
     "streams": ["orders.>"],

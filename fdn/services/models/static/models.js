@@ -4,7 +4,8 @@ import { number, percent } from "./format.js";
 import * as ui from "./widgets.js";
 
 const named = (model, version) => [ui.serviceLink(model), " ", ui.tag(version)];
-const level = ({ nodes, replicas }) => (!nodes.some(({ error }) => error) ? "ok" : replicas ? "warn" : "bad");
+const isUnwell = ({ error, state }) => error || state === "unknown";
+const level = ({ nodes, replicas }) => (!nodes.some(isUnwell) ? "ok" : replicas ? "warn" : "bad");
 const WORK = [
   ui.figure("Waiting", "waiting"),
   ui.figure("Waiting tokens", "waiting_tokens"),

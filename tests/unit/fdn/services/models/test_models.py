@@ -116,6 +116,18 @@ async def test_a_slow_replica_gets_few_calls_and_a_killed_node_fails_none() -> N
 
 
 @virtual
+async def test_a_hanging_run_is_a_problem_and_gets_no_further_calls() -> None:
+    async with Cluster(2, app=echo_app(replicas=2), parts={"models": {"run_slow_s": 5}}) as cluster:
+        await cluster.advance(2)
+        with pytest.raises(fdn.DeadlineExceeded):
+            await cluster[0].call("echo", "x" * 100_000)
+        for _ in range(8):
+            await cluster[1].call("echo", "abc")
+            await asyncio.sleep(0.5)
+        assert [it.rpartition("@")[0] for it in await model_problems(cluster[0])] == ["warning model_run_slow:echo"]
+
+
+@virtual
 async def test_a_busy_model_grows_while_keys_stay_and_an_idle_one_frees_its_memory() -> None:
     async with Cluster(4, app=echo_app(replicas=(0, 3), idle="20s")) as cluster:
         node = cluster[0]
