@@ -129,7 +129,9 @@ FREE: Final = Permission("")
 ADMIN: Final = Permission("admin")
 # Prefixes of system services that no node forwards for a client, because they lie behind a permission check.
 MEMBERS_ONLY: Final = ("fdn.replica.",)
-_LOG_MODULES: Final = "batch_table checksums holder logs messages placement problems records replication store"
+_LOG_MODULES: Final = (
+    "consumers.requests batch_table checksums holder logs messages placement problems records replication store"
+)
 
 # Parts close in reverse order. List a part after the parts that it uses.
 PARTS: Final = [
@@ -274,7 +276,10 @@ PARTS: Final = [
         handle={"submit": "fdn.services.tasks.api:submit", "tasks": "fdn.services.tasks.api:Tasks"},
         readings="fdn.services.tasks.readings:task_readings",
         drains_before="calls",
-        exports=("fdn.services.tasks.outbox",),
+        exports=(
+            "fdn.services.tasks.outbox",
+            "fdn.services.tasks.requests",
+        ),
     ),
     PartOf(
         "config",
@@ -341,7 +346,10 @@ PARTS: Final = [
         requests=Requests("fdn.actors.", "fdn.services.actors.requests"),
         handle={"actor": "fdn.services.actors.api:actor", "actors": "fdn.services.actors.api:Actors"},
         drains_before="calls",
-        exports=("fdn.services.actors.placement",),
+        exports=(
+            "fdn.services.actors.placement",
+            "fdn.services.actors.requests",
+        ),
     ),
     PartOf(
         "metrics",

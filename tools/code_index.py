@@ -55,9 +55,26 @@ class Billing:
 @app.subscribe("orders.placed", durable="mail")
 async def mail(order: Order) -> None:
     pass
+
+
+@app.task
+async def remind(user: str) -> None:
+    pass
+
+
+class Basket(msgspec.Struct):
+    size: int = 0
+
+
+@app.actor("cart")
+class Cart:
+    state: Basket
+
+    async def grow(self) -> None:
+        self.state.size += 1
 """,
     "front": """import fdn
-from shop.billing import app
+from shop.billing import Cart, app, remind
 
 
 @app.service("checkout")
@@ -65,6 +82,8 @@ async def checkout(user: str, node: fdn.Node) -> int:
     receipt = await node.call("billing.charge", {"user": user, "cents": 1200})
     await node.call("billing.refund", receipt["id"])
     await node.publish("orders.placed", {"item": "tea"})
+    await node.submit(remind, user, after="1d")
+    await node.actor(Cart, user).grow()
     return await node.call("billing.balance", 7)
 """,
 }
@@ -96,6 +115,14 @@ INCOMPATIBLE: Final = {
         "    item: str\n    count: int",
         {"stored events orders.placed": 3, "subscription orders.placed": {"read shop.front.checkout", "seen @n1"}},
     ),
+    "task's parameter": Planted(
+        "billing",
+        "remind(user: str)",
+        "remind(user: int)",
+        {"waiting tasks remind": 3, "task remind": {"read shop.front.checkout"}},
+    ),
+    "actor's state": Planted("billing", "size: int = 0", "size: str = ''", {"actor states cart": 3}),
+    "actor's method": Planted("billing", "def grow(", "def add(", {"actor cart.grow": _CHECKOUT}),
     "function's parameter": Planted(
         "prices", "rate=0.2", "rate", {"python shop.prices.net": {"read shop.billing.Billing.charge"}}
     ),
@@ -106,6 +133,11 @@ COMPATIBLE: Final = {
     "wider type": Planted("billing", "account: int", "account: int | str"),
     "optional field of an event": Planted("billing", "    item: str", "    item: str\n    count: int = 1"),
     "new field of a reply": Planted("billing", "    cents: int\n", "    cents: int\n    vat: int = 0\n"),
+    "migrated state": Planted(
+        "billing",
+        'size: int = 0\n\n\n@app.actor("cart")',
+        'size: str = ""\n\n\n@app.actor("cart", version=2, migrations={1: lambda old: {"size": str(old["size"])}})',
+    ),
     "renamed class": Planted("billing", "class Billing:", "class Payments:"),
 }
 

@@ -103,9 +103,9 @@ class ActorLedger:
                 answer = self._commit(sender, asked, changes, outbox)
             case ClaimActor():
                 answer = self._claim(sender, asked, changes)
-            case ScanActors(prefix, limit):
+            case ScanActors(prefix, limit, start):
                 self._check(sender, "admin", "actors.ls")
-                rows = self._table.scan(f"a/{prefix}", f"a/{prefix}{_LAST}", limit)
+                rows = self._table.scan(f"a/{max(prefix, start)}", f"a/{prefix}{_LAST}", limit)
                 answer = {key[2:]: self._shown(_decode_record(value)) for key, value in rows}
             case InspectActor(actor):
                 self._check(sender, "read", f"fdn.actors/{actor}")

@@ -155,10 +155,11 @@ class CommitActor(msgspec.Struct, tag="commit", omit_defaults=True):
 
 
 class ScanActors(msgspec.Struct, tag="scan"):
-    """Asks for the first records whose actor begins with `prefix`."""
+    """Asks for the first records whose actor begins with `prefix`, from the actor `start` on."""
 
     prefix: str
     limit: int
+    start: str = ""
 
 
 class InspectActor(msgspec.Struct, tag="inspect"):

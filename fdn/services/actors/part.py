@@ -295,14 +295,16 @@ class ActorsPart(Part):
         prefix, limit = request.name and f"{request.name}/{request.prefix}", request.limit + 1
         nodes, missing = await self._ask_hosts(HeldActors(prefix, limit), request.node)
         found: dict[str, ActorInfo] = {}
+        after = request.after and f"{request.name}/{request.after}"
         if not request.active and not request.node and (partitions := await self._partitions()):
-            scan = pack(ScanActors(prefix, limit))
+            scan = pack(ScanActors(prefix, limit + 1, after))
             for page in await asyncio.gather(*(partitions.ask(it, _TENANT, scan) for it in range(PARTITIONS))):
                 records = msgspec.msgpack.decode(page, type=dict[str, ActorRecord])
                 found |= {actor: _info(actor, it) for actor, it in records.items() if it.state_bytes or it.alarms}
         found |= {f"{it.name}/{it.key}": it for summary in nodes.values() for it in summary.actors}
         if request.name and not found and request.name not in self._classes():
             raise self._unknown(request.name)
+        found = {actor: it for actor, it in found.items() if actor > after}
         summaries = {name: HostSummary(it.active, it.busy) for name, it in nodes.items()}
         return ActorList([found[it] for it in sorted(found)[: request.limit]], len(found) >= limit, summaries, missing)
 

@@ -77,13 +77,17 @@ class ActorList(msgspec.Struct, frozen=True):
 
 @request("fdn.actors.ls", ADMIN)
 class ListActors(Request[ActorList]):
-    """Asks for the cluster's actors whose key begins with `prefix`. `node` or `active` omit the stored actors."""
+    """Asks for the cluster's actors whose key begins with `prefix`. `node` or `active` omit the stored actors.
+
+    `after` is the last key of the former page of a class's stored actors.
+    """
 
     name: str = ""
     prefix: str = ""
     node: str = ""
     active: bool = False
     limit: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 100
+    after: str = ""
 
 
 @request("fdn.actors.show", Permission("read", "fdn.actors/{name}/{key}"))

@@ -4,7 +4,7 @@ import functools
 import inspect
 import types
 import typing
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import msgspec
@@ -22,11 +22,11 @@ class Contract(msgspec.Struct, frozen=True, omit_defaults=True):
     """One handler as its callers know it.
 
     Attributes:
-        kind: `service` or `subscription`.
-        name: The target that callers name, or the pattern of a subscription.
+        kind: `service`, `subscription`, `task` or `actor`.
+        name: The target that callers name, the name of a task, or the pattern of a subscription.
         definition: The dotted Python name of the handler.
         app: The name of the app. Empty for a service of `node.serve`, whose types are not described.
-        owner: The name of the service, or of the durable group.
+        owner: The name of the service, actor class or durable group.
         parameters: The parameters that the payload fills.
         reply: The return value, or the item of a streamed reply.
         streams: Which of `request` and `reply` are streams.
@@ -50,8 +50,8 @@ def definition_of(target: Any) -> str:
     return f"{module_name(getattr(target, '__module__', None) or '')}.{name}"
 
 
-def contracts_of(app: AppContents, givens: Mapping[type, object]) -> Iterator[tuple[Contract, Callable[..., Any]]]:
-    """Yield each contract of an app with its handler, which has only the parameters of the contract left.
+def contracts_of(app: AppContents, givens: Mapping[type, object]) -> Iterator[tuple[Contract, Any]]:
+    """Yield each contract of an app with what decodes its stored values: a handler, or a task's or actor's declaration.
 
     No constructor and no handler runs. `givens` are the types that a node injects.
     """
@@ -61,6 +61,15 @@ def contracts_of(app: AppContents, givens: Mapping[type, object]) -> Iterator[tu
     for wish in app.subscriptions:
         handler, group = _injected(wish.handler, givens), (wish.durability or {}).get("durable", "")
         yield _contract("subscription", wish.pattern, group, app.name, handler), handler
+    for name, task in app.tasks.items():
+        yield _stored_call("task", name, "", app.name, task.function, task.signature.stored.parameters), task
+    for actor in app.actors:
+        for key, method in actor.methods.items():
+            function = getattr(actor.target, key)
+            taken = [it for it in [*inspect.signature(function).parameters][1:] if it not in method.injected]
+            yield _stored_call("actor", method.target, actor.name, app.name, function, taken), actor
+    for model in app.models:
+        yield Contract("service", model.name, definition_of(model.target) if model.target else "", app.name), None
 
 
 def _injected(target: Any, givens: Mapping[type, object]) -> Any:
@@ -79,14 +88,30 @@ def _methods(name: str, target: Any) -> Iterator[tuple[str, Callable[..., Any]]]
 
 
 def _contract(kind: str, name: str, owner: str, app: str, handler: Callable[..., Any]) -> Contract:
-    signature, declared = signature_of(name, handler, strict=False), inspect.signature(handler).parameters
-    hints = typing.get_type_hints(handler, include_extras=True)
-    parameters = tuple(
-        ShapeField(each, shape_of_type(hints.get(each, Any)), declared[each].default is inspect.Parameter.empty)
-        for each in signature.names
-    )
+    signature, hints = signature_of(name, handler, strict=False), typing.get_type_hints(handler, include_extras=True)
+    parameters = _fields(handler, signature.names, hints)
     reply, is_stream = hints.get("return", Any), inspect.isasyncgenfunction(handler)
     if is_stream:
         reply = next(iter(typing.get_args(reply)), Any)
     streams = ("request",) * bool(signature.stream_name) + ("reply",) * is_stream
     return Contract(kind, name, definition_of(handler), app, owner, parameters, shape_of_type(reply), streams)
+
+
+def _stored_call(
+    kind: str, name: str, owner: str, app: str, function: Callable[..., Any], taken: Iterable[str]
+) -> Contract:
+    hints = typing.get_type_hints(function, include_extras=True)
+    reply = shape_of_type(hints.get("return", Any))
+    return Contract(kind, name, definition_of(function), app, owner, _fields(function, taken, hints), reply)
+
+
+def _fields(function: Callable[..., Any], names: Iterable[str], hints: Mapping[str, Any]) -> tuple[ShapeField, ...]:
+    declared = inspect.signature(function).parameters
+    return tuple(
+        ShapeField(
+            it.name,
+            shape_of_type(hints.get(it.name, Any)),
+            it.default is it.empty and it.kind not in (it.VAR_POSITIONAL, it.VAR_KEYWORD),
+        )
+        for it in map(declared.__getitem__, names)
+    )

@@ -45,7 +45,8 @@ def seen_callers(members: Iterable[NodeApps], contract: Contract) -> list[CodeCa
 
 
 def _suits(verb: str, contract: Contract) -> bool:
-    return {"publish": "subscription", "submit": "task", "actor": "actor"}.get(verb, "service") == contract.kind
+    kinds = {"publish": ("subscription",), "submit": ("task",), "actor": ("actor",)}
+    return contract.kind in kinds.get(verb, ("service", "actor"))
 
 
 class CodeLookup:

@@ -26,7 +26,10 @@ class OwnApps:
 
     def describe(self) -> NodeApps:
         """Return the handlers, also those of `node.serve`, and the callers."""
-        dispatcher, known = self._kernel.dispatcher, {it.name for it in self._declared if it.kind == "service"}
+        dispatcher, known = (
+            self._kernel.dispatcher,
+            {it.name for it in self._declared if it.kind in ("service", "actor")},
+        )
         served = [
             Contract("service", target, definition_of(method.function), owner=service.name)
             for service in filter(None, map(dispatcher.service, dispatcher.callees()))

@@ -104,7 +104,7 @@ class CodePart(Part):
         names = {it.name for it in definitions}
         contracts = [it for each in members for it in each.contracts if it.definition in names or _is_named(it, name)]
         if not definitions:  # a target or subject that no member serves may still have callers
-            contracts += [Contract(kind, name, "") for kind in ("service", "subscription")]
+            contracts += [Contract(kind, name, "") for kind in ("actor", "service", "subscription", "task")]
         words = lookup.words(names)
         lookup = await _lookup(survey, words, verbs=bool(contracts))
         if not lookup.words(names) <= words:

@@ -48,13 +48,14 @@ def handler_breaks(
         of_all += ["the new build does not have it"] * (not successors and kind != "subscription")
         read, unaffected = [], []
         for caller, site in lookup.cluster_calls(versions[0]):
+            payload = ANY if kind == "actor" else site.payload
             spelled = [
                 reason
                 for old, successor in pairs
-                if not payload_misfits(site.payload, old)
-                for reason in payload_misfits(site.payload, successor)
+                if not payload_misfits(payload, old)
+                for reason in payload_misfits(payload, successor)
             ]
-            is_affected = of_all or spelled or (of_request and not _is_literal(site.payload, pairs))
+            is_affected = of_all or spelled or (of_request and not _is_literal(payload, pairs))
             (read if is_affected else unaffected).append(caller)
             of_request += spelled if not of_request else ()
         if reasons := [*dict.fromkeys(of_all + of_request)]:

@@ -37,6 +37,7 @@ def compare(client: "Client", build: NewBuild, stored_max: int) -> BuildReport:
         apps = _new_apps(build, members)
         new = [each for app in apps for each in contracts_of(app, {Node: None})]
         running = _replaced(build, members, {app.name for app in apps})
+        running = _without_moved(running, [it for it, _ in new], members)
         report.checked["handlers"] = len({(it.kind, it.name) for it in running})
         changes, packages = _changed_modules(client, build, report)
         if not apps and not packages:
@@ -106,6 +107,16 @@ def _replaced(build: NewBuild, members: Collection[NodeApps], apps: Collection[s
     if not build.apps and not build.only_module:
         return of_packages
     return [it for it in of_packages if it.app in apps] or [it for it in declared if it.app in apps] or of_packages
+
+
+def _without_moved(running: list[Contract], new: list[Contract], members: Collection[NodeApps]) -> list[Contract]:
+    """Leave out the handlers that the build drops, if an app of another build already runs them."""
+    replaced = {(it.app, _package(it.definition)) for it in running}
+    others = (
+        it for each in members for it in each.contracts if it.app and (it.app, _package(it.definition)) not in replaced
+    )
+    moved = {(it.kind, it.name, it.owner) for it in others} - {(it.kind, it.name, it.owner) for it in new}
+    return [it for it in running if (it.kind, it.name, it.owner) not in moved]
 
 
 def _changed_modules(client: "Client", build: NewBuild, report: BuildReport) -> tuple[list[InterfaceChange], set[str]]:
