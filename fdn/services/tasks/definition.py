@@ -56,6 +56,10 @@ class TaskDefinition:
 
         return TaskSignature(self.name, self.function)
 
+    def __getstate__(self) -> dict[str, Any]:
+        # A closure travels to a worker process with its attributes, and a decoder cannot be pickled.
+        return {key: value for key, value in vars(self).items() if key != "signature"}
+
     def policy(self) -> QueuePolicy:
         """Return the options that the leader applies.
 
