@@ -272,6 +272,8 @@ PARTS: Final = [
         "tasks",
         "fdn.services.tasks.part:TasksPart",
         settings=("fdn.services.tasks.settings:TaskSettings",),
+        commands={"task": ("fdn.services.tasks.commands", "List, inspect, submit, retry and cancel background tasks.")},
+        page="fdn.services.tasks.page",
         requests=Requests("fdn.task.", "fdn.services.tasks.requests"),
         handle={"submit": "fdn.services.tasks.api:submit", "tasks": "fdn.services.tasks.api:Tasks"},
         readings="fdn.services.tasks.readings:task_readings",

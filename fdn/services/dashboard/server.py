@@ -43,7 +43,22 @@ _LOGIN: Final = """<!doctype html><html lang="en"><meta name="viewport" content=
 """
 _FEEDS_PER_VIEWER: Final = 8
 # These fields name the object of an action. Other fields may hold a secret.
-_AUDITED_FIELDS: Final = ("key", "path", "release", "trial", "node", "match", "duration", "stream", "group", "sequence")
+_AUDITED_FIELDS: Final = (
+    "key",
+    "path",
+    "release",
+    "trial",
+    "node",
+    "match",
+    "duration",
+    "stream",
+    "group",
+    "sequence",
+    "task",
+    "id",
+    "state",
+    "error",
+)
 _TRANSFER_S: Final = 30.0  # for a request's body, and for a viewer that does not read
 _HEADER_BYTES_MAX: Final = 65_536  # the cookies of every application under the proxy's host name arrive here
 _COOKIES_MAX: Final = 64

@@ -57,6 +57,7 @@ LEVEL = "fdn.log.level=info"
 LINKED = (("federation", "link", "west", "--export", "who"),)
 STORED = (("stream", "create", "audit", "--copies", "1"), ("pub", "audit.login", "alice"))
 CONSUMED = (*STORED, ("sub", "audit.>", "--durable", "mail", "--count", "1"))
+DELAYED = (("task", "submit", "later", "--id", "t1", "--after", "1h"),)
 KEYS = (("keys", "init"), ("keys", "issue", "n1"))
 TOPOLOGIES = Path(__file__).parents[2] / "unit/fdn/discovery/testdata/libcluster/epmd.exs"
 PRINTS = ("--", "sh", "-c", "echo 7")
@@ -143,6 +144,18 @@ PLANS = {
     "queue ls": Plan(),
     "partition ls": Plan(),
     "partition recover": Plan(("--yes",)),
+    "task ls": Plan(missing=("nobody",)),
+    "task stats": Plan(missing=("nobody",)),
+    "task submit": Plan(("later", "--after", "1h")),
+    "task show": Plan(("t1",), before=DELAYED, missing=("nobody",)),
+    "task result": Plan(("t2",), before=(("task", "submit", "square", "3", "--id", "t2"),), missing=("nobody",)),
+    "task retry": Plan(("--all",), missing=("nobody",)),
+    "task cancel": Plan(("--all", "--dry-run"), missing=("nobody",)),
+    "task forget": Plan(
+        ("old", "--yes"),
+        before=(("task", "submit", "old"), ("task", "cancel", "--name", "old", "--yes")),
+        missing=("nobody", "--yes"),
+    ),
     "stream create": Plan(("made",)),
     "stream update": Plan(("audit", "--keep", "7d"), before=STORED, missing=("nobody", "--keep", "1d")),
     "stream match": Plan(("audit.* 1 time within 1m",), before=STORED, missing=("nobody 2 times within 1m",)),
@@ -263,7 +276,7 @@ TALKING = [path for path in LEAVES if path in PLANS and PLANS[path].talks]
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[ProcessCluster, list[NodeProcess]]]:
     with ProcessCluster(tmp_path_factory.mktemp("cluster")) as running:
-        yield running, running.start(2, app="tests.integration.apps:app")
+        yield running, running.start(2, app="tests.integration.cli.app_with_task:app")
 
 
 @pytest.fixture

@@ -30,10 +30,11 @@ export function needsCard(overview, concerns = () => true) {
   return ui.card("Needs you", body, ui.link("alerts", {}, "Alerts"));
 }
 
-/** A link to the page of the stream, queue or lock that a problem names. */
+/** A link to the page of the stream, task, queue or lock that a problem names. */
 function place({ kind = "", subject = "" }) {
   const [name] = subject.split("/");
   if (/^(group_|stream_|dead_letters)/.test(kind)) return ui.link("stream", { name }, "Stream");
+  if (kind.startsWith("task_")) return ui.link("tasks", { name: name.split("@")[0] }, "Tasks");
   if (kind.startsWith("queue_")) return ui.link("queues", {}, "Queues");
   return kind.startsWith("lock_") && ui.link("locks", {}, "Locks");
 }

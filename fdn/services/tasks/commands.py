@@ -1,0 +1,401 @@
+"""`fdn task`: list, inspect, submit, retry and cancel tasks."""
+
+import difflib
+import json
+import sys
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import click
+
+from fdn.cli.arguments import fields_of, is_field
+from fdn.cli.calling import read_body, write_value
+from fdn.cli.confirmation import confirm
+from fdn.cli.connection import connected
+from fdn.cli.examples import examples
+from fdn.cli.gathered import clock, echo
+from fdn.cli.moment_options import moment_option, wall_time
+from fdn.cli.options import Invocation, long_duration, output_options, target_options
+from fdn.cli.output import Column, jsonable, note, printable
+from fdn.errors import Conflict, Denied, NotFound
+from fdn.port import plain
+from fdn.services.tasks.requests import STATES, TaskInfo
+from fdn.units import format_duration, format_size
+
+if TYPE_CHECKING:
+    from fdn.sync import Client
+
+__all__ = ("command",)
+
+_Command = TypeVar("_Command", bound=Callable[..., Any])
+_ERROR_WIDTH: Final = 80
+_SAMPLE_MAX: Final = 500
+_SYNONYMS: Final = {"canceled": "cancelled", "success": "succeeded", "failure": "failed", "pending": "waiting"}
+_CHANGEABLE: Final = {"retry": ("failed", "cancelled", "scheduled"), "cancel": ("scheduled", "waiting", "running")}
+
+
+def _time(at: float) -> str:
+    return clock(at)[:-4] if at else "-"
+
+
+def _progress(progress: dict[str, Any] | None) -> str:
+    if not progress:
+        return "-"
+    total = "" if progress["total"] is None else f"/{progress['total']:,.10g}"
+    return f"{progress['done']:,.10g}{total} {progress['message']}".strip()
+
+
+def _first_line(text: str) -> str:
+    line = text.partition("\n")[0]
+    return line if line == text and len(line) <= _ERROR_WIDTH else f"{line[:_ERROR_WIDTH]}..."
+
+
+_TASKS: Final = (
+    Column("id"),
+    Column("name"),
+    Column("state"),
+    Column("attempts"),
+    Column("priority", wide=True),
+    Column("node", show=lambda name: name or "-"),
+    Column("submitted_at", "SUBMITTED", show=_time),
+    Column("due_at", "DUE", wide=True, show=_time),
+    Column("started_at", "STARTED", wide=True, show=_time),
+    Column("finished_at", "FINISHED", show=_time),
+    Column("progress", show=_progress),
+    Column("error", show=lambda text: _first_line(text) or "-"),
+)
+_COUNTS: Final = (
+    Column("name"),
+    *map(Column, STATES),
+    Column("oldest_waiting_s", "OLDEST", show=lambda seconds: format_duration(round(seconds)) if seconds else "-"),
+    Column("nodes"),
+    Column("slots", wide=True),
+    Column("concurrency", wide=True, show=lambda count: str(count or "-")),
+    Column("per", wide=True, show=lambda text: text or "-"),
+    Column("rate", wide=True, show=lambda text: text or "-"),
+    Column("schedule", wide=True, show=lambda text: text or "-"),
+    Column("next_run_at", "NEXT RUN", show=_time),
+)
+
+
+def _states(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) -> list[str]:
+    words = [word for value in values for word in value.lower().replace(",", " ").split()]
+    states = [_SYNONYMS.get(word, word) for word in words]
+    if unknown := [state for state in states if state not in STATES]:
+        raise click.BadParameter(f"{unknown[0]!r} is none of {', '.join(STATES)}")
+    return states
+
+
+def _name_option(function: _Command) -> _Command:
+    return click.option("--name", default="", help="The name of the task's function.")(function)
+
+
+def _filter_options(function: _Command) -> _Command:
+    """Add the options that select tasks. `_filters` reads them."""
+    states = f"Only tasks in these states: {', '.join(STATES)}."
+    for option in (
+        moment_option("--until"),
+        moment_option("--since"),
+        click.option("--node", default="", help="Only tasks that this node runs, or ran last."),
+        click.option("--error", default="", metavar="TEXT", help="Only tasks whose last error contains this text."),
+        click.option("--state", multiple=True, metavar="STATE,STATE", callback=_states, help=states),
+        _name_option,
+    ):
+        function = option(function)
+    return function
+
+
+def _filters(client: "Client", options: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments of `tasks.list` for the options that were given."""
+    _check_name(client, options["name"])
+    moments = {key: wall_time(client, f"--{key}", options[key]) for key in ("since", "until")}
+    return {key: value for key, value in (options | moments).items() if value}
+
+
+def _check_name(client: "Client", name: str) -> None:
+    """Raise `NotFound` for a name that no node has declared and no task has."""
+    if name and not _is_known(client, name):
+        names = [row.name for row in client.tasks.counts()]
+        near = difflib.get_close_matches(name, names, n=1)
+        hint = f'did you mean "{near[0]}"?' if near else "`fdn task stats` lists the names"
+        raise NotFound(f'no task is named "{name}"', hint=hint)
+
+
+def _is_known(client: "Client", name: str) -> bool:
+    try:
+        return bool(client.tasks.counts(name))
+    except NotFound:
+        return False
+
+
+@examples("fdn task stats", "fdn task ls --state failed --since 2h", "fdn task retry --all --error Timeout")
+@click.group("task")
+def command() -> None:
+    """List, inspect, submit, retry and cancel background tasks."""
+
+
+@examples("fdn task ls", "fdn task ls thumbnail --state failed --since 2h", "fdn task ls --error Timeout --json")
+@command.command("ls")
+@output_options
+@target_options
+@_filter_options
+@click.option("-n", "--limit", type=click.IntRange(1, 100_000), default=100, help="Tasks to list (default 100).")
+@click.argument("named", default="", metavar="[NAME]")
+@click.pass_obj
+def ls(invocation: Invocation, /, named: str, limit: int, **options: Any) -> None:
+    """List tasks, the newest first.
+
+    --since and --until bound the time at which a task entered its state. A scheduled task counts with its due time.
+    """
+    with connected(invocation) as client:
+        filters = _filters(client, options | {"name": named or options["name"]})
+        tasks = client.tasks.list(limit=limit + 1, **filters)
+    if len(tasks) > limit:
+        note(f"note: the newest {limit} tasks are shown; --limit shows more")
+    elif not tasks and not invocation.is_json:
+        note("note: no task matches" if filters else "note: no task is stored")
+    invocation.emit(plain(list(tasks[:limit])), *_TASKS)
+
+
+@examples("fdn task stats", "fdn task stats thumbnail -o wide")
+@command.command("stats")
+@output_options
+@target_options
+@click.argument("name", default="")
+@click.pass_obj
+def stats(invocation: Invocation, /, name: str) -> None:
+    """Count the tasks of each name by state, with their nodes and schedule."""
+    with connected(invocation) as client:
+        _check_name(client, name)
+        invocation.emit(plain(list(client.tasks.counts(name))), *_COUNTS)
+
+
+@examples("fdn task show photo-7", "fdn task show photo-7 --name thumbnail --json")
+@command.command("show")
+@output_options
+@target_options
+@_name_option
+@click.argument("task_id", metavar="ID")
+@click.pass_obj
+def show(invocation: Invocation, /, task_id: str, name: str) -> None:
+    """Show one task, with its arguments, progress, result and traceback."""
+    with connected(invocation) as client:
+        task = client.tasks.get(task_id, name)
+    if invocation.is_json:
+        invocation.emit(plain(task))
+        return
+    echo(*(f"{label + ':':<11}{text}" for label, text in _facts(task).items() if text not in ("", "-")))
+    if task.traceback:
+        echo("", *task.traceback.splitlines())
+
+
+def _facts(task: TaskInfo) -> dict[str, str]:
+    def text(value: Any) -> str:
+        return json.dumps(jsonable(value), ensure_ascii=False, default=str)
+
+    arguments = [*map(text, task.args), *(f"{name}={text(value)}" for name, value in task.kwargs.items())]
+    is_large = task.result is None and task.result_bytes > 1
+    result = f"{format_size(task.result_bytes)}; `fdn task result` prints it" if is_large else text(task.result)
+    return {
+        "id": task.id,
+        "call": f"{task.name}({', '.join(arguments)})",
+        "state": task.state,
+        "priority": str(task.priority or ""),
+        "attempts": str(task.attempts),
+        "crashes": str(task.crashes or ""),
+        "node": task.node,
+        "submitted": _time(task.submitted_at),
+        "due": _time(task.due_at) if task.state == "scheduled" else "",
+        "started": _time(task.started_at),
+        "finished": _time(task.finished_at),
+        "progress": _progress(plain(task.progress)),
+        "result": result if task.state == "succeeded" else "",
+        "error": _first_line(task.error) if task.traceback else task.error,
+        "trace": task.trace_id,
+    }
+
+
+@examples("fdn task result photo-7", "fdn task result photo-7 --bytes")
+@command.command("result")
+@output_options
+@target_options
+@_name_option
+@click.option("--bytes", "as_bytes", is_flag=True, help="Print bytes as they are, and text without quotes.")
+@click.argument("task_id", metavar="ID")
+@click.pass_obj
+def result(invocation: Invocation, /, task_id: str, name: str, as_bytes: bool) -> None:
+    """Wait for a task's end, and print its result or fail with its error."""
+    with connected(invocation, reconnect=True) as client:
+        task = client.tasks.get(task_id, name)
+        if not task.is_finished:
+            note(f"the task is {task.state}; Ctrl-C ends only the wait")
+        write_value(invocation, client.tasks.run(task.name, task.id).result(), as_bytes)
+
+
+@examples(
+    "fdn task submit add 2 3 --wait",
+    "fdn task submit send_mail user=ann --id welcome-ann --after 1h",
+    "fdn task submit thumbnail --file photo.jpg size=128",
+)
+@command.command("submit")
+@output_options
+@target_options
+@click.option("--id", "task_id", default="", help="The task's id. A repeated submission stores nothing new.")
+@click.option("--after", type=long_duration, metavar="DURATION", help="Start after this delay.")
+@click.option("--at", metavar="WHEN", help="Start at an ISO date and time, or at the next HH:MM.")
+@click.option("--priority", type=click.IntRange(-1000, 1000), help="A higher priority starts first.")
+@click.option("--file", metavar="FILE", help="Pass this file's bytes as the first argument; - is standard input.")
+@click.option("--wait", is_flag=True, help="Wait for the task's end, and print its result instead of its id.")
+@click.argument("name")
+@click.argument("words", nargs=-1, metavar="[VALUE]... [NAME=VALUE]...")
+@click.pass_obj
+def submit(
+    invocation: Invocation,
+    /,
+    *,
+    name: str,
+    words: Sequence[str],
+    task_id: str,
+    file: str | None,
+    wait: bool,
+    **order: Any,
+) -> None:
+    """Store a task, and print its id.
+
+    Each VALUE is one positional argument, and each NAME=VALUE is one keyword argument. A value is JSON if it parses as
+    JSON, and else text.
+    """
+    args = [_value(word) for word in words if not is_field(word)]
+    kwargs = fields_of([word for word in words if is_field(word)])
+    if file is not None:
+        args.insert(0, read_body(file if file == "-" else f"@{file}", raw=True))
+    with connected(invocation, reconnect=wait) as client:
+        task = client.submit(name, *args, id=task_id, kwargs=kwargs, **order)
+        if not _has_node(client, name):
+            note(printable(f"note: no node runs {name} now; the task waits for one"))
+        if wait:
+            if sys.stderr.isatty():
+                note(f"waiting for the task {task.id}; Ctrl-C ends only the wait")
+            write_value(invocation, task.result())
+        elif invocation.is_json:
+            invocation.emit({"id": task.id, "name": task.name})
+        else:
+            echo(task.id)
+
+
+def _value(word: str) -> Any:
+    return fields_of([f"value={word}"])["value"]
+
+
+def _has_node(client: "Client", name: str) -> bool:
+    """Return False if the name surely has no node. A key that may only submit cannot tell."""
+    try:
+        return any(row.nodes for row in client.tasks.counts(name))
+    except Denied:
+        return True
+
+
+def _change_options(function: _Command) -> _Command:
+    for option in (
+        click.argument("ids", nargs=-1, metavar="[ID]..."),
+        click.option("--dry-run", is_flag=True, help="List the selected tasks, and change nothing."),
+        click.option("-y", "--yes", is_flag=True, help="Do not ask before a change of all selected tasks."),
+        click.option("--all", "every", is_flag=True, help="Change every task that the filters select."),
+        _filter_options,
+        target_options,
+        output_options,
+    ):
+        function = option(function)
+    return function
+
+
+@examples("fdn task retry photo-7", "fdn task retry --all --name thumbnail --error Timeout --since 2h")
+@command.command("retry")
+@_change_options
+@click.pass_obj
+def retry(invocation: Invocation, /, **options: Any) -> None:
+    """Run failed, cancelled or scheduled tasks now.
+
+    Give ids, or filters. Without --state, the filters select failed tasks.
+    """
+    _change(invocation, "retry", "retried", ["failed"], **options)
+
+
+@examples("fdn task cancel photo-7", "fdn task cancel --all --name thumbnail --state waiting --yes")
+@command.command("cancel")
+@_change_options
+@click.pass_obj
+def cancel(invocation: Invocation, /, **options: Any) -> None:
+    """Cancel scheduled, waiting or running tasks.
+
+    Give ids, or filters. A task in a thread runs on until it returns, and its result is discarded.
+    """
+    _change(invocation, "cancel", "cancelled", _CHANGEABLE["cancel"], **options)
+
+
+def _change(
+    invocation: Invocation,
+    verb: str,
+    done: str,
+    usual: Sequence[str],
+    *,
+    ids: Sequence[str],
+    every: bool,
+    yes: bool,
+    dry_run: bool,
+    **options: Any,
+) -> None:
+    """Retry or cancel the tasks with these ids, or all tasks that the filters select."""
+    possible, given = _CHANGEABLE[verb], [key for key, value in options.items() if value]
+    if ids and (every or set(given) - {"name"}):
+        raise click.UsageError("give ids, or --all and filters, but not both; --name selects a function")
+    if not (ids or every or given):
+        raise click.UsageError(f"give the ids of the tasks to {verb}, or filters, or --all")
+    if wrong := [state for state in options["state"] if state not in possible]:
+        raise click.UsageError(f"a {wrong[0]} task cannot be {done}; --state takes {', '.join(possible)}")
+    with connected(invocation) as client:
+        if ids:
+            tasks = [client.tasks.get(each, options["name"]) for each in dict.fromkeys(ids)]
+            if dry_run:
+                invocation.emit(plain([task for task in tasks if task.state in possible]), *_TASKS)
+                return
+            kept = [task for task in tasks if not getattr(client.tasks, verb)(task.id, task.name)]
+            count = len(tasks) - len(kept)
+        else:
+            filters, kept = {"state": usual} | _filters(client, options), []
+            sample = client.tasks.list(limit=_SAMPLE_MAX + 1, **filters)
+            if dry_run:
+                if len(sample) > _SAMPLE_MAX:
+                    note(f"note: the newest {_SAMPLE_MAX} of the selected tasks are shown")
+                invocation.emit(plain(list(sample[:_SAMPLE_MAX])), *_TASKS)
+                return
+            if sample and verb == "cancel":
+                amount = f"more than {_SAMPLE_MAX}" if len(sample) > _SAMPLE_MAX else len(sample)
+                confirm(f"Cancel {amount} task{'s' * (len(sample) > 1)}?", yes)
+            count = getattr(client.tasks, f"{verb}_all")(**filters) if sample else 0
+    if invocation.is_json:
+        invocation.emit({done: count})
+    else:
+        echo(f"{count} task{'s' * (count != 1)} {done}")
+    if kept:
+        states = ", ".join(f"{task.id} is {task.state}" for task in kept)
+        raise Conflict(f"not {done}: {states}", hint=f"a task can be {done} while it is {' or '.join(possible)}")
+
+
+@examples("fdn task forget old_report")
+@command.command("forget")
+@output_options
+@target_options
+@click.option("-y", "--yes", is_flag=True, help="Do not ask.")
+@click.argument("name")
+@click.pass_obj
+def forget(invocation: Invocation, /, name: str, yes: bool) -> None:
+    """Delete the schedule, counters and results of a name that no node runs."""
+    with connected(invocation) as client:
+        _check_name(client, name)
+        confirm(f"Delete the schedule and the finished tasks of {name}?", yes)
+        client.tasks.forget(name)
+    if invocation.is_json:
+        invocation.emit({"forgotten": name})
+    else:
+        echo(f"{name} is forgotten")

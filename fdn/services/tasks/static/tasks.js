@@ -1,0 +1,159 @@
+// Background tasks: the counts of each name, the filtered list, and one task.
+
+import { action } from "./actions.js";
+import { changedUrl, pageUrl, period } from "./address.js";
+import { h } from "./dom.js";
+import { bytes, number, percent, seconds, time } from "./format.js";
+import { historyCard } from "./history.js";
+import { needsCard } from "./overview.js";
+import * as ui from "./widgets.js";
+
+const LEVELS = { scheduled: "info", waiting: "info", running: "ok", succeeded: "ok", failed: "bad", cancelled: "gone" };
+const STATES = Object.keys(LEVELS);
+const FIRST_PAGE = { before: null };
+const CHARTS = {
+  runs: { title: "Runs a second", show: number },
+  backlog: { title: "Unfinished tasks", show: number, top: 10 },
+};
+const CHANGES = [
+  { label: "Retry", verb: "retry", states: ["failed", "cancelled"], effect: "A retried task has all its retries again." },
+  { label: "Run now", verb: "retry", states: ["scheduled"], effect: "The delay or the pause before a retry ends." },
+  { label: "Cancel", verb: "cancel", states: ["scheduled", "waiting", "running"], effect: "A running task is stopped." },
+];
+
+const titled = (word) => word[0].toUpperCase() + word.slice(1);
+const known = (at) => (at ? time(at) : null);
+const stateOf = ({ state, error }) => [ui.mark(state === "scheduled" && error ? "warn" : LEVELS[state]), state];
+const tookOf = ({ started_at, finished_at }) => (started_at && finished_at ? finished_at - started_at : null);
+const changesOf = (state) => CHANGES.filter(({ states }) => states.includes(state));
+
+function progressOf({ progress, state }) {
+  if (!progress || state === "succeeded") return null;
+  const { done, total, message } = progress;
+  const share = total > 0 ? Math.min(1, done / total) : null;
+  const amount = share == null ? number(done) : `${number(done)} of ${number(total)} (${percent(share)})`;
+  return h("span", amount, " ", ui.quiet(message));
+}
+
+const buttons = ({ task, id, state }) =>
+  changesOf(state).map(({ label, verb, effect }) =>
+    action(label, `task.${verb}`, { task, id }, { about: `${task} ${id}`, effect }),
+  );
+
+const limitsOf = ({ concurrency, per, rate, schedule, next_run_at }) =>
+  [
+    concurrency && `${number(concurrency)} at once${per && ` per ${per}`}`,
+    rate,
+    schedule && `${schedule}, next ${time(next_run_at)}`,
+  ].filter(Boolean);
+
+function nameFields({ needs = {} }) {
+  const troubled = Object.values(needs).filter(({ kind = "" }) => kind.startsWith("task_"));
+  const level = (name, { nodes }) => troubled.find((it) => it.subject === name)?.level ?? (nodes.length ? "ok" : "gone");
+  const counted = (state) => (value, { name }) =>
+    value ? ui.link("tasks", { name, state }, state === "failed" ? h("strong.bad", number(value)) : number(value)) : ui.quiet("0");
+  return [
+    ui.column("Name", "name", (name, row) => [ui.mark(level(name, row)), ui.link("tasks", { name }, name)]),
+    ui.prose("Limits and schedule", null, (_, row) => ui.quiet(limitsOf(row).join(" · "))),
+    ui.column("Nodes", "nodes", (nodes) => (nodes.length ? ui.several(nodes) : ui.quiet("none")), "wide"),
+    ...STATES.map((state) => ui.figure(titled(state), state, counted(state))),
+    ui.column("Oldest", "oldest_waiting_s", (age) => seconds(age || null), "figure wide"),
+  ];
+}
+
+const TASKS = [
+  ui.moment("Submitted", "submitted_at"),
+  ui.column("Task", "task", (name, { id }) => [ui.link("task", { name, id }, name), " ", ui.quiet(ui.code(short(id)))]),
+  ui.column("State", "state", (_, row) => stateOf(row)),
+  ui.prose("Progress or error", "error", (error, row) => [
+    row.state === "running" ? progressOf(row) : row.state !== "succeeded" && error.split("\n")[0].slice(0, 200),
+    row.state === "scheduled" && ui.quiet(error && " · ", "due ", time(row.due_at)),
+  ]),
+  ui.column("Node", "node", ui.nodeLink, "wide"),
+  ui.column("Attempts", "attempts", number, "figure wide"),
+  ui.figure("Took", "took", seconds),
+  ui.figure("Action", null, (_, row) => h(".tools", buttons(row))),
+];
+
+function short(id) {
+  return id.length > 16 ? `…${id.slice(-12)}` : id;
+}
+
+function finder() {
+  const onchange = ({ target }) => (location.hash = pageUrl("task", { id: target.value.trim() }));
+  return h("input", { key: "id", "aria-label": "Open a task by id", placeholder: "Open a task by id", onchange });
+}
+
+export function tasksPage({ name, state, error, node, before }, overview) {
+  const { from, to } = period();
+  const filters = { state, error, node, from, to };
+  const concerns = ({ kind = "", subject }) => kind.startsWith("task_") && (!name || subject.split("@")[0] === name);
+  const noName = name ? "No task has this name." : ["No task exists. ", ui.code("@app.task"), " declares one."];
+  const about = [`${state} tasks`, name && `named ${name}`, error && `with “${error}”`, node && `of ${node}`, from && "in the range"];
+  const changeAll = ({ label, verb, effect }) =>
+    action(label.replace(/\w+/, "$& all"), `task.${verb}_all`, { task: name, ...filters }, { about: about.filter(Boolean).join(" "), effect });
+  const list = ({ tasks, next }) => [
+    ui.table("tasks", tasks.map((row) => ({ ...row, took: tookOf(row) })), TASKS, { none: "No task matches.", first: 500 }),
+    (before || next) &&
+      h("p.note", before && h("a", { href: changedUrl(FIRST_PAGE) }, "Newest"), " ", next && h("a", { href: changedUrl({ before: next }) }, "Older")),
+  ];
+  const choices = Object.fromEntries([["All", ""], ...STATES.map((each) => [titled(each), each])]);
+  return [
+    ui.heading(name ? ["Tasks ", name] : "Tasks", name && ui.link("tasks", {}, "All names"), finder()),
+    needsCard(overview, concerns),
+    ui.card(
+      "By name",
+      ui.live("task_names", { name }, ({ names }) =>
+        ui.table("names", ui.rowsOf(names), nameFields(overview), { none: noName, first: 12 }),
+      ),
+    ),
+    historyCard("Throughput and backlog", "task_history", { name }, CHARTS),
+    ui.card(
+      "Newest tasks",
+      ui.live("tasks", { name, ...filters, before }, list),
+      ui.filter("Error contains", "error", FIRST_PAGE),
+      ui.filter("Node", "node", FIRST_PAGE),
+      ui.choice("State", "state", choices, FIRST_PAGE),
+      changesOf(state).map(changeAll),
+    ),
+  ];
+}
+
+export function taskPage({ name, id }) {
+  const draw = (row) => [
+    ui.card(
+      row.task,
+      ui.facts({
+        State: stateOf(row),
+        Progress: progressOf(row),
+        Attempts: number(row.attempts),
+        Crashes: row.crashes || null,
+        Priority: row.priority || null,
+        Node: ui.nodeLink(row.node),
+        Submitted: known(row.submitted_at),
+        Due: row.state === "scheduled" ? known(row.due_at) : null,
+        Started: known(row.started_at),
+        Took: tookOf(row) == null ? null : seconds(tookOf(row)),
+        Trace: ui.traceLink(row.trace_id),
+      }),
+      ui.link("tasks", { name: row.task }, "Tasks of this name"),
+      buttons(row),
+    ),
+    ui.card("Arguments", h("pre", row.arguments.join("\n") || "None."), ui.quiet(bytes(row.arguments_bytes))),
+    row.state === "succeeded" &&
+      ui.card(
+        "Result",
+        h("pre", row.result ?? "The result is too large for this page. `fdn task result` prints it."),
+        ui.quiet(bytes(row.result_bytes)),
+      ),
+    row.error && ui.card("Last error", h("pre", row.traceback || row.error)),
+  ];
+  return [ui.heading(["Task ", id], finder()), ui.live("task", { name, id }, draw)];
+}
+
+// prettier-ignore
+export const PAGES = [
+  { page: "tasks", group: "Data", place: 1, title: "Tasks", draw: tasksPage,
+    icon: "M2 4l1.5 1.5L6 3M9 4h5M2 11l1.5 1.5L6 10M9 11h5" },
+  { page: "task", under: "tasks", title: "Task", draw: taskPage },
+];

@@ -1,0 +1,119 @@
+"""People and other languages submit, see and steer the tasks of a real node."""
+
+import json
+import subprocess
+
+import pytest
+
+from fdn.cli.root import run
+from fdn.testing import ProcessCluster, eventually
+from tests.integration.dashboard.test_page import MARKUP, Page
+from tests.interop.peers import HERE, why_not
+from tools.screenshots import DRAWN, dashboard_url
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with ProcessCluster() as running:
+        (running.folder / "fdn.toml").write_text('[dashboard]\nlisten = "127.0.0.1:0"\n')
+        running.start(app="tests.integration.task_tools.app:app")
+        yield running
+
+
+@pytest.fixture
+def client(cluster):
+    with cluster[0].client() as opened:
+        yield opened
+
+
+@pytest.fixture
+def task(cluster, monkeypatch, capfd):
+    """Run `fdn task ...` in this process, check its status, and return its output or its error."""
+    for name, value in (cluster.environment | {"FDN_JOIN": cluster[0].endpoint, "FDN_CLUSTER": "test"}).items():
+        monkeypatch.setenv(name, value)
+
+    def typed(*words, status=0):
+        capfd.readouterr()
+        assert run(("task", *words)) == status, capfd.readouterr()
+        out, err = capfd.readouterr()
+        return err if status else json.loads(out) if "--json" in words else out
+
+    return typed
+
+
+def test_submit_passes_values_as_typed(task, tmp_path):
+    for words, expected in [
+        (("-5", "other=true"), [-5, True]),
+        (("two words", "007"), ["two words", "007"]),
+        (('{"a": [1]}',), {"a": [1]}),
+        (("https://example.org/?a=b",), "https://example.org/?a=b"),
+    ]:
+        assert task("submit", "echo", *words, "--wait", "--json") == expected
+    (tmp_path / "large").write_bytes(b"x" * 100_000)
+    assert task("submit", "echo", "--file", str(tmp_path / "large"), "--id", "large") == "large\n"
+    assert task("result", "large", "--bytes") == "x" * 100_000
+    assert "`fdn task result` prints it" in task("show", "large")
+    assert "other arguments" in task("submit", "echo", "1", "--id", "large", status=8)
+
+
+def test_filters_select_what_is_retried(task):
+    for name, text in (("a", "no disk"), ("b", "no disk"), ("c", "no route")):
+        assert f"LookupError: {text}" in task("submit", "fail", text, "--id", name, "--wait", status=1)
+    assert [row["id"] for row in task("ls", "fail", "--state", "FAILED", "--error", "disk", "--json")] == ["b", "a"]
+    assert task("ls", "fail", "--until", "1h", "--json") == []
+    assert "raise LookupError(text)" in task("show", "c")
+    assert len(task("retry", "--error", "no disk", "--dry-run", "--json")) == 2
+    assert task("retry", "--error", "no disk", "--json") == {"retried": 2}
+    assert task("stats", "fail", "--json")[0]["totals"]["submitted"] == 3
+    assert "c is failed" in task("cancel", "c", status=8)
+    assert 'did you mean "fail"' in task("ls", "fial", status=4)
+    assert "none of" in task("ls", "--state", "faild", status=2)
+    assert "--all" in task("retry", status=2)
+
+
+def test_cancelling_many_needs_a_confirmation(task):
+    for _ in range(3):
+        task("submit", "nobody", "--after", "1h")
+    assert "Cancel 3 tasks?" in task("cancel", "--name", "nobody", status=2)
+    assert task("cancel", "--name", "nobody", "--yes") == "3 tasks cancelled\n"
+    task("forget", "nobody", "--yes")
+    task("stats", "nobody", status=4)
+
+
+def test_node_js_submits_a_task_and_reads_its_result(cluster):
+    if why_not("node"):
+        pytest.skip(why_not("node"))
+
+    def submit(*words):
+        command = ["node", HERE / "node" / "tasks.js", cluster[0].endpoint, "test", *words]
+        return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+
+    assert json.loads(submit("echo", '{"a": 1}', "2.5").stdout) == [{"a": 1}, 2.5]
+    failed = submit("fail", '"no luck"')
+    assert (failed.returncode, failed.stderr) == (1, "fail failed: LookupError: no luck\n")
+
+
+def test_the_page_shows_and_steers_tasks(cluster, client):
+    running, waiting = client.submit("linger"), client.submit("linger")
+    failed = client.submit("fail", MARKUP)
+    eventually("the task has failed", lambda: failed.status() == "failed")
+    with Page() as page:
+        page.emulate()
+        page.open(f"{dashboard_url(cluster)}#tasks")
+        page.wait(DRAWN)
+        page.shows("3 of 10", "pages", "1 at once", MARKUP)
+        page.visit(f"task?id={failed.id}")
+        page.shows("Traceback (most", json.dumps(MARKUP))
+        ended_at = failed.info().finished_at
+        page.confirm("Retry")
+        eventually("it has failed again", lambda: failed.info().finished_at > ended_at)
+        page.visit("tasks?name=linger&state=waiting")
+        page.confirm("Cancel all")
+        assert (running.status(), waiting.status()) == ("running", "cancelled")
+        page.visit("tasks?name=linger")
+        page.confirm("Cancel", row="pages")
+        assert running.status() == "cancelled"
+        assert not page.errors
+        assert not page.violations()
