@@ -144,6 +144,8 @@ class _StubWriter:
                 return ", ".join(map(spell, node.elts)) or "()"
             case ast.List():
                 return f"[{', '.join(map(spell, node.elts))}]"
+            case ast.Starred():
+                return f"*{spell(node.value)}"
             case ast.Attribute():
                 return f"{spell(node.value)}.{node.attr}"
             case ast.Subscript(value=ast.Name(id="Literal")):

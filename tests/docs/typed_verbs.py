@@ -43,5 +43,22 @@ async def types_of_client_verbs(client: fdn.Client, blocking: fdn.sync.Client) -
         blocking.semaphore("a", "two")  # type: ignore[arg-type]
 
 
+async def types_of_tasks(app: fdn.App, client: fdn.Client, blocking: fdn.sync.Node) -> None:
+    @app.task(retries=2)
+    def shrink(image: bytes, size: int = 256) -> bytes:
+        return image[:size]
+
+    @app.task
+    async def count(text: str, task: fdn.TaskContext, node: fdn.Node) -> int:
+        return len(text)
+
+    assert_type(await client.submit(shrink, b"", id="photo-7", after="1h"), fdn.TaskRun[bytes])
+    assert_type(await client.submit(shrink, b"", size=3), fdn.TaskRun[bytes])
+    assert_type(await (await client.submit(count, "a", priority=1)).result(), int)
+    assert_type(blocking.submit(count, "a").result(), int)
+    assert_type(blocking.tasks.run(shrink, "photo-7").result(), bytes)
+    await client.submit(shrink, "text")  # type: ignore[arg-type]
+
+
 def what_parts_see(node: fdn.Node) -> KernelNode:
     return node

@@ -40,6 +40,7 @@ _R = TypeVar("_R")
 _P = ParamSpec("_P")
 _Ts = TypeVarTuple("_Ts")
 _Given = TypeVar("_Given", TaskContext, "Node", Context)
+_AlsoGiven = TypeVar("_AlsoGiven", TaskContext, "Node", Context)
 _OPTIONS: Final = ("id", "after", "at", "priority")
 
 
@@ -146,6 +147,14 @@ async def submit(
 ) -> TaskRun[_R]: ...
 @overload
 async def submit(
+    port: Port,
+    task: Callable[[*_Ts, _Given, _AlsoGiven], Coroutine[Any, Any, _R]],
+    /,
+    *args: *_Ts,
+    **options: Unpack[_SubmitOptions],
+) -> TaskRun[_R]: ...
+@overload
+async def submit(
     port: Port, task: Callable[_P, Coroutine[Any, Any, _R]], /, *args: _P.args, **kwargs: _P.kwargs
 ) -> TaskRun[_R]: ...
 @overload
@@ -157,10 +166,16 @@ async def submit(
     port: Port, task: Callable[[*_Ts, _Given], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
 ) -> TaskRun[_R]: ...
 @overload
+async def submit(
+    port: Port, task: Callable[[*_Ts, _Given, _AlsoGiven], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+) -> TaskRun[_R]: ...
+@overload
 async def submit(port: Port, task: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> TaskRun[_R]: ...
 @overload
 async def submit(port: Port, task: str, /, *args: Any, **options: Any) -> TaskRun[Any]: ...
-async def submit(port: Port, task: Any, /, *args: Any, **options: Any) -> TaskRun[Any]:
+async def submit(  # type: ignore[misc]  # mypy matches no implementation with a variadic overload
+    port: Port, task: Callable[..., Any] | str, /, *args: Any, **options: Any
+) -> TaskRun[Any]:
     """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet.
 
     Args:
