@@ -5,6 +5,7 @@
 
 import builtins
 import random
+import uuid
 from collections.abc import (
     AsyncIterable,
     AsyncIterator,
@@ -18,7 +19,7 @@ from collections.abc import (
     Sequence,
 )
 from types import TracebackType
-from typing import Any, Generic, Literal, Self, TypedDict, Unpack, overload
+from typing import Any, Concatenate, Generic, Literal, Self, TypedDict, Unpack, overload
 
 import numpy
 from typing_extensions import TypeForm
@@ -60,6 +61,8 @@ from fdn.runtime.facts import Fact
 from fdn.runtime.hand_over import PendingMove, RetireReport
 from fdn.runtime.send_options import Key
 from fdn.runtime.view import Member
+from fdn.services.actors.api import Actors, ActorT, MethodP
+from fdn.services.actors.requests import ActorInfo
 from fdn.services.alerts.api import ProblemReader
 from fdn.services.code.api import CodeIndex
 from fdn.services.code.outline import CodeDefinition
@@ -75,7 +78,9 @@ from fdn.services.streams.api import StreamAdmin, _Changes
 from fdn.services.streams.consumers.event import DurableEvent
 from fdn.services.streams.consumers.moments import Moment
 from fdn.services.streams.requests import StreamInfo
-from fdn.services.tasks.api import _P, _R, TaskRun, Tasks, _Given, _SubmitOptions, _TaskFilters
+from fdn.services.supervision.api import Child, Children, ChildTree, Supervisor
+from fdn.services.supervision.requests import ChildDeath, ChildInfo, RestartPolicy
+from fdn.services.tasks.api import _P, _R, TaskRun, Tasks, _AlsoGiven, _Given, _SubmitOptions, _TaskFilters, _Ts
 from fdn.services.tasks.requests import TaskCounts, TaskInfo, TaskState
 from fdn.services.tasks.submission import StartTime
 from fdn.settings import Settings
@@ -83,6 +88,7 @@ from fdn.settings.policy import Policy
 from fdn.sync import BlockingDurableSubscription, ClientStream, ClientSubscription
 from fdn.verbs.members import NodeStats
 from fdn.verbs.options import T, WhenFull
+from fdn.verbs.work import concurrent
 
 class SettingOverrides(TypedDict, total=False):
     name: Any
@@ -135,6 +141,30 @@ class NodeOptions(SettingOverrides, total=False):
     wall: Callable[[], float]
 
 class NodeHandles:
+    @overload
+    def actor(
+        self, kind: type[ActorT], key: str | int | uuid.UUID, *, timeout: Duration | None = ..., id: str = ...
+    ) -> ActorT:
+        """Return the handle of an actor. The actor starts at its first call."""
+    @overload
+    def actor(
+        self,
+        kind: Callable[Concatenate[Any, MethodP], Coroutine[Any, Any, ActorT]],
+        key: str | int | uuid.UUID,
+        *,
+        timeout: Duration | None = ...,
+        id: str = ...,
+    ) -> Callable[MethodP, Coroutine[Any, Any, ActorT]]:
+        """Return the handle of an actor. The actor starts at its first call."""
+    @overload
+    def actor(self, kind: str, key: str | int | uuid.UUID, *, timeout: Duration | None = ..., id: str = ...) -> Any:
+        """Return the handle of an actor. The actor starts at its first call."""
+    @property
+    def actors(self) -> Actors:
+        """Lists, shows, moves and stops the cluster's actors. `kind` is an actor's class, or its name."""
+    @property
+    def children(self) -> Children:
+        """The cluster's supervision trees: `node.children`."""
     @property
     def code(self) -> CodeIndex:
         """The code that the cluster's members run. Each method raises `NotFound` for a name that matches nothing."""
@@ -157,6 +187,18 @@ class NodeHandles:
         payload: TypeForm[Decoded] | None = ...,
     ) -> AsyncIterator[DurableEvent[Decoded]]:
         """Iterate over stored events, up to the end that each stream has when the iteration starts."""
+    async def spawn(
+        self,
+        child: Supervisor | Child | Callable[..., Any] | str,
+        /,
+        *args: Any,
+        name: str = ...,
+        on: str = ...,
+        match: str = ...,
+        restart: RestartPolicy = ...,
+        cluster: str = ...,
+    ) -> ChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
     @property
     def streams(self) -> StreamAdmin:
         """Manages the cluster's durable streams: `node.streams`. Changes need a majority of the consensus voters."""
@@ -168,6 +210,15 @@ class NodeHandles:
     @overload
     async def submit(
         self, task: Callable[[*_Ts, _Given], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> TaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    async def submit(
+        self,
+        task: Callable[[*_Ts, _Given, _AlsoGiven], Coroutine[Any, Any, _R]],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_SubmitOptions],
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
@@ -186,6 +237,11 @@ class NodeHandles:
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
+    async def submit(
+        self, task: Callable[[*_Ts, _Given, _AlsoGiven], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> TaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
     async def submit(self, task: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
@@ -196,6 +252,30 @@ class NodeHandles:
         """Finds, counts, cancels and retries the cluster's stored tasks: `node.tasks`."""
 
 class ClientHandles:
+    @overload
+    def actor(
+        self, kind: type[ActorT], key: str | int | uuid.UUID, *, timeout: Duration | None = ..., id: str = ...
+    ) -> ActorT:
+        """Return the handle of an actor. The actor starts at its first call."""
+    @overload
+    def actor(
+        self,
+        kind: Callable[Concatenate[Any, MethodP], Coroutine[Any, Any, ActorT]],
+        key: str | int | uuid.UUID,
+        *,
+        timeout: Duration | None = ...,
+        id: str = ...,
+    ) -> Callable[MethodP, Coroutine[Any, Any, ActorT]]:
+        """Return the handle of an actor. The actor starts at its first call."""
+    @overload
+    def actor(self, kind: str, key: str | int | uuid.UUID, *, timeout: Duration | None = ..., id: str = ...) -> Any:
+        """Return the handle of an actor. The actor starts at its first call."""
+    @property
+    def actors(self) -> Actors:
+        """Lists, shows, moves and stops the cluster's actors. `kind` is an actor's class, or its name."""
+    @property
+    def children(self) -> Children:
+        """The cluster's supervision trees: `node.children`."""
     @property
     def code(self) -> CodeIndex:
         """The code that the cluster's members run. Each method raises `NotFound` for a name that matches nothing."""
@@ -220,6 +300,18 @@ class ClientHandles:
         payload: TypeForm[Decoded] | None = ...,
     ) -> AsyncIterator[DurableEvent[Decoded]]:
         """Iterate over stored events, up to the end that each stream has when the iteration starts."""
+    async def spawn(
+        self,
+        child: Supervisor | Child | Callable[..., Any] | str,
+        /,
+        *args: Any,
+        name: str = ...,
+        on: str = ...,
+        match: str = ...,
+        restart: RestartPolicy = ...,
+        cluster: str = ...,
+    ) -> ChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
     @property
     def streams(self) -> StreamAdmin:
         """Manages the cluster's durable streams: `node.streams`. Changes need a majority of the consensus voters."""
@@ -231,6 +323,15 @@ class ClientHandles:
     @overload
     async def submit(
         self, task: Callable[[*_Ts, _Given], Coroutine[Any, Any, _R]], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> TaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    async def submit(
+        self,
+        task: Callable[[*_Ts, _Given, _AlsoGiven], Coroutine[Any, Any, _R]],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_SubmitOptions],
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
@@ -249,6 +350,11 @@ class ClientHandles:
     ) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
+    async def submit(
+        self, task: Callable[[*_Ts, _Given, _AlsoGiven], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> TaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
     async def submit(self, task: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> TaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
@@ -259,6 +365,27 @@ class ClientHandles:
         """Finds, counts, cancels and retries the cluster's stored tasks: `node.tasks`."""
 
 class BlockingNodeVerbs:
+    @overload
+    def actor(
+        self, kind: type[ActorT], key: str | int | uuid.UUID, *, timeout: Duration | None = ..., id: str = ...
+    ) -> ActorT:
+        """Return the handle of an actor. The actor starts at its first call."""
+    @overload
+    def actor(
+        self,
+        kind: Callable[Concatenate[Any, MethodP], Coroutine[Any, Any, ActorT]],
+        key: str | int | uuid.UUID,
+        *,
+        timeout: Duration | None = ...,
+        id: str = ...,
+    ) -> Callable[MethodP, ActorT]:
+        """Return the handle of an actor. The actor starts at its first call."""
+    @overload
+    def actor(self, kind: str, key: str | int | uuid.UUID, *, timeout: Duration | None = ..., id: str = ...) -> Any:
+        """Return the handle of an actor. The actor starts at its first call."""
+    @property
+    def actors(self) -> BlockingActors:
+        """Lists, shows, moves and stops the cluster's actors. `kind` is an actor's class, or its name."""
     def ask(self, node: str, request: str, payload: Any = ..., *, timeout: Duration | None = ...) -> Any:
         """Send a system request, such as `fdn.node.info`, to one member."""
     def ask_all(
@@ -316,6 +443,9 @@ class BlockingNodeVerbs:
     ) -> None:
         """Send a one-way message to one instance of a service. The default delivery is at most once."""
     @property
+    def children(self) -> BlockingChildren:
+        """The cluster's supervision trees: `node.children`."""
+    @property
     def code(self) -> BlockingCodeIndex:
         """The code that the cluster's members run. Each method raises `NotFound` for a name that matches nothing."""
     def counter(self, name: str) -> BlockingCounter:
@@ -337,6 +467,8 @@ class BlockingNodeVerbs:
     @property
     def eventual(self) -> BlockingEventual:
         """CRDT counters, sets and maps, which stay writable during a partition."""
+    def executor(self, *, local: bool = ..., processes: int | str = ...) -> concurrent.futures.Executor:
+        """Return a `concurrent.futures.Executor` that runs services and tasks on all nodes that have them."""
     def facts(self) -> Generator[Fact]:
         """Iterate over changes of members and links until the node stops. A slow reader gets `FactsMissed`."""
     def flush(self, timeout: Duration | None = ...) -> int:
@@ -349,6 +481,8 @@ class BlockingNodeVerbs:
     @property
     def id(self) -> str:
         """The unique node id: the name and 64 random bits."""
+    def joblib(self, *, local: bool = ..., processes: int | str = ...) -> Any:
+        """Return a backend for `joblib.parallel_config(backend=...)`. `executor` describes the arguments."""
     def join(self, *seeds: str) -> None:
         """Join the cluster of `seeds`, which are base addresses."""
     @property
@@ -493,6 +627,18 @@ class BlockingNodeVerbs:
         """Allocate an uninitialised numpy array in a `shared_buffer`."""
     def shared_buffer(self, size: int) -> memoryview:
         """Allocate shared memory. Nodes on this host receive the buffer and its slices without a copy."""
+    def spawn(
+        self,
+        child: Supervisor | Child | Callable[..., Any] | str,
+        /,
+        *args: Any,
+        name: str = ...,
+        on: str = ...,
+        match: str = ...,
+        restart: RestartPolicy = ...,
+        cluster: str = ...,
+    ) -> BlockingChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
     def stats(self) -> NodeStats:
         """Counters of every component."""
     @property
@@ -510,6 +656,15 @@ class BlockingNodeVerbs:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
+        self,
+        task: Callable[[*_Ts, _Given, _AlsoGiven], Coroutine[Any, Any, _R]],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_SubmitOptions],
+    ) -> BlockingTaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    def submit(
         self, task: Callable[_P, Coroutine[Any, Any, _R]], /, *args: _P.args, **kwargs: _P.kwargs
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
@@ -521,6 +676,11 @@ class BlockingNodeVerbs:
     @overload
     def submit(
         self, task: Callable[[*_Ts, _Given], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> BlockingTaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    def submit(
+        self, task: Callable[[*_Ts, _Given, _AlsoGiven], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
@@ -541,10 +701,34 @@ class BlockingNodeVerbs:
         """Stop serving `name`, and cancel its running handlers."""
 
 class BlockingClientVerbs:
+    @overload
+    def actor(
+        self, kind: type[ActorT], key: str | int | uuid.UUID, *, timeout: Duration | None = ..., id: str = ...
+    ) -> ActorT:
+        """Return the handle of an actor. The actor starts at its first call."""
+    @overload
+    def actor(
+        self,
+        kind: Callable[Concatenate[Any, MethodP], Coroutine[Any, Any, ActorT]],
+        key: str | int | uuid.UUID,
+        *,
+        timeout: Duration | None = ...,
+        id: str = ...,
+    ) -> Callable[MethodP, ActorT]:
+        """Return the handle of an actor. The actor starts at its first call."""
+    @overload
+    def actor(self, kind: str, key: str | int | uuid.UUID, *, timeout: Duration | None = ..., id: str = ...) -> Any:
+        """Return the handle of an actor. The actor starts at its first call."""
+    @property
+    def actors(self) -> BlockingActors:
+        """Lists, shows, moves and stops the cluster's actors. `kind` is an actor's class, or its name."""
     def barrier(
         self, name: str, parties: int, *, party: str = ..., ttl: Duration | None = ..., timeout: Duration | None = ...
     ) -> BlockingBarrier:
         """Return a reusable barrier."""
+    @property
+    def children(self) -> BlockingChildren:
+        """The cluster's supervision trees: `node.children`."""
     @property
     def code(self) -> BlockingCodeIndex:
         """The code that the cluster's members run. Each method raises `NotFound` for a name that matches nothing."""
@@ -627,6 +811,18 @@ class BlockingClientVerbs:
         """Return a cluster-wide semaphore for `async with`."""
     def sequence(self, name: str, *, block: int = ...) -> BlockingSequence:
         """Return a generator of unique numbers. It draws from `counter(name)`."""
+    def spawn(
+        self,
+        child: Supervisor | Child | Callable[..., Any] | str,
+        /,
+        *args: Any,
+        name: str = ...,
+        on: str = ...,
+        match: str = ...,
+        restart: RestartPolicy = ...,
+        cluster: str = ...,
+    ) -> BlockingChildTree:
+        """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
     def stream(
         self,
         target: str,
@@ -656,6 +852,15 @@ class BlockingClientVerbs:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
     def submit(
+        self,
+        task: Callable[[*_Ts, _Given, _AlsoGiven], Coroutine[Any, Any, _R]],
+        /,
+        *args: *_Ts,
+        **options: Unpack[_SubmitOptions],
+    ) -> BlockingTaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    def submit(
         self, task: Callable[_P, Coroutine[Any, Any, _R]], /, *args: _P.args, **kwargs: _P.kwargs
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
@@ -667,6 +872,11 @@ class BlockingClientVerbs:
     @overload
     def submit(
         self, task: Callable[[*_Ts, _Given], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
+    ) -> BlockingTaskRun[_R]:
+        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+    @overload
+    def submit(
+        self, task: Callable[[*_Ts, _Given, _AlsoGiven], _R], /, *args: *_Ts, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
         """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
     @overload
@@ -706,6 +916,18 @@ class BlockingClientVerbs:
     def tasks(self) -> BlockingTasks:
         """Finds, counts, cancels and retries the cluster's stored tasks: `node.tasks`."""
 
+class BlockingActors:
+    def ls(
+        self, kind: type | str = ..., *, prefix: str = ..., node: str = ..., active: bool = ..., limit: int = ...
+    ) -> list[ActorInfo]:
+        """Return the first actors by class and key."""
+    def show(self, kind: type | str, key: str | int | uuid.UUID) -> ActorInfo:
+        """Return an actor's place, alarms and saved state, without starting the actor."""
+    def move(self, kind: type | str, key: str | int | uuid.UUID, to: str = ...) -> str:
+        """Move an actor after its running call, and return the name of its new node. Waiting calls follow the actor."""
+    def stop(self, kind: type | str, key: str | int | uuid.UUID, *, delete: bool = ...) -> None:
+        """Put an actor away after its running call. With `delete`, also delete its state and its alarms."""
+
 class BlockingBarrier:
     def acquire(self, *, timeout: Duration | None = ...) -> BlockingHold:
         """Wait in first-come order, and return the hold. Use the result in `async with`, or release it."""
@@ -721,6 +943,12 @@ class BlockingBarrier:
         """Leave the barrier. Without `error`, wait until all participants have left."""
     def wait(self, *, timeout: Duration | None = ...) -> int:
         """Wait until all participants have arrived, and return the number of the round."""
+
+class BlockingChildren:
+    def tree(self, name: str) -> BlockingChildTree:
+        """Return the handle of a tree that any member or client has spawned."""
+    def ls(self) -> list[ChildInfo]:
+        """Return the children and supervisors of all trees."""
 
 class BlockingCodeIndex:
     def running(self, module: str = ..., *, timeout: Duration | None = ...) -> CodeAnswer[ModuleVersion]:
@@ -961,7 +1189,7 @@ class BlockingMetrics:
 
 class BlockingModels:
     def ls(self, name: str = ...) -> list[ModelInfo]:
-        """Return each version of each model, or of the model `name`. A silent node is left out."""
+        """Return each version of each model, or of the model `name`. A silent node has the state `unknown`."""
 
 class BlockingProblemReader:
     def ls(self, *, timeout: Duration | None = ...) -> ProblemList:
@@ -1061,6 +1289,15 @@ class BlockingSemaphore:
 class BlockingSequence:
     def next(self) -> int:
         """Return the next number. Reserving a block can raise the errors of `fdn.Kv`."""
+
+class BlockingChildTree:
+    name: str
+    def children(self) -> list[ChildInfo]:
+        """Return the root supervisor, and each child and supervisor below it."""
+    def monitor(self, after: int = ...) -> Generator[ChildDeath]:
+        """Yield each death once and in order, until the tree has ended."""
+    def stop(self, timeout: Duration = ...) -> None:
+        """Stop the children, the last first, and return when all have ended."""
 
 class BlockingStreamAdmin:
     def create(

@@ -127,7 +127,8 @@ class ChildTree(Handle):
     """
 
     def __init__(self, port: Port, name: str, service: str = "") -> None:
-        self._port, self.name, self._service = port, name, service
+        self.name = name
+        self._port, self._service = port, service
 
     def __repr__(self) -> str:
         return f"<supervision tree {self.name}>"
