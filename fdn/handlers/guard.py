@@ -69,6 +69,8 @@ class AccessGuard:
         if envelope.to in peers.get(origin.peer, ()):
             return None
         what = envelope.to.partition("@")[0] if act == "call" else envelope.to  # on whichever node
+        if origin.is_client and (act, what) == ("call", "fdn.map"):  # its function would be checked for this node's key
+            return Denied("only members may call fdn.map", hint="call the service, or submit the task")
         denied = None if (act, what) == ("call", PING) else self._object_to(origin.peer, act, what)
         if denied is None:
             if self._remembered >= _REMEMBERED_MAX:  # clients come and go, each with an id of its own

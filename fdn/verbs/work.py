@@ -165,6 +165,12 @@ class WorkVerbs(Assembly):
         self._dispatcher.add(Service("fdn.map", answer, concurrency=_CHUNKS_MAX, mailbox_max=_CHUNKS_MAX, system=True))
         self._dispatcher.object_to = object_to
 
+    async def _work_stats(self) -> dict[str, Any]:
+        stats = await super()._work_stats()
+        if "_pools" in vars(self):
+            stats["parts"] = {**stats["parts"], "workers": self._pools.stats()}
+        return stats
+
     async def _close_work(self) -> None:
         if tasks := [task for task in vars(self).get("_work", ()) if task.cancel()]:
             await asyncio.wait(tasks)

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Collection
 from typing import Final
 
+from fdn.errors import Cancelled
 from fdn.runtime.fork import ForkGuard
 from fdn.workers.pickling import dumps, loads
 from fdn.workers.pipe import WorkerPipe
@@ -74,10 +75,12 @@ class ForkServer:
         async with self._ordering:
             if self._forked is not None and not self._forked.done():  # one order at a time fits the socket's buffer
                 await asyncio.shield(self._forked)
+            if not self._users:
+                raise Cancelled("the worker processes have stopped", hint="their node is stopping")
             if self._running is not None and self._running[0].poll() is not None:
                 self._stop()
             _, pipe = self._running = self._running or self._start()
-            names = sorted(name for name in modules if name and name != "__main__")
+            names = {it: getattr(sys.modules.get(it), "__file__", None) for it in modules if it != "__main__"}
             order = ForkOrder(next(self._numbers), names, sys.path, sys.argv, os.getcwd(), dict(os.environ))
             ours, theirs = socket.socketpair()
             with theirs, contextlib.suppress(ConnectionError):  # `_read` reports the server's death

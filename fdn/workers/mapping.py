@@ -20,7 +20,7 @@ __all__ = ("MapRun",)
 
 _RUNNING_PER_SLOT: Final = 2  # chunks
 _HELD_PER_SLOT: Final = 8  # chunks, with those whose results wait for an earlier chunk
-_GATHER_S: Final = 0.005  # for the items of an async iterable to fill a chunk
+_READ_S: Final = 0.005  # for the input to fill a chunk
 _BAR_CELLS: Final = 24
 
 
@@ -87,11 +87,15 @@ class MapRun:
     def _read(self, count: int) -> list[Any]:
         items: list[Any] = []
         if count and isinstance(self._items, Iterator):
+            ends_at = time.monotonic() + _READ_S
             try:
-                items.extend(itertools.islice(self._items, count))
+                for item in self._items:
+                    items.append(item)
+                    if len(items) == count or time.monotonic() > ends_at:
+                        return items
             except Exception as error:
                 self._input_error = error
-            self._is_read = len(items) < count
+            self._is_read = True
         return items
 
     def _delivered(self, outcomes: list[Any]) -> Iterator[Any]:
@@ -117,13 +121,13 @@ class MapRun:
                 self._pump = asyncio.ensure_future(self._read_async(self._items))
         self._start(items)
         while True:
-            if self._pump is None and not self._is_read and (room := self._room()):
-                return [], room
             candidates = itertools.islice(self._chunks, 1 if self._is_ordered else None)
             if (ended := next((chunk for chunk in candidates if chunk.done()), None)) is not None:
                 self._chunks.remove(ended)
                 self._has_room.set()
-                return ended.result(), 0
+            room = self._room() if self._pump is None and not self._is_read else 0
+            if ended is not None or room:
+                return [] if ended is None else ended.result(), room
             if self._is_read and not self._chunks:
                 if self._input_error is not None:
                     raise self._input_error
@@ -166,7 +170,7 @@ class MapRun:
                 if len(self._gathered) >= room:
                     self._start(self._gathered)
                 elif len(self._gathered) == 1:
-                    asyncio.get_running_loop().call_later(_GATHER_S, self._start, self._gathered)
+                    asyncio.get_running_loop().call_later(_READ_S, self._start, self._gathered)
         except Exception as error:
             self._input_error = error
         self._start(self._gathered)

@@ -119,9 +119,10 @@ class WorkerPool:
 
     async def warm(self) -> None:
         """Start all processes now. Raises the errors of `run`."""
-        while self._threads is None and sum(worker.is_usable for worker in self._workers) < self.size:
+        for _ in range(self.limits.processes):
             async with self._slots:
-                self._idle.append(await self._start_worker())
+                if sum(worker.is_usable for worker in self._workers) < self.size:
+                    self._idle.append(await self._start_worker())
 
     def stats(self) -> dict[str, Any]:
         """Return the pool's size, its current calls, its totals and the ids of its processes."""

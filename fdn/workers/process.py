@@ -50,7 +50,7 @@ class LentObjects(dict[int, Any]):
             reduced = CallbackProxy, (key,)
         elif isinstance(value, _METRICS):
             reduced = MetricProxy, (key,)
-        elif isinstance(value, getattr(sys.modules.get("fdn.node"), "Node", ())):
+        elif (nodes := sys.modules.get("fdn.node")) is not None and nodes.Node in type(value).__mro__:
             reduced = NodeProxy, (key, value.name, value.id, value.metrics)
         else:
             return None

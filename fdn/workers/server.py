@@ -8,12 +8,14 @@ import contextlib
 import ctypes
 import gc
 import importlib
+import importlib.util
 import os
 import select
 import signal
 import socket
 import sys
 import traceback
+import types
 from typing import Final, NamedTuple, NoReturn
 
 from fdn.workers import child
@@ -29,7 +31,7 @@ class ForkOrder(NamedTuple):
     """The request for one worker, with the state of the node's process that the worker takes over."""
 
     number: int
-    modules: list[str]
+    modules: dict[str, str | None]  # each with its file
     path: list[str]
     argv: list[str]
     directory: str
@@ -82,13 +84,31 @@ def _preload(order: ForkOrder) -> None:
     os.environ.update(order.environment)
     with contextlib.suppress(OSError):
         os.chdir(order.directory)
-    for name in order.modules:
+    for name, file in order.modules.items():
         if name not in sys.modules:
             importlib.invalidate_caches()
             with contextlib.suppress(Exception, SystemExit):  # the worker repeats the import, and reports the error
-                importlib.import_module(name)
+                _import(name, file)
     child.flush_output()
     gc.freeze()
+
+
+def _import(name: str, file: str | None) -> None:
+    """Import a module by name. A module that the node has loaded from a path, as pytest may, is loaded from there."""
+    try:
+        importlib.import_module(name)
+    except ModuleNotFoundError as error:
+        spec = importlib.util.spec_from_file_location(name, file) if file else None
+        if spec is None or spec.loader is None or not f"{name}.".startswith(f"{error.name}."):
+            raise
+        sys.modules[name] = module = importlib.util.module_from_spec(spec)
+        try:
+            spec.loader.exec_module(module)
+        except BaseException:
+            del sys.modules[name]
+            raise
+        top = name.partition(".")[0]  # pickle imports it too
+        sys.modules.setdefault(top, types.ModuleType(top))
 
 
 def _become_worker(descriptor: int, server: int) -> NoReturn:

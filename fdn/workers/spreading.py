@@ -240,6 +240,9 @@ class FunctionRoute:
     async def _probe(self, node: str, *, is_service: bool) -> None:
         try:
             reply = await self._node.call(f"fdn.map@{node}", {"name": self._name, "calls": ()}, retry=0)
+            access = None if is_service else self._node._access  # the registry has checked a service's permission
+            if access and (denied := access.permissions.objection(node, "serve", f"fdn.task.{self._name}")):
+                raise denied
             self._slots[node] = max(1, int(reply["slots"]))
         except NotFound:
             self._ask_at[node] = self._loop.time() + _ASK_AGAIN_S

@@ -10,7 +10,7 @@ import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from fdn.errors import DeadlineExceeded, RemoteError, Unreachable
+from fdn.errors import DeadlineExceeded, RemoteError, Unreachable, WorkerDied
 from fdn.messages.directory import Balance
 from fdn.registry.balancing.backend import Backend
 from fdn.registry.balancing.pool import Choice, Pool, Traits
@@ -25,7 +25,7 @@ __all__ = ("Balancing",)
 
 _NO_POLICY: Final = Policy()
 # What speaks against an instance. An `Overloaded` one is not left out: the others would have to do its work as well.
-_FAILURES: Final = (DeadlineExceeded, RemoteError, Unreachable)
+_FAILURES: Final = (DeadlineExceeded, RemoteError, Unreachable, WorkerDied)
 
 
 class Balancing:

@@ -3,12 +3,12 @@
 from typing import Final
 
 from fdn.calls.retry import was_not_begun
-from fdn.errors import DeadlineExceeded, Error, Overloaded, RemoteError, Unreachable
+from fdn.errors import DeadlineExceeded, Error, Overloaded, RemoteError, Unreachable, WorkerDied
 
 __all__ = ("is_failure", "may_repeat")
 
 # An answer such as `NotFound` or `BadRequest` is one all the same: the service works.
-_FAILURES: Final = (DeadlineExceeded, Overloaded, RemoteError, Unreachable)
+_FAILURES: Final = (DeadlineExceeded, Overloaded, RemoteError, Unreachable, WorkerDied)
 
 
 def is_failure(error: BaseException) -> bool:

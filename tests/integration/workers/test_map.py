@@ -66,7 +66,9 @@ async def test_services_and_subscriptions_run_in_workers_that_reach_their_node()
         assert node.metrics.counter("added", labels=["kind"]).labels("plain").read() == 4
         with pytest.raises(fdn.WorkerDied, match="exited with code 7"):
             await node.call("tally.crash")
-        assert (await node.call("tally.add", 1))[0] == 2
+        total, pid, _ = await node.call("tally.add", 1)
+        assert total == 2
+        assert (await node.stats()).parts["workers"]["tally"]["died"] == 1
         blocking = await node.subscribe("numbers", lambda number: threads.add(threading.get_ident()), threads=2)
         await node.publish("numbers", 5)
         await until(lambda: seen[-1][0] == -5 and threads)

@@ -132,7 +132,7 @@ async def test_a_death_or_a_limit_fails_one_call_and_the_pool_goes_on():
 
 
 SCRIPT = """
-import asyncio, dataclasses, enum, os, time
+import asyncio, dataclasses, enum, importlib.util, os, sys, time, types
 import msgspec
 from fdn.workers.pool import WorkerPool
 
@@ -157,6 +157,11 @@ async def main():
     pool = WorkerPool(bill, processes=1)
     made = await pool.run(Order(colour=Colour.RED))
     assert made == Bill(Order(unit_price=3, colour=Colour.RED), b'{"unitPrice":1,"colour":1}'), made
+    spec = importlib.util.spec_from_file_location("no.such.name", __file__.replace("script.py", "plug-in.py"))
+    sys.modules[spec.name] = plugin = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(plugin)
+    sys.modules["no"] = types.ModuleType("no")
+    assert await WorkerPool(plugin.answer, processes=1).run() == 42
     await pool.apply(lambda: (print(os.getpid(), os.getppid(), flush=True), time.sleep(60)))
 
 FACTOR = 3
@@ -166,6 +171,7 @@ asyncio.run(main())
 
 def test_a_script_needs_no_main_guard_and_its_workers_die_with_it(tmp_path):
     (tmp_path / "script.py").write_text(SCRIPT)
+    (tmp_path / "plug-in.py").write_text("def answer(): return 42")
     with subprocess.Popen([sys.executable, tmp_path / "script.py"], stdout=subprocess.PIPE) as script:
         try:
             worker, server = map(int, script.stdout.readline().split())
