@@ -102,7 +102,7 @@ class Supervisor:
         backoff_max: Duration = "30s",
         restart: RestartPolicy = "permanent",
     ) -> None:
-        if not isinstance(name, str) or not children:
+        if type(name) is not str or not children:
             raise BadRequest("a supervisor needs a name and a child", hint='write fdn.Supervisor("name", child, ...)')
         specs = tuple((it if isinstance(it, Child | Supervisor) else Child(it))._spec for it in children)
         self._spec: ChildSpec = _checked(

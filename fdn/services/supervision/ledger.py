@@ -11,7 +11,7 @@ import functools
 import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Final
+from typing import Any, Final, TypeAlias, get_args
 
 import msgspec
 
@@ -43,7 +43,8 @@ _UNPLACED_S: Final = 10.0
 _STORM_RESTARTS_MIN: Final = 3
 _encode: Final = msgspec.msgpack.encode
 _decode: Final = msgspec.msgpack.decode
-_REQUESTS: Final = {each.NAME: each for each in (SpawnTree, ListChildren, StopTree, ReadDeaths)}
+_Asked: TypeAlias = SpawnTree | ListChildren | StopTree | ReadDeaths
+_REQUESTS: Final = {each.NAME: each for each in get_args(_Asked)}
 
 
 class _Header(msgspec.Struct):
@@ -215,7 +216,7 @@ class TreeLedger:
     # -- users
 
     async def _ask(self, message: TreeRequest) -> object:
-        request = _decode(message.payload, type=_REQUESTS[message.name])
+        request: _Asked = _decode(message.payload, type=_REQUESTS[message.name])
         name: str = request.tree.name if isinstance(request, SpawnTree) else request.name
         if message.function:
             known = [self._trees[name].root.spec] if name in self._trees else []
