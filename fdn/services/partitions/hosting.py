@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import functools
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -141,10 +141,13 @@ class TenantHost:
             early[key] = ask
             self._begin_opening(hosted, ask.tenant)
         else:
-            request = ask.request
             try:
-                work = self._answer_each(tenant, sender, request) if isinstance(request, list) else None
-                future = asyncio.ensure_future(work or tenant.answer(sender, request))  # type: ignore[arg-type]
+                if isinstance(ask.request, list):
+                    future: asyncio.Future[bytes] = asyncio.ensure_future(
+                        self._answer_each(tenant, sender, ask.request)
+                    )
+                else:
+                    future = asyncio.ensure_future(tenant.answer(sender, ask.request))
             except Exception as error:
                 self._reply(key, error)
             else:
@@ -226,7 +229,8 @@ class TenantHost:
     def _on_end(self, hosted: HostedPartition) -> None:
         del self.hosted[hosted.led.number]
         hosted.courier.close()
-        for work in (*hosted.opening.values(), *hosted.running.values()):
+        unfinished: list[asyncio.Future[Any]] = [*hosted.opening.values(), *hosted.running.values()]
+        for work in unfinished:
             work.cancel()
         for tenant in hosted.tenants.values():
             with _logged("a tenant has failed at its end"):
@@ -234,7 +238,7 @@ class TenantHost:
 
 
 @contextlib.contextmanager
-def _logged(text: str) -> Any:
+def _logged(text: str) -> Iterator[None]:
     """Keep one tenant's bug from the replication, and from the other tenants."""
     try:
         yield

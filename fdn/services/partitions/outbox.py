@@ -1,7 +1,6 @@
 """Delivers the outbox of a led partition. An entry is a row until its target has acknowledged it."""
 
 import asyncio
-import contextlib
 import itertools
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
@@ -84,8 +83,7 @@ class OutboxCourier:
                 pause_s = _RETRY_S
                 self.failures.pop(target, None)
         del self._tasks[target]
-        with contextlib.suppress(KeyError):
-            del self.failures[target]
+        self.failures.pop(target, None)
 
     async def _deliver(self, partition: int, tenant: str) -> bool:
         """Deliver the oldest entries of a target. Returns False if it has none, and raises if some must be repeated."""
