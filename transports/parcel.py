@@ -43,6 +43,7 @@ _ATTACHMENTS: Final = int(MetaKey.ATTACHMENTS)
 _SHARED: Final = int(MetaKey.SHARED)
 # Others are read by parts of the house that know nothing of parcels.
 _PAYLOAD_KINDS: Final = frozenset({Kind.CALL, Kind.REPLY, Kind.ITEM, Kind.CAST, Kind.EVENT, Kind.CHUNK, Kind.RELAY})
+_LOG_PROTOCOLS: Final = ("fdn.stream", "fdn.partition")
 _encoder = msgspec.msgpack.Encoder()
 _plain = msgspec.msgpack.Decoder()
 _one_value = msgspec.msgpack.Decoder(msgspec.Raw)
@@ -203,8 +204,8 @@ def encode_alone(envelope: Envelope, frame_bytes_max: int) -> tuple[bytes, Seque
 
 
 def _takes_attachments(envelope: Envelope) -> bool:
-    """Return whether the body holds payloads. Of the protocols in CORE, only that of durable streams does."""
-    return envelope.kind in _PAYLOAD_KINDS or (envelope.kind == Kind.CORE and envelope.to == "fdn.stream")
+    """Return whether the body holds payloads. Of the protocols in CORE, only those of streams and partitions do."""
+    return envelope.kind in _PAYLOAD_KINDS or (envelope.kind == Kind.CORE and envelope.to in _LOG_PROTOCOLS)
 
 
 def whole(envelopes: Sequence[Envelope], attachments: Sequence[Buffer]) -> tuple[list[Envelope], int]:

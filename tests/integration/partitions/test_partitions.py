@@ -188,7 +188,7 @@ async def test_an_outbox_entry_for_an_unknown_tenant_stays_and_is_a_problem():
             await until(lambda: 3 in part.led("later") and part.led("later")[3].scan() == {"list": b"x"})
 
 
-def test_a_member_that_may_not_write_rows_uses_partitions_and_holds_no_copy(tmp_path):
+def test_a_member_that_may_not_write_rows_stores_values_of_every_size_and_holds_no_copy(tmp_path):
     keys = Keys(tmp_path / "keys")
     keys.rule(Rule.parse("deny n2 read >"))
     keys.rule(Rule.parse("deny n2 write >"))
@@ -202,6 +202,9 @@ def test_a_member_that_may_not_write_rows_uses_partitions_and_holds_no_copy(tmp_
             await one.kv.put("founded", "yes")
             await ask(two, 0, "put", {"a": b"1"}, timeout=HARD_TIMEOUT_S)
             assert await ask(one, 0, "scan") == {"a": b"1"}
+            for size in (100_000, 900_000, 3_000_000, 20_000_000):  # the transport lays each size out in another way
+                await ask(two, 1, "put", {"large": bytes(size)}, timeout=HARD_TIMEOUT_S)
+                assert await ask(two, 1, "scan", timeout=HARD_TIMEOUT_S) == {"large": bytes(size)}
             assert all(it.holders == ["n1"] for it in await listing(one))
 
     asyncio.run(scenario())
