@@ -296,8 +296,14 @@ class EventVerbs(WorkVerbs):
         """
         if pool := handler_pool(pattern, handler, processes, threads, handler_timeout, memory, recycle_after):
             self._check_running()
-            handler = given(self._in_pool(pattern, handler, pool), self._injected)
-            concurrency = pool.size if concurrency == 1 else concurrency
+            pooled = self._pools.handler(pattern, handler, pool)
+            options: dict[str, Any] = {"payload": payload, "queue": queue, "policy": policy, "queue_max": queue_max}
+            options |= {"ordered_by": ordered_by, "retries": retries, "timeout": timeout}
+            options |= {"durable": durable, "since": since, "backoff": backoff}
+            options["concurrency"] = pool.size if concurrency == 1 else concurrency
+            made: Subscription[Any] = await self.subscribe(pattern, given(pooled.front(), self._injected), **options)
+            self._pools.close_with(made, pooled)
+            return made
         if durable or since is not None or backoff is not None:
             return await self._subscribe_durably(
                 pattern,

@@ -140,8 +140,8 @@ class WorkVerbs(Assembly):
         task.add_done_callback(self._work.discard)
 
     def _in_pool(self, pattern: str, handler: Any, limits: "PoolLimits | None") -> Any:
-        """Return the handler that a subscription runs on the loop."""
-        return handler if limits is None else self._pools.handler(f"the handler of {pattern}", handler, limits)
+        """Return the handler that a declared subscription runs on the loop."""
+        return handler if limits is None else self._pools.handler(pattern, handler, limits).front()
 
     def _serve_map(self) -> None:
         """Answer `fdn.map` from now on. Only a node with tasks or pooled services does."""

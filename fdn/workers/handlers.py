@@ -105,7 +105,7 @@ def _functions_of(target: Any) -> dict[str, Callable[..., Any]]:
     kind = target if inspect.isclass(target) else type(target)
     if inspect.isroutine(target) or isinstance(target, functools.partial):
         return {"": target}
-    found = {}
+    found: dict[str, Callable[..., Any]] = {}
     for name in dir(kind):
         if not name.startswith("_") and inspect.isroutine(member := getattr(kind, name)):
             is_method = inspect.isfunction(inspect.getattr_static(kind, name))

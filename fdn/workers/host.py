@@ -1,8 +1,8 @@
 """All pools of one node: those of its services, subscriptions, mapped tasks and local executors."""
 
 import asyncio
+import functools
 import inspect
-import weakref
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -37,18 +37,21 @@ class PoolHost:
             self._pools.add(pooled.pool)
         return pooled
 
-    def handler(self, name: str, handler: Callable[..., Any], limits: PoolLimits) -> Any:
-        """Return the handler of a subscription. Its pool ends when the subscription has let go of the handler."""
-        is_function = inspect.isroutine(handler) or hasattr(handler, "func")
-        pooled = self.pooled(name, handler if is_function else handler.__call__, limits)  # type: ignore[operator]
-        front, loop = pooled.front(), asyncio.get_running_loop()
+    def handler(self, pattern: str, handler: Any, limits: PoolLimits) -> PooledTarget:
+        """Return the handler of a subscription with its pool."""
+        is_function = inspect.isroutine(handler) or isinstance(handler, functools.partial)
+        return self.pooled(f"the handler of {pattern}", handler if is_function else handler.__call__, limits)
 
-        def release(pool: WorkerPool | None) -> None:
-            if pool in self._pools and not loop.is_closed():
-                loop.call_soon_threadsafe(lambda: self._keep(loop.create_task(self._close(pool))))
+    def close_with(self, subscription: Any, handler: PooledTarget) -> None:
+        """End a handler's pool when its subscription is closed, and the running handlers have finished."""
+        close = subscription.close
 
-        weakref.finalize(front, release, pooled.pool).atexit = False
-        return front
+        async def close_both() -> None:
+            subscription.close = close
+            await close()
+            self._keep(asyncio.ensure_future(self._close(handler.pool, wait=True)))
+
+        subscription.close = close_both
 
     def offer(self, service: PooledTarget) -> None:
         """Let `node.map` run the methods of a service."""
@@ -92,8 +95,10 @@ class PoolHost:
         """End all pools."""
         await asyncio.gather(*map(self._close, list(self._pools)))
 
-    async def _close(self, pool: WorkerPool | None) -> None:
+    async def _close(self, pool: WorkerPool | None, *, wait: bool = False) -> None:
         if pool is not None:
+            if wait:
+                await pool.wait_idle()
             await pool.close()
             self._pools.discard(pool)
 

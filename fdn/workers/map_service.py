@@ -14,7 +14,7 @@ import msgspec
 
 from fdn.context import Context
 from fdn.errors import BadRequest, Denied, NotFound
-from fdn.messages.decodability import decodable
+from fdn.messages.models import decodable
 from fdn.messages.payloads import decode, decoder_of
 from fdn.runtime.redaction import redacted
 from fdn.workers.handlers import PooledTarget

@@ -4,11 +4,15 @@ A worker never imports `__main__`, so a script needs no guard. cloudpickle sends
 value, like lambdas and closures. A class that was sent by value returns as a token, so results have the node's class.
 """
 
+import dataclasses
+import functools
 import inspect
 import io
+import marshal
 import os
 import pickle
 import types
+import typing
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, Final
@@ -24,7 +28,8 @@ _STRUCT_OPTIONS: Final = (
     *("frozen", "eq", "order", "array_like", "gc", "repr_omit_defaults", "omit_defaults", "forbid_unknown_fields"),
     *("weakref", "dict", "cache_hash", "tag", "tag_field"),
 )
-_GENERATED: Final = ("__struct_", "__msgspec_", "__slots__", "__match_args__", "__dict__", "__weakref__", "_abc_")
+_GENERATED: Final = ("__struct_", "__msgspec_", "__slots__", "__match_args__", "__dict__", "__weak", "__orig", "_abc_")
+_CACHED: Final[Any] = type(functools.cache(print))
 
 _classes: "weakref.WeakValueDictionary[bytes, type]" = weakref.WeakValueDictionary()  # sent or received by value
 _sent: "weakref.WeakKeyDictionary[type, bytes]" = weakref.WeakKeyDictionary()
@@ -76,6 +81,12 @@ class _WorkerPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle 
                 kept = {name: it for name, it in attributes.items() if not name.startswith("__fdn_")}
                 reduced = (*reduced[:2], (kept, slots), *reduced[3:])
             return reduced
+        elif isinstance(value, types.CodeType):  # cloudpickle drops the file's name, which tracebacks need
+            return marshal.loads, (marshal.dumps(value),)
+        elif value is dataclasses.MISSING:
+            return getattr, (dataclasses, "MISSING")
+        elif isinstance(value, _CACHED) and (value.__module__ == "__main__" or "<" in value.__qualname__):
+            return _make_cached, (value.__wrapped__, value.cache_parameters())
         elif isinstance(value, BaseException) and type(value).__reduce__ is BaseException.__reduce__:
             return _make_error, (type(value), value.args, vars(value))
         elif self.replace is not None and (replaced := self.replace(value)) is not None:
@@ -105,6 +116,10 @@ def _make_class(token: bytes, make: Callable[..., type], arguments: tuple[Any, .
     return kind
 
 
+def _make_cached(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
+    return functools.lru_cache(**parameters)(function)
+
+
 def _make_error(kind: type[BaseException], arguments: tuple[Any, ...], attributes: dict[str, Any]) -> BaseException:
     """Rebuild an exception. A constructor written in Python does not run: its parameters often differ from `args`."""
     error = kind.__new__(kind, *arguments)
@@ -129,7 +144,10 @@ def _reduce_struct(kind: type[msgspec.Struct]) -> tuple[Any, ...]:
         if name not in kind.__struct_fields__ and not name.startswith(_GENERATED)
     }
     state["__annotations__"] = {it.name: it.type for it in fields}
-    arguments = kind.__name__, kind.__bases__, described, options, "__post_init__" in state
+    bases = tuple(base for base in kind.__bases__ if base.__module__ != typing.__name__)
+    if len(bases) < len(kind.__bases__):  # a generic Struct; its type arguments matter only to decoders
+        state["__class_getitem__"] = classmethod(lambda cls, _: cls)
+    arguments = kind.__name__, bases, described, options, "__post_init__" in state
     return _make_struct, arguments, state, None, None, _set_attributes
 
 

@@ -124,6 +124,12 @@ class WorkerPool:
                 if sum(worker.is_usable for worker in self._workers) < self.size:
                     self._idle.append(await self._start_worker())
 
+    async def wait_idle(self) -> None:
+        """Return when the running and waiting calls have ended."""
+        async with contextlib.AsyncExitStack() as held:
+            for _ in range(self.size):
+                await held.enter_async_context(self._slots)
+
     def stats(self) -> dict[str, Any]:
         """Return the pool's size, its current calls, its totals and the ids of its processes."""
         return {"size": self.size, **self._counts, "pids": sorted(it.pid for it in self._workers if it.is_usable)}

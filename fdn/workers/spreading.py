@@ -168,7 +168,12 @@ class FunctionRoute:
                 half.cancel()
 
     async def _send(self, node: str, calls: Sequence[Call]) -> list[Any]:
-        request = encode({"name": self._name, "calls": calls})
+        try:
+            request = encode({"name": self._name, "calls": calls})
+        except BadRequest as error:
+            raise BadRequest(
+                f"an argument of {self._name} cannot be sent: {error.__cause__}", hint=error.hint
+            ) from None
         body = await self._node.call(f"fdn.map@{node}", request, returns=msgspec.Raw, timeout=math.inf, retry=0)
         reply = decode(body, self._reply)
         results, count = iter(reply.results), len(reply.results) + len(reply.errors)

@@ -39,7 +39,10 @@ BY_NAME = {
     "fdn/workers/server.py": "the modules of the node's own functions, named over a private socket",
 }
 # A node pickles only for its own worker processes, over a socket pair.
-MAY_IMPORT = {"fdn/workers/pickling.py": {"pickle", "cloudpickle"}}
+MAY_IMPORT = {
+    "fdn/workers/pickling.py": {"pickle", "cloudpickle", "marshal"},
+    "fdn/workers/joblib_backend.py": {"joblib"},
+}
 SOURCES = [path for package in PACKAGES for path in sorted((ROOT / package).rglob("*.py"))]
 
 

@@ -19,18 +19,12 @@ import fdn.sync
 from fdn.testing import Cluster, until, virtual
 
 
-class Scale(fdn.Config, name="workers_scale"):
-    factor: int = 2
-
-
-class Sum(msgspec.Struct):
-    key: uuid.UUID
-    total: float
-
-
 @virtual
 async def test_services_and_subscriptions_run_in_workers_that_reach_their_node():
     app, seen, threads = fdn.App(), [], set()
+
+    class Scale(fdn.Config, name="workers_scale"):
+        factor: int = 2
 
     @app.service("note")
     def note(value: int, context: fdn.Context) -> None:
@@ -69,11 +63,13 @@ async def test_services_and_subscriptions_run_in_workers_that_reach_their_node()
         total, pid, _ = await node.call("tally.add", 1)
         assert total == 2
         assert (await node.stats()).parts["workers"]["tally"]["died"] == 1
-        blocking = await node.subscribe("numbers", lambda number: threads.add(threading.get_ident()), threads=2)
+        blocking = await node.subscribe("*", lambda number: threads.add(threading.get_ident()), threads=2)
         await node.publish("numbers", 5)
         await until(lambda: seen[-1][0] == -5 and threads)
         assert threading.get_ident() not in threads
         await blocking.close()
+        await asyncio.sleep(1)
+        assert sorted((await node.stats()).parts["workers"]) == ["tally", "the handler of numbers"]
         await node.withdraw("tally")
         with pytest.raises(ProcessLookupError):
             os.kill(pid, 0)
@@ -82,6 +78,10 @@ async def test_services_and_subscriptions_run_in_workers_that_reach_their_node()
 @virtual
 async def test_map_spreads_lazily_in_order_and_repeats_only_a_dead_workers_chunk(tmp_path, capsys):
     app = fdn.App()
+
+    class Sum(msgspec.Struct):
+        key: uuid.UUID
+        total: float
 
     @app.service("work", processes=1)
     def work(number: int, node: fdn.Node, power: int = 2) -> tuple[int, str]:

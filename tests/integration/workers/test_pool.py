@@ -75,7 +75,7 @@ async def test_values_errors_and_context_cross_to_a_worker_and_back(caplog):
         with pytest.raises(Refused, match="7: late") as raised:
             await pool.apply(refuse)
         assert raised.value.code == 7
-        assert "in refuse" in raised.value.__notes__[0]
+        assert 'raise Refused(7, why="late")' in raised.value.__notes__[0]
         assert ("shop", logging.WARNING, "refusing 7") in caplog.record_tuples
         told = []
         with fdn.trace() as span:
@@ -132,7 +132,7 @@ async def test_a_death_or_a_limit_fails_one_call_and_the_pool_goes_on():
 
 
 SCRIPT = """
-import asyncio, dataclasses, enum, importlib.util, os, sys, time, types
+import asyncio, dataclasses, enum, functools, importlib.util, os, sys, time, types
 import msgspec
 from fdn.workers.pool import WorkerPool
 
@@ -151,7 +151,7 @@ class Bill:
     text: bytes
 
 def bill(order: Order) -> Bill:
-    return Bill(Order(unit_price=order.unit_price * FACTOR, colour=order.colour), msgspec.json.encode(order))
+    return Bill(Order(unit_price=order.unit_price * factor(3), colour=order.colour), msgspec.json.encode(order))
 
 async def main():
     pool = WorkerPool(bill, processes=1)
@@ -164,7 +164,10 @@ async def main():
     assert await WorkerPool(plugin.answer, processes=1).run() == 42
     await pool.apply(lambda: (print(os.getpid(), os.getppid(), flush=True), time.sleep(60)))
 
-FACTOR = 3
+@functools.cache
+def factor(n):
+    return n and 1 + factor(n - 1)
+
 asyncio.run(main())
 """
 
