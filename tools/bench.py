@@ -26,6 +26,10 @@ def bench(root: Path, arguments: Sequence[str]) -> int:
         from tools import part_costs
 
         return part_costs.run(root, arguments[1:])
+    if arguments and arguments[0] == "foundation":
+        from tools import foundation_overhead
+
+        return foundation_overhead.run(arguments[1:])
     if arguments and arguments[0] == "model":
         from tools import model_bench
 
@@ -33,6 +37,7 @@ def bench(root: Path, arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(
         prog="python3 -m tools bench",
         epilog="`bench model` serves a real embedding model on three nodes. "
+        "`bench foundation` measures what fdn.foundation adds to an operation. "
         "`bench parts` measures observers, interceptors and an idle node; see `bench parts --help`.",
         description="With --peers: all that concerns messages, fdn beside these, in one run, and a table of what was "
         "promised; the peers are installed into .venv/peers (and from Debian, for root), or left out by name. "

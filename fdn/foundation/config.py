@@ -255,7 +255,7 @@ def enable_adaptive_config(
 
 def _change(server: _Server, path: list[str], value: Any, node: str, why: str = "") -> Result[None]:
     with server.lock:
-        if isinstance(checked := config_rules.update_config(config_tree(server.session), path, value), Err):
+        if isinstance(checked := config_rules.check_update(path, value), Err):
             return checked
         name, previous = ".".join(path), config_value(server.session, *path)
         server.section.set({name: value}, node=node, why=why)

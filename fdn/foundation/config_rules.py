@@ -1,7 +1,9 @@
 """The pure side of the 1.x configuration: its defaults, `ConfigLogic` and `ConfigValidator`."""
 
 import copy
+import functools
 import math
+import operator
 import re
 import types
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -14,6 +16,7 @@ __all__ = (
     "DEFAULTS",
     "ConfigStruct",
     "build_config",
+    "check_update",
     "diff_configs",
     "get_config_value",
     "leaves",
@@ -170,12 +173,12 @@ def updatable_paths() -> list[list[str]]:
     return [path.split(".") for path in _UPDATABLE]
 
 
-def updatable_path(path: Sequence[str]) -> bool:
+def updatable_path(path: object) -> bool:
     """Return whether the path can change at run time."""
     return isinstance(path, list | tuple) and list(path) in updatable_paths()
 
 
-def get_config_value(config: Mapping[str, Any], path: Sequence[str]) -> Result[Any]:
+def get_config_value(config: Mapping[str, Any], path: Sequence[Any]) -> Result[Any]:
     """Return the value at `path`. A stored None is a value."""
     if not isinstance(path, list | tuple):
         return failure(
@@ -192,7 +195,16 @@ def get_config_value(config: Mapping[str, Any], path: Sequence[str]) -> Result[A
 
 
 def update_config(config: Mapping[str, Any], path: Sequence[str], value: Any) -> Result[ConfigStruct]:
-    """Return a changed copy. The checks are, in order: path security, value security, updatable path, validation."""
+    """Return a changed copy, if `check_update` allows the change and the copy is valid."""
+    if isinstance(checked := check_update(path, value), Err):
+        return checked
+    changed = ConfigStruct(put_nested(config, path, value))
+    checked = validate(changed)
+    return checked if isinstance(checked, Err) else Ok(changed)
+
+
+def check_update(path: Sequence[Any], value: Any) -> Result[None]:
+    """Check, in this order: the path's security, the value's security, that the path is updatable, and the value."""
     if len(path) > _PATH_MAX or not all(isinstance(key, str) and not _SUSPICIOUS.search(key) for key in path):
         return failure("security_violation", 1000, "the path is not allowed", "high", "config.security", path=path)
     if not _is_harmless(value, _DEPTH_MAX):
@@ -202,26 +214,17 @@ def update_config(config: Mapping[str, Any], path: Sequence[str], value: Any) ->
         context = {"path": path, "allowed_paths": updatable_paths()}
         message = f"{'.'.join(path)} cannot change at run time"
         return failure("config_update_forbidden", None, message, "medium", "config.access", **context)
-    changed = ConfigStruct(put_nested(config, path, value))
-    checked = validate(changed)
-    return checked if isinstance(checked, Err) else Ok(changed)
+    return _check(path, Ok(value))
 
 
 def validate(config: Mapping[str, Any]) -> Result[None]:
     """Check every value. The options of a disabled warm storage are not checked."""
     is_warm = get_config_value(config, ["storage", "warm", "enable"]) != Ok(False)
-    for path, default in leaves(DEFAULTS):
-        name = ".".join(path)
-        error_type, expected, holds = _RULES.get(name) or _RULE_BY_TYPE[type(default)]
-        if is_warm or not name.startswith("storage.warm."):
-            found = get_config_value(config, path)
-            if isinstance(found, Err) or not holds(found.value):
-                shown = (
-                    "missing" if isinstance(found, Err) else "invalid" if name == "ai.api_key" else repr(found.value)
-                )
-                code, severity = _CODES[error_type]
-                message = f"{name} is {shown}; expected {expected}"
-                return failure(error_type, code, message, severity, "config.validation", path=list(path))
+    for path, _ in leaves(DEFAULTS):
+        if (is_warm or path[:2] != ("storage", "warm")) and not (
+            checked := _check(path, get_config_value(config, path))
+        ):
+            return checked
     return OK
 
 
@@ -255,6 +258,20 @@ def diff_configs(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, An
         if before.get(path) != after.get(path):
             changes = put_nested(changes, path, {"old": before.get(path), "new": after.get(path), "path": list(path)})
     return changes
+
+
+def _check(path: Sequence[str], found: Result[Any]) -> Result[None]:
+    name = ".".join(path)
+    error_type, expected, holds = (
+        _RULES.get(name) or _RULE_BY_TYPE[type(functools.reduce(operator.getitem, path, DEFAULTS))]
+    )
+    if isinstance(found, Ok) and holds(found.value):
+        return OK
+    shown = "missing" if isinstance(found, Err) else "invalid" if name == "ai.api_key" else repr(found.value)
+    code, severity = _CODES[error_type]
+    return failure(
+        error_type, code, f"{name} is {shown}; expected {expected}", severity, "config.validation", path=list(path)
+    )
 
 
 def _is_harmless(value: Any, depth: int) -> bool:

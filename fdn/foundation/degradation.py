@@ -125,8 +125,9 @@ def deserialize_safe(data: bytes) -> Result[EventStruct]:
     return checked if isinstance(checked, Err) else Ok(event)
 
 
-def store_safe(event: EventStruct) -> Result[int]:
+def store_safe(event: EventStruct | Result[EventStruct]) -> Result[int]:
     """Store an event. While the store is unavailable, the last 100 events are kept in this process."""
+    event = event.value if isinstance(event, Ok) else event
     result = events.store(event)
     if isinstance(result, Err) and isinstance(event, EventStruct) and event_rules.validate(event):
         _unstored.append(event)

@@ -266,7 +266,7 @@ def enable_distributed_correlation() -> Result[None]:
     session = current()
     table = session.state(_EventTable)
     if not table.follows_cluster:
-        _follow("foundation.stored.>", lambda event: event.event_id in table.events or table.add([event]))
+        _follow("foundation.stored.>", lambda event: None if event.event_id in table.events else table.add([event]))
         table.follows_cluster = True
     return OK
 

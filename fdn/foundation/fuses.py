@@ -48,7 +48,7 @@ class _Fuse:
 
 @served()
 def start_fuse_instance(
-    name: str, *, strategy: str = "standard", tolerance: int = 5, refresh: int = 60_000
+    name: object, *, strategy: str = "standard", tolerance: int = 5, refresh: int = 60_000
 ) -> Result[None]:
     """Create a breaker, unless it exists. More than `tolerance` failures in a minute open it for `refresh` ms."""
     is_valid = type(tolerance) is int and tolerance >= 0 and valid_positive_integer(refresh)

@@ -1,6 +1,7 @@
 """The 2.0 names of `Foundation.Intelligence`: work and questions for the services of the cluster."""
 
 import concurrent.futures
+import functools
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
@@ -32,9 +33,9 @@ def coordinate_work(
         return Err(catalogued("invalid_input", f"strategy={strategy!r}; expected work_stealing"))
     if not isinstance(worker, str):
         return Ok(BEAM.Schedulers.balance_work_across_schedulers(items, worker))
-    node = current().node
+    call: Callable[[Any], Any] = functools.partial(current().node.call, worker)
     with concurrent.futures.ThreadPoolExecutor(_CALLS_MAX) as threads:
-        return Ok(list(threads.map(carry(lambda item: node.call(worker, item)), items)))
+        return Ok(list(threads.map(carry(call), items)))
 
 
 def coordinate_ai_inference(

@@ -158,7 +158,7 @@ def measure(name: Sequence[str], metadata: _Map, function: Callable[[], T]) -> T
 def emit_counter(name: Sequence[str], value: float | _Map = 1, metadata: _Map | None = None) -> Ok[None]:
     """Add `value` to a counter. `emit_counter(name, metadata)` adds 1."""
     if isinstance(value, Mapping):
-        value, metadata = 1, value
+        return execute(name, {"counter": 1}, value)
     return execute(name, {"counter": value}, metadata)
 
 
@@ -256,7 +256,7 @@ def reset_state() -> Result[None]:
 
 
 @served()
-def get_cluster_metrics(aggregation: str = "sum", *names: str) -> Result[dict[str, Any]]:
+def get_cluster_metrics(aggregation: str = "sum", *names: str, timeout: float = 5000) -> Result[dict[str, Any]]:
     """Return `metrics` by name, merged over the nodes by `sum`, `avg`, `min` or `max`, and the `missing` members.
 
     A histogram counts as its number of samples. Without `names`, fdn's built-in metrics are left out.
@@ -267,7 +267,7 @@ def get_cluster_metrics(aggregation: str = "sum", *names: str) -> Result[dict[st
         return failure(
             "invalid_input", 3204, f"aggregation={aggregation!r}; expected one of {', '.join(merges)}", "low"
         )
-    result = current().node.metrics.query(*names, by=["node"])
+    result = current().node.metrics.query(*names, by=["node"], timeout=timeout / 1000)
     by_name: dict[str, list[float]] = {}
     for series in result.series:
         if names or not series.name.startswith("fdn_"):

@@ -9,6 +9,7 @@ from fdn.foundation import Config, ConfigLogic, Foundation, GracefulDegradation,
 @pytest.fixture(scope="module")
 def node():
     with fdn.sync.Node(name="n1") as node:
+        node.kv.put("founded", "", timeout=60)
         yield node
 
 

@@ -34,13 +34,14 @@ from fdn import foundation
 from fdn.foundation import *
 
 def run(name, arguments, options):
+    Foundation.node().kv.get("founded", timeout=60)
     result = functools.reduce(getattr, name.split("."), foundation)(*arguments, **options)
-    return result.value if isinstance(result, Ok) else result[0] if isinstance(result, tuple) else repr(result)
+    return result.unwrap() if isinstance(result, Ok | Err) else result[0] if isinstance(result, tuple) else result
 
 def header(name, context: fdn.Context):
     return context.headers[name]
 
-Foundation.initialize(name="n2", join=[sys.argv[1]]).unwrap()
+Foundation.initialize(name="n2", join=[sys.argv[1]], parts={"config": {"check_timeout_s": 60}}).unwrap()
 ServiceRegistry.register_mesh_service("peer", run).unwrap()
 ServiceRegistry.register_mesh_service("header", header).unwrap()
 ServiceRegistry.register_mesh_service("double", lambda n: 2 * n, ["math", "gpu"], labels={"zone": "eu"}).unwrap()
@@ -56,8 +57,9 @@ while True:
 @pytest.fixture(scope="module")
 def peer():
     Foundation.shutdown()
-    Foundation.initialize(name="n1").unwrap()
+    Foundation.initialize(name="n1", parts={"config": {"check_timeout_s": 60}}).unwrap()
     node = Foundation.node()
+    node.kv.put("founded", "", timeout=60)
     Channels.subscribe("coordination")
     with subprocess.Popen([sys.executable, "-c", PEER, node.endpoint]) as process:
         try:
