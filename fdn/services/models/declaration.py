@@ -194,7 +194,7 @@ def share_of(option: str, value: float | str) -> float:
 
 
 def _source(weights: Any, files: tuple[str, ...]) -> WeightSource:
-    text = os.fspath(weights).strip() if isinstance(weights, str | os.PathLike) else ""
+    text = str(os.fspath(weights)).strip() if isinstance(weights, str | os.PathLike) else ""
     prefix = next((each for each in _HUB_PREFIXES if text.startswith(each)), "")
     found = _REPOSITORY.fullmatch(text.removeprefix(prefix).rstrip("/")) if isinstance(weights, str) else None
     if not text or (prefix and not found):

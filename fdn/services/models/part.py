@@ -22,7 +22,7 @@ from fdn.runtime.responding import answers
 from fdn.services.models import placement
 from fdn.services.models.declaration import DeclaredModel, DeclaredVote, share_of
 from fdn.services.models.placement import MODEL_LABEL, Placed
-from fdn.services.models.replica import Replica
+from fdn.services.models.replica import ModelReplica
 from fdn.services.models.requests import (
     Inference,
     InferenceReply,
@@ -61,7 +61,7 @@ class _Hosted:
     """One version of a model on this node, with the state of its scaling."""
 
     router: Router
-    replica: Replica
+    replica: ModelReplica
     weights: Weights | None
     share: float | None = None
     share_error: str = ""
@@ -214,7 +214,7 @@ class ModelsPart(Part):
         if model.weights is not None:
             weights = Weights(model, model.weights, kernel, lambda: router.versions().get(model.version, ()))
         fetch = weights.fetch if weights else None
-        replica = Replica(model, self._settings, kernel.identity.name, fetch, lambda: self._publish(model.name))
+        replica = ModelReplica(model, self._settings, kernel.identity.name, fetch, lambda: self._publish(model.name))
         router.replicas[model.version] = replica
         self._hosted[model.name, model.version] = hosted = _Hosted(router, replica, weights)
         hosted.share = 0.0 if callable(model.share) else model.share

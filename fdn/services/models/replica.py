@@ -24,7 +24,7 @@ from fdn.services.models.requests import Inference, InferenceReply
 from fdn.services.models.settings import ModelSettings
 from fdn.services.models.votes import fingerprint
 
-__all__ = ("Replica",)
+__all__ = ("ModelReplica",)
 
 _log = logging.getLogger(__name__)
 _SPEED_KEPT: Final = 0.7  # weight of the earlier batches in the measured speed
@@ -54,7 +54,7 @@ class _Job:
             self.changed.set()
 
 
-class Replica:
+class ModelReplica:
     """Belongs to the user's loop. The class's plain methods run on one thread of their own, except `size`.
 
     Attributes:
@@ -72,7 +72,7 @@ class Replica:
         model: DeclaredModel,
         settings: ModelSettings,
         node_name: str,
-        fetch: Callable[[], Awaitable[Path]] | None,
+        fetch: Callable[[bool], Awaitable[Path]] | None,
         on_change: Callable[[], None],
     ) -> None:
         self.model = model
@@ -245,7 +245,7 @@ class Replica:
 
     async def _load(self) -> bool:
         try:
-            weights = () if self._fetch is None else (await self._fetch(),)
+            weights = () if self._fetch is None else (await self._fetch(bool(self.error)),)
             instance = await self._invoke(self.model.target)
             if self.model.method("load") is not None:
                 await self._invoke(instance.load, *weights)

@@ -18,7 +18,7 @@ from fdn.failures import message_of
 from fdn.messages.payloads import decoder_for
 from fdn.runtime.send_options import Key, node_of_key, rank_by
 from fdn.services.models.placement import STATES, Placed, cost_of, placements, traffic_shares, versions_in_order
-from fdn.services.models.replica import Replica
+from fdn.services.models.replica import ModelReplica
 from fdn.services.models.requests import Inference, InferenceReply
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ class Router:
 
     def __init__(self, name: str, kernel: "Kernel") -> None:
         self.name = name
-        self.replicas: dict[str, Replica] = {}
+        self.replicas: dict[str, ModelReplica] = {}
         self.fallbacks = 0
         self.last_fallback = (-math.inf, "")
         self._kernel = kernel

@@ -56,12 +56,14 @@ class Weights:
         self._hashing: asyncio.Future[None] | None = None
         self._offered: tuple[object, dict[str, Blob]] = (None, {})  # the files' sizes and times, and their blobs
 
-    async def fetch(self) -> Path:
-        """Return the local file or folder with the weights.
+    async def fetch(self, is_retry: bool) -> Path:
+        """Return the local file or folder with the weights. A retry asks again, in case the source was mended.
 
         Raises:
             NotFound: No path, node or hub has the weights.
         """
+        if is_retry:
+            self._path = None
         if path := self._here():
             if not await offload(_listing, path, self._source.files):
                 raise self._no_files(path)
@@ -147,7 +149,12 @@ class Weights:
             message = f"weights={source.text!r} is no local path, and the client of the model hub is not installed"
             raise ConfigError(message, hint="pip install 'fdn-cluster[models]'") from None
         patterns = list(source.files) or None
-        path = Path(snapshot_download(source.repository, revision=source.revision, allow_patterns=patterns))
+        try:
+            path = Path(snapshot_download(source.repository, revision=source.revision, allow_patterns=patterns))
+        except Exception as error:
+            folder = "" if source.path is None else f"{source.path} does not exist, and "
+            message = f"{folder}the model hub did not deliver {source.repository}: {' '.join(str(error).split()):.400}"
+            raise NotFound(message, hint="check weights=, the network and HF_TOKEN") from error
         if not _listing(path, source.files):
             raise self._no_files(source.repository)
         self._path, self.origin = path, "hub"

@@ -282,6 +282,25 @@ async def test_a_failed_load_is_a_problem_and_the_fallback_answers_until_it_is_m
 
 
 @virtual
+async def test_a_node_fetches_a_folder_again_after_its_copy_failed_to_load(tmp_path: Path) -> None:
+    (tmp_path / "w").mkdir()
+    (tmp_path / "w/other.bin").write_text("incomplete")
+    app, far = reader_app(tmp_path / "w", replicas=2), reader_app(tmp_path / "w", replicas=2)
+    far.models[0] = dataclasses.replace(far.models[0], weights=dataclasses.replace(far.models[0].weights, path=None))
+    async with Cluster(1, app=app) as cluster:
+        node = await cluster.start(
+            "far", far, parts={"models": {"cache_dir": str(tmp_path / "cache"), "cached_max": 1}}
+        )
+        await cluster.advance(2)
+        assert await states(node, "read") == ["failed", "failed"]
+        (tmp_path / "w/deep").mkdir()
+        (tmp_path / "w/deep/w.bin").write_text("mended")
+        await cluster.advance(10)
+        assert await states(node, "read") == ["loaded", "loaded"]
+        assert len(list((tmp_path / "cache/read").iterdir())) == 1
+
+
+@virtual
 async def test_models_that_fall_back_on_each_other_end_with_the_error() -> None:
     async with Cluster(1, app=[echo_app(fallback="other"), echo_app(name="other", fallback="echo")]) as cluster:
         with pytest.raises(fdn.RemoteError, match="a bad text"):
