@@ -9,6 +9,9 @@ from pathlib import Path
 
 import pytest
 
+import fdn
+import fdn.sync
+from fdn.cli.root import run
 from fdn.testing import ProcessCluster
 from tests.docs.snippets import ROOT, blocks
 
@@ -71,3 +74,35 @@ def test_the_manuals_search_finds_the_page_about_refunds(tmp_path: Path) -> None
         command = [sys.executable, "ask.py", "Can I get my money back?"]
         done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=150)
     assert done.stdout.startswith("We refund the full price"), done.stderr
+
+
+def test_a_client_needs_permission_to_call_or_list_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    app = fdn.App()
+
+    @app.model("open", replicas=1)
+    @app.model("secret", replicas=1)
+    class Double:
+        def run(self, numbers: list[int]) -> list[int]:
+            return [2 * number for number in numbers]
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    rules = ("allow ops call >", "deny ops call secret", "allow ops read fdn.model/open")
+    issued = ("keys issue n1", "keys issue n2", "keys issue ops --client")
+    for line in ("keys init", *issued, *(f"acl set {rule}" for rule in rules)):
+        assert run(line.split()) == 0
+    n1, n2, ops = (str(next(tmp_path.rglob(f"{name}.key"))) for name in ("n1", "n2", "ops"))
+    with (
+        fdn.sync.Node(app, key_file=n1, bind="tcp://127.0.0.1:0") as first,
+        fdn.sync.Node(app, key_file=n2, bind="tcp://127.0.0.1:0", join=[first.endpoint]) as second,
+        fdn.sync.Client(second.endpoint, key_file=ops, timeout=60) as client,
+    ):
+        assert [client.call(f"open@{node}", 2) for node in ("n1", "n2")] == [4, 4]
+        assert [model.name for model in client.models.ls("open")] == ["open"]
+        for denied in (
+            lambda: client.call("secret", 2),
+            lambda: client.call("fdn.replica.run@n1", {"model": "secret", "version": "", "value": 2}),
+            client.models.ls,
+        ):
+            with pytest.raises(fdn.Denied):
+                denied()

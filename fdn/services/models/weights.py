@@ -147,7 +147,7 @@ class Weights:
             from huggingface_hub import snapshot_download
         except ImportError:
             message = f"weights={source.text!r} is no local path, and the client of the model hub is not installed"
-            raise ConfigError(message, hint="pip install 'fdn-cluster[models]'") from None
+            raise ConfigError(message, hint="pip install '/path/to/the/clone[models]'") from None
         patterns = list(source.files) or None
         try:
             path = Path(snapshot_download(source.repository, revision=source.revision, allow_patterns=patterns))
