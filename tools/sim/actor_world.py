@@ -243,7 +243,8 @@ class ActorWorld:
 
     def _lead(self, epoch: int, rows: dict[str, bytes]) -> None:
         def wake(actor: str) -> Awaitable[None]:
-            return self.direct(DirectActor(*actor.split("/"), act="ring"))  # type: ignore[misc]
+            name, _, key = actor.partition("/")
+            return self.direct(DirectActor(name, key, "ring"))
 
         self.table = _ModelTable(self, epoch, rows)
         self.ledger = ActorLedger(self.table, self.loop.time, lambda node, name: True, wake)

@@ -40,7 +40,9 @@ _RETRY_SLACK_S: Final = 30.0  # a handle's reply outlives its call by this time,
 _NAMING_S: Final = 0.1  # a call fails this much before its deadline, so that the caller learns the cause
 _CALL_COST_S: Final = 50e-6  # of a call outside its method
 _ALARM_PAUSE_S_MAX: Final = 300.0
+_SLICE_S: Final = 0.005  # of plain methods in a row, before the event loop gets its turn
 _Answer = CallOutcome | ActorRedirect
+_Ending = TurnEffects | Exception
 
 
 class ActorTurn(msgspec.Struct, eq=False):
@@ -171,10 +173,12 @@ class Activation:
                 return
             self._adopt(granted)
             run, close = self._host.instance_of(self.key)
+            slice_ends_at = self._loop.time() + _SLICE_S
             while self._leaving is None:
-                if not self._mailbox:
+                if not self._mailbox or self.used_at > slice_ends_at:
                     self._has_work.clear()
-                    await self._has_work.wait()
+                    await (asyncio.sleep(0) if self._mailbox else self._has_work.wait())
+                    slice_ends_at = self._loop.time() + _SLICE_S
                 elif not (turn := self._mailbox.popleft()).answer.done():
                     await self._take(turn, run)
                     if self._next.outbox and self._committing and _size(self._next) > self._bytes_max // 2:
@@ -264,22 +268,29 @@ class Activation:
         chain = (*turn.call.chain, (self.actor, turn.method, turn.number))
         now = self._host.peers.wall()
         given = TurnInput(turn.method, turn.arguments, self.state, self.record.version, now, chain, turn.context)
-        task = self._loop.create_task(_caught(run, given), context=turn.variables)
-        timer = self._loop.call_at(turn.context.deadline_at, task.cancel)
-        try:
-            effects = await task
-        except asyncio.CancelledError:
-            effects = Cancelled(f"{self.actor}.{turn.method} was cancelled, or has missed its deadline")
-        finally:
-            timer.cancel()
-        if self.task.cancelling():
-            raise asyncio.CancelledError
+        if self._host.declared.methods[turn.method].waits or self._host.declared.isolated:
+            effects = await self._in_task(_caught(run, given), turn)
+        else:
+            effects = turn.variables.run(_at_once, _caught(run, given))
         if isinstance(effects, BaseException):
             if isinstance(effects, Corrupt | VersionMismatch) and effects.facts.get("actor") == self.actor:
                 self._host.note("state_unreadable", self.actor, effects.message)
             raise effects
         self._apply(effects, turn.alarm)
         return effects
+
+    async def _in_task(self, work: Coroutine[Any, Any, _Ending], turn: ActorTurn) -> _Ending:
+        task = self._loop.create_task(work, context=turn.variables)
+        timer = self._loop.call_at(turn.context.deadline_at, task.cancel)
+        try:
+            ending = await task
+        except asyncio.CancelledError:
+            ending = Cancelled(f"{self.actor}.{turn.method} was cancelled, or has missed its deadline")
+        finally:
+            timer.cancel()
+        if self.task.cancelling():
+            raise asyncio.CancelledError
+        return ending
 
     def _apply(self, effects: TurnEffects, fired: str) -> None:
         assert self.record is not None
@@ -411,13 +422,25 @@ class Activation:
         _settle(turn, outcome if isinstance(outcome, BaseException) else CallOutcome(self._host.peers.node, outcome))
 
 
-async def _caught(run: Callable[[TurnInput], Awaitable[TurnEffects]], turn: TurnInput) -> TurnEffects | Exception:
+async def _caught(run: Callable[[TurnInput], Awaitable[TurnEffects]], turn: TurnInput) -> _Ending:
     try:
         return await run(turn)
     except Exception as error:
         return error
     except SystemExit as error:
         return RuntimeError(f"the method raised {error!r}")
+
+
+def _at_once(work: Coroutine[Any, Any, _Ending]) -> _Ending:
+    """Run a plain method without a task, which would cost two passes of the event loop."""
+    try:
+        work.send(None)
+    except StopIteration as end:
+        ending: _Ending = end.value
+        return ending
+    except asyncio.CancelledError:
+        return Cancelled("the method has raised CancelledError")
+    raise AssertionError("a plain method has waited")
 
 
 def _settle(turn: ActorTurn, answer: _Answer | BaseException) -> None:

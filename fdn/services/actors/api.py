@@ -136,7 +136,7 @@ class _MethodProxy(ActorProxy):
 
 
 @overload
-def actor(
+def actor(  # type: ignore[overload-overlap]  # a class is callable too
     port: Port, kind: type[ActorT], key: str | int | uuid.UUID, *, timeout: Duration | None = None, id: str = ""
 ) -> ActorT: ...
 @overload
@@ -193,7 +193,7 @@ class Actors(Handle):
             active: Only actors in the memory of any node.
             limit: The maximum number of actors, up to 1000.
         """
-        return (await self._port.ask(ListActors(kind and _name_of(kind), prefix, node, active, limit))).actors
+        return (await self._port.ask(ListActors(_name_of(kind), prefix, node, active, limit))).actors
 
     async def show(self, kind: type | str, key: str | int | uuid.UUID) -> ActorInfo:
         """Return an actor's place, alarms and saved state, without starting the actor.

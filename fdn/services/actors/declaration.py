@@ -27,14 +27,15 @@ class ActorMethod:
 
     Attributes:
         injected: The types of the parameters that fdn supplies, by name.
+        waits: Whether the method is an `async def`, or wraps one.
         returns: The type of the result.
     """
 
-    def __init__(self, target: str, function: Callable[..., Any], *, is_bound: bool = True) -> None:
+    def __init__(self, target: str, function: Callable[..., Any]) -> None:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise ConfigError(f"{target} is a generator", hint="return a list, or begin the method's name with _")
         self.target, hints = target, _hints_of(function)
-        parameters = [*inspect.signature(function).parameters.values()][is_bound:]
+        parameters = [*inspect.signature(function).parameters.values()][1:]
         for each in parameters:
             if each.kind not in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY):
                 raise ConfigError(f"{target} takes {each}", hint="use named parameters, without / and without *args")
@@ -43,6 +44,7 @@ class ActorMethod:
         self._positions = [it.name for it in taken if it.kind is it.POSITIONAL_OR_KEYWORD]
         self.required = {it.name for it in taken if it.default is it.empty}
         self._types = {it.name: _decodable(f"{target}({it.name})", hints.get(it.name, Any)) for it in taken}
+        self.waits = any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function))))
         self.returns = _decodable(f"the result of {target}", hints.get("return", Any))
 
     def name_arguments(
@@ -136,7 +138,7 @@ class ActorClass:
         }
         self._require(bool(self.methods), f"{target.__name__} has no public method", "at least one")
         self.constructor: dict[str, type] = {}
-        if inspect.isfunction(init := target.__init__):  # type: ignore[misc]
+        if inspect.isfunction(init := target.__init__):
             constructor = ActorMethod(f"{target.__name__}.__init__", init)
             self.constructor = constructor.injected
             expected = "only parameters of the types fdn.ActorContext and fdn.Node, or with a default"

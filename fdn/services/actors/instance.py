@@ -62,7 +62,7 @@ class ActorInstance:
         self._loaded, self._me._effects, self._me._chain = None, effects, turn.chain
         try:
             result = getattr(self._object, turn.method)(**arguments)
-            if inspect.isawaitable(result):
+            if method.waits and inspect.isawaitable(result):
                 result = await result
         finally:
             self._me._effects = None

@@ -150,7 +150,7 @@ class ActorLedger:
             record.alarms = commit.alarms
             self._note_failures(actor, record)
         for call_id, reply in commit.replies.items():
-            changes[f"r/{actor}\1{call_id}"] = reply and _encode(reply)
+            changes[f"r/{actor}\1{call_id}"] = None if reply is None else _encode(reply)
             if reply and not record.sweep_at:
                 record.sweep_at = reply.expires_at
         if commit.successor is not None:

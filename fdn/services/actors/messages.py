@@ -27,6 +27,7 @@ __all__ = (
 )
 
 _E = TypeVar("_E", bound=BaseException)
+_LOST: Final = (Unreachable, Cancelled, NotFound)
 _KEY_BYTES_MAX: Final = 256
 _encode = msgspec.msgpack.Encoder(enc_hook=to_encodable).encode
 
@@ -199,11 +200,11 @@ def valid_key(key: object) -> str:
 
 def from_actor(error: _E) -> _E:
     """Mark an error as the answer of an actor, which no router repeats."""
-    if isinstance(error, Error):
-        error.facts["from_actor"] = True
+    if isinstance(error, _LOST):
+        error.facts = {"from_actor": True, **getattr(error, "facts", {})}  # a user's subclass may lack them
     return error
 
 
 def is_lost(error: Error) -> bool:
     """Return whether a call has failed on its way, so that another try may reach the actor."""
-    return isinstance(error, Unreachable | Cancelled | NotFound) and not error.facts.get("from_actor")
+    return isinstance(error, _LOST) and not error.facts.get("from_actor")
