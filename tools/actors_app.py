@@ -1,10 +1,10 @@
-"""The app of `soak actors`."""
+"""The app of `soak actors`, and of the actors in `bench work`."""
 
 import asyncio
 
 import fdn
 
-__all__ = ("SavedCounter", "app")
+__all__ = ("BriefCounter", "MemoryCounter", "SavedCounter", "app")
 
 app = fdn.App("counters")
 
@@ -29,3 +29,20 @@ class SavedCounter:
         """Be busy, and return the node's name. The nodes share one machine, so the work is a wait."""
         await asyncio.sleep(seconds)
         return self.me.node
+
+
+@app.actor("brief", idle="1s")
+class BriefCounter(SavedCounter):
+    """A saved number that soon leaves memory."""
+
+
+@app.actor("memory")
+class MemoryCounter:
+    """A number that is not saved."""
+
+    count = 0
+
+    def add(self) -> int:
+        """Add 1, and return the new value."""
+        self.count += 1
+        return self.count
