@@ -90,6 +90,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
     if arguments[:1] == ["tests"]:
         return checks.long_tests(root, arguments[1:])
     from tools import (  # here, because it imports fdn, which is only in .venv
+        actors,
         code_index,
         consumer_growth,
         cuts,
@@ -113,6 +114,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
     from tools import soak as soaker
 
     kinds = {
+        "actors": actors.run,
         "cluster": large_cluster.run,
         "code": code_index.run,
         "consumers": consumer_growth.run,
@@ -174,7 +176,7 @@ VERBS: Final = {
     ),
     "sim": Verb("a scenario in virtual time with many seeds; a failure comes with its replay; --help", _RUN, sim),
     "soak": Verb(
-        "many real nodes; also cluster, code, consumers, cuts, founding, half, incidents, mesh, metrics, "
+        "many real nodes; also actors, cluster, code, consumers, cuts, founding, half, incidents, mesh, metrics, "
         "orders, power-cuts, propagation, snapshot, streams, tasks, tests, topologies, "
         "traces, upgrade, witness",
         _RUN,

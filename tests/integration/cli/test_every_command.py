@@ -231,6 +231,10 @@ PLANS = {
     **dict.fromkeys(("code find", "code callers", "code source"), Plan(("math.add",), missing=("nobody",))),
     "code index": Plan(),
     "code breaks": Plan((str(Path(__file__).parents[1] / "apps.py"),), missing=("nobody",)),
+    "actor ls": Plan(),
+    **dict.fromkeys(
+        ("actor show", "actor move", "actor stop"), Plan(("nothing/1",), statuses=(4,), missing=("nothing",))
+    ),
     "trace show": Plan(("1" * 32,), statuses=(4,), missing=("1" * 32,)),
     "journal": Plan(),
     "top": Plan(("--once",)),
