@@ -150,14 +150,14 @@ class TaskLeader:
                 return self._pull(sender, message, reply, now)
             case messages.AwaitEnds():
                 return self._await(queue, message, reply)
-            case messages.StoreChunk():
+            case messages.StoreTaskChunk():
                 self._check(sender, "serve" if message.is_result else "call", f"fdn.task.{name}")
                 if message.file.size > self._settings.value_bytes_max:
                     raise too_large(name, message.file.size, self._settings.value_bytes_max)
                 if not message.is_result and (refusal := self._table.refusal) is not None:
                     raise refusal
                 self._queue(name).ledger.files.put(message.file, message.index, message.data, now)
-            case messages.LoadChunk():
+            case messages.LoadTaskChunk():
                 if queue is None:
                     raise NotFound(f"no task is named {name!r}")
                 return queue.ledger.files.read(message.file, message.index)

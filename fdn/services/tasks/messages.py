@@ -16,14 +16,14 @@ __all__ = (
     "CountQueues",
     "DropQueue",
     "FindTask",
-    "LoadChunk",
+    "LoadTaskChunk",
     "PullAnswer",
     "PullTasks",
     "ReportRuns",
     "RunReport",
     "ScanTasks",
     "SteerTasks",
-    "StoreChunk",
+    "StoreTaskChunk",
     "TaskGrant",
     "ToTaskLeader",
 )
@@ -44,7 +44,7 @@ class AddTasks(_Message, tag="add"):
     is_promised: bool = False
 
 
-class StoreChunk(_Message, tag="store"):
+class StoreTaskChunk(_Message, tag="store"):
     """Stores a chunk. A full disk refuses it, unless it belongs to a result."""
 
     file: StoredFile
@@ -53,7 +53,7 @@ class StoreChunk(_Message, tag="store"):
     is_result: bool = False
 
 
-class LoadChunk(_Message, tag="load"):
+class LoadTaskChunk(_Message, tag="load"):
     """Answers with a chunk."""
 
     file: StoredFile
@@ -161,8 +161,8 @@ class ReportRuns(_Message, tag="report"):
 
 ToTaskLeader: TypeAlias = (
     AddTasks
-    | StoreChunk
-    | LoadChunk
+    | StoreTaskChunk
+    | LoadTaskChunk
     | FindTask
     | AwaitEnds
     | ScanTasks

@@ -160,11 +160,13 @@ class TasksPart(Part):
 
     @answers(requests.PutTaskChunk)
     async def _put(self, request: requests.PutTaskChunk) -> None:
-        await self._send(messages.StoreChunk(valid_task_name(request.name), request.file, request.index, request.data))
+        await self._send(
+            messages.StoreTaskChunk(valid_task_name(request.name), request.file, request.index, request.data)
+        )
 
     @answers(requests.ReadTaskChunk)
     async def _read(self, request: requests.ReadTaskChunk) -> bytes:
-        message = messages.LoadChunk(valid_task_name(request.name), request.file, request.index)
+        message = messages.LoadTaskChunk(valid_task_name(request.name), request.file, request.index)
         return msgspec.msgpack.decode(await self._send(message), type=bytes)
 
     @answers(requests.GetTask)
@@ -257,6 +259,6 @@ class TasksPart(Part):
         if len(task.packed) > INLINE_BYTES_MAX and task.file is None:
             task.file = file_of(task.packed)
             for index, data in chunks_of(task.packed):
-                await self._send(messages.StoreChunk(name, task.file, index, data))
+                await self._send(messages.StoreTaskChunk(name, task.file, index, data))
             task.packed = outline_of(task.packed)
         return task

@@ -344,7 +344,7 @@ class TaskRunner:
         return RunReport(grant.token, "failed", packed)
 
     async def _download(self, file: StoredFile) -> bytes:
-        loads = (messages.LoadChunk(self._name, file, index) for index in range(file.chunks))
+        loads = (messages.LoadTaskChunk(self._name, file, index) for index in range(file.chunks))
         return await offload(joined, file, [await self._insist(load, NotFound, Corrupt) for load in loads])
 
     async def _stored(self, token: int, packed: bytes) -> RunReport:
@@ -355,5 +355,5 @@ class TaskRunner:
             return RunReport(token, "succeeded", packed)
         file = await offload(file_of, packed)
         for index, data in chunks_of(packed):
-            await self._insist(messages.StoreChunk(self._name, file, index, data, is_result=True), BadRequest)
+            await self._insist(messages.StoreTaskChunk(self._name, file, index, data, is_result=True), BadRequest)
         return RunReport(token, "succeeded", file=file)
