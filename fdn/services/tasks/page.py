@@ -1,6 +1,5 @@
 """The dashboard's feeds of tasks, and the actions that retry and cancel them."""
 
-import asyncio
 import functools
 import json
 from collections.abc import Mapping
@@ -56,16 +55,15 @@ async def task(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     return _row(info) | {"arguments": arguments, "result": _text(info.result) if is_shown else None}
 
 
-async def task_history(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
-    """The runs by outcome and the backlog of the task `name`, or of all tasks, over the period."""
-    where = {"task": parameters["name"]} if parameters.get("name") else {}
-    runs, stored = await asyncio.gather(
-        history(ask, parameters, {"fdn_task_runs_total": "runs"}, "outcome", where=where),
-        history(ask, parameters, {"fdn_task_stored": "stored"}, "state", where=where),
-    )
-    lines = stored["charts"].get("stored", {})
-    backlog = {state: lines[state] for state in ("scheduled", "waiting", "running") if state in lines}
-    return runs | {"charts": runs["charts"] | {"backlog": backlog}}
+async def task_runs(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+    """The runs of the task `name`, or of all tasks, by outcome over the period."""
+    return await history(ask, parameters, {"fdn_task_runs_total": "runs"}, "outcome", where=_named(parameters))
+
+
+async def task_backlog(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
+    """The waiting tasks of the task `name`, or of each name, over the period."""
+    where = {"state": "waiting", **_named(parameters)}
+    return await history(ask, parameters, {"fdn_task_stored": "waiting"}, "task", where=where)
 
 
 async def change_one(kind: type[CancelTasks | RetryTasks], ask: SystemAsk, fields: Mapping[str, Any]) -> None:
@@ -95,6 +93,10 @@ async def change_all(kind: type[CancelTasks | RetryTasks], ask: SystemAsk, field
     )
 
 
+def _named(parameters: Parameters) -> dict[str, str]:
+    return {"task": parameters["name"]} if parameters.get("name") else {}
+
+
 def _query(parameters: Parameters, limit: int) -> ListTasks:
     since, until = selection(parameters)
     texts = {key: parameters.get(key, "").strip() for key in ("name", "error", "node")}
@@ -118,7 +120,13 @@ def _text(value: Any) -> str:
         return repr(value)
 
 
-FEEDS: Final = {"task_names": task_names, "tasks": tasks, "task": task, "task_history": task_history}
+FEEDS: Final = {
+    "task_names": task_names,
+    "tasks": tasks,
+    "task": task,
+    "task_runs": task_runs,
+    "task_backlog": task_backlog,
+}
 ACTIONS: Final = {
     "task.retry": functools.partial(change_one, RetryTasks),
     "task.cancel": functools.partial(change_one, CancelTasks),

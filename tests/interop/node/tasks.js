@@ -44,7 +44,11 @@ if (import.meta.url === pathToFileURL(process.argv[1] ?? "").href) {
   const [endpoint, cluster, name, ...args] = process.argv.slice(2);
   const client = await Client.connect([endpoint], { cluster });
   try {
-    const id = await submit(client, name, args.map((text) => JSON.parse(text)));
+    const id = await submit(
+      client,
+      name,
+      args.map((text) => JSON.parse(text)),
+    );
     console.log(JSON.stringify(await result(client, name, id)));
   } catch (error) {
     console.error(error.message);

@@ -10,18 +10,28 @@ import * as ui from "./widgets.js";
 
 const LEVELS = { scheduled: "info", waiting: "info", running: "ok", succeeded: "ok", failed: "bad", cancelled: "gone" };
 const STATES = Object.keys(LEVELS);
+const ID_SHOWN_MAX = 32;
 const FIRST_PAGE = { before: null };
-const CHARTS = {
-  runs: { title: "Runs a second", show: number },
-  backlog: { title: "Unfinished tasks", show: number, top: 10 },
-};
+const RUNS = { runs: { title: "Runs a second", show: number } };
+const BACKLOG = { waiting: { title: "Waiting tasks", show: number, top: 10 } };
 const CHANGES = [
-  { label: "Retry", verb: "retry", states: ["failed", "cancelled"], effect: "A retried task has all its retries again." },
+  {
+    label: "Retry",
+    verb: "retry",
+    states: ["failed", "cancelled"],
+    effect: "A retried task has all its retries again.",
+  },
   { label: "Run now", verb: "retry", states: ["scheduled"], effect: "The delay or the pause before a retry ends." },
-  { label: "Cancel", verb: "cancel", states: ["scheduled", "waiting", "running"], effect: "A running task is stopped." },
+  {
+    label: "Cancel",
+    verb: "cancel",
+    states: ["scheduled", "waiting", "running"],
+    effect: "A running task is stopped.",
+  },
 ];
 
 const titled = (word) => word[0].toUpperCase() + word.slice(1);
+const short = (id) => (id.length > ID_SHOWN_MAX ? `…${id.slice(1 - ID_SHOWN_MAX)}` : id);
 const known = (at) => (at ? time(at) : null);
 const stateOf = ({ state, error }) => [ui.mark(state === "scheduled" && error ? "warn" : LEVELS[state]), state];
 const tookOf = ({ started_at, finished_at }) => (started_at && finished_at ? finished_at - started_at : null);
@@ -32,7 +42,14 @@ function progressOf({ progress, state }) {
   const { done, total, message } = progress;
   const share = total > 0 ? Math.min(1, done / total) : null;
   const amount = share == null ? number(done) : `${number(done)} of ${number(total)} (${percent(share)})`;
-  return h("span", amount, " ", ui.quiet(message));
+  return h(
+    "span",
+    share != null && h("progress", { value: share, "aria-label": "Progress" }),
+    " ",
+    amount,
+    " ",
+    ui.quiet(message),
+  );
 }
 
 const buttons = ({ task, id, state }) =>
@@ -49,9 +66,14 @@ const limitsOf = ({ concurrency, per, rate, schedule, next_run_at }) =>
 
 function nameFields({ needs = {} }) {
   const troubled = Object.values(needs).filter(({ kind = "" }) => kind.startsWith("task_"));
-  const level = (name, { nodes }) => troubled.find((it) => it.subject === name)?.level ?? (nodes.length ? "ok" : "gone");
-  const counted = (state) => (value, { name }) =>
-    value ? ui.link("tasks", { name, state }, state === "failed" ? h("strong.bad", number(value)) : number(value)) : ui.quiet("0");
+  const level = (name, { nodes }) =>
+    troubled.find((it) => it.subject === name)?.level ?? (nodes.length ? "ok" : "gone");
+  const counted =
+    (state) =>
+    (value, { name }) =>
+      value
+        ? ui.link("tasks", { name, state }, state === "failed" ? h("strong.bad", number(value)) : number(value))
+        : ui.quiet("0");
   return [
     ui.column("Name", "name", (name, row) => [ui.mark(level(name, row)), ui.link("tasks", { name }, name)]),
     ui.prose("Limits and schedule", null, (_, row) => ui.quiet(limitsOf(row).join(" · "))),
@@ -63,41 +85,55 @@ function nameFields({ needs = {} }) {
 
 const TASKS = [
   ui.moment("Submitted", "submitted_at"),
-  ui.column("Task", "task", (name, { id }) => [ui.link("task", { name, id }, name), " ", ui.quiet(ui.code(short(id)))]),
-  ui.column("State", "state", (_, row) => stateOf(row)),
+  ui.column("Task", "task", (name, { id }) => [ui.link("task", { name, id }, name), h("p.quiet", ui.code(short(id)))]),
+  ui.column("State", "state", (_, row) => [stateOf(row), row.attempts > 1 && h("p.quiet", `attempt ${row.attempts}`)]),
   ui.prose("Progress or error", "error", (error, row) => [
     row.state === "running" ? progressOf(row) : row.state !== "succeeded" && error.split("\n")[0].slice(0, 200),
     row.state === "scheduled" && ui.quiet(error && " · ", "due ", time(row.due_at)),
   ]),
   ui.column("Node", "node", ui.nodeLink, "wide"),
-  ui.column("Attempts", "attempts", number, "figure wide"),
   ui.figure("Took", "took", seconds),
   ui.figure("Action", null, (_, row) => h(".tools", buttons(row))),
 ];
-
-function short(id) {
-  return id.length > 16 ? `…${id.slice(-12)}` : id;
-}
 
 function finder() {
   const onchange = ({ target }) => (location.hash = pageUrl("task", { id: target.value.trim() }));
   return h("input", { key: "id", "aria-label": "Open a task by id", placeholder: "Open a task by id", onchange });
 }
 
+const filterRow = () =>
+  h(
+    ".tools",
+    { style: "padding: 0 16px 8px; justify-content: start" },
+    ui.choice("State", "state", Object.fromEntries([["All", ""], ...STATES.map((it) => [titled(it), it])]), FIRST_PAGE),
+    ui.filter("Error contains", "error", FIRST_PAGE),
+    ui.filter("Node", "node", FIRST_PAGE),
+  );
+
 export function tasksPage({ name, state, error, node, before }, overview) {
   const { from, to } = period();
   const filters = { state, error, node, from, to };
   const concerns = ({ kind = "", subject }) => kind.startsWith("task_") && (!name || subject.split("@")[0] === name);
   const noName = name ? "No task has this name." : ["No task exists. ", ui.code("@app.task"), " declares one."];
-  const about = [`${state} tasks`, name && `named ${name}`, error && `with “${error}”`, node && `of ${node}`, from && "in the range"];
+  const selected = [name && `named ${name}`, error && `with “${error}”`, node && `of ${node}`, from && "in the range"];
+  const about = [state, "tasks", ...selected].filter(Boolean).join(" ");
   const changeAll = ({ label, verb, effect }) =>
-    action(label.replace(/\w+/, "$& all"), `task.${verb}_all`, { task: name, ...filters }, { about: about.filter(Boolean).join(" "), effect });
+    action(label.replace(/\w+/, "$& all"), `task.${verb}_all`, { task: name, ...filters }, { about, effect });
   const list = ({ tasks, next }) => [
-    ui.table("tasks", tasks.map((row) => ({ ...row, took: tookOf(row) })), TASKS, { none: "No task matches.", first: 500 }),
+    ui.table(
+      "tasks",
+      tasks.map((row) => ({ ...row, took: tookOf(row) })),
+      TASKS,
+      { none: "No task matches.", first: 500 },
+    ),
     (before || next) &&
-      h("p.note", before && h("a", { href: changedUrl(FIRST_PAGE) }, "Newest"), " ", next && h("a", { href: changedUrl({ before: next }) }, "Older")),
+      h(
+        "p.note",
+        before && h("a", { href: changedUrl(FIRST_PAGE) }, "Newest"),
+        " ",
+        next && h("a", { href: changedUrl({ before: next }) }, "Older"),
+      ),
   ];
-  const choices = Object.fromEntries([["All", ""], ...STATES.map((each) => [titled(each), each])]);
   return [
     ui.heading(name ? ["Tasks ", name] : "Tasks", name && ui.link("tasks", {}, "All names"), finder()),
     needsCard(overview, concerns),
@@ -107,13 +143,13 @@ export function tasksPage({ name, state, error, node, before }, overview) {
         ui.table("names", ui.rowsOf(names), nameFields(overview), { none: noName, first: 12 }),
       ),
     ),
-    historyCard("Throughput and backlog", "task_history", { name }, CHARTS),
+    ui.columns(
+      historyCard("Throughput", "task_runs", { name }, RUNS),
+      historyCard("Backlog", "task_backlog", { name }, BACKLOG),
+    ),
     ui.card(
       "Newest tasks",
-      ui.live("tasks", { name, ...filters, before }, list),
-      ui.filter("Error contains", "error", FIRST_PAGE),
-      ui.filter("Node", "node", FIRST_PAGE),
-      ui.choice("State", "state", choices, FIRST_PAGE),
+      [h(".scroll", { key: "filters" }, filterRow()), ui.live("tasks", { name, ...filters, before }, list)],
       changesOf(state).map(changeAll),
     ),
   ];
