@@ -1,8 +1,10 @@
-"""Servers that peers need, each on any free port of the loopback, with nothing kept; ended by their ids."""
+"""Servers that peers need, each on any free port of the loopback, with temporary data; ended by their ids."""
 
 import contextlib
 import json
+import os
 import shutil
+import signal
 import socket
 import subprocess
 import tempfile
@@ -13,7 +15,7 @@ from typing import Final
 
 from tools.progress import StepFailedError
 
-__all__ = ("NATS_FLAGS", "REDIS_FLAGS", "nats", "redis")
+__all__ = ("NATS_FLAGS", "REDIS_FLAGS", "nats", "postgres", "redis", "synced_redis")
 
 # Any free port of the loopback, told in a file; all else is the server's default.
 NATS_FLAGS: Final = ("--addr", "127.0.0.1", "--port", "-1")
@@ -38,21 +40,56 @@ def nats(program: Path) -> Iterator[str]:
 
 
 @contextlib.contextmanager
-def redis() -> Iterator[int]:
+def redis(program: str = "", options: Sequence[str] = REDIS_FLAGS) -> Iterator[int]:
     """A Redis server; its port."""
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    port = _free_port()
 
     def listening(folder: Path) -> str:
         with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), _START_S):
             return str(port)
         return ""
 
-    program = shutil.which("redis-server") or "redis-server"
-    flags = [program, "--bind", "127.0.0.1", "--port", str(port), *REDIS_FLAGS, "--dir"]
+    program = program or shutil.which("redis-server") or "redis-server"
+    flags = [program, "--bind", "127.0.0.1", "--port", str(port), *options, "--dir"]
     with _server(flags, listening):
         yield port
+
+
+@contextlib.contextmanager
+def synced_redis(program: str) -> Iterator[str]:
+    """Run a Redis server that syncs each write before it answers, and yield its URL."""
+    with redis(program, ("--save", "", "--appendonly", "yes", "--appendfsync", "always")) as port:
+        yield f"redis://127.0.0.1:{port}"
+
+
+@contextlib.contextmanager
+def postgres(program: str) -> Iterator[str]:
+    """Run a PostgreSQL server, which syncs each commit by default, and yield the URL of a database."""
+    programs, port = Path(program).parent, str(_free_port())
+    user = "nobody" if os.geteuid() == 0 else None  # PostgreSQL refuses to run as root
+    with tempfile.TemporaryDirectory(prefix="fdn-peers-") as name, Path(name, "log").open("wb") as log:
+        if user:
+            shutil.chown(name, user)
+        create = [str(programs / "initdb"), "-D", "data", "-U", "work", "-A", "trust", "-E", "UTF8", "--no-sync"]
+        subprocess.run(create, cwd=name, user=user, stdout=log, check=True)
+        serve = [program, "-D", "data", "-h", "127.0.0.1", "-p", port, "-k", ""]
+        process = subprocess.Popen(serve, cwd=name, user=user, stdout=log, stderr=log, process_group=0)
+        try:
+            give_up_at = time.monotonic() + _START_S
+            while subprocess.call([programs / "pg_isready", "-q", "-h", "127.0.0.1", "-p", port]):
+                if time.monotonic() > give_up_at or process.poll() is not None:
+                    raise StepFailedError(f"postgres did not start. It said\n{Path(log.name).read_text('utf-8')}")
+                time.sleep(10 * _LOOK_S)
+            yield f"postgresql://work@127.0.0.1:{port}/work"
+        finally:
+            process.send_signal(signal.SIGQUIT)  # an immediate shutdown
+            process.wait()
+
+
+def _free_port() -> int:
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        return int(free.getsockname()[1])
 
 
 @contextlib.contextmanager
