@@ -200,11 +200,10 @@ def _answers(client: fdn.sync.Client, names: Sequence[str]) -> list[list[object]
 
 
 def _judge(cluster: ProcessCluster, name: str, change: Planted) -> bool:
-    """Return whether `fdn code breaks` reports exactly the planted findings."""
+    """Return whether `fdn code breaks` reports exactly the planted findings. It runs beside the old code."""
     build = write_shop(cluster.folder / "builds" / name, change)
-    settings = cluster.folder / "builds" / "fdn.toml"
-    settings.write_text(f'cluster = "{cluster.name}"\n')
-    with contextlib.redirect_stdout(io.StringIO()) as printed, contextlib.chdir(settings.parent):
+    (cluster.folder / "fdn.toml").write_text(f'cluster = "{cluster.name}"\n')
+    with contextlib.redirect_stdout(io.StringIO()) as printed, contextlib.chdir(cluster.folder):
         status = run_command(
             ["code", "breaks", str(build), "--json", "--join", cluster[0].endpoint, "--timeout", "30s"]
         )

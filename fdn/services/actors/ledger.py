@@ -28,11 +28,13 @@ from fdn.services.actors.messages import (
     KeptReply,
     LedgerRequest,
     ScanActors,
+    ScanStates,
 )
 from fdn.services.partitions.tenant import OutboxEntry, Table
 
 __all__ = ("ActorLedger",)
 
+_PAGE_BYTES: Final = 2**20
 _log = logging.getLogger(__name__)
 _encode = msgspec.msgpack.Encoder().encode
 _decode_request = msgspec.msgpack.Decoder(LedgerRequest).decode
@@ -103,16 +105,28 @@ class ActorLedger:
                 answer = self._commit(sender, asked, changes, outbox)
             case ClaimActor():
                 answer = self._claim(sender, asked, changes)
-            case ScanActors(prefix, limit, start):
+            case ScanActors(prefix, limit):
                 self._check(sender, "admin", "actors.ls")
-                rows = self._table.scan(f"a/{max(prefix, start)}", f"a/{prefix}{_LAST}", limit)
+                rows = self._table.scan(f"a/{prefix}", f"a/{prefix}{_LAST}", limit)
                 answer = {key[2:]: self._shown(_decode_record(value)) for key, value in rows}
+            case ScanStates(name, after):
+                self._check(sender, "read", f"fdn.actors/{name}/>")
+                answer = self._states(name, after)
             case InspectActor(actor):
                 self._check(sender, "read", f"fdn.actors/{actor}")
                 record = self._record(actor)
                 answer = record and ActorGrant(self._shown(record), self._table.get(f"s/{actor}") or b"")
         await self._table.write(changes, outbox)
         return _encode(answer)
+
+    def _states(self, name: str, after: str) -> list[tuple[str, int, bytes]]:
+        page, size, prefix = list[tuple[str, int, bytes]](), 0, f"a/{name}/"
+        for row, value in self._table.scan(prefix + after, prefix + _LAST, 500):
+            if row != prefix + after and size < _PAGE_BYTES:
+                state = self._table.get(f"s/{row[2:]}") or b""
+                page.append((row.removeprefix(prefix), _decode_record(value).version, state))
+                size += len(state)
+        return page
 
     # -- holding
 

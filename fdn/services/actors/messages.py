@@ -20,6 +20,7 @@ __all__ = (
     "KeptReply",
     "LedgerRequest",
     "ScanActors",
+    "ScanStates",
     "from_actor",
     "is_lost",
     "pack",
@@ -156,11 +157,17 @@ class CommitActor(msgspec.Struct, tag="commit", omit_defaults=True):
 
 
 class ScanActors(msgspec.Struct, tag="scan"):
-    """Asks for the first records whose actor begins with `prefix`, from the actor `start` on."""
+    """Asks for the first records whose actor begins with `prefix`."""
 
     prefix: str
     limit: int
-    start: str = ""
+
+
+class ScanStates(msgspec.Struct, tag="states"):
+    """Asks for one page of a class's saved states, after the key `after`: each with its key and version."""
+
+    name: str
+    after: str
 
 
 class InspectActor(msgspec.Struct, tag="inspect"):
@@ -169,7 +176,7 @@ class InspectActor(msgspec.Struct, tag="inspect"):
     actor: str
 
 
-LedgerRequest = ClaimActor | CommitActor | ScanActors | InspectActor
+LedgerRequest = ClaimActor | CommitActor | ScanActors | ScanStates | InspectActor
 
 
 def pack(value: Any, what: str = "the value") -> bytes:

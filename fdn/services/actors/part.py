@@ -34,6 +34,7 @@ from fdn.services.actors.messages import (
     CallOutcome,
     InspectActor,
     ScanActors,
+    ScanStates,
     pack,
     valid_key,
 )
@@ -48,6 +49,8 @@ from fdn.services.actors.requests import (
     ListActors,
     MoveActor,
     ProbeActors,
+    ReadActorStates,
+    SavedStates,
     ShowActor,
     StopActor,
 )
@@ -295,16 +298,14 @@ class ActorsPart(Part):
         prefix, limit = request.name and f"{request.name}/{request.prefix}", request.limit + 1
         nodes, missing = await self._ask_hosts(HeldActors(prefix, limit), request.node)
         found: dict[str, ActorInfo] = {}
-        after = request.after and f"{request.name}/{request.after}"
         if not request.active and not request.node and (partitions := await self._partitions()):
-            scan = pack(ScanActors(prefix, limit + 1, after))
+            scan = pack(ScanActors(prefix, limit))
             for page in await asyncio.gather(*(partitions.ask(it, _TENANT, scan) for it in range(PARTITIONS))):
                 records = msgspec.msgpack.decode(page, type=dict[str, ActorRecord])
                 found |= {actor: _info(actor, it) for actor, it in records.items() if it.state_bytes or it.alarms}
         found |= {f"{it.name}/{it.key}": it for summary in nodes.values() for it in summary.actors}
         if request.name and not found and request.name not in self._classes():
             raise self._unknown(request.name)
-        found = {actor: it for actor, it in found.items() if actor > after}
         summaries = {name: HostSummary(it.active, it.busy) for name, it in nodes.items()}
         return ActorList([found[it] for it in sorted(found)[: request.limit]], len(found) >= limit, summaries, missing)
 
@@ -327,6 +328,15 @@ class ActorsPart(Part):
         return msgspec.structs.replace(
             info, state=msgspec.msgpack.decode(stored.state) if stored and stored.state else None
         )
+
+    @answers(ReadActorStates)
+    async def _states(self, request: ReadActorStates) -> SavedStates:
+        number, after = request.start
+        if number >= PARTITIONS or not (partitions := await self._partitions()):
+            return SavedStates([], None)
+        answer = await partitions.ask(number, _TENANT, pack(ScanStates(request.name, after)))
+        page = msgspec.msgpack.decode(answer, type=list[tuple[str, int, bytes]])
+        return SavedStates([it for it in page if it[2]], (number, page[-1][0]) if page else (number + 1, ""))
 
     @answers(MoveActor)
     async def _move(self, request: MoveActor) -> str:

@@ -17,6 +17,8 @@ __all__ = (
     "ListActors",
     "MoveActor",
     "ProbeActors",
+    "ReadActorStates",
+    "SavedStates",
     "ShowActor",
     "StopActor",
 )
@@ -77,17 +79,13 @@ class ActorList(msgspec.Struct, frozen=True):
 
 @request("fdn.actors.ls", ADMIN)
 class ListActors(Request[ActorList]):
-    """Asks for the cluster's actors whose key begins with `prefix`. `node` or `active` omit the stored actors.
-
-    `after` is the last key of the former page of a class's stored actors.
-    """
+    """Asks for the cluster's actors whose key begins with `prefix`. `node` or `active` omit the stored actors."""
 
     name: str = ""
     prefix: str = ""
     node: str = ""
     active: bool = False
     limit: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 100
-    after: str = ""
 
 
 @request("fdn.actors.show", Permission("read", "fdn.actors/{name}/{key}"))
@@ -96,6 +94,21 @@ class ShowActor(Request[ActorInfo]):
 
     name: str
     key: str
+
+
+class SavedStates(msgspec.Struct, frozen=True):
+    """Actors, each as its key, its version and the MessagePack of its state. `next` is None after the last page."""
+
+    states: list[tuple[str, int, bytes]]
+    next: tuple[int, str] | None
+
+
+@request("fdn.actors.states", Permission("read", "fdn.actors/{name}/>"))
+class ReadActorStates(Request[SavedStates]):
+    """Asks for one page of a class's saved states. `start` is the former page's `next`. A page may be empty."""
+
+    name: str
+    start: tuple[Annotated[int, msgspec.Meta(ge=0)], str] = (0, "")
 
 
 @request("fdn.actors.move", ADMIN, audited=True)

@@ -14,11 +14,11 @@ __all__ = ("CodeLookup", "clean_name", "reaches", "seen_callers")
 
 
 def clean_name(text: str) -> str:
-    """Turn `shop/billing.py`, `shop.billing:charge` and `charge()` into dotted names."""
+    """Turn `shop/billing.py`, `shop.billing:charge` and `charge()` into dotted names. A line number is dropped."""
     module, _, member = text.strip().strip("`'\"").removesuffix("()").replace("::", ":").partition(":")
     if module.endswith(".py") or "/" in module:
         module = module.removesuffix(".py").replace("/", ".").removesuffix(".__init__")
-    return f"{module.strip('.')}.{member.strip()}".strip(".")
+    return f"{module.strip('.')}.{'' if member.isdigit() else member.strip()}".strip(".")
 
 
 def reaches(name: str, contract: Contract) -> bool:

@@ -1,10 +1,10 @@
 """Describes this node's handlers, and the callers that its tables of traffic have recorded."""
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING, Any
 
-from fdn.runtime.loaded_code import module_name
+from fdn.runtime.loaded_code import LOADED, module_name
 from fdn.services.code.contracts import Contract, contracts_of, definition_of
 from fdn.services.code.requests import NodeApps, SeenCall
 
@@ -21,8 +21,9 @@ class OwnApps:
         self._kernel, apps = kernel, kernel.node._apps
         self._declared = [contract for app in apps for contract, _ in contracts_of(app, kernel.injected)]
         self.packages = {it.definition.partition(".")[0] for it in self._declared} - {"fdn"}
-        modules = dict.fromkeys(it.definition.partition(".")[0] for it in self._declared)
-        self._places = {app.name: next(_places(app, [*modules]), "") for app in apps}
+        modules = {it.name for it in LOADED.application(self.packages)}
+        with_main = any(it.definition.startswith(f"{module_name('__main__')}.") for it in self._declared)
+        self._places = [(app.name, _places(app, modules, with_main)) for app in apps]
 
     def describe(self) -> NodeApps:
         """Return the handlers, also those of `node.serve`, and the callers."""
@@ -43,7 +44,9 @@ class OwnApps:
         kernel = self._kernel
         by_service = kernel.dispatcher.callees()
         attributed = {target for targets in by_service.values() for target in targets}
-        yield from (SeenCall(service, target, "call") for service, targets in by_service.items() for target in targets)
+        forwarded = {(it.owner, it.name) for it in self._declared if it.kind == "actor"}  # to the actor's holder
+        edges = ((service, target) for service, targets in by_service.items() for target in targets)
+        yield from (SeenCall(*edge, "call") for edge in edges if edge not in forwarded)
         for meter in kernel.recorder.meters():
             target, caller = meter.target.partition("@")[0], f"@{kernel.identity.name}"
             if meter.activity == "event.out":
@@ -51,13 +54,20 @@ class OwnApps:
             elif meter.activity in ("call.out", "cast.out") and target not in attributed:
                 yield SeenCall(caller, target, "call")
         members = kernel.control.last_view.members
-        for meter, peer in {(entry[0], entry[4]) for entry in list(kernel.recorder.spans.entries)}:
+        spans = {(it[0], it[4], bool(it[3] and it[3].parent_id)) for it in list(kernel.recorder.spans.entries)}
+        for meter, peer, has_parent in spans:
             if meter.activity.endswith(".in") and peer and peer not in members:
                 yield SeenCall("client", meter.target, "publish" if meter.activity == "event.in" else "call")
+            elif meter.activity == "call.in" and peer and not has_parent:  # so no service's handler has sent it
+                yield SeenCall(f"@{members[peer].name}", meter.target, "call")
 
 
-def _places(app: Any, packages: list[str]) -> Iterator[str]:
-    """Yield `MODULE:ATTRIBUTE` for each global that holds the app, the modules that were imported last first."""
-    for name, module in reversed(sys.modules.copy().items()):
-        if module_name(name).partition(".")[0] in packages:
-            yield from (f"{module_name(name)}:{key}" for key, value in vars(module).copy().items() if value is app)
+def _places(app: Any, modules: Collection[str], with_main: bool) -> list[str]:
+    """Return `MODULE:ATTRIBUTE` for each global that holds the app, from the entry point inwards.
+
+    `sys.modules` lists a module when its import has ended, except for the main program.
+    """
+    loaded = sys.modules.copy()
+    names = [*["__main__"] * with_main, *(name for name in reversed(loaded) if name in modules)]
+    found = ((name, key) for name in names for key, value in vars(loaded[name]).copy().items() if value is app)
+    return [f"{module_name(name)}:{key}" for name, key in found]

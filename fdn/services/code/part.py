@@ -65,7 +65,11 @@ class CodePart(Part):
         await survey.list_modules(name, indexed=False)
         if name and not survey.holders:
             await survey.list_modules(indexed=False)
-            raise _not_found(f'no node has imported a module "{name}"', name, (it for it, _ in survey.holders), survey)
+            known = survey.holders
+            survey.holders = {key: nodes for key, nodes in known.items() if key[0].endswith(f".{name}")}
+            if not survey.holders:
+                hint = "`fdn code running` lists the application's modules"
+                raise _not_found(f'no node has imported a module "{name}"', name, (it for it, _ in known), survey, hint)
         versions = collections.Counter(module for module, _ in survey.holders)
         return survey.answer(
             ModuleVersion(*key, nodes, versions[key[0]] > 1, key not in survey.inexact)
@@ -101,6 +105,9 @@ class CodePart(Part):
         survey, name = self._survey(query), clean_name(query.name)
         members = (await survey.ask(asked.ReadApps())).values()
         definitions, lookup = await _resolve(survey, name, members, must_exist=False)
+        if [it.name for it in definitions if it.kind == "module"][:1] == [name]:  # callers of all that it defines
+            definitions, lookup = await _resolve(survey, f"{name}.*", members, must_exist=False)
+            definitions = [it for it in definitions if it.kind in ("class", "function", "method")]
         names = {it.name for it in definitions}
         contracts = [it for each in members for it in each.contracts if it.definition in names or _is_named(it, name)]
         if not definitions:  # a target or subject that no member serves may still have callers
@@ -188,9 +195,9 @@ def _unknown(name: str, members: Iterable[NodeApps], survey: ClusterSurvey) -> N
     return _not_found(f'nothing in the index is named "{name}"', name, known | {it for it, _ in survey.holders}, survey)
 
 
-def _not_found(message: str, name: str, known: Iterable[str], survey: ClusterSurvey) -> NotFound:
-    lacks, near = survey.answer(()), difflib.get_close_matches(name, set(known) - {name}, n=1, cutoff=0.75)
+def _not_found(message: str, name: str, known: Iterable[str], survey: ClusterSurvey, hint: str = _INCLUDE) -> NotFound:
+    lacks, near = survey.answer([name]), difflib.get_close_matches(name, set(known) - {name}, n=1, cutoff=0.75)
     silent = f" (no answer from {', '.join(lacks.missing)})" if lacks.missing else ""
     return NotFound(
-        message + silent, hint=f'did you mean "{near[0]}"?' if near else "; ".join(lacks.warnings[:3]) or _INCLUDE
+        message + silent, hint=f'did you mean "{near[0]}"?' if near else "; ".join(lacks.warnings[:3]) or hint
     )

@@ -138,10 +138,10 @@ class NodeModules(msgspec.Struct, frozen=True):
 
 
 class NodeApps(msgspec.Struct, frozen=True):
-    """The handlers of one member, and its callers. `apps` maps each app's name to `MODULE:ATTRIBUTE`, if it has one."""
+    """The handlers of one member, and its callers. `apps` has each app's name and its `MODULE:ATTRIBUTE`s."""
 
     node: str
-    apps: dict[str, str]
+    apps: list[tuple[str, list[str]]]
     contracts: list[Contract]
     seen: list[SeenCall]
 

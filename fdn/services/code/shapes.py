@@ -3,7 +3,6 @@
 A node describes its handlers' types as shapes, so a pipeline compares them with a new build without the old code.
 """
 
-import enum
 import types
 import typing
 from collections.abc import Iterator
@@ -104,9 +103,7 @@ def _shape(info: Any, within: tuple[type, ...]) -> WireShape:
         case kinds.EnumType():
             return WireShape("choice", cls.__name__, values=tuple(each.value for each in cls))
         case kinds.LiteralType():
-            return WireShape(
-                "choice", values=tuple(it.value if isinstance(it, enum.Enum) else it for it in info.values)
-            )
+            return WireShape("choice", values=tuple(getattr(it, "value", it) for it in info.values))
         case kinds.UnionType():
             return WireShape("union", items=tuple(_shape(each, within) for each in info.types))
         case kinds.CollectionType():

@@ -270,7 +270,7 @@ class ListTasks(Request[TaskPage]):
     """Lists tasks by the time at which each entered its state; a scheduled task counts with its due time.
 
     `since` and `until` bound that time, with 0 for no bound. `error` selects by a part of the error's text, and `node`
-    by the node's name. A page may be short or empty although `next` is set.
+    by the node's name. A page may be short or empty although `next` is set. `is_full` adds what `GetTask` adds.
     """
 
     name: str = ""
@@ -281,6 +281,7 @@ class ListTasks(Request[TaskPage]):
     node: str = ""
     limit: Annotated[int, msgspec.Meta(ge=1, le=PAGE_MAX)] = 100
     before: Annotated[str, msgspec.Meta(max_length=1000)] = ""
+    is_full: bool = False
 
 
 @request("fdn.task.counts", _READ)

@@ -75,7 +75,7 @@ def scan_tasks(ledgers: Iterable[TaskLedger], query: ListTasks) -> list[tuple[st
     page: list[tuple[str, TaskInfo | None]] = []
     for cursor, ledger in found[: query.limit]:
         record = ledger.get(cursor[STAMP_DIGITS:].partition(SEPARATOR)[0])
-        info = None if record is None else info_of(ledger.name, record, is_full=False)
+        info = None if record is None else info_of(ledger.name, record, is_full=query.is_full)
         is_wanted = (
             info is not None
             and info.state in states

@@ -323,7 +323,7 @@ class TracesPart(Part):
         return {"groups": list(groups.values())[: query.limit], "truncated": len(groups) > query.limit, **coverage}
 
 
-def _versions(files: Iterable[str]) -> dict[str, dict[str, str]]:
+def _versions(files: Iterable[str]) -> dict[str, dict[str, Any]]:
     """Return the name and the digest of the module that was loaded from each file."""
     return {file: {"module": it.name, "digest": it.digest} for file in files if (it := LOADED.at(file))}
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import importlib
+import os
 import shutil
 import sys
 import tempfile
@@ -49,7 +50,7 @@ class NewBuild:
             return {name: sys.modules.pop(name) for name in [*sys.modules] if name.partition(".")[0] in own}
 
         former, path, wrote_none = take_out(), sys.path[:], sys.dont_write_bytecode
-        sys.path.insert(0, str(self.root))
+        sys.path[:] = [str(self.root), *path, os.getcwd()]  # `load_app` would put a missing current folder first
         sys.dont_write_bytecode = True
         importlib.invalidate_caches()
         try:

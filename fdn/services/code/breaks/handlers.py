@@ -46,7 +46,7 @@ def handler_breaks(
         of_request = [reason for pair in pairs for reason in _request_changes(*pair)]
         of_all = [reason for pair in pairs for reason in _changes_for_all(*pair)]
         of_all += ["the new build does not have it"] * (not successors and kind != "subscription")
-        read, unaffected = [], []
+        read, unaffected = list[CodeCaller](), list[CodeCaller]()
         for caller, site in lookup.cluster_calls(versions[0]):
             payload = ANY if kind == "actor" else site.payload
             spelled = [

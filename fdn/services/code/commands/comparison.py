@@ -3,6 +3,7 @@
 import fnmatch
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Final
+from unittest import mock
 
 import msgspec
 
@@ -33,7 +34,7 @@ def compare(client: "Client", build: NewBuild, stored_max: int) -> BuildReport:
     """Return every finding under `breaks`."""
     described = ask_code(client, DescribeApps())
     members, report = described.rows, BuildReport(incomplete=lacks_of(described))
-    with build.importing():
+    with build.importing(), mock.patch.object(App, "run"):  # a script may end with a bare `app.run()`
         apps = _new_apps(build, members)
         new = [each for app in apps for each in contracts_of(app, {Node: None})]
         running = _replaced(build, members, {app.name for app in apps})
@@ -87,15 +88,18 @@ def _new_apps(build: NewBuild, members: Collection[NodeApps]) -> list[App]:
     """Load the apps that the command names, or else the build's versions of the running apps."""
     if build.apps:
         return [*dict.fromkeys(map(load_app, build.apps))]
+    running = {_package(it.definition) for member in members for it in member.contracts}
+    if _package(build.only_module) in running:
+        build.only_module = ""  # the file stands for its package
     if build.only_module and (apps := load_apps(build.only_module)):
         return apps
     places = set()
     for member in members:
-        for app in {it.app for it in member.contracts if it.app and _package(it.definition) in build.packages}:
-            place = member.apps.get(app, "")
-            if place.partition(":")[0] not in build.paths:
-                where = f"has no {place}" if place else "holds it in no global variable"
-                raise BadRequest(f"{member.node} runs the app {app!r}, and the build {where}", hint=_NAME_THE_APP)
+        replaced = {it.app for it in member.contracts if _package(it.definition) in build.packages}
+        for app, known in (each for each in member.apps if each[0] in replaced):
+            if not (place := next((it for it in known if it.partition(":")[0] in build.paths), "")):
+                where = f"the build has no {known[0]}" if known else "no global variable holds it"
+                raise BadRequest(f"{member.node} runs the app {app!r}, and {where}", hint=_NAME_THE_APP)
             places.add(place)
     return [*dict.fromkeys(map(load_app, sorted(places)))]
 

@@ -1,36 +1,33 @@
 """Reads what the cluster has stored, and decodes it as the handlers of a new build would."""
 
-import concurrent.futures
 import contextlib
 import functools
+import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from fdn.cli.connection import ask
-from fdn.errors import Error, NotFound
+from fdn.errors import Error
 from fdn.messages.encoding import encode_inline
 from fdn.messages.payloads import decode, signature_of
-from fdn.services.actors.requests import ListActors, ShowActor
+from fdn.services.actors.requests import ReadActorStates
 from fdn.services.code.breaks.findings import BuildBreak, BuildReport
 from fdn.services.code.breaks.handlers import payload_misfits
 from fdn.services.code.contracts import Contract
 from fdn.services.code.lookup import reaches
 from fdn.services.code.shapes import misfits, shape_of_value
 from fdn.services.streams.consumers.requests import FindStreams, ListGroups
-from fdn.services.tasks.requests import INLINE_BYTES_MAX, PAGE_MAX, GetTask, ListTasks, TaskInfo
+from fdn.services.tasks.requests import INLINE_BYTES_MAX, ListTasks, TaskInfo
 
 if TYPE_CHECKING:
-    from fdn.port import Request
     from fdn.sync import Client
 
 __all__ = ("StoredCheck",)
 
 _SHOWN_MAX: Final = 5  # examples, and distinct reasons
-_READERS: Final = 16  # requests under way
 _GONE: Final = "the new build does not have it"
-_A = TypeVar("_A")
 _Verdict = tuple[str, str]  # a stored value's label, and why it does not fit; empty if it fits
 
 
@@ -67,43 +64,27 @@ class StoredCheck:
 
     def _decoded_tasks(self, name: str, declared: tuple[Contract, Any] | None) -> Iterator[_Verdict]:
         """A task that changes its state meanwhile may be listed twice."""
-        query, known = ListTasks(name, ["scheduled", "waiting", "running"], limit=PAGE_MAX), set[str]()
-        while page := self._ask_unless_unknown(query):
-            ids = [it.id for it in page.tasks if it.id not in known]
-            known.update(ids)
-            if declared is None:
-                yield from ((each, _GONE) for each in ids)
-            else:
-                tasks = self._ask_each([GetTask(each, name) for each in ids])
-                yield from ((it.id, _task_refusal(it, *declared)) for it in tasks if not it.is_finished)
+        query, known = ListTasks(name, ["scheduled", "waiting", "running"], limit=200, is_full=True), set[str]()
+        while True:
+            page = ask(self._client, query)
+            for task in page.tasks:
+                if task.id not in known:
+                    known.add(task.id)
+                    yield task.id, _GONE if declared is None else _task_refusal(task, *declared)
             if not page.next:
                 return
             query.before = page.next
 
     def _decoded_states(self, name: str, declared: Any) -> Iterator[_Verdict]:
-        query = ListActors(name, limit=1000)
-        while page := self._ask_unless_unknown(query):
-            keys = [it.key for it in page.actors if it.state_bytes]
-            if declared is None or not declared.is_saved:
-                yield from ((key, _GONE if declared is None else "the new class has no state") for key in keys)
-            else:
-                for actor in self._ask_each([ShowActor(name, key) for key in keys]):
-                    read = functools.partial(declared.read_state, name, encode_inline(actor.state), actor.version)
-                    yield actor.key, _refusal(read) if actor.state_bytes else ""
-            if not page.truncated:
-                return
-            query.after = page.actors[-1].key
-
-    def _ask_unless_unknown(self, request: "Request[_A]") -> _A | None:
-        try:
-            return ask(self._client, request)
-        except NotFound:
-            return None
-
-    def _ask_each(self, requests: Sequence["Request[_A]"]) -> list[_A]:
-        """Return the answers, without those about values that were removed meanwhile."""
-        with concurrent.futures.ThreadPoolExecutor(_READERS) as readers:
-            return [answer for answer in readers.map(self._ask_unless_unknown, requests) if answer is not None]
+        start: tuple[int, str] | None = (0, "")
+        while start is not None:
+            page = ask(self._client, ReadActorStates(name, start))
+            for key, version, state in page.states:
+                if declared is None or not declared.is_saved:
+                    yield key, _GONE if declared is None else "the new class has no state"
+                else:
+                    yield key, _refusal(functools.partial(declared.read_state, name, state, version))
+            start = page.next
 
     def _events(self) -> None:
         durable = [(it, handler) for it, handler in self._new if it.kind == "subscription" and it.owner]
@@ -155,7 +136,8 @@ class StoredCheck:
 
 
 def _task_refusal(task: TaskInfo, contract: Contract, declared: Any) -> str:
-    if task.arguments_bytes <= INLINE_BYTES_MAX:
+    has_arrays = re.search(r"'<\d+ bytes>'", repr((task.args, task.kwargs)))  # as `TaskInfo` shows them
+    if task.arguments_bytes <= INLINE_BYTES_MAX and not has_arrays:
         return _refusal(functools.partial(declared.signature.read, encode_inline((task.args, task.kwargs))))
     if reason := _refusal(functools.partial(declared.signature.bind, task.args, task.kwargs)):
         return reason
