@@ -282,16 +282,21 @@ def _bare_decorators(node: _Function | ast.ClassDef) -> list[ast.expr]:
 
 
 def _literal(node: ast.expr) -> WireShape:
-    """Return the shape of a payload as far as it is written out."""
+    """Return the shape of a payload as far as it is written out. A payload with a credential stays unknown."""
+    text = ast.unparse(node)
+    return _spelled(node) if redacted_source(text) == text else ANY
+
+
+def _spelled(node: ast.expr) -> WireShape:
     if isinstance(node, ast.Constant):
         is_plain = not isinstance(node.value, int) or abs(node.value) < 2**63
         return shape_of_value(node.value) if is_plain and ascii(node.value).find("\\ud") < 0 else ANY
     if isinstance(node, ast.List | ast.Tuple) and not any(isinstance(it, ast.Starred) for it in node.elts):
         return WireShape(
-            "tuple", "list", fields=tuple(ShapeField(str(at), _literal(it)) for at, it in enumerate(node.elts))
+            "tuple", "list", fields=tuple(ShapeField(str(at), _spelled(it)) for at, it in enumerate(node.elts))
         )
     if isinstance(node, ast.Dict):
         keys = [key.value for key in node.keys if isinstance(key, ast.Constant) and isinstance(key.value, str)]
         if len(keys) == len(node.keys):
-            return WireShape("record", "dict", fields=tuple(map(ShapeField, keys, map(_literal, node.values))))
+            return WireShape("record", "dict", fields=tuple(map(ShapeField, keys, map(_spelled, node.values))))
     return ANY

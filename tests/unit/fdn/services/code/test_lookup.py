@@ -74,3 +74,8 @@ def test_circular_imports_and_broken_source_do_not_stop_a_search():
 
 def test_a_stub_holds_no_values():
     assert "hunter" not in stub_of("A = 'hunter'\ndef f(a='hunter'):\n    return 'hunter'")
+
+
+def test_an_outline_holds_no_credential():
+    source = "def f(password='hunter22'):\n    node.call('login', {'password': 'hunter22'})"
+    assert "hunter" not in repr(outline_of("front", "0", source, is_package=False))
