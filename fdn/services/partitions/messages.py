@@ -9,7 +9,7 @@ import msgspec
 
 from fdn.services.streams.messages import StreamMessage
 
-__all__ = ("MessageBatcher", "PartitionMessage", "ReadPage", "TenantAnswers", "TenantAsk", "TenantAsks")
+__all__ = ("MessageBatcher", "PartitionMessage", "ReadRowPage", "TenantAnswers", "TenantAsk", "TenantAsks")
 
 _MESSAGE_BYTES: Final = 512 * 1024  # a message ends with the item that passes this size
 _ITEM_BYTES: Final = 32
@@ -41,7 +41,7 @@ class TenantAnswers(msgspec.Struct, array_like=True, frozen=True, tag=9):
     answers: list[tuple[int, bytes | dict[str, Any]]]
 
 
-class ReadPage(msgspec.Struct, frozen=True):
+class ReadRowPage(msgspec.Struct, frozen=True):
     """The leader request `page`: the next rows from the key `start`, if the receiver leads `epoch` of the log `uid`."""
 
     uid: str

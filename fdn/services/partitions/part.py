@@ -18,7 +18,7 @@ from fdn.runtime.view import View
 from fdn.services.partitions.asking import TenantAsker
 from fdn.services.partitions.hosting import TenantHost
 from fdn.services.partitions.led import LedPartition
-from fdn.services.partitions.messages import PartitionMessage, ReadPage, TenantAnswers, TenantAsks
+from fdn.services.partitions.messages import PartitionMessage, ReadRowPage, TenantAnswers, TenantAsks
 from fdn.services.partitions.placement import adjusted_health
 from fdn.services.partitions.problems import copy_problems, tenant_problems
 from fdn.services.partitions.requests import (
@@ -31,7 +31,7 @@ from fdn.services.partitions.requests import (
     RecoverPartitions,
 )
 from fdn.services.partitions.settings import PartitionSettings
-from fdn.services.partitions.snapshots import SnapshotReceiver
+from fdn.services.partitions.snapshots import RowPageReceiver
 from fdn.services.partitions.steward import PartitionSteward
 from fdn.services.partitions.store import FILE, PartitionStore, is_volatile
 from fdn.services.partitions.tenant import Table, Tenant
@@ -90,7 +90,7 @@ class PartitionsPart(LogsPart[LedPartition]):
         self._creating: asyncio.Task[None] | None = None
         folder = kernel.identity.folder
         self._store = PartitionStore(folder / FILE if folder else IN_MEMORY, self._node, self.own_settings.log_bytes)
-        self._snapshots = SnapshotReceiver(self._store, self.ask_leader, self._spawn)
+        self._snapshots = RowPageReceiver(self._store, self.ask_leader, self._spawn)
 
     async def start(self) -> None:
         await self._begin(None if self._store.path == IN_MEMORY and self.has_disks() else self._store)
@@ -304,7 +304,7 @@ class PartitionsPart(LogsPart[LedPartition]):
         if request.request == "fingerprint" and self._is_trusted(sender):
             return await run(self._store.fingerprint, uid, msgspec.msgpack.decode(request.body, type=int))
         if request.request == "page" and self._is_trusted(sender):
-            wanted = msgspec.msgpack.decode(request.body, type=ReadPage)
+            wanted = msgspec.msgpack.decode(request.body, type=ReadRowPage)
             rows = await run(self._store.page, uid, wanted.start)
             if (wanted.uid, wanted.epoch) == (uid, led.epoch) and not led.ended:
                 return rows

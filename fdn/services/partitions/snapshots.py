@@ -13,19 +13,19 @@ from typing import Any, Final
 
 from fdn.errors import Error
 from fdn.services.partitions.led import LedPartition
-from fdn.services.partitions.messages import ReadPage
+from fdn.services.partitions.messages import ReadRowPage
 from fdn.services.partitions.store import CheckedRow, PartitionStore
 from fdn.services.streams.holder import CopyHolder
 from fdn.services.streams.messages import CopyMessage, Replicate
 from fdn.services.streams.replication import StreamCopy
 
-__all__ = ("SnapshotReceiver",)
+__all__ = ("RowPageReceiver",)
 
 _log = logging.getLogger(__name__)
 _PAGE_S: Final = 30.0
 
 
-class SnapshotReceiver:
+class RowPageReceiver:
     """Stands between the leaders' messages and a node's copies.
 
     Attributes:
@@ -62,7 +62,7 @@ class SnapshotReceiver:
                 if is_whole:
                     holder.on_message(message)
                     break
-                wanted = ReadPage(message.uid, message.epoch, start)
+                wanted = ReadRowPage(message.uid, message.epoch, start)
                 rows = await self._ask_leader(name, "page", wanted, list[CheckedRow], _PAGE_S)
                 await holder.disk.run(self._store.stage, message.uid, rows, not start)
                 self.pages += 1

@@ -1,13 +1,12 @@
 """The messages of the protocol `fdn.stream`. `docs/spec/0003-streams.md` specifies them."""
 
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
 from fdn.services.streams.records import EventBatch, LogBase, NewEvent, StreamRow
 
 __all__ = (
-    "PROTOCOL",
     "CopyMessage",
     "LeaderAnswer",
     "LeaderRequest",
@@ -20,8 +19,6 @@ __all__ = (
     "StreamMessage",
     "Submission",
 )
-
-PROTOCOL: Final = "fdn.stream"
 
 
 class _BetweenCopies(msgspec.Struct, array_like=True, frozen=True):
