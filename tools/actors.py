@@ -54,7 +54,7 @@ class _CounterSoak:
             **self._figures,
             "calls_per_s": round(rate),
             "unavailable_s_p50": round(statistics.median(waits["kill"] + waits["freeze"]), 2),
-            "unavailable_s": waits,
+            **{f"unavailable_s_{kind}": each for kind, each in waits.items()},
             **await self._skew(),
         }
 

@@ -1,5 +1,6 @@
 """`fdn actor`: list, show, move and stop actors."""
 
+import json
 from typing import Any, Final
 
 import click
@@ -10,7 +11,7 @@ from fdn.cli.connection import ask, connected
 from fdn.cli.examples import examples
 from fdn.cli.gathered import clock, echo
 from fdn.cli.options import Invocation, output_options, target_options
-from fdn.cli.output import Column, note, printable
+from fdn.cli.output import Column, jsonable, note, printable
 from fdn.services.actors.requests import ListActors, MoveActor, ShowActor, StopActor
 from fdn.services.supervision.commands import tree
 from fdn.units import format_size
@@ -18,12 +19,12 @@ from fdn.units import format_size
 __all__ = ("command",)
 
 _COLUMNS: Final = (
-    Column("name", "CLASS"),
+    Column("name"),
     Column("key"),
     Column("node", show=lambda name: name or "-"),
     Column("status"),
     Column("mailbox"),
-    Column("state_bytes", "STATE SIZE", show=format_size),
+    Column("state_bytes", show=format_size),
     Column("calls", wide=True),
     Column("load", wide=True, show=lambda share: f"{share:.1%}"),
     Column("version", wide=True),
@@ -77,7 +78,7 @@ def show(invocation: Invocation, /, actor: tuple[str, ...]) -> None:
     """Show one actor with its saved state, without starting it."""
     request = ShowActor(*_split(actor))
     with connected(invocation) as client:
-        invocation.emit(_row(ask(client, request)), *_COLUMNS, Column("state"))
+        invocation.emit(_row(ask(client, request)), *_COLUMNS, Column("state", show=_as_json))
 
 
 @examples("fdn actor move cart/user-7 --to n2", "fdn actor move cart/user-7")
@@ -130,6 +131,10 @@ def _split(words: tuple[str, ...]) -> tuple[str, str]:
 
 def _row(info: msgspec.Struct, without: str = "") -> dict[str, Any]:
     return {field: value for field, value in msgspec.structs.asdict(info).items() if field != without}
+
+
+def _as_json(value: Any) -> str:
+    return json.dumps(jsonable(value), ensure_ascii=False, default=str)
 
 
 def _report(invocation: Invocation, text: str, **facts: object) -> None:

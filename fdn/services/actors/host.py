@@ -42,6 +42,8 @@ __all__ = ("ActorHost", "ActorPeers")
 
 _HOLDERS_MAX: Final = 100_000  # remembered holders of actors on other nodes
 _PAUSE_S_MAX: Final = 0.1
+_MOVING_MAX: Final = 256  # actors that a draining node moves at once
+_STUCK_S: Final = 3.0  # without a finished move, after which a drain goes on
 _decode_claim = msgspec.msgpack.Decoder(ActorGrant | ActorRedirect).decode
 _Answer = CallOutcome | ActorRedirect
 
@@ -222,7 +224,16 @@ class ActorHost:
                 if can_move or self.eligible():
                     await self.hand_over(each, self.place(each.key, version) if can_move else "")
 
-        await asyncio.gather(*(move() for _ in range(min(256, len(self.active)))))
+        movers = {asyncio.create_task(move()) for _ in range(min(_MOVING_MAX, len(self.active)))}
+        try:
+            while movers:
+                before = len(self.active)
+                _, movers = await asyncio.wait(movers, timeout=_STUCK_S)
+                if len(self.active) >= before and not any(each.running for each in self.active.values()):
+                    break  # the partitions have no majority, as when the whole cluster stops
+        finally:
+            for mover in movers:
+                mover.cancel()
 
     async def close(self) -> None:
         """End all activations without a release."""

@@ -6,14 +6,17 @@ import datetime
 import enum
 import os
 import uuid
+from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
 
 import fdn
+from fdn.keys.rules import Rule
 from fdn.settings import CallSettings
 from fdn.testing import Cluster, until, virtual
+from tests.integration.node.keyed import Keys
 
 app = fdn.App("shop")
 
@@ -358,6 +361,26 @@ def test_a_blocking_node_has_the_same_handle():
         assert node.actor(Cart, "a").add("tea") == 1
         assert client.actor(Cart.add, "a")("jam") == 2
         assert client.actors.show("cart", "a").state == {"items": ["tea", "jam"]}
+
+
+@virtual
+async def test_a_client_does_only_what_its_rules_allow(tmp_path: Path):
+    keys = Keys(tmp_path / "keys")
+    for rule in ("allow shop call cart.add", "allow shop read fdn.actors/cart/a"):
+        keys.rule(Rule.parse(rule))
+    async with Cluster(app=app) as cluster:
+        for name in ("n1", "n2"):
+            await cluster.start(name, key_file=keys.of(name))
+        await cluster.settle()
+        client = cluster.client(key_file=keys.of("shop"))
+        assert [await client.actor(Cart, key).add("tea") for key in "abcd"] == [1] * 4
+        assert (await client.actors.show(Cart, "a")).state == {"items": ["tea"]}
+        actors = client.actors
+        for verb in (actors.show, actors.move, actors.stop, lambda kind, key: client.actor(kind, key).items()):
+            with pytest.raises(fdn.Denied):
+                await verb(Cart, "b")
+        with pytest.raises(fdn.Denied):
+            await actors.ls()
 
 
 @pytest.mark.parametrize(
