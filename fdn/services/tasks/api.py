@@ -203,7 +203,7 @@ async def submit(  # type: ignore[misc]  # mypy matches no implementation with a
                     f"{it.name}= is both an option of submit and a parameter of task {name}",
                     hint=f"pass the parameter by position, or as kwargs={{{it.name!r}: ...}}",
                 )
-    new = new_task(name, definition, args, kwargs, port.wall(), **chosen)
+    new = new_task(name, definition, args, kwargs, port.wall, **chosen)
     await TaskSender.of(port).submit(name, new)
     return TaskRun(port, task, new.id)
 
@@ -248,8 +248,8 @@ class Tasks(Handle):
         while batch := builtins.list(itertools.islice(left, PAGE_MAX)):
             if odd := [args for args in batch if not isinstance(args, tuple | builtins.list)]:
                 raise BadRequest(f"{odd[0]!r:.80} is not a tuple of arguments", hint="pass [(item,) for item in items]")
-            now = self._port.wall()
-            tasks = [new_task(name, definition, it, {}, now, after=after, at=at, priority=priority) for it in batch]
+            wall = self._port.wall
+            tasks = [new_task(name, definition, it, {}, wall, after=after, at=at, priority=priority) for it in batch]
             await self._sender.submit_all(name, tasks)
             ids += [new.id for new in tasks]
         return ids

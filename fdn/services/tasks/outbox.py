@@ -36,8 +36,8 @@ def task_entry(
         BadRequest: An option is invalid, or the arguments do not fit or exceed 256 KiB.
     """
     name, definition = definition_of(task)
-    now = time.time() if now is None else now
-    new = new_task(name, definition, args, kwargs, now, id=id, after=after, at=at, priority=priority)
+    wall = time.time if now is None else lambda: now
+    new = new_task(name, definition, args, kwargs, wall, id=id, after=after, at=at, priority=priority)
     if len(new.packed) > _ARGUMENT_BYTES_MAX:
         raise BadRequest(
             f"the arguments of task {name} have {format_size(len(new.packed))}",

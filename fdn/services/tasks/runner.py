@@ -228,19 +228,20 @@ class TaskRunner:
         self._reports.append(report)
 
     async def _send_reports(self) -> None:
-        size = count = 0
-        while count < len(self._reports) and size < _REPORT_BYTES_MAX:
-            size, count = size + len(self._reports[count].packed), count + 1
-        reports, self._reports = self._reports[:count], self._reports[count:]
-        if self._reports:
-            self._spawn(self._send_reports())
-        for token in await self._insist(messages.ReportRuns(self._name, reports)):
-            self._revoke(token)
-        for report in reports:
-            if report.outcome != "progress":
-                self._held.pop(report.token, None)
-        if not self._held:
-            self._is_empty.set()
+        """Send one request at a time, so that the reports of its round trip form the next batch."""
+        while self._reports:
+            size = count = 0
+            while count < len(self._reports) and size < _REPORT_BYTES_MAX:
+                size, count = size + len(self._reports[count].packed), count + 1
+            reports = self._reports[:count]
+            for token in await self._insist(messages.ReportRuns(self._name, reports)):
+                self._revoke(token)
+            del self._reports[:count]
+            for report in reports:
+                if report.outcome != "progress":
+                    self._held.pop(report.token, None)
+            if not self._held:
+                self._is_empty.set()
 
     def _revoke(self, token: int) -> None:
         if (run := self._held.get(token)) is not None and not run.is_ending:
@@ -272,8 +273,10 @@ class TaskRunner:
     def _send_progress(self, run: _HeldRun, sent: TaskProgress | None) -> None:
         run.progress_timer = None
         if run.progress is not sent and not run.is_ending and not self._is_closed:
-            self._report(RunReport(run.grant.token, "progress", progress=run.progress))
-            run.progress_timer = self._loop.call_later(_PROGRESS_S, self._send_progress, run, run.progress)
+            if len(self._reports) < 2 * len(self._held):  # progress does not pile up during an outage
+                self._report(RunReport(run.grant.token, "progress", progress=run.progress))
+                sent = run.progress
+            run.progress_timer = self._loop.call_later(_PROGRESS_S, self._send_progress, run, sent)
 
     async def _run_alone(self, run: _HeldRun) -> RunReport:
         async with self._host.quarantine:

@@ -36,7 +36,7 @@ _Waiters = dict[str, list["asyncio.Future[TaskEnd]"]]
 
 
 class TaskSender:
-    """The sender of one port. On an asyncio face, the calls of one turn of the loop share a request."""
+    """The sender of one port. On an asyncio face, concurrent calls share a request."""
 
     def __init__(self, port: Port) -> None:
         self._port = port
@@ -130,12 +130,16 @@ class TaskSender:
         return task
 
     async def _send_submissions(self, name: str) -> None:
-        waiting = [each for each in self._submissions.pop(name) if not each[1].done()]
+        """Send one request at a time, so that the submissions of its round trip form the next batch."""
+        waiting = self._submissions[name]
         try:
-            for start, end in _batches([task for task, _ in waiting]):
-                await self._send_batch(name, waiting[start:end])
+            while waiting:
+                _, end = next(_batches([task for task, _ in waiting[: PAGE_MAX + 1]]))
+                if batch := [each for each in waiting[:end] if not each[1].done()]:
+                    await self._send_batch(name, batch)
+                del waiting[:end]
         finally:
-            for _, stored in waiting:
+            for _, stored in self._submissions.pop(name):
                 stored.cancel()
 
     async def _send_batch(self, name: str, batch: "list[tuple[NewTask, asyncio.Future[None]]]") -> None:

@@ -39,6 +39,7 @@ class TaskSignature:
         self.supplied = {key: kind for key in parameters if (kind := _supplied_kind(hints.get(key))) is not None}
         self.stored = self._whole.replace(parameters=[it for it in parameters.values() if it.name not in self.supplied])
         self._decoders = {key: self._decoder(key, hints.get(key, Any)) for key in self.stored.parameters}
+        self._is_positional = all(it.kind <= it.POSITIONAL_OR_KEYWORD for it in self.stored.parameters.values())
         self._result = self._decoder("return", hints.get("return", Any))
 
     def read(self, packed: bytes) -> dict[str, Any]:
@@ -68,6 +69,8 @@ class TaskSignature:
         Raises:
             BadRequest: An argument is missing, or has no parameter.
         """
+        if not kwargs and len(args) == len(self._decoders) and self._is_positional:
+            return dict(zip(self._decoders, args, strict=True))
         try:
             return self.stored.bind(*args, **kwargs).arguments
         except TypeError as error:

@@ -5,7 +5,7 @@ import os
 import re
 import time
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 from fdn.context import scope_var
@@ -28,7 +28,7 @@ def new_task(
     definition: TaskDefinition | None,
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
-    now: float,
+    wall: Callable[[], float],
     *,
     id: str | int | uuid.UUID | None = None,
     after: Duration | None = None,
@@ -54,7 +54,7 @@ def new_task(
         if task.after_s >= _EPOCH_MIN:
             raise BadRequest(f"after={after!r} is more than 30 years", hint="pass a point in time as at=")
     if at is not None:
-        task.at = _read_start(at, now)
+        task.at = _read_start(at, wall())
     if priority is not None:
         task.priority = valid_priority(priority)
     elif definition is not None and definition.limits.priority:

@@ -5,6 +5,7 @@ from typing import Any
 
 import msgspec
 
+from fdn.errors import RemoteError, from_wire
 from fdn.services.tasks.ledger import TaskLedger
 from fdn.services.tasks.queue import TaskQueue
 from fdn.services.tasks.records import SEPARATOR, STAMP_DIGITS, TaskRecord, position_of, stamp_of
@@ -52,9 +53,9 @@ def error_text(packed: bytes) -> str:
     """Return the type and the message of a stored error, or an empty text."""
     if not isinstance(error := _plain(packed), dict):
         return ""
-    details = error.get("details")
-    kind = details.get("type") if isinstance(details, dict) else None
-    return f"{kind or str(error.get('code')).title().replace('_', '')}: {error.get('message')}"[:500]
+    raised = from_wire(error)
+    kind = raised.remote_type if isinstance(raised, RemoteError) else ""
+    return f"{kind or type(raised).__name__}: {raised.message}"[:500]
 
 
 def scan_tasks(ledgers: Iterable[TaskLedger], query: ListTasks) -> list[tuple[str, TaskInfo | None]]:
