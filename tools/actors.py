@@ -69,10 +69,10 @@ class _CounterSoak:
     async def _add(self, key: int) -> None:
         began = time.monotonic()
         try:
-            value = await self._client.actor(SavedCounter, key).add()
+            value = await self._client.actor("counter", key).add()
         except fdn.Error:  # the change may or may not have happened
             self._figures["failed"] += 1
-            value = await self._client.actor(SavedCounter, key).value()
+            value = await self._client.actor("counter", key).value()
             self._compare(key, value, self._values[key] + (value > self._values[key]))
         else:
             self._figures["calls"] += 1
@@ -80,7 +80,7 @@ class _CounterSoak:
         self._longest_s = max(self._longest_s, time.monotonic() - began)
 
     async def _verify(self, key: int) -> None:
-        self._compare(key, await self._client.actor(SavedCounter, key).value(), self._values[key])
+        self._compare(key, await self._client.actor("counter", key).value(), self._values[key])
 
     def _compare(self, key: int, value: int, expected: int) -> None:
         self._figures["lost" if value < expected else "doubled"] += abs(value - expected)
@@ -111,7 +111,7 @@ class _CounterSoak:
 
         async def work(key: str, seconds: float) -> None:
             while (age_s := time.monotonic() - began) < _SKEW_S:
-                node = await self._client.actor(SavedCounter, key).work(seconds)
+                node = await self._client.actor("counter", key).work(seconds)
                 first[node] += seconds * (age_s < 1.0)
                 last[node] += seconds * (age_s > _SKEW_S - _MEASURED_S)
                 await asyncio.sleep(0.25 - seconds)

@@ -18,7 +18,6 @@ import psutil
 
 import fdn
 from fdn.testing import ProcessCluster
-from tools.actors_app import BriefCounter, MemoryCounter, SavedCounter
 from tools.peers import environment
 from tools.progress import StepFailedError
 
@@ -47,15 +46,15 @@ def measure(quick: bool = False) -> dict[str, Any]:
 async def _measure(cluster: ProcessCluster, seconds: float, stored: int) -> dict[str, Any]:
     async with fdn.Client(cluster[0].endpoint, cluster=cluster.name, timeout=60) as client:
         figures = {
-            "saved_calls_per_s": await _rate(lambda _: client.actor(SavedCounter, "one").add(), seconds),
-            "unsaved_calls_per_s": await _rate(lambda _: client.actor(MemoryCounter, "one").add(), seconds),
-            "saved_calls_256_actors_per_s": await _rate(lambda key: client.actor(SavedCounter, key).add(), seconds),
+            "saved_calls_per_s": await _rate(lambda _: client.actor("counter", "one").add(), seconds),
+            "unsaved_calls_per_s": await _rate(lambda _: client.actor("memory", "one").add(), seconds),
+            "saved_calls_256_actors_per_s": await _rate(lambda key: client.actor("counter", key).add(), seconds),
         }
 
         async def store(keys: range) -> list[int]:
             async def each(first: int) -> None:
                 for key in keys[first::_IN_FLIGHT]:
-                    await client.actor(BriefCounter, key).add()
+                    await client.actor("brief", key).add()
 
             await asyncio.gather(*map(each, range(_IN_FLIGHT)))
             return [psutil.Process(node.pid).memory_info().rss for node in cluster.nodes]
@@ -63,7 +62,7 @@ async def _measure(cluster: ProcessCluster, seconds: float, stored: int) -> dict
         began = time.perf_counter()
         early, late = await store(range(stored // 5)), await store(range(stored // 5, stored))
         took_s = time.perf_counter() - began
-        if await client.actor(BriefCounter, 0).add() != 2:
+        if await client.actor("brief", 0).add() != 2:
             raise AssertionError("the first stored actor has lost its state")
     growth = max(after - before for before, after in zip(early, late, strict=True))
     return figures | {

@@ -205,7 +205,7 @@ PLANS = {
     "audit tail": Plan(("/dev/null",), talks=False),
     "audit verify": Plan(("/dev/null",), talks=False),
     "config show": Plan(talks=False),
-    "config explain": Plan(("bind",), talks=False, missing=("nothing",)),
+    "config explain": Plan(("bind",), talks=False, missing=("nothing/1",)),
     "config get": Plan(("fdn.log",), missing=("nobody",)),
     **dict.fromkeys(("config status", "config history", "config diff"), Plan()),
     "config drift": Plan(statuses=(0, 9)),
@@ -233,7 +233,7 @@ PLANS = {
     "code breaks": Plan((str(Path(__file__).parents[1] / "apps.py"),), missing=("nobody",)),
     "actor ls": Plan(),
     **dict.fromkeys(
-        ("actor show", "actor move", "actor stop"), Plan(("nothing/1",), statuses=(4,), missing=("nothing",))
+        ("actor show", "actor move", "actor stop"), Plan(("nothing/1",), statuses=(4,), missing=("nothing/1",))
     ),
     "trace show": Plan(("1" * 32,), statuses=(4,), missing=("1" * 32,)),
     "journal": Plan(),

@@ -34,6 +34,7 @@ PAGES = {
     "consensus": ["leader", "invoices"],
     "queues": ["invoices", "Oldest", "Waiting items"],
     "models": ["No node declares a model"],
+    "actors": ["No node has an actor class"],
     "locks": ["Nothing is held"],
     "alerts": ["Open alerts", "History"],
     "streams": ["orders.>"],
