@@ -159,7 +159,7 @@ async def test_a_damaged_row_is_never_returned_and_becomes_a_problem():
 
 
 @virtual
-async def test_recover_continues_with_the_last_copy():
+async def test_recover_continues_with_the_last_copy_and_empties_only_on_request():
     async with Cluster(consensus=ConsensusSettings(voters_target=1)) as cluster:
         await cluster.start(parts={"streaming": {"stores": False}})
         for name in "abc":
@@ -174,6 +174,13 @@ async def test_recover_continues_with_the_last_copy():
         assert await kinds(cluster["c"]) == {"partition_majority"}
         await cluster[0]._parts.respond("partitions", RecoverPartitions())
         assert await ask(cluster[0], 0, "scan") == {"a": b"1"}
+        cluster.kill("c")
+        await cluster.start("d")
+        await cluster.advance(3)
+        with pytest.raises(fdn.NoQuorum, match="--empty"):
+            await cluster[0]._parts.respond("partitions", RecoverPartitions())
+        await cluster[0]._parts.respond("partitions", RecoverPartitions(empty=True))
+        assert await ask(cluster[0], 0, "scan") == {}
 
 
 @virtual
@@ -208,3 +215,14 @@ def test_a_member_that_may_not_write_rows_stores_values_of_every_size_and_holds_
             assert all(it.holders == ["n1"] for it in await listing(one))
 
     asyncio.run(scenario())
+
+
+@virtual
+async def test_partitions_in_memory_go_on_after_most_of_their_nodes_have_ended(caplog):
+    async with Cluster(3, data_dir="", consensus=ConsensusSettings(voters_target=1)) as cluster:
+        await ask(cluster[0], 0, "put", {"a": b"1"})
+        await cluster.advance(1)
+        cluster.kill(1)
+        cluster.kill(2)
+        assert await ask(cluster[0], 0, "scan") == {"a": b"1"}
+        assert "may be lost" in caplog.text
