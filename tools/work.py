@@ -29,7 +29,7 @@ from tools.work_app import add_one
 __all__ = ("run",)
 
 # Each name after the peers is a module `tools.work_NAME`, whose `measure(quick)` returns flat figures.
-_PARTS: Final = ("fdn", "celery", "dbos", "workers", "million", "actors", "actors")
+_PARTS: Final = ("fdn", "celery", "dbos", "workers", "million", "actors")
 _CLIENT_S_MAX: Final = 150.0
 
 

@@ -205,7 +205,7 @@ PLANS = {
     "audit tail": Plan(("/dev/null",), talks=False),
     "audit verify": Plan(("/dev/null",), talks=False),
     "config show": Plan(talks=False),
-    "config explain": Plan(("bind",), talks=False, missing=("nothing/1",)),
+    "config explain": Plan(("bind",), talks=False, missing=("nothing",)),
     "config get": Plan(("fdn.log",), missing=("nobody",)),
     **dict.fromkeys(("config status", "config history", "config diff"), Plan()),
     "config drift": Plan(statuses=(0, 9)),
