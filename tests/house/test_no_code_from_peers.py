@@ -31,6 +31,7 @@ BY_NAME = {
     "fdn/bench/worker.py": "a role of ours",
     "fdn/cli/root.py": "a command of ours",
     "fdn/parts.py": "a part of ours, when it is first needed",
+    "fdn/django.py": "a module of Django, or of the project, from its settings",
     "fdn/discovery/strategies.py": "a kind of source that we know, from the settings",
     "fdn/loading.py": "the user's, on the command line",
     "fdn/processes/leash.py": "the one that we were started with",

@@ -28,12 +28,12 @@ class NextRun(msgspec.Struct, frozen=True):
     Attributes:
         schedule: The schedule that `due` belongs to. A timer with another schedule ignores the row.
         due: Seconds since 1970.
-        is_made_up: Whether a holder has begun to make up this run. No other holder tries again.
+        tries: The number of holders that have begun to make up this run.
     """
 
     schedule: str
     due: float
-    is_made_up: bool = False
+    tries: int = 0
 
 
 class TimerProgress:
@@ -61,10 +61,10 @@ class TimerProgress:
         row = await self._patiently(lambda: self._kv().get(self._key, returns=NextRun))
         return row if row is not None and row.schedule == self._schedule else None
 
-    async def write(self, due: float, is_made_up: bool = False) -> None:
+    async def write(self, due: float, tries: int = 0) -> None:
         """Store when the next run is due."""
         if self._may_write():
-            row = NextRun(self._schedule, due, is_made_up)
+            row = NextRun(self._schedule, due, tries)
             await self._patiently(lambda: self._kv().put(self._key, row, guard=self._hold))
 
     async def _patiently(self, request: Callable[[], Awaitable[_T]]) -> _T | None:

@@ -38,6 +38,7 @@ _RECHECK_S: Final = 60.0
 _STEP_S: Final = 1.0  # a smaller step back is waited out
 _SET_BACK_S: Final = 3600.0  # after a smaller step back, no job at a fixed time is repeated
 _LEASE_RECHECK_S: Final = 0.5
+_MAKE_UP_TRIES_MAX: Final = 2  # so that a run that kills its node does not go on killing
 _RUNS_JUDGED: Final = 10
 _FAILURES_MIN: Final = 3
 _HANGING_S: Final = 300.0  # of one run that has made the timer skip the next
@@ -197,6 +198,7 @@ class _Timer:
         self._stopped = False
         self._due = self._begins_at = 0.0
         self._last_due: float | None = None
+        self._making_up: tuple[float, int] | None = None  # the due time and the number of the try that is planned
         self._looked_at = self._offset = 0.0  # the last reading of the clock, and its distance from the loop's
         self.task: asyncio.Task[None] | None = None
         self.n_runs = self.n_failed = self.n_skipped = 0
@@ -219,20 +221,19 @@ class _Timer:
             return
         due = row.due if self._schedule.by_wall_clock else row.due - self.wall() + self._clock()
         when = datetime.datetime.fromtimestamp(row.due, datetime.UTC).isoformat(timespec="seconds")
-        if row.is_made_up:
+        now, self._making_up = self._clock(), None
+        if due > now:
+            due = min(due, self._schedule.first(self._schedule.first(now)))  # the former holder's clock may be wrong
+        elif row.tries >= _MAKE_UP_TRIES_MAX:
             self.n_skipped += 1
-            _log.warning("timer %s: the run due at %s was interrupted while it was made up", self._name, when)
-            due = self._schedule.after(due, due)[0]
-        if due > self._clock():
-            due = min(due, self._schedule.first(self._schedule.first(self._clock())))  # the former clock may be wrong
-            if row.is_made_up:
-                await self.progress.write(self._on_wall(due))
+            _log.warning("timer %s gives up the run due at %s, which was interrupted too often", self._name, when)
+            due = self._schedule.after(due, now)[0]
+            await self.progress.write(self._on_wall(due))
         else:
-            missed = self._schedule.after(due, self._clock())[1]
+            missed = self._schedule.after(due, now)[1]
             self.n_skipped += missed
             _log.warning("timer %s makes up the run due at %s, and skips %d later runs", self._name, when, missed)
-            await self.progress.write(self.wall(), is_made_up=True)
-            due = self._clock()
+            due, self._making_up = now, (row.due, row.tries + 1)
         if not self.stop_waiting():
             self._plan(due)
 
@@ -338,6 +339,7 @@ class _Timer:
             if self.may_wait():
                 self._handle = self._loop.call_later(_LEASE_RECHECK_S, self._look)
             else:
+                self._making_up = None
                 self._plan(self._schedule.after(self._due, now)[0])
         else:
             self._handle = None
@@ -348,6 +350,12 @@ class _Timer:
             self.task.add_done_callback(self._ended)
 
     async def _run(self) -> None:
+        making_up, self._making_up = self._making_up, None
+        if self.progress is not None and making_up is not None:
+            await self.progress.write(*making_up)
+            if not self._may_run():  # the lease has become unsafe during the write
+                self._making_up = making_up
+                return
         began = self._loop.time()
         try:
             result = self._call()
@@ -369,6 +377,9 @@ class _Timer:
     def _ended(self, task: "asyncio.Task[None]") -> None:
         self.task = None
         if self._stopped or self._follow_clock(was_waiting=False):
+            return
+        if self._making_up is not None:
+            self._wait()
             return
         due, missed = self._schedule.after(self._due, self._clock())
         if missed:

@@ -3,7 +3,7 @@ import asyncio
 import pytest
 
 import fdn
-from fdn.testing import until, virtual
+from fdn.testing import Cluster, until, virtual
 from tests.unit.fdn.coordination.voters import three_voters
 
 
@@ -44,7 +44,7 @@ async def test_one_node_does_it_for_all_and_another_one_when_that_dies() -> None
         ((32,), True, 2, 1),  # during the run
         ((40,), True, 1, 1),  # after the run
         ((25,), False, 0, 0),
-        ((32, None), True, 2, 0),  # also during the made-up run
+        ((32, None, None), True, 3, 0),  # also during each try to make it up
     ],
 )
 @virtual
@@ -60,7 +60,8 @@ async def test_a_run_that_an_outage_prevented_is_made_up_once(kills_at_s, catch_
     async with three_voters(app=app) as cluster:
         for at_s in kills_at_s:
             if at_s is None:
-                await until(lambda: len(starts) == 2, "the run is made up")
+                tries = len(starts)
+                await until(lambda before=tries: len(starts) > before, "the run is made up")
             else:
                 await cluster.advance(at_s - cluster.now.second)
             holder = (await cluster[0].election(f"fdn.every/{nightly.__qualname__}").leader()).node
@@ -68,3 +69,28 @@ async def test_a_run_that_an_outage_prevented_is_made_up_once(kills_at_s, catch_
             await cluster.start(holder)
         await cluster.advance(40)
         assert (len(starts), len(ends)) == (begun, finished)
+
+
+@pytest.mark.parametrize("outage", ["no majority", "restart"])
+@virtual
+async def test_a_run_that_is_due_while_no_node_can_lead_is_made_up(outage) -> None:
+    app, runs = fdn.App(), []
+
+    @app.every("30s", singleton=True)
+    def tidy() -> None:
+        runs.append(cluster.now.second)
+
+    async with Cluster(3, app=app) as cluster:
+        await cluster.advance(20)
+        if outage == "restart":
+            for number in range(3):
+                cluster.kill(number)
+            await asyncio.sleep(15)
+            for number in range(3):
+                await cluster.start(number)
+        else:
+            cluster.partition([0], [1], [2])
+            await cluster.advance(15)
+            cluster.heal()
+        await cluster.advance(59 - cluster.now.second)
+        assert len(runs) == 1
