@@ -1,17 +1,19 @@
 """`fdn task`: list, inspect, submit, retry and cancel tasks."""
 
+import contextlib
 import difflib
 import json
+import math
 import sys
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeVar
 
 import click
 
 from fdn.cli.arguments import fields_of, is_field
-from fdn.cli.calling import read_body, write_value
+from fdn.cli.calling import write_value
 from fdn.cli.confirmation import confirm
-from fdn.cli.connection import connected
+from fdn.cli.connection import connected, members_of
 from fdn.cli.examples import examples
 from fdn.cli.gathered import clock, echo
 from fdn.cli.moment_options import moment_option, wall_time
@@ -81,13 +83,20 @@ _COUNTS: Final = (
 def _states(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) -> list[str]:
     words = [word for value in values for word in value.lower().replace(",", " ").split()]
     states = [_SYNONYMS.get(word, word) for word in words]
-    if unknown := [state for state in states if state not in STATES]:
+    if unknown := [state for state in states or values if state not in STATES]:
         raise click.BadParameter(f"{unknown[0]!r} is none of {', '.join(STATES)}")
     return states
 
 
+def _not_blank(ctx: click.Context, param: click.Parameter, text: str | None) -> str:
+    """Refuse an empty filter, which an unset shell variable gives, and which would select every task."""
+    if text is not None and not text.strip():
+        raise click.BadParameter("the value is empty; leave the option out to select all tasks")
+    return text or ""
+
+
 def _name_option(function: _Command) -> _Command:
-    return click.option("--name", default="", help="The name of the task's function.")(function)
+    return click.option("--name", callback=_not_blank, help="The name of the task's function.")(function)
 
 
 def _filter_options(function: _Command) -> _Command:
@@ -96,8 +105,10 @@ def _filter_options(function: _Command) -> _Command:
     for option in (
         moment_option("--until"),
         moment_option("--since"),
-        click.option("--node", default="", help="Only tasks that this node runs, or ran last."),
-        click.option("--error", default="", metavar="TEXT", help="Only tasks whose last error contains this text."),
+        click.option("--node", callback=_not_blank, help="Only tasks that this node runs, or ran last."),
+        click.option(
+            "--error", callback=_not_blank, metavar="TEXT", help="Only tasks whose last error contains this text."
+        ),
         click.option("--state", multiple=True, metavar="STATE,STATE", callback=_states, help=states),
         _name_option,
     ):
@@ -109,6 +120,10 @@ def _filters(client: "Client", options: dict[str, Any]) -> dict[str, Any]:
     """Return the arguments of `tasks.list` for the options that were given."""
     _check_name(client, options["name"])
     moments = {key: wall_time(client, f"--{key}", options[key]) for key in ("since", "until")}
+    if (moments["since"] or 0) > (moments["until"] or math.inf):
+        raise click.UsageError(f"--since {options['since']} is later than --until {options['until']}")
+    if (node := options["node"]) and node not in {member["name"] for member in members_of(client)}:
+        note(printable(f"note: no member is named {node} now"))
     return {key: value for key, value in (options | moments).items() if value}
 
 
@@ -147,6 +162,8 @@ def ls(invocation: Invocation, /, named: str, limit: int, **options: Any) -> Non
 
     --since and --until bound the time at which a task entered its state. A scheduled task counts with its due time.
     """
+    if named and options["name"] not in ("", named):
+        raise click.UsageError(f"NAME is {named}, and --name is {options['name']}; give one of them")
     with connected(invocation) as client:
         filters = _filters(client, options | {"name": named or options["name"]})
         tasks = client.tasks.list(limit=limit + 1, **filters)
@@ -244,7 +261,9 @@ def result(invocation: Invocation, /, task_id: str, name: str, as_bytes: bool) -
 @click.option("--after", type=long_duration, metavar="DURATION", help="Start after this delay.")
 @click.option("--at", metavar="WHEN", help="Start at an ISO date and time, or at the next HH:MM.")
 @click.option("--priority", type=click.IntRange(-1000, 1000), help="A higher priority starts first.")
-@click.option("--file", metavar="FILE", help="Pass this file's bytes as the first argument; - is standard input.")
+@click.option(
+    "--file", type=click.File("rb"), help="Pass this file's bytes as the first argument; - is standard input."
+)
 @click.option("--wait", is_flag=True, help="Wait for the task's end, and print its result instead of its id.")
 @click.argument("name")
 @click.argument("words", nargs=-1, metavar="[VALUE]... [NAME=VALUE]...")
@@ -256,7 +275,7 @@ def submit(
     name: str,
     words: Sequence[str],
     task_id: str,
-    file: str | None,
+    file: BinaryIO | None,
     wait: bool,
     **order: Any,
 ) -> None:
@@ -268,11 +287,10 @@ def submit(
     args = [_value(word) for word in words if not is_field(word)]
     kwargs = fields_of([word for word in words if is_field(word)])
     if file is not None:
-        args.insert(0, read_body(file if file == "-" else f"@{file}", raw=True))
+        args.insert(0, file.read())
     with connected(invocation, reconnect=wait) as client:
         task = client.submit(name, *args, id=task_id, kwargs=kwargs, **order)
-        if not _has_node(client, name):
-            note(printable(f"note: no node runs {name} now; the task waits for one"))
+        _note_if_no_node(client, task.name)
         if wait:
             if sys.stderr.isatty():
                 note(f"waiting for the task {task.id}; Ctrl-C ends only the wait")
@@ -284,15 +302,24 @@ def submit(
 
 
 def _value(word: str) -> Any:
-    return fields_of([f"value={word}"])["value"]
-
-
-def _has_node(client: "Client", name: str) -> bool:
-    """Return False if the name surely has no node. A key that may only submit cannot tell."""
+    """Read a positional argument as JSON, or else as text."""
     try:
-        return any(row.nodes for row in client.tasks.counts(name))
-    except Denied:
-        return True
+        value = json.loads(word, parse_constant=str)
+    except (ValueError, RecursionError) as error:
+        if word.startswith(("{", "[")):
+            raise click.UsageError(f"{word!r} is not JSON: {error}; write text as '\"text\"'") from None
+        return word
+    if isinstance(value, float) and repr(value) != word.strip():
+        note(f"note: {word} is sent as the number {value!r}; write '\"{word}\"' to send text")
+    return value
+
+
+def _note_if_no_node(client: "Client", name: str) -> None:
+    with contextlib.suppress(Denied):  # a key that may only submit cannot tell
+        if not any(row.nodes for row in client.tasks.counts(name)):
+            near = difflib.get_close_matches(name, [row.name for row in client.tasks.counts() if row.nodes], n=1)
+            guess = f'; did you mean "{near[0]}"?' if near else ""
+            note(f"note: no node runs {name} now, so the task waits{guess}")
 
 
 def _change_options(function: _Command) -> _Command:
@@ -328,7 +355,7 @@ def retry(invocation: Invocation, /, **options: Any) -> None:
 def cancel(invocation: Invocation, /, **options: Any) -> None:
     """Cancel scheduled, waiting or running tasks.
 
-    Give ids, or filters. A task in a thread runs on until it returns, and its result is discarded.
+    Give ids, or filters. A running task is stopped; a thread in a blocking call stops when that call returns.
     """
     _change(invocation, "cancel", "cancelled", _CHANGEABLE["cancel"], **options)
 

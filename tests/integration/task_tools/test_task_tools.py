@@ -77,6 +77,8 @@ def test_cancelling_many_needs_a_confirmation(task):
     for _ in range(3):
         task("submit", "nobody", "--after", "1h")
     assert "Cancel 3 tasks?" in task("cancel", "--name", "nobody", status=2)
+    for option in ("--name", "--state", "--error", "--node"):  # as from an unset shell variable
+        task("cancel", "--all", option, "", "--yes", status=2)
     assert task("cancel", "--name", "nobody", "--yes") == "3 tasks cancelled\n"
     task("forget", "nobody", "--yes")
     task("stats", "nobody", status=4)
