@@ -86,7 +86,7 @@ def _voters(client: Any) -> int:
 def _copies(client: Any) -> int:
     """Return the smallest number of copies on disk among the partitions."""
     rows = client.call("fdn.partition.ls", {}, channel="coordination")
-    return min(len(row["holders"]) * (row["storage"] == "disk") for row in rows)
+    return min(len(row["holders"]) if row["storage"] == "disk" else 0 for row in rows)
 
 
 async def _load(endpoint: str, cluster: str, seconds: float) -> dict[str, Any]:
