@@ -48,7 +48,7 @@ def resolve(arguments: list[str]) -> tuple[click.Command, click.Context, list[st
 
 @pytest.mark.parametrize(("document", "line"), LINES)
 def test_command_exists(document: Path, line: str):
-    program, *arguments = shlex.split(re.sub(r"^FDN_TEST_\w+=\S+ | > [\w./]+$", "", line), comments=True)
+    program, *arguments = shlex.split(re.sub(r"^FDN_TEST_\w+=\S+ | > [\w./]+$| \|\| true$", "", line), comments=True)
     if program == "fdn":
         command, parent, rest = resolve(arguments)
         assert not isinstance(command, click.Group), f"{line} is not a whole command"

@@ -101,7 +101,16 @@ class CodeCaller(msgspec.Struct, frozen=True):
 
 
 class SourceText(msgspec.Struct, frozen=True):
-    """The source of one version of a module or definition, with credentials redacted. `line` numbers its first line."""
+    """The source of one version of a module or definition.
+
+    Attributes:
+        name: The dotted name.
+        digest: The version of the module.
+        nodes: The members that have this version.
+        line: The number of the first line.
+        text: The lines, with credentials redacted.
+        is_exact: False if the member read the file only after it had changed on disk.
+    """
 
     name: str
     digest: str
@@ -112,7 +121,15 @@ class SourceText(msgspec.Struct, frozen=True):
 
 
 class IndexShare(msgspec.Struct, frozen=True):
-    """The part of the index that one member holds."""
+    """The part of the index that one member holds.
+
+    Attributes:
+        node: The member's name.
+        modules: The number of modules that it has parsed.
+        lines: The number of lines in those modules.
+        definitions: The number of definitions in those modules.
+        calls: The number of calls in those modules.
+    """
 
     node: str
     modules: int
