@@ -35,6 +35,7 @@ __all__ = (
     "transform_event_data",
     "validate",
     "validate_event_type",
+    "validate_fields",
 )
 
 _DATA_BYTES_MAX: Final = 1_000_000
@@ -167,7 +168,17 @@ def transform_event_data(event: EventStruct, function: Callable[[Any], Any]) -> 
 
 
 def validate(event: EventStruct) -> Result[None]:
-    """Check the required fields, the types of all fields, and the size of the data."""
+    """Check the fields, and the size of the data."""
+    if isinstance(checked := validate_fields(event), Err):
+        return checked
+    if (size := deep_size(event.data)) > _DATA_BYTES_MAX:
+        message = f"the data has {size} bytes; expected at most {_DATA_BYTES_MAX}"
+        return failure("data_too_large", 2003, message, "high", "data.validation", size=size, max_size=_DATA_BYTES_MAX)
+    return OK
+
+
+def validate_fields(event: EventStruct) -> Result[None]:
+    """Check the required fields, and the types of all fields."""
     fields = vars(event)
     for name in ("event_id", "event_type", "timestamp"):
         if fields[name] is None:
@@ -177,9 +188,6 @@ def validate(event: EventStruct) -> Result[None]:
         if value is not None and not (valid_positive_integer(value) if is_id else isinstance(value, kind)):
             message = f"{name} is {value!r}; expected {'a positive int' if is_id else kind.__name__}"
             return failure("type_mismatch", 2002, message, "medium", "data.validation")
-    if (size := deep_size(event.data)) > _DATA_BYTES_MAX:
-        message = f"the data has {size} bytes; expected at most {_DATA_BYTES_MAX}"
-        return failure("data_too_large", 2003, message, "high", "data.validation", size=size, max_size=_DATA_BYTES_MAX)
     return OK
 
 

@@ -131,13 +131,15 @@ def store_batch(events: Sequence[EventStruct]) -> Result[list[int]]:
     """Store all events, or none if one is invalid. An event replaces a stored event with the same id."""
     session, events = current(), list(events)
     for event in events:
-        if isinstance(checked := _checked(event), Err):
+        if isinstance(checked := _checked(event, event_rules.validate), Err):
             return checked
     session.state(_EventTable).add(events)
     telemetry.emit_counter(["foundation", "event_store", "events_stored"], len(events))
     for event in events:
         try:
-            session.node.publish(_subject("stored", event.event_type), _payload(event), when_full="refuse")
+            session.node.publish(
+                _subject("stored", event.event_type), _payload(event, plain(event.data)), when_full="refuse"
+            )
         except Error as error:
             _log.warning("event %d is stored, but was not published: %s", event.event_id, error)
     return Ok([event.event_id for event in events])
@@ -225,16 +227,16 @@ def reset_state() -> Result[None]:
 def emit_distributed(event: EventStruct | str, data: Any = None, **options: Any) -> Result[int]:
     """Publish an event, or a new one of a type and `data`, on `foundation.events.TYPE`. Returns the event's id.
 
-    `options` are those of `node.publish`, such as `confirm=True`.
+    The data is encoded like any payload of fdn. `options` are those of `node.publish`, such as `confirm=True`.
     """
     session = current()
     if isinstance(event, str):
         if isinstance(made := new_event(event, data), Err):
             return made
         event = made.value
-    elif isinstance(checked := _checked(event), Err):
+    elif isinstance(checked := _checked(event, event_rules.validate_fields), Err):
         return checked
-    session.node.publish(_subject("events", event.event_type), _payload(event), **options)
+    session.node.publish(_subject("events", event.event_type), _payload(event, event.data), **options)
     return Ok(event.event_id)
 
 
@@ -280,7 +282,7 @@ def _follow(pattern: str, deliver: Callable[[EventStruct], object]) -> Any:
         fields["pid"] = fields.get("pid") and pid_named(fields["pid"])
         fields["wall_time"] = fields.get("wall_time") and datetime.fromisoformat(fields["wall_time"])
         event = EventStruct(**fields)
-        event_rules.validate(event).unwrap()
+        event_rules.validate_fields(event).unwrap()
         deliver(event)
 
     subscription = current().node.subscribe(pattern, handle)
@@ -288,16 +290,16 @@ def _follow(pattern: str, deliver: Callable[[EventStruct], object]) -> Any:
     return subscription
 
 
-def _checked(event: object) -> Result[None]:
+def _checked(event: object, validate: Callable[[EventStruct], Result[None]]) -> Result[None]:
     if not isinstance(event, EventStruct):
         message = f"got a {type(event).__name__}; expected an event from Events.new_event"
         return failure("invalid_argument", 2005, message, "medium", "data.validation")
-    return event_rules.validate(event)
+    return validate(event)
 
 
-def _payload(event: EventStruct) -> dict[str, Any]:
+def _payload(event: EventStruct, data: Any) -> dict[str, Any]:
     wall_time = event.wall_time and event.wall_time.isoformat()
-    return {**vars(event), "pid": event.pid and event.pid.name, "wall_time": wall_time, "data": plain(event.data)}
+    return {**vars(event), "pid": event.pid and event.pid.name, "wall_time": wall_time, "data": data}
 
 
 @functools.lru_cache(1024)

@@ -102,6 +102,7 @@ def test_events_cross_the_cluster(peer):
         number = peer("Events.emit_distributed", "paid", {"order": 7})
         tag, event = receive(WAIT_MS)
     assert (tag, event.event_id, event.data, event.node) == ("distributed_event", number, {"order": 7}, "n2")
+    assert Events.emit_distributed("paid", print).error.error_type == "invalid_input"
     Events.enable_intelligent_correlation()
     with fdn.trace() as span:
         assert Events.debug_new_event("t", 1).correlation_id == span.trace_id
