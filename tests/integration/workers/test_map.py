@@ -115,7 +115,7 @@ async def test_map_spreads_lazily_in_order_and_repeats_only_a_dead_workers_chunk
         await results.aclose()
         assert [square for square, _ in first] == [number**2 for number in range(400)]
         assert {name for _, name in first} == {each.name for each in cluster.nodes}
-        assert next(read) < 400 + 16 * 25 + 1
+        assert next(read) <= 400 + 18 * 25  # 16 chunks are held, one is being yielded, and one was just read
         runs = (tmp_path / "runs").read_text().split()
         assert 1 <= len(runs) - len(set(runs)) <= 25  # one chunk of 50 ms at most
         cubes = node.map(functools.partial(work, power=3), [2, -1, -2, "x", 3], return_exceptions=True, progress=True)
