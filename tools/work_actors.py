@@ -1,6 +1,6 @@
 """Calls of actors on three real nodes beside Ray's, and the memory that a million stored actors cost.
 
-Like Ray's client, fdn's client has 256 calls under way. fdn syncs each saved call on a majority of three copies.
+Like Ray's driver, the caller is a member with 256 calls under way. A saved call is synced on two of three copies.
 Ray saves nothing. `actor_mb_growth` is a node's largest growth in memory between a fifth of the actors and all of them.
 """
 
@@ -19,6 +19,7 @@ import psutil
 import fdn
 from fdn.testing import ProcessCluster
 from tools.peers import environment
+from tools.peers.work_load import LoadMeter
 from tools.progress import StepFailedError
 
 __all__ = ("measure",)
@@ -44,25 +45,23 @@ def measure(quick: bool = False) -> dict[str, Any]:
 
 
 async def _measure(cluster: ProcessCluster, seconds: float, stored: int) -> dict[str, Any]:
-    async with fdn.Client(cluster[0].endpoint, cluster=cluster.name, timeout=60) as client:
-        figures = {
-            "saved_calls_per_s": await _rate(lambda _: client.actor("counter", "one").add(), seconds),
-            "unsaved_calls_per_s": await _rate(lambda _: client.actor("memory", "one").add(), seconds),
-            "saved_calls_256_actors_per_s": await _rate(lambda key: client.actor("counter", key).add(), seconds),
-        }
+    async with fdn.Node(join=[cluster[0].endpoint], cluster=cluster.name, bind="tcp://127.0.0.1:0") as node:
+        figures = await _rate("saved", lambda _: node.actor("counter", "one", timeout=60).add(), seconds)
+        figures |= await _rate("unsaved", lambda _: node.actor("memory", "one", timeout=60).add(), seconds)
+        figures |= await _rate("saved_256_actors", lambda key: node.actor("counter", key, timeout=60).add(), seconds)
 
         async def store(keys: range) -> list[int]:
             async def each(first: int) -> None:
                 for key in keys[first::_IN_FLIGHT]:
-                    await client.actor("brief", key).add()
+                    await node.actor("brief", key, timeout=60).add()
 
             await asyncio.gather(*map(each, range(_IN_FLIGHT)))
-            return [psutil.Process(node.pid).memory_info().rss for node in cluster.nodes]
+            return [psutil.Process(it.pid).memory_info().rss for it in cluster.nodes]
 
         began = time.perf_counter()
         early, late = await store(range(stored // 5)), await store(range(stored // 5, stored))
         took_s = time.perf_counter() - began
-        if await client.actor("brief", 0).add() != 2:
+        if await node.actor("brief", 0).add() != 2:
             raise AssertionError("the first stored actor has lost its state")
     growth = max(after - before for before, after in zip(early, late, strict=True))
     return figures | {
@@ -72,19 +71,20 @@ async def _measure(cluster: ProcessCluster, seconds: float, stored: int) -> dict
     }
 
 
-async def _rate(add: Callable[[int], Awaitable[int]], seconds: float) -> int:
+async def _rate(name: str, add: Callable[[int], Awaitable[int]], seconds: float) -> dict[str, float]:
     await asyncio.gather(*map(add, range(_IN_FLIGHT)))
-    began = time.perf_counter()
+    meter = LoadMeter(os.getpid(), seconds)
 
-    async def keep(key: int) -> int:
-        calls = last = 0
-        while time.perf_counter() - began < seconds:
-            if (value := await add(key)) <= last:
-                raise AssertionError(f"a counter went from {last} to {value}")
-            calls, last = calls + 1, value
-        return calls
+    async def keep(key: int) -> None:
+        last = 0
+        while meter.runs():
+            began, value = time.perf_counter(), await add(key)
+            meter.count(began, max(last, value - 1), value)  # other callers add too, so the value only has to rise
+            last = value
 
-    return round(sum(await asyncio.gather(*map(keep, range(_IN_FLIGHT)))) / (time.perf_counter() - began))
+    await asyncio.gather(*map(keep, range(_IN_FLIGHT)))
+    found = meter.figures()
+    return {f"{name}_calls_per_s": found["per_s"], f"{name}_cpu_ms": found["cpu_ms"]}
 
 
 def _ray(seconds: float) -> dict[str, Any]:

@@ -14,6 +14,8 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
+from tools.peers.work_load import LoadMeter
+
 __all__ = ("main",)
 
 _WAVE: Final = 256
@@ -39,13 +41,19 @@ def main(seconds: float) -> None:
         ray.init(address="local", num_cpus=2, num_gpus=0, _node_ip_address="127.0.0.1", _temp_dir=home, **options)
         try:
             adder = ray.remote(_Adder).remote()
-            first = last = ray.get([adder.add.remote() for _ in range(_WAVE)])[-1]
-            began = time.perf_counter()
-            while (took_s := time.perf_counter() - began) < seconds:
-                last = ray.get([adder.add.remote() for _ in range(_WAVE)])[-1]
+            last = ray.get([adder.add.remote() for _ in range(_WAVE)])[-1]
+            meter = LoadMeter(os.getpid(), seconds)
+            while meter.runs():
+                began = time.perf_counter()
+                for result in ray.get([adder.add.remote() for _ in range(_WAVE)]):
+                    meter.count(began, last, result)
+                    last = result
+            found = meter.figures()
         finally:
             ray.shutdown()
-    print(json.dumps({"ray_version": ray.__version__, "ray_calls_per_s": round((last - first) / took_s)}))
+    print(
+        json.dumps({"ray_version": ray.__version__, "ray_calls_per_s": found["per_s"], "ray_cpu_ms": found["cpu_ms"]})
+    )
 
 
 if __name__ == "__main__":

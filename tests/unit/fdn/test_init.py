@@ -8,6 +8,8 @@ import pytest
 import fdn
 
 PUBLIC_API = {
+    "ActorContext": "fdn.services.actors.context",
+    "ActorInfo": "fdn.services.actors.requests",
     "Add": "fdn.consensus.machine.commands",
     "App": "fdn.app",
     "BadRequest": "fdn.errors",
@@ -163,7 +165,7 @@ def test_errors_are_one_tree():
 
 
 def test_unknown_name_is_an_attribute_error_that_lists_the_known():
-    with pytest.raises(AttributeError, match=r"no attribute 'Cluster'; its public names: Add, App, .*, deadline"):
+    with pytest.raises(AttributeError, match=r"no attribute 'Cluster'; its public names: .*App, .*, deadline"):
         fdn.Cluster  # noqa: B018
 
 
