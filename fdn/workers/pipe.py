@@ -23,6 +23,7 @@ _MAPPED_BYTES_MIN: Final = 1024 * 1024  # copying a smaller message is cheaper t
 _MAPPINGS_MAX: Final = 64  # each mapping holds a descriptor; further messages are copied
 _SPARES_MAX: Final = 2
 _SPARE_BYTES_MAX: Final = 65 * 1024 * 1024
+_PIECE_BYTES: Final = 1024 * 1024  # one copy holds the GIL
 _ALIGNMENT: Final = 64
 _HEADER: Final = struct.Struct("=IB")  # the bytes that follow, and their kind
 _INLINE, _SHARED, _WITH_DESCRIPTOR = range(3)
@@ -45,6 +46,31 @@ class _Mapping(mmap.mmap):
             self[0] = 0
 
 
+class _Spare(NamedTuple):
+    """A file that its sender keeps mapped, so that the next message causes no page faults."""
+
+    file: int
+    memory: mmap.mmap
+
+    @classmethod
+    def allocate(cls, size: int) -> "_Spare":
+        if hasattr(os, "memfd_create"):
+            file = os.memfd_create("fdn-worker")
+        else:
+            with tempfile.TemporaryFile() as temporary:
+                file = os.dup(temporary.fileno())
+        try:
+            os.ftruncate(file, size)
+            return cls(file, mmap.mmap(file, size))
+        except BaseException:
+            os.close(file)
+            raise
+
+    def close(self) -> None:
+        self.memory.close()
+        os.close(self.file)
+
+
 _mappings: "weakref.WeakSet[_Mapping]" = weakref.WeakSet()
 
 
@@ -64,7 +90,7 @@ class WorkerPipe:
         self.is_ended = False
         self._received = bytearray()
         self._descriptors: collections.deque[int] = collections.deque()
-        self._spares: list[int] = []
+        self._spares: list[_Spare] = []
         self._sending = threading.RLock()
 
     def send(self, buffers: Sequence[bytes | memoryview], descriptor: int = -1) -> None:
@@ -112,7 +138,7 @@ class WorkerPipe:
             self.is_ended = True
             self.socket.close()
             while self._spares:
-                os.close(self._spares.pop())
+                self._spares.pop().close()
             while self._descriptors:
                 os.close(self._descriptors.pop())
 
@@ -124,25 +150,31 @@ class WorkerPipe:
 
     def _send_shared(self, buffers: Sequence[bytes | memoryview]) -> None:
         sizes = [len(each) for each in buffers]
-        file = next((each for each in self._spares if os.pread(each, 1, 0) == b"\0"), -1)
-        if file >= 0:
-            self._spares.remove(file)
+        places = list(_places(sizes))
+        size = places[-1][1]
+        spare = next((it for it in self._spares if len(it.memory) >= size and not it.memory[0]), None)
+        is_new = spare is None
+        if spare is None:
+            spare = _Spare.allocate(size)
         else:
-            file = _anonymous_file()
+            self._spares.remove(spare)
         try:
-            os.pwrite(file, b"\1", 0)
-            for buffer, (start, end) in zip(buffers, _places(sizes), strict=True):
-                view, at = memoryview(buffer), start
-                while at < end:
-                    at += os.pwrite(file, view[at - start :], at)
-            self._write(_SHARED, struct.pack(f"={len(sizes)}Q", *sizes), file)
+            spare.memory[0] = 1
+            for buffer, (start, end) in zip(buffers, places, strict=True):
+                view = memoryview(buffer)
+                for at in range(0, end - start, _PIECE_BYTES):
+                    piece = view[at : at + _PIECE_BYTES]
+                    # The kernel allocates pages faster for a write than for page faults.
+                    if not is_new or os.pwrite(spare.file, piece, start + at) < len(piece):
+                        spare.memory[start + at : start + at + len(piece)] = piece
+            self._write(_SHARED, struct.pack(f"={len(sizes)}Q", *sizes), spare.file)
         finally:
-            if sum(sizes) > _SPARE_BYTES_MAX:
-                os.close(file)
+            if size > _SPARE_BYTES_MAX:
+                spare.close()
             else:
-                self._spares.append(file)
+                self._spares.append(spare)
             if len(self._spares) > _SPARES_MAX:
-                os.close(self._spares.pop(0))
+                self._spares.pop(0).close()
 
     def _parse(self) -> PipeMessage | None:
         if len(self._received) < _HEADER.size:
@@ -181,10 +213,3 @@ def _read_shared(file: int, sizes: Sequence[int]) -> list[memoryview]:
         return [memoryview(bytearray(view[start:end])) for start, end in places]
     _mappings.add(mapping)
     return [view[start:end] for start, end in places]
-
-
-def _anonymous_file() -> int:
-    if hasattr(os, "memfd_create"):
-        return os.memfd_create("fdn-worker")
-    with tempfile.TemporaryFile() as file:
-        return os.dup(file.fileno())
