@@ -117,6 +117,10 @@ class ActorHost:
 
         if call.hop == 2:
             return await at(self.peers.node)
+        if call.id and (held := self.active.get(key)) is not None:  # the hot path: a handle has remembered the holder
+            answer = await held.call(method, arguments, call, context)
+            if isinstance(answer, CallOutcome):
+                return answer
         if call.id:
             return await self._route(key, at, context.deadline_at)
         with self._ids.next() as (call.id, call.number):
