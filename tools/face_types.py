@@ -25,7 +25,8 @@ from fdn.handle import Handle
 __all__ = ("PATH", "stub")
 
 PATH: Final = "fdn/face_types.pyi"
-_HEAD: Final = '''"""The types of the members that `fdn.faces` and `fdn.sync.blocking` add at run time.
+_HEAD: Final = '''# mypy: disable-error-code="overload-overlap"
+"""The types of the members that `fdn.faces` and `fdn.sync.blocking` add at run time.
 
 `python3 -m tools docs --write` generates this file. Change the asyncio classes instead.
 """'''

@@ -252,7 +252,7 @@ class ActorsPart(Part):
 
     def _check(self, node: str, act: str, subject: str) -> None:
         if self.kernel.allows is not None and not self.kernel.allows(node, act, subject):
-            raise Denied(f"node {node} may not {act} {subject}", hint="see `fdn keys rules`")
+            raise Denied(f"node {node} may not {act} {subject}", hint="see `fdn acl check`")
 
     # -- requests of members
 

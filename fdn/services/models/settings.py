@@ -12,7 +12,7 @@ class ModelSettings:
 
     KEY = "models"
 
-    # Folder for weights that come from other nodes. Empty means `fdn/models` in the user's cache folder.
+    # Folder for weights that come from other nodes. Empty means `$XDG_CACHE_HOME/fdn/models`.
     cache_dir: str = ""
     # Sets of weights that `cache_dir` keeps for each model. The set that was used longest ago is deleted first.
     cached_max: int = within(4, 1, 1000)

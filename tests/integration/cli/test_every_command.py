@@ -232,6 +232,7 @@ PLANS = {
     "code index": Plan(),
     "code breaks": Plan((str(Path(__file__).parents[1] / "apps.py"),), missing=("nobody",)),
     "actor ls": Plan(),
+    "actor tree": Plan(missing=("nothing",)),
     **dict.fromkeys(
         ("actor show", "actor move", "actor stop"), Plan(("nothing/1",), statuses=(4,), missing=("nothing/1",))
     ),
