@@ -378,6 +378,7 @@ class App(AppContents):
     @overload
     def task(
         self,
+        /,
         *,
         name: str = "",
         retries: int = 0,

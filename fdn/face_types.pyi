@@ -1,3 +1,4 @@
+# mypy: disable-error-code="overload-overlap"
 """The types of the members that `fdn.faces` and `fdn.sync.blocking` add at run time.
 
 `python3 -m tools docs --write` generates this file. Change the asyncio classes instead.
@@ -18,6 +19,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
+from concurrent.futures import Executor
 from types import TracebackType
 from typing import Any, Concatenate, Generic, Literal, Self, TypedDict, Unpack, overload
 
@@ -88,7 +90,6 @@ from fdn.settings.policy import Policy
 from fdn.sync import BlockingDurableSubscription, ClientStream, ClientSubscription
 from fdn.verbs.members import NodeStats
 from fdn.verbs.options import T, WhenFull
-from fdn.verbs.work import concurrent
 
 class SettingOverrides(TypedDict, total=False):
     name: Any
@@ -467,7 +468,7 @@ class BlockingNodeVerbs:
     @property
     def eventual(self) -> BlockingEventual:
         """CRDT counters, sets and maps, which stay writable during a partition."""
-    def executor(self, *, local: bool = ..., processes: int | str = ...) -> concurrent.futures.Executor:
+    def executor(self, *, local: bool = ..., processes: int | str = ...) -> Executor:
         """Return a `concurrent.futures.Executor` that runs services and tasks on all nodes that have them."""
     def facts(self) -> Generator[Fact]:
         """Iterate over changes of members and links until the node stops. A slow reader gets `FactsMissed`."""

@@ -1,9 +1,9 @@
 """Work on all cores: `map`, `executor` and `joblib`, and the pools behind `processes=`. The code loads at first use."""
 
 import asyncio
-import concurrent.futures
 import functools
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterable
+from concurrent.futures import Executor
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar, cast, overload
 
 import msgspec
@@ -96,7 +96,7 @@ class WorkVerbs(Assembly):
         run = MapRun(node, function, items, ordered=ordered, return_exceptions=return_exceptions, progress=progress)
         return run.results()
 
-    def executor(self, *, local: bool = False, processes: int | str = "auto") -> concurrent.futures.Executor:
+    def executor(self, *, local: bool = False, processes: int | str = "auto") -> Executor:
         """Return a `concurrent.futures.Executor` that runs services and tasks on all nodes that have them.
 
         Any thread may submit. On the node's loop, use the executor through `loop.run_in_executor`.
