@@ -63,7 +63,7 @@ def test_the_page_shows_the_table() -> None:
 
 def example(language: str, node: NodeProcess) -> str:
     """The program that the page shows, for this node."""
-    [code] = re.findall(rf"```{language}\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)
+    code, *_ = re.findall(rf"```{language}\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)
     return re.sub(r'(?<!require\()"fdn"', '"test"', code).replace("tcp://127.0.0.1:7400", node.endpoint)
 
 
