@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     import logging
 
-__all__ = ("exc_info", "log_failure", "message_of", "printable", "release_frames", "traceback_text")
+__all__ = ("drop_own_frames", "exc_info", "log_failure", "message_of", "printable", "release_frames", "traceback_text")
 
 _LINKED_MAX: Final = 64
+_OWN_MODULES: Final = ("fdn.", "concurrent.futures.", "asyncio.")
 # The descriptors of the base class, which no subclass can intercept.
 _TRACEBACK, _CAUSE, _CONTEXT = (vars(BaseException)[name] for name in ("__traceback__", "__cause__", "__context__"))
 
@@ -52,6 +53,15 @@ def traceback_text(error: BaseException) -> str:
         return "".join(traceback.format_exception(error))
     except BaseException:
         return "".join(traceback.format_exception(printable(error)))
+
+
+def drop_own_frames(error: BaseException, *, even_all: bool = False) -> None:
+    """Let a traceback begin at the user's code. One without such code stays whole, unless `even_all` is set."""
+    first = _TRACEBACK.__get__(error)
+    while first is not None and str(first.tb_frame.f_globals.get("__name__")).startswith(_OWN_MODULES):
+        first = first.tb_next
+    if first is not None or even_all:
+        _TRACEBACK.__set__(error, first)
 
 
 def log_failure(log: "logging.Logger", error: BaseException, message: str, *values: object, **extra: Any) -> None:

@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from fdn.context import Scope, clock_var, scope_var
 from fdn.errors import BadRequest, ConfigError, Error, RemoteError
+from fdn.failures import drop_own_frames
 from fdn.workers.pickling import dumps, loads
 from fdn.workers.pipe import WorkerPipe
 
@@ -233,6 +234,7 @@ def _answer(step: Callable[..., Any], buffers: Sequence[bytes | memoryview]) -> 
 
 
 def _error_answer(error: BaseException) -> list[bytes | memoryview]:
+    drop_own_frames(error)
     text = "".join(traceback.format_exception(error)).rstrip()
     if not isinstance(error, Exception) or isinstance(error, StopIteration):  # either would break the node's task
         error = RuntimeError(f"the function raised {error!r}")

@@ -15,8 +15,18 @@ from typing import Any, Final
 import msgspec
 
 from fdn.context import Context, Scope, new_span, new_trace, scope_var
-from fdn.errors import BadRequest, ConfigError, Corrupt, Denied, Error, NotFound, WorkerDied, to_wire
-from fdn.failures import log_failure, release_frames
+from fdn.errors import (
+    TRACEBACK_BYTES_MAX,
+    BadRequest,
+    ConfigError,
+    Corrupt,
+    Denied,
+    Error,
+    NotFound,
+    WorkerDied,
+    to_wire,
+)
+from fdn.failures import drop_own_frames, log_failure, release_frames, traceback_text
 from fdn.messages.meters import Meter
 from fdn.messages.spans import SpanRing
 from fdn.services.tasks import messages
@@ -334,7 +344,12 @@ class TaskRunner:
         if isinstance(error, WorkerDied) and definition.pool.processes:
             _log.error("task %s %s crashed: %s", self._name, grant.id, error.message, extra=fields)
             return RunReport(grant.token, "crashed", error.message.encode(errors="replace"))
-        packed = _encode(to_wire(error, node=self._host.node))
+        drop_own_frames(error, even_all=may_retry)  # a worker's traceback is in a note
+        body = to_wire(error, node=self._host.node)
+        if may_retry and "traceback" not in body:  # the wire form of an `fdn.Error` has none
+            tail = traceback_text(error).encode(errors="replace")[-TRACEBACK_BYTES_MAX:]
+            body["traceback"] = tail.decode(errors="ignore")
+        packed = _encode(body)
         if may_retry and grant.errors < definition.retries and not isinstance(error, definition.no_retry):
             pause_s = definition.pause_s(grant.errors) * (1 + _JITTER * self._host.rng.random())
             kind = type(error).__name__

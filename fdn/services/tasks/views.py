@@ -55,7 +55,8 @@ def error_text(packed: bytes) -> str:
         return ""
     raised = from_wire(error)
     kind = raised.remote_type if isinstance(raised, RemoteError) else ""
-    return f"{kind or type(raised).__name__}: {raised.message}"[:500]
+    message = f": {raised.message}" if error.get("message") else ""
+    return f"{kind or type(raised).__name__}{message}"[:500]
 
 
 def scan_tasks(ledgers: Iterable[TaskLedger], query: ListTasks) -> list[tuple[str, TaskInfo | None]]:

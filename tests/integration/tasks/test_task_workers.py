@@ -41,6 +41,25 @@ def compute(action: str, task: fdn.TaskContext) -> int:
     return os.getpid()
 
 
+def fail(is_own: bool) -> None:
+    raise fdn.NotFound("no such user") if is_own else ValueError
+
+
+@app.task(retries=0)
+async def fail_on_loop(is_own: bool) -> None:
+    fail(is_own)
+
+
+@app.task(retries=0)
+def fail_on_thread(is_own: bool) -> None:
+    fail(is_own)
+
+
+@app.task(retries=0, processes=1)
+def fail_in_process(is_own: bool) -> None:
+    fail(is_own)
+
+
 @pytest.fixture(scope="module")
 def node() -> Iterator[fdn.sync.Node]:
     with fdn.sync.Node(app, bind="tcp://127.0.0.1:0", parts={"tasks": {"crashes_max": 3}}) as running:
@@ -55,6 +74,17 @@ def test_a_timeout_ends_a_thread_and_a_coroutine(node: fdn.sync.Node):
     with pytest.raises(fdn.DeadlineExceeded, match="passed its timeout"):
         run.result(30)
     assert run.info().attempts == 2
+
+
+@pytest.mark.parametrize("name", ["fail_on_loop", "fail_on_thread", "fail_in_process"])
+@pytest.mark.parametrize(("is_own", "text"), [(False, "ValueError"), (True, "NotFound: no such user")])
+def test_a_traceback_begins_at_the_function(node: fdn.sync.Node, name: str, is_own: bool, text: str):
+    run = node.submit(name, is_own)
+    with pytest.raises(fdn.Error):
+        run.result(30)
+    info = run.info()
+    assert info.error == text
+    assert [line.split()[-1] for line in info.traceback.splitlines() if line.startswith("  File")] == [name, "fail"]
 
 
 def test_a_worker_process_is_killed_by_cancel_and_its_death_counts_as_a_crash(node: fdn.sync.Node):
