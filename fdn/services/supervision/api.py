@@ -2,12 +2,12 @@
 
 import os
 from collections.abc import AsyncIterator, Callable, Mapping
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 import msgspec
 
 from fdn.durations import Duration, to_seconds
-from fdn.errors import BadRequest, DeadlineExceeded, Overloaded
+from fdn.errors import BadRequest, DeadlineExceeded, NoQuorum, Overloaded, Unreachable
 from fdn.handle import Handle
 from fdn.messages.attachments import TooLarge, encode_rest
 from fdn.port import A, Port, Request, plain
@@ -26,6 +26,8 @@ from fdn.services.supervision.requests import (
 __all__ = ("Child", "ChildTree", "Children", "Supervisor", "spawn")
 
 _WAIT_S: Final = 10.0
+_OUTAGE_MAX_S: Final = 60.0
+_RETRY_S: Final = 0.5
 
 
 class Child:
@@ -154,12 +156,22 @@ class ChildTree(Handle):
         Raises:
             NotFound: No tree has this name.
             Overloaded: The monitor has fallen more than `supervision.deaths_max` deaths behind.
+            Unreachable: No node has answered for a minute.
+            NoQuorum: The cluster has lacked a majority for a minute.
         """
+        gives_up_at: float | None = None
         while True:
             try:
                 page = await self._ask(ReadDeaths(self.name, after, _WAIT_S), _WAIT_S)
             except DeadlineExceeded:  # the trees have no leader; the deaths are stored
                 continue
+            except (Unreachable, NoQuorum):  # a client goes on with another node
+                gives_up_at = gives_up_at or self._port.wall() + _OUTAGE_MAX_S
+                if self._port.wall() >= gives_up_at:
+                    raise
+                await self._port.sleep(_RETRY_S)
+                continue
+            gives_up_at = None
             for death in page.deaths:
                 after = death.number
                 yield death
@@ -251,6 +263,10 @@ async def spawn(
 
 
 def _checked(spec: ChildSpec) -> ChildSpec:
+    for option, kind in (("restart", RestartPolicy), ("strategy", RestartStrategy)):
+        if (value := getattr(spec, option)) not in get_args(kind):
+            hint = f"expected one of {', '.join(get_args(kind))}"
+            raise BadRequest(f"{option}={value!r} of {spec.name!r} is unknown", hint=hint)
     try:
         return msgspec.convert(plain(spec), ChildSpec)
     except (msgspec.ValidationError, TypeError) as error:

@@ -206,6 +206,7 @@ class TreeLedger:
         _, chosen = min(
             ready, key=lambda it: (it[0], (len(self._held[it[1].node]) + 1) / it[1].weight, it[1].node_name)
         )
+        self._unplaced.pop(child, None)
         self._last_run += 1
         record = child.record
         record.node, record.node_name, record.run = chosen.node, chosen.node_name, self._last_run
@@ -280,6 +281,8 @@ class TreeLedger:
         """Take each tree's next step, store what has changed, and wake the requests that wait for it."""
         for name in dict.fromkeys(names):
             tree, header, now = self._trees[name], self._headers[name], self._wall()
+            for each in tree.changed:
+                self._unplaced.pop(each, None)  # the step enters it again if it still finds no node
             tree.step(now, self._place)
             changes: dict[str, bytes | None] = {f"c/{it.path}": _encode(it.record) for it in tree.changed}
             for death in tree.deaths:
@@ -292,8 +295,6 @@ class TreeLedger:
                 for key in (f"/{name}", *(each.record.node for each in tree.changed)):
                     if (event := self._events.pop(key, None)) is not None:
                         event.set()
-            for each in tree.changed:
-                self._unplaced.pop(each, None)
             tree.changed.clear()
             tree.deaths.clear()
             self._plan(name, now)

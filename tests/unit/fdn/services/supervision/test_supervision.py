@@ -154,6 +154,43 @@ async def test_a_child_runs_where_it_is_wanted_and_comes_back_with_its_cluster(t
 
 
 @virtual
+async def test_a_lost_child_that_finds_no_node_at_once_is_a_problem_and_starts_later():
+    crew = Crew()
+    async with Cluster(3, app=crew.app, expect=3, consensus=_CALM) as cluster:
+        await cluster.advance(2)
+        await cluster.start("n4", tags=["gpu"])
+        await cluster[0].spawn(fdn.Child(crew.worker, name="g", match="gpu"), name="t")
+        await cluster.advance(2)
+        await cluster["n4"].close()
+        await cluster.advance(15)
+        assert "child_without_node:t/g" in await kinds(cluster[0])
+        await cluster.start("n5", tags=["gpu"])
+        await cluster.advance(3)
+        assert crew.places() == [("g", "n5")]
+
+
+@virtual
+async def test_a_monitor_outlasts_a_lost_connection_but_not_a_long_outage(monkeypatch):
+    crew, losses = Crew(), [fdn.Unreachable("the node drains"), fdn.NoQuorum("one voter of three")]
+    async with Cluster(1, app=crew.app) as cluster:
+        tree = await cluster[0].spawn(crew.worker)
+        await cluster.advance(1)
+        await tree.stop()
+        ask = tree._ask
+
+        async def unsteady(*args):
+            if losses:
+                raise losses.pop()
+            return await ask(*args)
+
+        monkeypatch.setattr(tree, "_ask", unsteady)
+        assert [each.kind for each in await _collect(tree)] == ["stopped"]
+        losses += [fdn.Unreachable("no node answers")] * 1000
+        with pytest.raises(fdn.Unreachable):
+            await _collect(tree)
+
+
+@virtual
 async def test_a_tree_that_cannot_work_is_refused():
     crew = Crew()
     async with Cluster(1, app=crew.app, parts={"supervision": {"children_max": 10}}) as cluster:
@@ -165,7 +202,7 @@ async def test_a_tree_that_cannot_work_is_refused():
             (fdn.NotFound, "tt", node.children.tree("tt").stop),
             (fdn.BadRequest, "UUID", lambda: node.spawn(crew.worker, "soon")),
             (fdn.BadRequest, "registered", lambda: node.spawn(print)),
-            (fdn.BadRequest, "restart", lambda: node.spawn(crew.worker, restart="always")),
+            (fdn.BadRequest, "permanent, transient", lambda: node.spawn(crew.worker, restart="always")),
             (fdn.BadRequest, "same name", lambda: node.spawn(fdn.Supervisor("u", crew.worker, crew.worker))),
             (fdn.Conflict, "another tree", lambda: node.spawn(crew.worker, uuid.uuid4(), name="t")),
             (fdn.Overloaded, "children_max", lambda: node.spawn(fdn.Child(crew.worker, count=8))),
