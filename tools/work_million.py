@@ -4,9 +4,9 @@
 until a further task is acknowledged.
 """
 
+import argparse
 import json
 import re
-import sys
 import time
 from pathlib import Path
 from typing import Any, Final
@@ -26,9 +26,9 @@ _CHUNK: Final = 5000
 _SETTLE_S: Final = 3.0  # for the followers to fold their last batches
 
 
-def measure(quick: bool = False) -> dict[str, Any]:
+def measure(quick: bool = False, tasks: int = _TASKS) -> dict[str, Any]:
     """Store the tasks, kill their leader, and return the figures."""
-    count = _QUICK_TASKS if quick else _TASKS
+    count = _QUICK_TASKS if quick else tasks
     with ProcessCluster() as cluster:
         nodes = cluster.start(3, "--expect", "3")
         with nodes[0].client() as client:
@@ -67,4 +67,6 @@ def _memory_mb(node: NodeProcess, field: str) -> float:
 
 
 if __name__ == "__main__":
-    print(json.dumps(measure("--quick" in sys.argv), indent=2))
+    parser = argparse.ArgumentParser(prog="python3 -m tools.work_million", description=__doc__)
+    parser.add_argument("--tasks", type=int, default=_TASKS, help="the number of waiting tasks (a million)")
+    print(json.dumps(measure(tasks=parser.parse_args().tasks), indent=2))

@@ -18,7 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from fdn.consensus.storage.database import IN_MEMORY, open_database, open_reader
-from fdn.errors import BadRequest, Corrupt
+from fdn.errors import BadRequest, Corrupt, Unreachable
 from fdn.services.streams.checksums import LogRecord
 from fdn.services.streams.records import EventBatch, Incident, LogBase, StreamRow
 from fdn.services.streams.replication import LogWrite
@@ -110,13 +110,19 @@ class PartitionStore(StreamStore):
         return self._page(uid, start)
 
     def stage(self, uid: str, rows: Sequence[CheckedRow], is_first: bool) -> None:
-        """Store a page of the leader's rows aside. The log's next base makes the pages its table."""
-        if uid in self._logs:
-            table = f"incoming_{self._logs[uid].slot}"
-            with self._transaction():
-                if is_first:
-                    self._renew(table)
-                self._put(table, rows)
+        """Store a page of the leader's rows aside. The log's next base makes the pages its table.
+
+        Raises:
+            Unreachable: The log, and with it the earlier pages, has been removed meanwhile.
+        """
+        table = f"incoming_{self._find(uid)[0].slot}"
+        has_pages = self._number(f"SELECT count(*) FROM sqlite_master WHERE name = '{table}'")
+        if uid not in self._logs or not (is_first or has_pages):
+            raise Unreachable("this node's copy was removed during the transfer")
+        with self._transaction():
+            if is_first:
+                self._renew(table)
+            self._put(table, rows)
 
     def unstage(self, uid: str) -> None:
         """Remove the pages of a transfer that has failed."""
