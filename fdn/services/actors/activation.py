@@ -347,7 +347,8 @@ class Activation:
         if self.running is not None:
             age_s = self._loop.time() - self.running.began_at
             return f"the actor has been running {self.running.method} for {age_s:.1f} s"
-        return "the actor waits for its partition, which needs a majority of its copies and of the voters"
+        step = "starts" if self.record is None else "saves"
+        return f"the actor {step}, and waits for its partition, which needs a majority of its copies and of the voters"
 
     @property
     def _bytes_max(self) -> int:

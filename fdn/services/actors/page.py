@@ -15,8 +15,11 @@ async def actors(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
     name, _, prefix = parameters.get("prefix", "").strip().partition("/")
     found = await ask_typed(ask, ListActors(name, prefix, active=parameters.get("only") == "active", limit=200))
     return {
-        "actors": {f"{it.name}/{it.key}": _row(it, "name") | {"alarms": len(it.alarms)} for it in found.actors},
-        "nodes": {node: {"active": it.active, "busy": it.busy} for node, it in found.nodes.items()},
+        "actors": {
+            f"{it.name}/{it.key}": _row(it, "name") | {"alarms": len(it.alarms), "load": round(it.load, 4)}
+            for it in found.actors
+        },
+        "nodes": {node: {"active": it.active, "busy": round(it.busy, 4)} for node, it in found.nodes.items()},
         "truncated": found.truncated,
         "missing": found.missing,
     }

@@ -2,7 +2,7 @@
 
 import * as ui from "./widgets.js";
 
-const LEVELS = { running: "ok", ended: "ok", failed: "bad" };
+const LEVELS = { running: "ok", ended: "gone", failed: "bad" };
 const indented = (path) => "\u2003".repeat(path.split("/").length - 1) + path.split("/").at(-1);
 const COLUMNS = [
   ui.column("Child", "order", (_, { path, state }) => [ui.mark(LEVELS[state] ?? "warn"), indented(path)]),
