@@ -52,6 +52,7 @@ class Weights:
         self._model, self._source, self._kernel, self._peers = model, source, kernel, peers
         self._identity = [source.text, *source.files]
         self._path: Path | None = None
+        self._copied: dict[Path, bytes] = {}  # the digest of each file, if `_path` is a copy from another node
         self._downloading: asyncio.Future[Path] | None = None
         self._hashing: asyncio.Future[None] | None = None
         self._offered: tuple[object, dict[str, Blob]] = (None, {})  # the files' sizes and times, and their blobs
@@ -63,7 +64,8 @@ class Weights:
             NotFound: No path, node or hub has the weights.
         """
         if is_retry:
-            self._path = None
+            self._path, self._copied = None, {}
+        self._verify({file: await offload(_digest, file) for file in self._copied})
         if path := self._here():
             if not await offload(_listing, path, self._source.files):
                 raise self._no_files(path)
@@ -103,6 +105,9 @@ class Weights:
                 return WeightFiles(is_pending=True)
             self._hashing = None
             task.result()
+        found = {path if path.is_file() else path / name: it.reference.id for name, it in self._offered[1].items()}
+        if path == self._path and not self._verify(found):
+            return WeightFiles()
         return WeightFiles({name: blob.reference for name, blob in self._offered[1].items()}, path.is_file())
 
     async def close(self) -> None:
@@ -117,6 +122,14 @@ class Weights:
             self.origin = "folder"
             return path
         return self._path if self._path is not None and self._path.exists() else None
+
+    def _verify(self, digests: dict[Path, bytes]) -> bool:
+        """Return whether the copy in the cache is intact. Forget a damaged copy, so that the next load fetches it."""
+        damaged = [file for file, digest in self._copied.items() if digests.get(file) != digest]
+        if damaged:
+            _log.warning("the cached weights of model %s are damaged or missing: %s", self._model.name, damaged[0])
+            self._path, self._copied = None, {}
+        return not damaged
 
     def _no_files(self, where: object) -> NotFound:
         matching = f" that matches {', '.join(self._source.files)}" if self._source.files else ""
@@ -187,7 +200,7 @@ class Weights:
             if await self._save(reference, folder / name):
                 origin = node.rpartition("-")[0]
         await offload(_keep_newest, folder, settings.cached_max)
-        self.origin = origin
+        self.origin, self._copied = origin, {folder / name: it.id for name, it in offer.files.items()}
         return folder / next(iter(offer.files)) if offer.is_file else folder
 
     async def _save(self, reference: Reference, path: Path) -> bool:

@@ -17,6 +17,7 @@ import pytest
 
 import fdn
 from fdn.services.models.batching import next_batch
+from fdn.services.models.requests import WeightsWanted
 from fdn.testing import Cluster, virtual
 
 
@@ -298,6 +299,24 @@ async def test_a_node_fetches_a_folder_again_after_its_copy_failed_to_load(tmp_p
         await cluster.advance(10)
         assert await states(node, "read") == ["loaded", "loaded"]
         assert len(list((tmp_path / "cache/read").iterdir())) == 1
+
+
+@virtual
+async def test_a_damaged_copy_is_neither_loaded_nor_passed_on(tmp_path: Path) -> None:
+    (tmp_path / "w.bin").write_text("weights")
+    app, far = reader_app(tmp_path / "w.bin", idle="5s"), reader_app(tmp_path / "w.bin", idle="5s")
+    far.models[0] = dataclasses.replace(far.models[0], weights=dataclasses.replace(far.models[0].weights, path=None))
+    async with Cluster(1, app=app) as cluster:
+        node = await cluster.start("far", far, parts={"models": {"cache_dir": str(tmp_path / "cache")}})
+        await cluster.advance(2)
+        weights = (await node._parts.load("models"))._hosted["read", ""].weights
+        wanted = WeightsWanted("read", "", weights._identity, False)
+        copy = await weights.fetch(False)
+        copy.write_text("weighty")
+        assert (await weights.fetch(False)).read_text() == "weights"
+        assert (await weights.offer(wanted)).files
+        copy.write_text("damaged weights")
+        assert not (await weights.offer(wanted)).files
 
 
 @virtual
