@@ -69,7 +69,19 @@ def contracts_of(app: AppContents, givens: Mapping[type, object]) -> Iterator[tu
             taken = [it for it in [*inspect.signature(function).parameters][1:] if it not in method.injected]
             yield _stored_call("actor", method.target, actor.name, app.name, function, taken), actor
     for model in app.models:
-        yield Contract("service", model.name, definition_of(model.target) if model.target else "", app.name), None
+        first, *others = (_input_shape(it.target) for it in app.models if it.name == model.name)
+        taken = ShapeField("input", first if all(it == first for it in others) else ANY, True)  # versions may differ
+        definition = definition_of(model.target) if model.target else ""
+        yield Contract("service", model.name, definition, app.name, parameters=(taken,)), None
+
+
+def _input_shape(model: Any) -> WireShape:
+    """Return the shape of one entry of the list that a model's `run` takes. A vote has no class, and takes any."""
+    if (run := getattr(model, "run", None)) is None:
+        return ANY
+    hints = typing.get_type_hints(run, include_extras=True)
+    inputs = hints.get(next(iter([*inspect.signature(run).parameters][1:]), ""))
+    return shape_of_type(next(iter(typing.get_args(inputs)), Any))
 
 
 def _injected(target: Any, givens: Mapping[type, object]) -> Any:

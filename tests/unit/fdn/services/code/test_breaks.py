@@ -110,6 +110,26 @@ def test_a_changed_signature_is_judged_by_its_payload(old: str, new: str, reason
     assert bool(found) == bool(reason)
 
 
+def test_a_model_is_judged_by_its_input():
+    def declared(*kinds: Any) -> list[Contract]:
+        app = fdn.App()
+        for version, kind in enumerate(kinds):
+
+            def run(self: object, inputs: Any) -> Any: ...
+
+            run.__annotations__["inputs"] = list[kind]
+            app.model("mood", version=str(version))(type("Mood", (), {"run": run}))
+        app.vote("jury", ["mood", "other"])
+        return [it for it, _ in contracts_of(app, {})]
+
+    def broken(old: list[Contract], new: list[Contract]) -> list[str]:
+        return [it.name for it in handler_breaks(old, new, CodeLookup([]), [])]
+
+    assert broken(declared(Item), declared(Counted)) == ["mood"]
+    assert broken(declared(Item), declared(Optional)) == []
+    assert broken(declared(str, int), declared(str, int)) == []
+
+
 def test_a_caller_that_already_sends_the_parameter_is_not_named():
     source = "n.call('pay', {'a': x, 'b': 2})\nn.call('pay', {'a': x})\nn.call('pay', payload)"
     [found] = breaks("(a: int, b: int = 1)", "(a: int, b: int)", source)
