@@ -3,7 +3,7 @@
 import inspect
 from typing import TYPE_CHECKING, Any
 
-from fdn.durations import Duration
+from fdn.durations import Duration, to_seconds
 from fdn.errors import ConfigError
 from fdn.messages.payloads import is_async_handler
 
@@ -55,6 +55,7 @@ def handler_pool(
         return None
     from fdn.workers.limits import pool_limits
 
+    timeout = to_seconds("handler_timeout", timeout, error=ConfigError)
     limits = pool_limits(what := f"the subscription to {pattern}", processes, threads, timeout, memory, recycle_after)
     if limits.size and handler is None:
         raise ConfigError(f"{what} has workers, and no handler", hint="pass the function that they run")

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from fdn.errors import Cancelled, Error
-from fdn.workers.spreading import Failure, FunctionRoute, RegisteredFunction, registered
+from fdn.workers.spreading import FunctionRoute, ItemFailure, RegisteredFunction, registered
 
 if TYPE_CHECKING:
     from fdn.node import Node
@@ -138,7 +138,7 @@ class NodeExecutor(concurrent.futures.Executor):
             route = self._routes.get(name) or self._routes.setdefault(name, FunctionRoute(self._node, first))
             chunk = {at: it.call(args, kwargs) for at, (it, args, kwargs) in enumerate(calls) if it.name == name}
             for at, outcome in zip(chunk, await route.run(list(chunk.values()), begin), strict=False):
-                if type(outcome) is Failure:
+                if type(outcome) is ItemFailure:
                     raise outcome.error
                 results[at] = outcome
         return results

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import BadRequest
 from fdn.units import format_duration
-from fdn.workers.spreading import Failure, FunctionRoute, registered
+from fdn.workers.spreading import FunctionRoute, ItemFailure, registered
 
 if TYPE_CHECKING:
     from fdn.node import Node
@@ -103,7 +103,7 @@ class MapRun:
             self._done += len(outcomes)
             self._report(self._done, self._total)
         for outcome in outcomes:
-            if type(outcome) is not Failure:
+            if type(outcome) is not ItemFailure:
                 yield outcome
             elif self._returns_exceptions:
                 yield outcome.error

@@ -34,7 +34,7 @@ from fdn.messages.payloads import decode, decoder_for, encode
 if TYPE_CHECKING:
     from fdn.node import Node
 
-__all__ = ("Failure", "FunctionRoute", "RegisteredFunction", "registered")
+__all__ = ("FunctionRoute", "ItemFailure", "RegisteredFunction", "registered")
 
 _log = logging.getLogger("fdn.workers")
 _CHUNK_S: Final = 0.05
@@ -48,7 +48,7 @@ _PLAIN_SLOTS: Final = 4  # calls at once to a service without worker processes
 Call = tuple[Sequence[Any], Mapping[str, Any]]
 
 
-class Failure(NamedTuple):
+class ItemFailure(NamedTuple):
     """The error of one call, among results."""
 
     error: BaseException
@@ -118,7 +118,7 @@ class FunctionRoute:
         return sum(self._slots.values()) or 1
 
     async def run(self, calls: Sequence[Call], begin: Callable[[], bool] = lambda: True) -> list[Any]:
-        """Return a result or a `Failure` for each call. `begin` runs once when a worker is free, and may cancel.
+        """Return a result or a `ItemFailure` for each call. `begin` runs once when a worker is free, and may cancel.
 
         Raises:
             Error: No node can run the function.
@@ -149,7 +149,7 @@ class FunctionRoute:
             if len(calls) > 1:
                 return await self._run_halves(calls)
             if deaths >= _TRIES_MAX:
-                return [Failure(failure)]
+                return [ItemFailure(failure)]
         rest = calls[len(outcomes) :]
         return outcomes + await self._run_halves(rest) if rest else outcomes
 
@@ -180,7 +180,7 @@ class FunctionRoute:
         by_time = count * _CHUNK_S / max(reply.seconds, 1e-6)
         by_size = _CHUNK_BYTES_MAX / max(len(request) / len(calls), len(body) / count)
         self.chunk_items = max(1, int(min(by_time, by_size, 4 * self.chunk_items, _CHUNK_ITEMS_MAX)))
-        return [Failure(_error(reply.errors[at])) if at in reply.errors else next(results) for at in range(count)]
+        return [ItemFailure(_error(reply.errors[at])) if at in reply.errors else next(results) for at in range(count)]
 
     async def _call_plainly(self, node: str, calls: Sequence[Call]) -> list[Any]:
         """Make the first call as an ordinary call of the service."""
@@ -193,7 +193,7 @@ class FunctionRoute:
         except Error as error:
             if isinstance(error, Unreachable | Overloaded) and (error.retryable or not error.node):
                 raise
-            return [Failure(_with_builtin_class(error))]
+            return [ItemFailure(_with_builtin_class(error))]
 
     async def _acquire(self) -> str:
         async with self._turn:

@@ -3,6 +3,7 @@
 import asyncio
 import dataclasses
 import inspect
+import itertools
 import math
 import re
 from datetime import timedelta
@@ -18,6 +19,7 @@ IS_DURATION = re.compile(r"(?!.*_per_s$)(.*timeout|ttl|delay|max_age|period|ever
 GOOD = ("30 s", timedelta(seconds=30), math.inf)
 BAD = ("soon", [30], math.nan)
 CLAIMS = ("lock", "semaphore", "election", "barrier", "queue", "counter", "latch", "gate", "quorum")
+NUMBERS = itertools.count()
 
 app = fdn.App()
 
@@ -71,6 +73,10 @@ async def use(root, owner, name, **given):
         await result_of(root.publish("news"))
     if name == "set":
         given["name"] = "hyparview" if (await owner.show())["topology"] == "full-mesh" else "full-mesh"
+    if name == "serve":  # only worker processes have a time limit
+        given |= {"name": f"pooled{next(NUMBERS)}", "target": echo, "processes": 1}
+    if "handler_timeout" in given:
+        given |= {"handler": lambda event: None, "threads": 1}
     if name == "cas":
         await result_of(owner.delete("k"))
         given["revision"] = 0

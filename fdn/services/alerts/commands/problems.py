@@ -72,4 +72,4 @@ def _print(found: ProblemList) -> None:
         echo(f"{each.level}  {each.id}  {', '.join(filter(None, facts))}", f"  {each.sentence}")
         echo(*(f"  {label} {text}" for label, text in (("why: ", each.reason), ("look:", each.look)) if text))
     if not found:
-        echo("no problems")
+        echo("no problems among the members that answered" if found.missing else "no problems")
