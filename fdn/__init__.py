@@ -91,7 +91,8 @@ if TYPE_CHECKING:
     from fdn.services.supervision.requests import ChildDeath, ChildInfo
     from fdn.services.tasks.api import TaskRun, Tasks
     from fdn.services.tasks.context import TaskContext
-    from fdn.services.tasks.requests import TaskCounts, TaskInfo, TaskProgress
+    from fdn.services.tasks.flow import Flow
+    from fdn.services.tasks.requests import StepInfo, TaskCounts, TaskInfo, TaskProgress
     from fdn.settings.node import Settings
     from fdn.settings.policy import Policy
     from fdn.settings.streams import StreamSettings
@@ -150,6 +151,7 @@ __all__ = (
     "EventualMap",
     "EventualSet",
     "Fact",
+    "Flow",
     "Gap",
     "Gate",
     "Get",
@@ -201,6 +203,7 @@ __all__ = (
     "Sequence",
     "Settings",
     "Span",
+    "StepInfo",
     "Stream",
     "StreamAdmin",
     "StreamInfo",
@@ -331,6 +334,8 @@ _HOMES: Final = {
     "StreamSettings": "fdn.settings.streams",
     "Subscription": "fdn.events.subscriptions",
     "Supervisor": "fdn.services.supervision.api",
+    "Flow": "fdn.services.tasks.flow",
+    "StepInfo": "fdn.services.tasks.requests",
     "TaskContext": "fdn.services.tasks.context",
     "TaskCounts": "fdn.services.tasks.requests",
     "TaskInfo": "fdn.services.tasks.requests",

@@ -422,9 +422,41 @@ class App(AppContents):
         Raises:
             ConfigError: An option is invalid, or the app declares the name twice.
         """
+        return self._declare_task("define_task", function, options)
 
+    @overload
+    def workflow(self, function: H, /) -> H: ...
+    @overload
+    def workflow(
+        self,
+        /,
+        *,
+        name: str = "",
+        priority: int = 0,
+        concurrency: int | None = None,
+        per: str = "",
+        keep: Duration = "1d",
+        slots: int | None = None,
+        cron: str = "",
+        timezone: str = "UTC",
+        every: Duration | None = None,
+    ) -> Callable[[H], H]: ...
+    def workflow(self, function: Any = None, /, **options: Any) -> Any:
+        """Declare a workflow: a task whose finished steps never run again. It is an `async def` that takes `fdn.Flow`.
+
+        Args:
+            function: The function, when the decorator has no parentheses.
+            **options: The options of `task` with these names. A waiting workflow frees its slot, and keeps its share of
+                `concurrency` only with `per`.
+
+        Raises:
+            ConfigError: An option is invalid, or the app declares the name twice.
+        """
+        return self._declare_task("define_workflow", function, options)
+
+    def _declare_task(self, definer: str, function: Any, options: dict[str, Any]) -> Any:
         def declare(function: H) -> H:
-            task = resolve("fdn.services.tasks.definition:define_task")(function, **options)
+            task = resolve(f"fdn.services.tasks.definition:{definer}")(function, **options)
             self._check_unused(f"the task {task.name}")
             known = self.tasks.get(task.name)
             if known is not None and not _is_rerun(known.function, function):

@@ -7,6 +7,7 @@
 | `records`, `rows`, `files`, `queue` | the stored form and the leader's decisions; pure |
 | `leader` | drives the queues of one partition |
 | `runner`, `execution` | pull tasks to a node, and run their functions |
+| `flow`, `replay`, `steps`, `history` | workflows: the operations, one run, the steps' workers, and the leader's rows |
 """
 
 __all__ = ()

@@ -22,25 +22,31 @@ from fdn.services.tasks.requests import (
     CountTasks,
     ForgetTaskName,
     GetTask,
+    ListSteps,
     ListTasks,
+    ResumeWorkflow,
     RetryTasks,
+    SignalWorkflow,
+    StepInfo,
     TaskCounts,
     TaskInfo,
     TaskState,
 )
 from fdn.services.tasks.sending import TaskSender
-from fdn.services.tasks.submission import StartTime, new_task, valid_task_id
+from fdn.services.tasks.submission import StartTime, new_task, new_task_id, valid_task_id
+from fdn.services.tasks.values import pack_value
 
 if TYPE_CHECKING:
     from fdn.node import Node
+    from fdn.services.tasks.flow import Flow
 
 __all__ = ("TaskRun", "Tasks", "submit")
 
 _R = TypeVar("_R")
 _P = ParamSpec("_P")
 _Ts = TypeVarTuple("_Ts")
-_Given = TypeVar("_Given", TaskContext, "Node", Context)
-_AlsoGiven = TypeVar("_AlsoGiven", TaskContext, "Node", Context)
+_Given = TypeVar("_Given", TaskContext, "Node", Context, "Flow")
+_AlsoGiven = TypeVar("_AlsoGiven", TaskContext, "Node", Context, "Flow")
 _OPTIONS: Final = ("id", "after", "at", "priority")
 
 
@@ -122,9 +128,30 @@ class TaskRun(Handle, Generic[_R]):
         """Cancel the task, and stop its run. Return False if the task had ended."""
         return await self._steer(CancelTasks)
 
-    async def retry(self) -> bool:
-        """Run a failed, cancelled or scheduled task now, with all its retries. Return False in any other state."""
-        return await self._steer(RetryTasks)
+    async def retry(self, *, step: str = "") -> bool:
+        """Run a failed, cancelled or scheduled task now, with all its retries. Return False in any other state.
+
+        A workflow repeats its failed step and its undone steps. With `step`, it repeats that step and later ones.
+        """
+        return await (self._sender.ask(ResumeWorkflow(self.name, self.id, step)) if step else self._steer(RetryTasks))
+
+    async def resume(self, *, force: bool = False) -> bool:
+        """Replay a parked workflow, as `retry` does. With `force`, a call with other arguments runs as a new step."""
+        return await self._sender.ask(ResumeWorkflow(self.name, self.id, force=force))
+
+    async def signal(self, name: str, value: Any = None, *, id: str | int | uuid.UUID | None = None) -> None:
+        """Store a signal for the workflow's `flow.signal`. A signal with a known `id` changes nothing.
+
+        Raises:
+            Conflict: The workflow has ended.
+            NotFound: No such workflow is stored.
+        """
+        signal_id, packed = new_task_id() if id is None else valid_task_id(id), pack_value(f"the signal {name}", value)
+        await self._sender.ask(SignalWorkflow(self.name, self.id, name, signal_id, packed))
+
+    async def steps(self) -> list[StepInfo]:
+        """Return the history of a workflow, ordered by start time."""
+        return await self._sender.ask(ListSteps(self.name, self.id))
 
     async def _steer(self, kind: type[CancelTasks | RetryTasks]) -> bool:
         if await self._sender.ask(kind(self.name, [self.id])):

@@ -21,12 +21,13 @@ from fdn.workers.limits import PoolLimits, pool_limits
 if TYPE_CHECKING:
     from fdn.services.tasks.signature import TaskSignature
 
-__all__ = ("TaskDefinition", "define_task", "definition_of", "valid_priority", "valid_task_name")
+__all__ = ("TaskDefinition", "define_task", "define_workflow", "definition_of", "valid_priority", "valid_task_name")
 
 _ATTRIBUTE: Final = "__fdn_task__"
 _NAME: Final = re.compile(r"[\w-]+(\.[\w-]+)*")
 _NAME_CHARACTERS_MAX: Final = 200
 _PRIORITY_MAX: Final = 1000
+_WORKFLOW_OPTIONS: Final = ("name", "priority", "concurrency", "per", "keep", "slots", "cron", "timezone", "every")
 _PERIODS_S: Final = {"second": 1.0, "sec": 1.0, "minute": 60.0, "min": 60.0, "hour": 3600.0, "day": 86_400.0}
 
 
@@ -48,6 +49,7 @@ class TaskDefinition:
     no_retry: tuple[type[BaseException], ...]
     slots: int | None
     pool: PoolLimits
+    is_workflow: bool = False
 
     @functools.cached_property
     def signature(self) -> "TaskSignature":
@@ -164,6 +166,22 @@ def define_task(
         slots,
         pool,
     )
+    setattr(function, _ATTRIBUTE, definition)
+    return definition
+
+
+def define_workflow(function: Callable[..., Any], **options: Any) -> TaskDefinition:
+    """Check the options of `App.workflow`, and mark the function as that workflow.
+
+    Raises:
+        ConfigError: The function cannot be a workflow, or an option is invalid.
+    """
+    if unknown := sorted(options.keys() - set(_WORKFLOW_OPTIONS)):
+        hint = f"it takes {', '.join(_WORKFLOW_OPTIONS)}; pass retries=, timeout= and processes= to flow.step"
+        raise ConfigError(f"@app.workflow has no option {unknown[0]}=", hint=hint)
+    definition = dataclasses.replace(define_task(function, **options), is_workflow=True)
+    if not inspect.iscoroutinefunction(function):
+        raise ConfigError(f"workflow {definition.name} is a plain def", hint="write async def; its steps may be plain")
     setattr(function, _ATTRIBUTE, definition)
     return definition
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import msgspec
 
 from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, Overloaded, Unreachable
+from fdn.services.partitions.tenant import OutboxEntry, partition_of
 from fdn.services.tasks import messages
 from fdn.services.tasks.messages import PULL_WAIT_S, PullAnswer
 from fdn.services.tasks.queue import TaskQueue
@@ -65,6 +66,7 @@ class TaskLeader:
         self._touched = dict.fromkeys(names)  # the names that the next turn steps
         self._step_at: dict[str, float] = {}
         self._replies: list[tuple[_Reply, bytes | Error]] = []
+        self._outbox: list[OutboxEntry] = []
         self._pulls: dict[str, dict[str, _Reply]] = {}  # by name and node
         self._watchers: dict[tuple[str, str], list[_Reply]] = {}  # by name and id
         self._waits: dict[_Reply, tuple[asyncio.TimerHandle, str, list[str]]] = {}
@@ -178,6 +180,48 @@ class TaskLeader:
             case messages.DropQueue():
                 self._check(sender, "write", f"fdn.task/{name}")
                 return queue is None or self._drop(queue)
+            case messages.AdoptChild():
+                self._check(sender, "call", f"fdn.task.{name}")
+                self._queue(name, True).adopt(message, now)
+            case _ if queue is not None:
+                return self._apply_to_flow(sender, queue, message, now)
+            case messages.DeliverSignal() | messages.RewindFlow() | messages.LoadSteps():
+                raise NotFound(f"no workflow is named {name!r}")
+        return None
+
+    def _apply_to_flow(self, sender: str, queue: TaskQueue, message: messages.ToTaskLeader, now: float) -> Any:
+        name, flows = message.name, queue.ledger.flows
+        match message:
+            case messages.LoadSteps():
+                if (record := queue.ledger.get(message.id)) is None:
+                    raise NotFound(f"no task {name} has the id {message.id!r}")
+                page = flows.page(message.id, message.after)
+                page.head.submitted_at = record.submitted_at
+                return page
+            case messages.RecordSteps():
+                record = queue.ledger.held.get(message.token)
+                if record is None or record.holder != sender or record.state != "running":
+                    return None
+                for step in message.steps:
+                    if step.kind == "child":
+                        self._check(sender, "call", f"fdn.task.{step.name}")
+                return flows.record(record.id, message, now)
+            case messages.DeliverSignal():
+                self._check(sender, "call", f"fdn.task.{name}")
+                if (refusal := self._table.refusal) is not None:
+                    raise refusal
+                queue.signal(message, now)
+            case messages.RewindFlow():
+                self._check(sender, "write", f"fdn.task/{name}")
+                return queue.retry(message.id, now, message.step, message.force)
+            case messages.CancelChild():
+                self._check(sender, "call", f"fdn.task.{name}")
+                if (link := flows.head(message.id).parent) is not None and link.sequence == message.sequence:
+                    queue.cancel(message.id, now)
+            case messages.EndChild():
+                self._check(sender, "call", f"fdn.task.{name}")
+                if flows.end_child(message, now):
+                    queue.wake(message.link.id, now)
         return None
 
     def _check(self, sender: str, act: str, subject: str) -> None:
@@ -306,7 +350,10 @@ class TaskLeader:
 
     def _save(self) -> None:
         for name in self._touched:
-            self.queues[name].ledger.save()
+            (ledger := self.queues[name].ledger).save()
+            while ledger.flows.outbox:
+                it = ledger.flows.outbox.pop(0)
+                self._outbox.append(OutboxEntry(partition_of(it.name), messages.TENANT, _encode(it)))
 
     def _checkpoint(self) -> None:
         if self._rows.size > _WRITE_BYTES_MAX:
@@ -315,8 +362,11 @@ class TaskLeader:
     def _commit(self) -> None:
         self._save()
         changes, replies, self._replies = self._rows.take(), self._replies, []
-        if changes or replies:
-            self._table.write(changes).add_done_callback(functools.partial(_deliver, replies), context=self._context)
+        outbox, self._outbox = self._outbox, []
+        if changes or replies or outbox:
+            self._table.write(changes, outbox).add_done_callback(
+                functools.partial(_deliver, replies), context=self._context
+            )
 
 
 def _deliver(replies: list[tuple[_Reply, bytes | Error]], commit: "asyncio.Future[None]") -> None:

@@ -6,9 +6,11 @@ from typing import Final
 import msgspec
 
 from fdn.services.tasks.files import TaskFiles
+from fdn.services.tasks.history import FlowHistories
 from fdn.services.tasks.records import SEPARATOR, STAMP_DIGITS, QueueRow, TaskRecord, position_of, record_key, stamp_of
 from fdn.services.tasks.requests import ENDED, STATES, TaskState
 from fdn.services.tasks.rows import PendingRows
+from fdn.services.tasks.settings import TaskSettings
 
 __all__ = ("TaskLedger",)
 
@@ -29,9 +31,10 @@ class TaskLedger:
         earliest: For `scheduled` and each final state, a time that no task's stamp precedes.
     """
 
-    def __init__(self, name: str, rows: PendingRows) -> None:
+    def __init__(self, name: str, rows: PendingRows, settings: TaskSettings) -> None:
         self.name = name
         self.files = TaskFiles(name, rows)
+        self.flows = FlowHistories(name, rows, settings)
         self._rows = rows
         self._by_state = {state: f"i/{name}{SEPARATOR}{state}{SEPARATOR}" for state in STATES}
         self._ready = f"q/{name}{SEPARATOR}"
@@ -90,6 +93,7 @@ class TaskLedger:
         self.take_out(record)
         self._open.pop(record.id, None)
         self._rows.put(record_key(record.id, self.name), None)
+        self.flows.delete(record.id)
         self.files.delete(record.file)
         self.files.delete(record.result_file)
 

@@ -4,7 +4,7 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
-from fdn.services.tasks.records import QueuePolicy
+from fdn.services.tasks.records import FlowRow, ParentLink, QueuePolicy, StepRow
 from fdn.services.tasks.requests import ListTasks, NewTask, StoredFile, TaskProgress
 
 __all__ = (
@@ -12,17 +12,25 @@ __all__ = (
     "PULL_WAIT_S",
     "TENANT",
     "AddTasks",
+    "AdoptChild",
     "AwaitEnds",
+    "CancelChild",
     "CountQueues",
+    "DeliverSignal",
     "DropQueue",
+    "EndChild",
     "FindTask",
+    "LoadSteps",
     "LoadTaskChunk",
     "PullAnswer",
     "PullTasks",
+    "RecordSteps",
     "ReportRuns",
+    "RewindFlow",
     "RunReport",
     "ScanTasks",
     "SteerTasks",
+    "StepPage",
     "StoreTaskChunk",
     "TaskGrant",
     "ToTaskLeader",
@@ -141,12 +149,25 @@ class RunReport(msgspec.Struct, array_like=True, gc=False):
 
     Attributes:
         outcome: `progress` and `begun` leave the task with its holder. `stopped` returns it without counting a run.
+            Only a workflow reports `suspended`, `parked`, `restarted` with new arguments, and `cancelled`.
         packed: The MessagePack of the result, or of the error's wire form.
         pause_s: The time before the next run, for `retry`.
     """
 
     token: int
-    outcome: Literal["succeeded", "failed", "retry", "crashed", "stopped", "progress", "begun"]
+    outcome: Literal[
+        "succeeded",
+        "failed",
+        "retry",
+        "crashed",
+        "stopped",
+        "progress",
+        "begun",
+        "suspended",
+        "parked",
+        "restarted",
+        "cancelled",
+    ]
     packed: bytes = b""
     file: StoredFile | None = None
     pause_s: float = 0.0
@@ -157,6 +178,70 @@ class ReportRuns(_Message, tag="report"):
     """Commits reports, and answers with the tokens that are not valid."""
 
     reports: list[RunReport]
+
+
+class LoadSteps(_Message, tag="steps"):
+    """Answers with the `StepPage` that follows the key `after`."""
+
+    id: str
+    after: str = ""
+
+
+class StepPage(msgspec.Struct):
+    """A part of a history, ordered by key."""
+
+    head: FlowRow
+    steps: list[StepRow]
+    is_last: bool
+
+
+class RecordSteps(_Message, tag="record"):
+    """Commits steps and submits their children. Answers with them and the ended `awaited`; nil for an old token."""
+
+    token: int
+    steps: list[StepRow] = []
+    children: dict[str, NewTask] = {}
+    awaited: list[str] = []
+    causes: list[str] = []
+
+
+class DeliverSignal(_Message, tag="signal"):
+    """Stores a signal, and wakes its workflow."""
+
+    id: str
+    signal: str
+    signal_id: str
+    packed: bytes
+
+
+class RewindFlow(_Message, tag="rewind"):
+    """Retries a workflow, and answers whether its state allowed that."""
+
+    id: str
+    step: str
+    force: bool
+
+
+class AdoptChild(_Message, tag="adopt"):
+    """Stores a child task, or retries it for a new link."""
+
+    task: NewTask
+    link: ParentLink
+
+
+class CancelChild(_Message, tag="orphan"):
+    """Cancels a child whose link has this sequence number."""
+
+    id: str
+    sequence: int
+
+
+class EndChild(_Message, tag="child"):
+    """Tells a workflow how its child has ended."""
+
+    link: ParentLink
+    state: Literal["succeeded", "failed"]
+    packed: bytes
 
 
 ToTaskLeader: TypeAlias = (
@@ -171,4 +256,11 @@ ToTaskLeader: TypeAlias = (
     | DropQueue
     | PullTasks
     | ReportRuns
+    | LoadSteps
+    | RecordSteps
+    | DeliverSignal
+    | RewindFlow
+    | AdoptChild
+    | CancelChild
+    | EndChild
 )

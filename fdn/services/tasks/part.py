@@ -28,7 +28,7 @@ from fdn.services.tasks.runner import RunnerHost, TaskRunner
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.submission import new_task_id, valid_task_id
 from fdn.services.tasks.values import chunks_of, file_of, outline_of, pack_arguments, too_large
-from fdn.services.tasks.views import counts_of
+from fdn.services.tasks.views import counts_of, step_info
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
@@ -207,6 +207,28 @@ class TasksPart(Part):
         return await self._collect(
             messages.SteerTasks(name, "cancel" if is_cancel else "retry", request.ids), list[str]
         )
+
+    @answers(requests.ListSteps)
+    async def _steps(self, request: requests.ListSteps) -> list[requests.StepInfo]:
+        message, found = messages.LoadSteps(valid_task_name(request.name), valid_task_id(request.id)), []
+        while True:
+            page = msgspec.msgpack.decode(await self._send(message), type=messages.StepPage)
+            found += [(it.started_at, it.sequence, step_info(it)) for it in page.steps]
+            if page.is_last:
+                return [info for _, _, info in sorted(found, key=lambda each: each[:2])]
+            message.after = page.steps[-1].key
+
+    @answers(requests.SignalWorkflow)
+    async def _signal(self, request: requests.SignalWorkflow) -> None:
+        name, signal = valid_task_name(request.name), valid_task_name(request.signal)
+        task_id, signal_id = valid_task_id(request.id), valid_task_id(request.signal_id)
+        await self._send(messages.DeliverSignal(name, task_id, signal, signal_id, request.packed))
+
+    @answers(requests.ResumeWorkflow)
+    async def _resume(self, request: requests.ResumeWorkflow) -> bool:
+        name, task_id = valid_task_name(request.name), valid_task_id(request.id)
+        answer = await self._send(messages.RewindFlow(name, task_id, request.step.strip(), request.force))
+        return msgspec.msgpack.decode(answer, type=bool)
 
     @answers(requests.ForgetTaskName)
     async def _forget(self, request: requests.ForgetTaskName) -> None:

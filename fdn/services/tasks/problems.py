@@ -49,6 +49,29 @@ def queue_problems(queue: TaskQueue, settings: TaskSettings, now: float, led_s: 
         )
     if (failures := _failures(queue, settings.failure_window_s, now)) is not None:
         yield failures
+    yield from _flow_problems(queue, settings)
+
+
+def _flow_problems(queue: TaskQueue, settings: TaskSettings) -> Iterator[Problem]:
+    ledger, name = queue.ledger, queue.ledger.name
+    if (parked := ledger.flows.marked("p", _COUNTED_MAX)) and (first := ledger.get(parked[0])) is not None:
+        yield Problem(
+            kind="workflow_parked",
+            subject=name,
+            sentence=f"{counted(len(parked), 'workflow')} named {name} cannot go on",
+            reason=f"{first.id} is {error_text(first.error).partition(': ')[2]}",
+            look=f"fdn task ls {name} --state scheduled --error parked",
+            numbers={"parked_workflows": len(parked)},
+        )
+    if long := ledger.flows.marked("l", _COUNTED_MAX):
+        yield Problem(
+            kind="workflow_history",
+            subject=name,
+            sentence=f"{counted(len(long), 'workflow')} named {name} reached 80% of the history's limit",
+            reason=f"tasks.steps_max is {settings.steps_max:,}; flow.restart continues with an empty history",
+            look=f"fdn task show {long[0]} --name {name}",
+            numbers={"long_workflows": len(long)},
+        )
 
 
 def refusal_problem(name: str, node: str, refusal: Error) -> Problem:

@@ -13,12 +13,13 @@ from typing import Final
 
 import msgspec
 
-from fdn.errors import BadRequest, Conflict, Error, Overloaded, to_wire
+from fdn.errors import BadRequest, Cancelled, Conflict, Error, NotFound, Overloaded, to_wire
+from fdn.services.tasks import messages
 from fdn.services.tasks.arguments import NO_ARGUMENTS, has_arguments, key_of
 from fdn.services.tasks.ledger import TaskLedger
 from fdn.services.tasks.messages import ISOLATED_FROM_CRASHES, PullAnswer, PullTasks, RunReport, TaskGrant
-from fdn.services.tasks.records import QueuePolicy, TaskRecord, stamp_of
-from fdn.services.tasks.requests import ENDED, INLINE_BYTES_MAX, NewTask, TaskState
+from fdn.services.tasks.records import NEVER, FlowRow, QueuePolicy, TaskRecord, stamp_of
+from fdn.services.tasks.requests import ENDED, INLINE_BYTES_MAX, STEP_BYTES_MAX, NewTask, TaskState
 from fdn.services.tasks.rows import PendingRows
 from fdn.services.tasks.schedules import first_due, next_due, run_id
 from fdn.services.tasks.settings import TaskSettings
@@ -60,7 +61,7 @@ class TaskQueue:
     """
 
     def __init__(self, name: str, rows: PendingRows, settings: TaskSettings, checkpoint: Callable[[], None]) -> None:
-        self.ledger = TaskLedger(name, rows)
+        self.ledger = TaskLedger(name, rows, settings)
         self.pullers: dict[str, Puller] = {}
         self.ended: list[TaskRecord] = []
         self.errors_in_a_row, self.last_error = 0, b""
@@ -118,6 +119,8 @@ class TaskQueue:
         record = self.ledger.get(task_id)
         if record is None or record.state in ENDED:
             return False
+        if self._begins_undoing(record, now):
+            return True
         had_turn = record.state == "waiting" and not record.is_blocked
         self.ledger.take_out(record)
         self._enter(record, "cancelled", now)
@@ -127,11 +130,12 @@ class TaskQueue:
             self._unblock(record.key)
         return True
 
-    def retry(self, task_id: str, now: float) -> bool:
+    def retry(self, task_id: str, now: float, step: str = "", force: bool = False) -> bool:
         """Make a failed, cancelled or scheduled task ready, and return whether it was one."""
         record = self.ledger.get(task_id)
         if record is None or record.state not in ("failed", "cancelled", "scheduled"):
             return False
+        self._rewind(record, step, force, now)
         self.ledger.take_out(record)
         if record.state != "scheduled":
             record.errors, record.crashes, record.finished_at, record.progress = 0, 0, 0.0, None
@@ -177,6 +181,8 @@ class TaskQueue:
             self._release(record, "waiting", now)
         elif report.outcome == "crashed":
             self._crash(record, now, report.packed.decode(errors="replace"))
+        elif report.outcome in ("suspended", "parked", "restarted", "cancelled"):
+            self._unload(record, report, now)
         elif report.outcome == "succeeded":
             self._succeed(record, report, now)
         else:
@@ -194,6 +200,122 @@ class TaskQueue:
                 self._crash(record, now, f"node {record.node} died")
         self.pullers = {node: it for node, it in self.pullers.items() if is_alive(node, it.pull.generation)}
 
+    # -- workflows
+
+    def signal(self, message: messages.DeliverSignal, now: float) -> None:
+        """Store a signal, and wake its workflow.
+
+        Raises:
+            NotFound: No such workflow is stored.
+            Conflict: The workflow has ended.
+            Overloaded: The workflow has too many unread signals.
+        """
+        if (record := self.ledger.get(message.id)) is None:
+            raise NotFound(f"no workflow {message.name} has the id {message.id!r}")
+        if record.state in ENDED and not self.ledger.flows.has_signal(message):
+            raise Conflict(f"workflow {message.name} {message.id} takes no signal: its state is {record.state}")
+        self.ledger.flows.signal(message, now)
+        self.wake(message.id, now)
+
+    def wake(self, task_id: str, now: float) -> None:
+        """Make a waiting workflow ready. A running one looks again before it waits."""
+        record, head = self.ledger.get(task_id), self.ledger.flows.head(task_id)
+        head.is_woken = True
+        self.ledger.flows.save(task_id, head)
+        if record is not None and record.state == "scheduled" and head.is_suspended:
+            self.ledger.take_out(record)
+            self._enter(record, "waiting", now)
+
+    def adopt(self, message: messages.AdoptChild, now: float) -> None:
+        """Store a child with the link to its parent. A child that has failed for an earlier link runs again."""
+        task_id = message.task.id
+        head = self.ledger.flows.head(task_id)
+        if head.parent is not None and head.parent.sequence >= message.link.sequence:
+            return
+        head.parent = message.link
+        self.ledger.flows.save(task_id, head)
+        if (record := self.ledger.get(task_id)) is None:
+            self.add([message.task], now, None, is_promised=True)
+        elif record.state == "succeeded":
+            self._tell_parent(record, head)
+        elif record.state in ENDED:
+            self.retry(task_id, now)
+
+    def _unload(self, record: TaskRecord, report: RunReport, now: float) -> None:
+        flows, due_at = self.ledger.flows, now
+        head = flows.head(record.id)
+        head.is_suspended, record.crashes, record.error = report.outcome == "suspended", 0, b""
+        flows.own(record.id, head, record.key if self.policy.per else "")
+        if report.outcome == "parked":
+            record.error, due_at = report.packed, NEVER
+            flows.mark("p", record.id, True)
+        elif report.outcome == "restarted":
+            self.ledger.files.delete(record.file)
+            record.packed, record.file = report.packed, None
+            flows.restart(record.id, head, now)
+            if self.policy.per and key_of(record.packed, self.policy) != record.key:
+                flows.own(record.id, head, "")
+        elif not head.is_woken:
+            due_at = head.wake_at or NEVER
+        flows.save(record.id, head)
+        self._release(record, "cancelled" if report.outcome == "cancelled" else "waiting", now, due_at)
+
+    def _begins_undoing(self, record: TaskRecord, now: float) -> bool:
+        """Have a workflow with compensations cancel itself. Return False for a task that must end at once."""
+        head = self.ledger.flows.find(record.id)
+        if head is None or not head.has_undo or self.ledger.flows.is_parked(record.id):
+            return False
+        if head.is_cancelling:
+            return any(it.pull.slots for it in self.pullers.values())
+        head.is_cancelling = True
+        self.ledger.flows.save(record.id, head)
+        self.ledger.take_out(record)
+        self._enter(record, "waiting", now)
+        if (puller := self.pullers.get(record.holder)) and puller.answer is not None:
+            puller.answer.revoked.append(record.stamp)
+        return True
+
+    def _rewind(self, record: TaskRecord, step: str, force: bool, now: float) -> None:
+        flows = self.ledger.flows
+        if flows.find(record.id) is None and not step:
+            return
+        head = flows.head(record.id)
+        if head.is_suspended and not step:  # the workflow only looks at its waits again
+            return
+        if not flows.rewind(record.id, head, step, now):
+            hint = f"`fdn task show {record.id}` lists the steps"
+            raise NotFound(f"{self.ledger.name} {record.id} has no step named {step!r}", hint=hint)
+        head.accepted, head.causes, record.error = head.sequence if force else head.accepted, [], b""
+        flows.save(record.id, head)
+
+    def _end_flow(self, record: TaskRecord, head: FlowRow) -> None:
+        key = head.key
+        self.ledger.flows.end(record.id, head)
+        self.ledger.flows.save(record.id, head)
+        self._tell_parent(record, head)
+        self._unblock(key)
+
+    def _tell_parent(self, record: TaskRecord, head: FlowRow) -> None:
+        if head.parent is None:
+            return
+        what, file = f"the child {self.ledger.name} {record.id}", record.result_file
+        end = messages.EndChild(head.parent.name, head.parent, "failed", record.error)
+        if record.state == "cancelled":
+            end.packed = _encode(to_wire(Cancelled(f"{what} was cancelled")))
+        elif file is not None and file.size > STEP_BYTES_MAX:
+            end.packed = _encode(to_wire(BadRequest(f"the result of {what} exceeds {STEP_BYTES_MAX // 1024} KiB")))
+        elif record.state == "succeeded":
+            end.state, end.packed = "succeeded", record.result if file is None else self.ledger.files.read(file, 0)
+        self.ledger.flows.outbox.append(end)
+
+    def _is_kept(self, record: TaskRecord) -> bool:
+        """Whether waiting workflows keep the rest of a task's `per` key."""
+        owners = self.ledger.flows.owners(record.key, self.policy.concurrency + 1)
+        if not owners or self.ledger.flows.head(record.id).key == record.key:
+            return False
+        running = (it.id for it in self.ledger.held.values() if it.key == record.key)
+        return len({*owners, *running}) >= self.policy.concurrency
+
     # -- time
 
     def step(self, now: float) -> None:
@@ -207,6 +329,7 @@ class TaskQueue:
         for state in ENDED:
             for record in ledger.due(state, now - self.policy.keep_s, _STEP_MAX):
                 ledger.delete(record)
+                self._checkpoint()
         if ledger.files.sweep_at <= now:
             ledger.files.sweep(now)
         self._grant_at = self._grant(now)
@@ -243,6 +366,8 @@ class TaskQueue:
             record.finished_at = now
             self.ledger.tally(state)
             self.ended.append(record)
+            if (head := self.ledger.flows.find(record.id)) is not None:
+                self._end_flow(record, head)
         self.ledger.put_in(record)
 
     def _is_valid(self, node: str, token: int) -> bool:
@@ -344,7 +469,7 @@ class TaskQueue:
             return False
         former, key = record.key, key_of(record.packed, self.policy)
         record.key = key
-        if is_blocked := self._by_key[key] >= self.policy.concurrency:
+        if is_blocked := self._by_key[key] >= self.policy.concurrency or self._is_kept(record):
             self.ledger.take_out(record)
             record.is_blocked = True
             self.ledger.put_in(record)

@@ -12,17 +12,21 @@
 A space stands for `SEPARATOR`. A stamp is a time in microseconds since 1970, as 14 hex digits.
 """
 
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import msgspec
 
 from fdn.services.tasks.requests import StoredFile, TaskProgress, TaskState
 
 __all__ = (
+    "NEVER",
     "SEPARATOR",
     "STAMP_DIGITS",
+    "FlowRow",
+    "ParentLink",
     "QueuePolicy",
     "QueueRow",
+    "StepRow",
     "TaskRecord",
     "end_of",
     "position_of",
@@ -32,6 +36,7 @@ __all__ = (
 
 SEPARATOR: Final = "\x01"
 STAMP_DIGITS: Final = 14
+NEVER: Final = 2e10  # the due time of a workflow that is parked, or waits without a timeout
 
 
 class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -120,6 +125,73 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False):
     result: bytes = b""
     result_file: StoredFile | None = None
     error: bytes = b""
+
+
+class ParentLink(msgspec.Struct, frozen=True, array_like=True):
+    """The step of a workflow that waits for a child."""
+
+    name: str
+    id: str
+    key: str
+    sequence: int
+
+
+class FlowRow(msgspec.Struct, omit_defaults=True):
+    """What a workflow, or a child of one, has beside its record.
+
+    Attributes:
+        submitted_at: The record's time, which tells the stable keys of two workflows with one id apart.
+        round: Grows when steps are forgotten, so that their repetitions get new stable keys.
+        sequence: The last number given to a step or a signal.
+        accepted: The steps up to this sequence number park the workflow no more.
+        size: The bytes of the stored results.
+        unread: The number of signals that wait for the workflow.
+        wake_at: The earliest due time among the awaited steps; 0 for none.
+        is_woken: Whether a signal or a child's end has arrived since the run last looked.
+        is_cancelling: Whether the workflow must run its compensations, and then end as cancelled.
+        key: The `per` key that the workflow keeps while it waits.
+        causes: The keys of the steps whose errors failed the workflow.
+    """
+
+    submitted_at: float = 0.0
+    round: int = 0
+    sequence: int = 0
+    accepted: int = 0
+    steps: int = 0
+    size: int = 0
+    unread: int = 0
+    wake_at: float = 0.0
+    is_woken: bool = False
+    is_suspended: bool = False
+    is_cancelling: bool = False
+    has_undo: bool = False
+    has_children: bool = False
+    key: str = ""
+    causes: list[str] = []
+    parent: ParentLink | None = None
+
+
+class StepRow(msgspec.Struct, array_like=True, gc=False):
+    """One entry of a history. A run sends `started_at` and `due_at` as spans, and the leader makes them times.
+
+    Attributes:
+        packed: The MessagePack of the result, or of the last error's wire form.
+        attempts: The ended calls of a step's function. For a received signal, its sequence number.
+        sequence: Orders the entries by their last change.
+    """
+
+    key: str
+    kind: Literal["step", "undo", "sleep", "signal", "child", "race"]
+    name: str
+    state: Literal["waiting", "succeeded", "failed"] = "waiting"
+    packed: bytes = b""
+    attempts: int = 0
+    sequence: int = 0
+    started_at: float = 0.0
+    finished_at: float = 0.0
+    due_at: float = 0.0
+    has_undo: bool = False
+    child_id: str = ""
 
 
 def record_key(task_id: str, name: str) -> str:

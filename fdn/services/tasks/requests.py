@@ -13,16 +13,21 @@ __all__ = (
     "INLINE_BYTES_MAX",
     "PAGE_MAX",
     "STATES",
+    "STEP_BYTES_MAX",
     "AwaitTasks",
     "CancelTasks",
     "CountTasks",
     "ForgetTaskName",
     "GetTask",
+    "ListSteps",
     "ListTasks",
     "NewTask",
     "PutTaskChunk",
     "ReadTaskChunk",
+    "ResumeWorkflow",
     "RetryTasks",
+    "SignalWorkflow",
+    "StepInfo",
     "StoredFile",
     "SubmitTasks",
     "TaskCounts",
@@ -38,6 +43,7 @@ STATES: Final[tuple[TaskState, ...]] = get_args(TaskState)
 ENDED: Final[tuple[TaskState, ...]] = ("succeeded", "failed", "cancelled")
 INLINE_BYTES_MAX: Final = 16 * 1024  # a larger value is stored as a file
 CHUNK_BYTES: Final = 512 * 1024
+STEP_BYTES_MAX: Final = 256 * 1024  # of a step's result, a signal's value, and a child's arguments and result
 PAGE_MAX: Final = 500
 
 _SUBMIT: Final = Permission("call", "fdn.task.{name}")
@@ -151,6 +157,32 @@ class TaskInfo(msgspec.Struct, frozen=True, kw_only=True):
     def is_finished(self) -> bool:
         """Whether the task has succeeded, failed or been cancelled."""
         return self.state in ENDED
+
+
+class StepInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """One entry of a workflow's history. Times are seconds since 1970, and 0 before the event.
+
+    Attributes:
+        name: The name of the step, the signal or the child's task.
+        kind: `step`, `undo`, `sleep`, `signal`, `child` or `race`.
+        state: `waiting`, `succeeded` or `failed`. A step appears when its first attempt has ended.
+        attempts: The number of calls of a step's function that have ended.
+        started_at: When the step or the wait began.
+        finished_at: When the step or the wait ended.
+        due_at: When a sleep, a signal's timeout or the pause before a retry ends.
+        error: The type and message of the last error, or empty.
+        child_id: The id of a child's task, or empty.
+    """
+
+    name: str
+    kind: str
+    state: str
+    attempts: int = 0
+    started_at: float = 0.0
+    finished_at: float = 0.0
+    due_at: float = 0.0
+    error: str = ""
+    child_id: str = ""
 
 
 class TaskCounts(msgspec.Struct, frozen=True, kw_only=True):
@@ -312,3 +344,32 @@ class ForgetTaskName(Request[None]):
     """Deletes the schedule, counters and finished tasks of a name that has no node and no unfinished task."""
 
     name: str
+
+
+@request("fdn.task.steps", _READ)
+class ListSteps(Request[list[StepInfo]]):
+    """Lists the history of a workflow by start time. A plain task has none."""
+
+    name: str
+    id: str
+
+
+@request("fdn.task.signal", _SUBMIT)
+class SignalWorkflow(Request[None]):
+    """Stores a signal for an unfinished workflow. `packed` is MessagePack. A known `signal_id` changes nothing."""
+
+    name: str
+    id: str
+    signal: str
+    signal_id: str
+    packed: Annotated[bytes, msgspec.Meta(max_length=STEP_BYTES_MAX)] = b"\xc0"
+
+
+@request("fdn.task.resume", _STEER, audited=True)
+class ResumeWorkflow(Request[bool]):
+    """Retries a workflow. `step` repeats that step and all later ones. `force` accepts calls with other arguments."""
+
+    name: str
+    id: str
+    step: str = ""
+    force: bool = False

@@ -33,9 +33,12 @@ from fdn.services.tasks import messages
 from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.definition import TaskDefinition
 from fdn.services.tasks.execution import TaskExecutor
+from fdn.services.tasks.flow import Flow
 from fdn.services.tasks.messages import ISOLATED_FROM_CRASHES, PULL_WAIT_S, PullAnswer, RunReport, TaskGrant
+from fdn.services.tasks.replay import Replay, Unloaded
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, StoredFile, TaskProgress
 from fdn.services.tasks.settings import TaskSettings
+from fdn.services.tasks.steps import StepWorkers
 from fdn.services.tasks.values import chunks_of, file_of, joined, pack_value, too_large
 from fdn.transports.offload import offload
 
@@ -82,6 +85,7 @@ class _HeldRun:
     grant: TaskGrant
     task: "asyncio.Task[RunReport] | None" = None
     context: TaskContext | None = None
+    replay: Replay | None = None
     is_ending: bool = False
     progress: TaskProgress | None = None
     progress_timer: asyncio.TimerHandle | None = None
@@ -113,6 +117,9 @@ class TaskRunner:
         self._definition, self._host, self._name = definition, host, definition.name
         self._policy, self._signature = definition.policy(), definition.signature
         self._executor = TaskExecutor(definition, host.settings)
+        self._steps = StepWorkers(definition, host.settings)
+        if Flow in self._signature.supplied.values() and not definition.is_workflow:
+            raise ConfigError(f"task {self._name} takes fdn.Flow", hint="declare it with @app.workflow")
         self._loop = asyncio.get_running_loop()
         self._slots, self._number = self._executor.slots, 0
         self._held: dict[int, _HeldRun] = {}
@@ -178,6 +185,7 @@ class TaskRunner:
             if tasks:
                 await asyncio.wait(tasks, timeout=0.5)
         await self._executor.close()
+        await self._steps.close()
 
     def _spawn(self, work: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
         task = self._loop.create_task(work, name=f"fdn-task-{self._name}", context=contextvars.Context())
@@ -301,13 +309,18 @@ class TaskRunner:
         scope = Scope(grant.trace[:16] or new_trace(), new_span(), parent_id=grant.trace[16:])
         try:
             values = self._signature.read(grant.packed if grant.file is None else await self._download(grant.file))
+            if self._definition.is_workflow:
+                run.replay = Replay(self._name, grant, self._host.settings, lambda it: self._insist(it, Denied))
             for key, kind in self._signature.supplied.items():
                 values[key] = self._supply(kind, run, scope)
             scope_var.set(scope)
             is_called = True
-            result = await self._executor.call(*self._signature.call_with(values), run.flag)
+            call = functools.partial(self._executor.call, *self._signature.call_with(values), run.flag)
+            result = await (call() if run.replay is None else run.replay.run(call))
             is_called = False
             report = await self._stored(grant.token, pack_value(f"the result of task {self._name}", result))
+        except Unloaded as end:
+            return end.report
         except BaseException as error:
             if isinstance(error, GeneratorExit | KeyboardInterrupt):
                 raise
@@ -326,6 +339,8 @@ class TaskRunner:
             reporter = self._executor.reporter(functools.partial(self._on_progress, run))
             run.context = run.context or TaskContext(grant.id, self._name, grant.runs + 1, reporter)
             return run.context
+        if kind is Flow and run.replay is not None:
+            return Flow(run.replay, self._definition, self._steps, lambda it: self._supply(it, run, scope))
         if kind is Context:
             timeout_s = self._definition.pool.timeout
             return Context(

@@ -28,6 +28,10 @@ class TaskSettings:
     names_max: int = within(1000, 1, 100_000)
     # Number of runs whose node or worker process died, at which a task fails.
     crashes_max: int = within(4, 1, 1000)
+    # Number of steps in a workflow's history at which the workflow is parked, and number of its unread signals.
+    steps_max: int = within(10_000, 1, 50_000)
+    # Size of the results in a workflow's history above which the workflow is parked.
+    history_bytes_max: int = within(16 * _MIB, 1024, 1024 * _MIB)
     # Waiting time of a name's oldest ready task above which the backlog is a problem.
     backlog_s: Seconds = duration(300.0, 1.0, 30 * 86_400.0)
     # Time for which a failed task is a problem, unless it is retried.

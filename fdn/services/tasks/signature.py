@@ -107,8 +107,9 @@ class TaskSignature:
 
 def _supplied_kind(hint: Any) -> type | None:
     node = getattr(sys.modules.get("fdn.node"), "Node", Context)  # an annotation with the class has imported it
+    flow = getattr(sys.modules.get("fdn.services.tasks.flow"), "Flow", Context)
     is_optional = type(None) in typing.get_args(hint)
     for kind in typing.get_args(hint) if is_optional else (hint,):
-        if kind is node or kind is Context or kind is TaskContext:
+        if kind is node or kind is flow or kind is Context or kind is TaskContext:
             return typing.cast(type, kind)
     return None

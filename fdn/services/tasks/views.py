@@ -8,11 +8,11 @@ import msgspec
 from fdn.errors import RemoteError, from_wire
 from fdn.services.tasks.ledger import TaskLedger
 from fdn.services.tasks.queue import TaskQueue
-from fdn.services.tasks.records import SEPARATOR, STAMP_DIGITS, TaskRecord, position_of, stamp_of
-from fdn.services.tasks.requests import STATES, ListTasks, TaskCounts, TaskEnd, TaskInfo
+from fdn.services.tasks.records import NEVER, SEPARATOR, STAMP_DIGITS, StepRow, TaskRecord, position_of, stamp_of
+from fdn.services.tasks.requests import STATES, ListTasks, StepInfo, TaskCounts, TaskEnd, TaskInfo
 from fdn.units import format_duration
 
-__all__ = ("counts_of", "end_of_task", "error_text", "info_of", "scan_tasks")
+__all__ = ("counts_of", "end_of_task", "error_text", "info_of", "scan_tasks", "step_info")
 
 
 def info_of(name: str, record: TaskRecord, *, is_full: bool) -> TaskInfo:
@@ -31,7 +31,7 @@ def info_of(name: str, record: TaskRecord, *, is_full: bool) -> TaskInfo:
         crashes=record.crashes,
         node=record.node,
         submitted_at=record.submitted_at,
-        due_at=record.stamp / 1e6 if record.state == "scheduled" else 0.0,
+        due_at=record.stamp / 1e6 if record.state == "scheduled" and record.stamp < stamp_of(NEVER) else 0.0,
         started_at=record.started_at,
         finished_at=record.finished_at,
         progress=record.progress,
@@ -40,6 +40,21 @@ def info_of(name: str, record: TaskRecord, *, is_full: bool) -> TaskInfo:
         result_bytes=record.result_file.size if record.result_file else len(record.result),
         trace_id=record.trace[:16].hex(),
         **details,
+    )
+
+
+def step_info(step: StepRow) -> StepInfo:
+    """Describe an entry of a workflow's history."""
+    return StepInfo(
+        name=step.name,
+        kind=step.kind,
+        state=step.state,
+        attempts=0 if step.kind == "signal" else step.attempts,
+        started_at=step.started_at,
+        finished_at=step.finished_at,
+        due_at=step.due_at,
+        error="" if step.state == "succeeded" else error_text(step.packed),
+        child_id=step.child_id,
     )
 
 

@@ -116,6 +116,8 @@ PUBLIC_API = {
     "StreamSettings": "fdn.settings.streams",
     "Subscription": "fdn.events.subscriptions",
     "Supervisor": "fdn.services.supervision.api",
+    "Flow": "fdn.services.tasks.flow",
+    "StepInfo": "fdn.services.tasks.requests",
     "TaskContext": "fdn.services.tasks.context",
     "TaskCounts": "fdn.services.tasks.requests",
     "TaskInfo": "fdn.services.tasks.requests",

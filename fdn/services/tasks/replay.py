@@ -1,0 +1,256 @@
+"""One run of a workflow: it replays the history, records new steps, and unloads the workflow when it only waits."""
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Final, Literal, NoReturn
+
+import msgspec
+
+from fdn.errors import Error, to_wire
+from fdn.services.tasks import messages
+from fdn.services.tasks.messages import RunReport, StepPage, TaskGrant
+from fdn.services.tasks.records import FlowRow, StepRow
+from fdn.services.tasks.requests import STEP_BYTES_MAX, NewTask
+from fdn.services.tasks.settings import TaskSettings
+
+__all__ = ("Replay", "Unloaded")
+
+_IDLE_TURNS: Final = 12  # of the loop; a result needs a few to pass through nested `gather` calls
+_POLL_S: Final = 0.25
+_BATCH_MAX: Final = 500
+
+
+class Unloaded(Exception):
+    """The run has ended without a result. `report` tells the leader why."""
+
+    def __init__(self, report: RunReport) -> None:
+        self.report = report
+
+
+class Replay:
+    """The state of one run. `Flow` calls it from the workflow's tasks, and `run` alone talks to the leader.
+
+    Args:
+        ask: Repeats a message until the leader answers, and returns the plain answer.
+
+    Attributes:
+        steps: The history, by key.
+        unmatched: The stored steps that the code has not reached, by kind and name, and then by key.
+        undos: The compensation of each step that has one, by key.
+        raised: The errors that steps have raised into the workflow, by key.
+        working: The tasks that run a step's function now.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        grant: TaskGrant,
+        settings: TaskSettings,
+        ask: Callable[[messages.ToTaskLeader], Awaitable[Any]],
+    ) -> None:
+        self.name, self.id, self._token, self._settings, self._ask = name, grant.id, grant.token, settings, ask
+        self.head = FlowRow()
+        self.steps: dict[str, StepRow] = {}
+        self.unmatched: dict[tuple[str, str], dict[str, None]] = {}
+        self.undos: dict[str, Callable[[], Awaitable[None]]] = {}
+        self.raised: dict[str, BaseException] = {}
+        self.working: set[asyncio.Task[Any]] = set()
+        self._starts: list[tuple[StepRow, asyncio.Future[None]]] = []
+        self._writes: list[tuple[StepRow, NewTask | None, asyncio.Future[None]]] = []
+        self._waits: dict[str, asyncio.Future[None]] = {}
+        self._futures: set[asyncio.Future[None]] = set()
+        self._stirred = asyncio.Event()
+        self._end: RunReport | None = None
+        self._size = 0
+        self._is_undoing = self._is_unloaded = False
+
+    # -- for the workflow's tasks
+
+    def check(self) -> None:
+        """Note activity. Raise `CancelledError` after the unloading, so that a `finally` block has no effect."""
+        if self._is_unloaded:
+            raise asyncio.CancelledError
+        self.stir()
+
+    def stir(self, *_: object) -> None:
+        """Make `run` look at the state again."""
+        self._stirred.set()
+
+    async def admit(self, step: StepRow) -> None:
+        """Return when a step may start: the replay is idle, and the step fits the history."""
+        self._starts.append((step, future := self._future()))
+        await future
+
+    async def write(self, step: StepRow, child: NewTask | None = None) -> StepRow:
+        """Commit a step, and return it as stored."""
+        self._writes.append((step, child, future := self._future()))
+        await future
+        return self.steps[step.key]
+
+    async def wait(self, key: str) -> StepRow:
+        """Return a waiting step when it has ended, or when its pause is over."""
+        self._waits[key] = future = self._future()
+        await future
+        return self.steps[key]
+
+    async def stall(self) -> NoReturn:
+        """Wait for the unloading."""
+        await self._future()
+        raise AssertionError
+
+    async def leave(self, outcome: Literal["parked", "restarted"], packed: bytes) -> NoReturn:
+        """End the run as soon as the running steps are recorded."""
+        self._end = self._end or RunReport(self._token, outcome, packed)
+        await self.stall()
+
+    async def park(self, reason: str, hint: str) -> NoReturn:
+        """Set the workflow aside until an operator resumes or cancels it."""
+        await self.leave("parked", _parking(reason, hint))
+
+    # -- for the runner
+
+    async def run(self, call: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
+        """Return the workflow's result. After an error or a cancellation, run the compensations first.
+
+        Raises:
+            Unloaded: The workflow waits, is parked, restarts, or was cancelled.
+        """
+        await self._load()
+        tasks = [body := asyncio.ensure_future(call())]
+        try:
+            await self._drive(body)
+            error = body.exception() if body.done() and not body.cancelled() else None
+            if body.done() and error is None and not self.head.is_cancelling:
+                return body.result()
+            if causes := [key for key, it in self.raised.items() if _is_cause(it, error)]:
+                await self._record(messages.RecordSteps(self.name, self._token, causes=causes))
+            self._is_undoing, self._end = True, None
+            tasks.append(undoing := asyncio.ensure_future(self._undo()))
+            await self._drive(undoing)
+            undoing.result()
+            if error is None or self.head.is_cancelling:
+                raise Unloaded(RunReport(self._token, "cancelled"))
+            raise error
+        finally:
+            self._is_unloaded = True
+            for each in (*tasks, *self.working, *self._futures):
+                each.cancel()
+            await asyncio.gather(*tasks, *self.working, return_exceptions=True)
+
+    # -- how
+
+    def _future(self) -> "asyncio.Future[None]":
+        self.check()
+        self._futures.add(future := asyncio.get_running_loop().create_future())
+        future.add_done_callback(self._futures.discard)
+        future.add_done_callback(self.stir)
+        return future
+
+    async def _load(self) -> None:
+        after, is_last = "", False
+        while not is_last:
+            page = msgspec.convert(await self._ask(messages.LoadSteps(self.name, self.id, after)), StepPage)
+            self.head, is_last, self._size = page.head, page.is_last, page.head.size
+            for step in page.steps:
+                self.steps[step.key], after = step, step.key
+                if step.sequence > self.head.accepted and "/" not in step.key:
+                    self.unmatched.setdefault((step.kind, step.name), {})[step.key] = None
+
+    async def _undo(self) -> None:
+        done = [it for key in self.undos if (it := self.steps.get(key)) and it.state == "succeeded"]
+        for step in sorted(done, key=lambda it: it.sequence, reverse=True):
+            await self.undos[step.key]()
+
+    async def _drive(self, task: "asyncio.Task[Any]") -> None:
+        """Serve a task until it has ended, or until the replay of a cancelled workflow has reached its end."""
+        task.add_done_callback(self.stir)
+        while True:
+            await self._settle()
+            is_over = task.done() or (self.head.is_cancelling and not self._is_undoing)
+            awaited = [
+                key
+                for key, future in self._waits.items()
+                if not future.done() and (self.steps[key].kind == "undo") == self._is_undoing
+            ]
+            if self._writes:
+                await self._flush()
+            elif is_over or self._end is not None:
+                if self.working:
+                    await self._stirred.wait()
+                elif self._end is not None and (self._end.outcome == "parked" or not is_over):
+                    raise Unloaded(self._end)
+                else:
+                    return
+            elif self._starts:
+                self._start_all()
+            elif not awaited:
+                await self._stirred.wait()
+            elif not await self._poll(awaited) and not self._stirred.is_set():
+                if not self.working:
+                    raise Unloaded(RunReport(self._token, "suspended"))
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._stirred.wait(), _POLL_S)
+
+    async def _settle(self) -> None:
+        """Let the workflow's tasks run until all of them wait."""
+        turns = 0
+        while turns < _IDLE_TURNS:
+            self._stirred.clear()
+            await asyncio.sleep(0)
+            turns = 0 if self._stirred.is_set() else turns + 1
+
+    def _start_all(self) -> None:
+        starts = [it for it in self._starts if not it[1].done() and (it[0].kind == "undo") == self._is_undoing]
+        self._starts = []
+        new = [step for step, _ in starts if step.key not in self.steps and step.kind != "undo"]
+        limits = self._settings
+        if misfit := next((it for it in new if self.unmatched.get((it.kind, it.name))), None):
+            reason = f"the code calls the step {misfit.name} with other arguments than its history has"
+            hint = "restore the code and resume; resume(force=True) runs the call as a new step"
+        elif new and (len(self.steps) + len(new) > limits.steps_max or self._size > limits.history_bytes_max):
+            reason = f"the step {new[0].name} would exceed tasks.steps_max or tasks.history_bytes_max"
+            hint = "raise the setting and resume; flow.restart continues with an empty history"
+        else:
+            for _, future in starts:
+                future.set_result(None)
+            return
+        self._end = RunReport(self._token, "parked", _parking(reason, hint))
+
+    async def _flush(self) -> None:
+        size = count = 0
+        while count < min(len(self._writes), _BATCH_MAX) and size < STEP_BYTES_MAX:
+            step, child, _ = self._writes[count]
+            size, count = size + len(step.packed) + (len(child.packed) if child else 0), count + 1
+        batch, self._writes = self._writes[:count], self._writes[count:]
+        children = {step.key: child for step, child, _ in batch if child is not None}
+        stored = await self._record(messages.RecordSteps(self.name, self._token, [it[0] for it in batch], children))
+        for (step, _, future), row in zip(batch, stored, strict=True):
+            self.steps[step.key] = msgspec.structs.replace(step, sequence=row.sequence)
+            self._size += len(step.packed)
+            if not future.done():
+                future.set_result(None)
+
+    async def _poll(self, keys: list[str]) -> bool:
+        stored = await self._record(messages.RecordSteps(self.name, self._token, awaited=keys))
+        for step in stored:
+            self.steps[step.key] = step
+            self._size += len(step.packed)
+            if not (future := self._waits.pop(step.key)).done():
+                future.set_result(None)
+        return bool(stored)
+
+    async def _record(self, message: messages.RecordSteps) -> list[StepRow]:
+        if (answer := await self._ask(message)) is None:  # the grant is revoked
+            raise Unloaded(RunReport(self._token, "stopped"))
+        return msgspec.convert(answer, list[StepRow])
+
+
+def _parking(reason: str, hint: str) -> bytes:
+    return msgspec.msgpack.encode(to_wire(Error(f"parked: {reason}", hint=hint)))
+
+
+def _is_cause(cause: BaseException, error: BaseException | None) -> bool:
+    if isinstance(error, BaseExceptionGroup):
+        return any(_is_cause(cause, it) for it in error.exceptions)
+    return error is not None and (error is cause or _is_cause(cause, error.__context__))
