@@ -83,7 +83,7 @@ from fdn.services.streams.requests import StreamInfo
 from fdn.services.supervision.api import Child, Children, ChildTree, Supervisor
 from fdn.services.supervision.requests import ChildDeath, ChildInfo, RestartPolicy
 from fdn.services.tasks.api import _P, _R, TaskRun, Tasks, _AlsoGiven, _Given, _SubmitOptions, _TaskFilters, _Ts
-from fdn.services.tasks.requests import TaskCounts, TaskInfo, TaskState
+from fdn.services.tasks.requests import StepInfo, TaskCounts, TaskInfo, TaskState
 from fdn.services.tasks.submission import StartTime
 from fdn.settings import Settings
 from fdn.settings.policy import Policy
@@ -1339,8 +1339,14 @@ class BlockingTaskRun(Generic[_R]):
         """Return the task's state, progress, attempts and error."""
     def cancel(self) -> bool:
         """Cancel the task, and stop its run. Return False if the task had ended."""
-    def retry(self) -> bool:
+    def retry(self, *, step: str = ...) -> bool:
         """Run a failed, cancelled or scheduled task now, with all its retries. Return False in any other state."""
+    def resume(self, *, force: bool = ...) -> bool:
+        """Replay a parked workflow, as `retry` does. With `force`, a call with other arguments runs as a new step."""
+    def signal(self, name: str, value: Any = ..., *, id: str | int | uuid.UUID | None = ...) -> None:
+        """Store a signal for the workflow's `flow.signal`. A signal with a known `id` changes nothing."""
+    def steps(self) -> list[StepInfo]:
+        """Return the history of a workflow, ordered by start time."""
 
 class BlockingTasks:
     @overload

@@ -21,7 +21,7 @@ from fdn.cli.options import Invocation, long_duration, output_options, target_op
 from fdn.cli.output import Column, jsonable, note, printable
 from fdn.errors import Conflict, Denied, NotFound
 from fdn.port import plain
-from fdn.services.tasks.requests import STATES, TaskInfo
+from fdn.services.tasks.requests import STATES, StepInfo, TaskInfo
 from fdn.units import format_duration, format_size
 
 if TYPE_CHECKING:
@@ -32,6 +32,7 @@ __all__ = ("command",)
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 _ERROR_WIDTH: Final = 80
 _SAMPLE_MAX: Final = 500
+_BAR_WIDTH: Final = 24
 _SYNONYMS: Final = {"canceled": "cancelled", "success": "succeeded", "failure": "failed", "pending": "waiting"}
 _CHANGEABLE: Final = {"retry": ("failed", "cancelled", "scheduled"), "cancel": ("scheduled", "waiting", "running")}
 
@@ -195,15 +196,34 @@ def stats(invocation: Invocation, /, name: str) -> None:
 @click.argument("task_id", metavar="ID")
 @click.pass_obj
 def show(invocation: Invocation, /, task_id: str, name: str) -> None:
-    """Show one task, with its arguments, progress, result and traceback."""
+    """Show one task, with its arguments, progress, result and traceback, and a workflow's steps."""
     with connected(invocation) as client:
         task = client.tasks.get(task_id, name)
+        steps = list(client.tasks.run(task.name, task.id).steps())
     if invocation.is_json:
-        invocation.emit(plain(task))
+        invocation.emit(plain(task) | ({"steps": plain(steps)} if steps else {}))
         return
     echo(*(f"{label + ':':<11}{text}" for label, text in _facts(task).items() if text not in ("", "-")))
+    if steps:
+        echo("", *_time_line(steps))
     if task.traceback:
         echo("", *task.traceback.splitlines())
+
+
+def _time_line(steps: Sequence[StepInfo]) -> list[str]:
+    """Return a line for each step, with a bar from its start to its end. The bar of a waiting step is open."""
+    start, width = steps[0].started_at, max(len(f"{it.kind} {it.name}") for it in steps)
+    scale = (_BAR_WIDTH - 1) / max(1e-6, *(max(it.started_at, it.finished_at) - start for it in steps))
+    lines = []
+    for it in steps:
+        left = round((it.started_at - start) * scale)
+        bar = "#" * max(1, round((it.finished_at - start) * scale) - left) if it.finished_at else "." * _BAR_WIDTH
+        took = format_duration(round(max(0.0, it.finished_at - it.started_at), 3)) if it.finished_at else ""
+        notes = [took or (it.due_at and f"until {_time(it.due_at)}"), it.attempts > 1 and f"{it.attempts} attempts"]
+        text = ", ".join(map(str, filter(None, [it.state, *notes, it.child_id, it.error and _first_line(it.error)])))
+        label = it.kind if it.name == it.kind else f"{it.kind} {it.name}"
+        lines.append(f"{label:<{width}}  |{' ' * left + bar:<{_BAR_WIDTH}.{_BAR_WIDTH}}|  {text}")
+    return lines
 
 
 def _facts(task: TaskInfo) -> dict[str, str]:

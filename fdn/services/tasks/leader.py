@@ -364,9 +364,8 @@ class TaskLeader:
         changes, replies, self._replies = self._rows.take(), self._replies, []
         outbox, self._outbox = self._outbox, []
         if changes or replies or outbox:
-            self._table.write(changes, outbox).add_done_callback(
-                functools.partial(_deliver, replies), context=self._context
-            )
+            commit = self._table.write(changes, outbox)
+            commit.add_done_callback(functools.partial(_deliver, replies), context=self._context)
 
 
 def _deliver(replies: list[tuple[_Reply, bytes | Error]], commit: "asyncio.Future[None]") -> None:

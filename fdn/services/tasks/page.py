@@ -16,6 +16,7 @@ from fdn.services.tasks.requests import (
     CancelTasks,
     CountTasks,
     GetTask,
+    ListSteps,
     ListTasks,
     RetryTasks,
     TaskInfo,
@@ -48,11 +49,12 @@ async def tasks(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
 
 
 async def task(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:
-    """The task `id`, with its arguments and result as text."""
+    """The task `id`, with its arguments and result as text, and a workflow's steps."""
     info = await ask_typed(ask, GetTask(parameters["id"], parameters.get("name", "")))
     arguments = [*map(_text, info.args), *(f"{name}={_text(value)}" for name, value in info.kwargs.items())]
     is_shown = info.state == "succeeded" and (info.result is not None or info.result_bytes <= 1)
-    return _row(info) | {"arguments": arguments, "result": _text(info.result) if is_shown else None}
+    steps = plain(await ask_typed(ask, ListSteps(info.name, info.id)))
+    return _row(info) | {"arguments": arguments, "steps": steps, "result": _text(info.result) if is_shown else None}
 
 
 async def task_runs(ask: SystemAsk, parameters: Parameters) -> dict[str, Any]:

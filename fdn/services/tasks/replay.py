@@ -158,7 +158,10 @@ class Replay:
                     self.unmatched.setdefault((step.kind, step.name), {})[step.key] = None
 
     async def _undo(self) -> None:
-        done = [it for key in self.undos if (it := self.steps.get(key)) and it.state == "succeeded"]
+        done = [it for it in self.steps.values() if it.has_undo and it.state == "succeeded"]
+        if missed := next((it for it in done if it.key not in self.undos), None):
+            reason = f"the code does not reach the step {missed.name}, which needs its undo"
+            await self.park(reason, "restore the code and resume, or cancel to skip the undos")
         for step in sorted(done, key=lambda it: it.sequence, reverse=True):
             await self.undos[step.key]()
 

@@ -89,12 +89,26 @@ const TASKS = [
   ui.column("State", "state", (_, row) => [stateOf(row), row.attempts > 1 && h("p.quiet", `attempt ${row.attempts}`)]),
   ui.prose("Progress or error", "error", (error, row) => [
     row.state === "running" ? progressOf(row) : row.state !== "succeeded" && error.split("\n")[0].slice(0, 200),
-    row.state === "scheduled" && ui.quiet(error && " · ", "due ", time(row.due_at)),
+    row.state === "scheduled" && row.due_at > 0 && ui.quiet(error && " · ", "due ", time(row.due_at)),
   ]),
   ui.column("Node", "node", ui.nodeLink, "wide"),
   ui.figure("Took", "took", seconds),
   ui.figure("Action", null, (_, row) => h(".tools", buttons(row))),
 ];
+
+const STEPS = [
+  ui.moment("Started", "started_at"),
+  ui.column("Step", "step", (name, { child_id: id }) => (id ? ui.link("task", { name, id }, name) : name)),
+  ui.column("Kind", "kind"),
+  ui.column("State", "state", (_, row) => stateOf(row)),
+  ui.prose("Error", "error"),
+  ui.figure("Took", "took", seconds),
+];
+
+function stepsCard(steps) {
+  const rows = steps.map((step, place) => ({ ...step, step: step.name, name: `${place}`, took: tookOf(step) }));
+  return ui.card("Steps", ui.table("steps", rows, STEPS, { first: 100 }));
+}
 
 function finder() {
   const onchange = ({ target }) => (location.hash = pageUrl("task", { id: target.value.trim() }));
@@ -175,6 +189,7 @@ export function taskPage({ name, id }) {
       ui.link("tasks", { name: row.task }, "Tasks of this name"),
       buttons(row),
     ),
+    row.steps.length > 0 && stepsCard(row.steps),
     ui.card("Arguments", h("pre", row.arguments.join("\n") || "None."), ui.quiet(bytes(row.arguments_bytes))),
     row.state === "succeeded" &&
       ui.card(

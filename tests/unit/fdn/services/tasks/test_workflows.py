@@ -145,7 +145,7 @@ async def test_a_new_step_is_safe_and_other_arguments_park():
             await run.signal("go")
             assert "the step do with other arguments" in (await rests(run)).error
         await asyncio.sleep(15)
-        assert "workflow_parked" in str(await cluster[0].problems())
+        assert "workflow_parked" in str(await cluster[0].problems.ls())
         await runs[1].resume(force=True)
         await runs[1].result(30)
         assert await runs[2].cancel()
@@ -211,12 +211,12 @@ async def test_a_long_history_warns_and_parks_and_a_restart_empties_it():
                 await flow.restart(done, True)
         return done
 
-    async with Cluster(1, app=app, tasks={"steps_max": 5}) as cluster:
+    async with Cluster(1, app=app, parts={"tasks": {"steps_max": 5}}) as cluster:
         assert await (await cluster[0].submit(count, 0, True)).result(30) == 12
         run = await cluster[0].submit(count, 0, False)
         assert "tasks.steps_max" in (await rests(run)).error
         await asyncio.sleep(15)
-        assert "workflow_history" in str(await cluster[0].problems())
+        assert "workflow_history" in str(await cluster[0].problems.ls())
         assert await run.cancel()
         assert len(await run.steps()) == 5
 
