@@ -110,6 +110,8 @@ class FlowHistories:
                 if (child := message.children.get(step.key)) is not None:
                     link = ParentLink(self._name, task_id, step.key, step.sequence)
                     self.outbox.append(messages.AdoptChild(step.name, child, link))
+                if step.kind == "race":
+                    self._drop_losers(task_id, head, step.key)
                 known = step
             stored.append(msgspec.structs.replace(known, packed=b""))
         if message.awaited:
@@ -232,6 +234,13 @@ class FlowHistories:
         self._rows.put(self._key("s", task_id, step.key), None)
         if step.kind == "child" and step.state == "waiting":
             self.outbox.append(messages.CancelChild(step.name, step.child_id, step.sequence))
+
+    def _drop_losers(self, task_id: str, head: FlowRow, race: str) -> None:
+        """Remove the waits inside a decided race, which also cancels their children."""
+        prefix = self._key("s", task_id, f"{race}/")
+        for key in self._rows.scan(prefix, end_of(prefix), _ALL):
+            if (step := _decode_step(self._rows.get(key) or b"")).state == "waiting":
+                self._remove(task_id, head, step)
 
     def _post(self, task_id: str, head: FlowRow, signal: str, number: int, now: float, packed: bytes) -> None:
         head.unread += 1

@@ -210,7 +210,8 @@ class TasksPart(Part):
 
     @answers(requests.ListSteps)
     async def _steps(self, request: requests.ListSteps) -> list[requests.StepInfo]:
-        message, found = messages.LoadSteps(valid_task_name(request.name), valid_task_id(request.id)), []
+        message = messages.LoadSteps(valid_task_name(request.name), valid_task_id(request.id))
+        found: list[tuple[float, int, requests.StepInfo]] = []
         while True:
             page = msgspec.msgpack.decode(await self._send(message), type=messages.StepPage)
             found += [(it.started_at, it.sequence, step_info(it)) for it in page.steps]

@@ -168,6 +168,7 @@ async def test_a_race_keeps_its_winner_and_a_loser_takes_no_signal():
             await rests(run)
             await run.signal(name, name)
         assert await run.result(30) == [[2, None], [1, "a"], "b"]
+        assert {it.state for it in await run.steps()} == {"succeeded"}
 
 
 @virtual
