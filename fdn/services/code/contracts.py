@@ -70,9 +70,9 @@ def contracts_of(app: AppContents, givens: Mapping[type, object]) -> Iterator[tu
             yield _stored_call("actor", method.target, actor.name, app.name, function, taken), actor
     for model in app.models:
         first, *others = (_input_shape(it.target) for it in app.models if it.name == model.name)
-        taken = ShapeField("input", first if all(it == first for it in others) else ANY, True)  # versions may differ
+        field = ShapeField("input", first if all(it == first for it in others) else ANY, True)  # versions may differ
         definition = definition_of(model.target) if model.target else ""
-        yield Contract("service", model.name, definition, app.name, parameters=(taken,)), None
+        yield Contract("service", model.name, definition, app.name, parameters=(field,)), None
 
 
 def _input_shape(model: Any) -> WireShape:

@@ -7,7 +7,7 @@ import functools
 import hashlib
 import inspect
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, overload
 
 import msgspec
@@ -144,7 +144,7 @@ class Flow:
         read = definition.signature.read_result if definition else PLAIN.decode
         return await self._outcome(await self._waited(row, child), read)
 
-    async def race(self, *branches: Awaitable[Any]) -> tuple[int, Any]:
+    async def race(self, *branches: Coroutine[Any, Any, Any]) -> tuple[int, Any]:
         """Return the position and the result of the branch that ends first, and cancel the other branches.
 
         The winner is stored, so each replay has the same one. If the winner raises, `race` raises.
@@ -154,13 +154,13 @@ class Flow:
         """
         if not branches or not all(map(inspect.iscoroutine, branches)):
             raise BadRequest("flow.race takes coroutines", hint='such as flow.race(flow.signal("a"), flow.sleep("1d"))')
-        row, ended, tasks = self._next("race", "race", None), asyncio.Queue[int](), []
+        row, ended, tasks = self._next("race", "race", None), asyncio.Queue[int](), list[asyncio.Task[Any]]()
         known = self._replay.steps.get(row.key)
         winner: int | None = None if known is None else PLAIN.decode(known.packed)
         for place, branch in enumerate(branches):
             context = contextvars.copy_context()
             context.run(_branch.set, (f"{row.key}/{place}/", winner not in (None, place) or _branch.get()[1]))
-            tasks.append(task := asyncio.get_running_loop().create_task(branch, context=context))  # type: ignore[arg-type]
+            tasks.append(task := asyncio.get_running_loop().create_task(branch, context=context))
             task.add_done_callback(functools.partial(_note_end, ended, place))
         try:
             if winner is None:
