@@ -172,6 +172,8 @@ class Flow:
                 await self._replay.write(row)
             elif winner >= len(tasks):
                 await self._replay.park("the winner of a race is missing", "restore the race's branches, and resume")
+            if known is not None:
+                await self._replay.turn(known)
             return winner, await tasks[winner]
         finally:
             for task in tasks:
@@ -211,10 +213,14 @@ class Flow:
         if (known := self._replay.steps.get(row.key)) is None:
             await self._admit(row)
             known = await self._replay.write(row, child)
+        elif known.state != "waiting":
+            await self._replay.turn(known)
         return await self._wait(known) if known.state == "waiting" else known
 
     async def _attempts(self, row: StepRow, step: TaskDefinition, values: Mapping[str, Any]) -> StepRow:
         known = self._replay.steps.get(row.key)
+        if known is not None and known.state != "waiting":
+            await self._replay.turn(known)
         while known is None or known.state == "waiting":
             if known is not None:
                 await self._wait(known)

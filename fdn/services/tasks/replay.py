@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import heapq
+import math
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, Literal, NoReturn
 
@@ -59,11 +61,13 @@ class Replay:
         self._starts: list[tuple[StepRow, asyncio.Future[None]]] = []
         self._writes: list[tuple[StepRow, NewTask | None, asyncio.Future[None]]] = []
         self._waits: dict[str, asyncio.Future[None]] = {}
+        self._turns: list[tuple[float, int, asyncio.Future[None]]] = []  # a heap
+        self._body: asyncio.Task[Any] | None = None
         self._futures: set[asyncio.Future[None]] = set()
         self._stirred = asyncio.Event()
         self._end: RunReport | None = None
         self._size = 0
-        self._is_undoing = self._is_unloaded = False
+        self._is_undoing = self._is_unloaded = self._has_undone = False
 
     # -- for the workflow's tasks
 
@@ -76,6 +80,20 @@ class Replay:
     def stir(self, *_: object) -> None:
         """Make `run` look at the state again."""
         self._stirred.set()
+
+    async def turn(self, step: StepRow) -> None:
+        """Return when a stored outcome is the earliest that a branch waits for.
+
+        Equal calls in two branches differ only by occurrence, so branches must go on in the order of their first run.
+        """
+        if asyncio.current_task() is self._body:
+            await asyncio.sleep(0)  # a branch that the body has just created reaches its first operation
+            if not self._turns:
+                return
+        # A run learns of a child's failure late, so the branches that it cancels may have stored later steps.
+        place = math.inf if (step.kind, step.state) == ("child", "failed") else step.sequence
+        heapq.heappush(self._turns, (place, step.sequence, future := self._future()))
+        await future
 
     async def admit(self, step: StepRow) -> None:
         """Return when a step may start: the replay is idle, and the step fits the history."""
@@ -117,10 +135,15 @@ class Replay:
             Unloaded: The workflow waits, is parked, restarts, or was cancelled.
         """
         await self._load()
+        self._has_undone = any(it.kind == "undo" for it in self.steps.values())
         tasks = [body := asyncio.ensure_future(call())]
+        self._body = body
         try:
             await self._drive(body)
             error = body.exception() if body.done() and not body.cancelled() else None
+            if error is None and self._has_undone:
+                hint = "retry it, which repeats the undone steps"
+                error = Error("the workflow had begun its undos before its code changed", hint=hint)
             if body.done() and error is None and not self.head.is_cancelling:
                 return body.result()
             if causes := [key for key, it in self.raised.items() if _is_cause(it, error)]:
@@ -166,11 +189,15 @@ class Replay:
             await self.undos[step.key]()
 
     async def _drive(self, task: "asyncio.Task[Any]") -> None:
-        """Serve a task until it has ended, or until the replay of a cancelled workflow has reached its end."""
+        """Serve a task until it has ended, or until the replay of a workflow that must be undone is over."""
         task.add_done_callback(self.stir)
         while True:
             await self._settle()
-            is_over = task.done() or (self.head.is_cancelling and not self._is_undoing)
+            if self._turns:
+                if not (turn := heapq.heappop(self._turns)[2]).done():
+                    turn.set_result(None)
+                continue
+            is_over = task.done() or ((self.head.is_cancelling or self._has_undone) and not self._is_undoing)
             awaited = [
                 key
                 for key, future in self._waits.items()

@@ -235,3 +235,60 @@ async def test_a_step_runs_in_a_worker_process_within_its_timeout():
 
     async with Cluster(1, app=app) as cluster:
         assert await (await cluster[0].submit(crunch)).result() != os.getpid()
+
+
+@virtual
+async def test_equal_calls_in_two_branches_keep_their_results_in_a_replay():
+    app, shop, tickets = fdn.App(), Shop(), iter(range(9))
+
+    async def ticket() -> int:
+        return next(tickets)
+
+    @app.workflow
+    async def fulfil(flow: fdn.Flow) -> list[int]:
+        async def serve(user: str) -> int:
+            await flow.signal(user)
+            number = await flow.step(ticket)
+            await flow.step(shop.do, f"{user} {number}")
+            return number
+
+        numbers = await asyncio.gather(serve("ann"), serve("bob"))
+        await flow.sleep("1m")
+        return list(numbers)
+
+    async with Cluster(1, app=app) as cluster:
+        run = await cluster[0].submit(fulfil)
+        for user in ("bob", "ann"):
+            await run.signal(user)
+            assert not (await rests(run)).error
+        assert await run.result(90) == [1, 0]
+        assert shop.calls == ["bob 0", "ann 1"]
+
+
+@pytest.mark.parametrize("goes_on", [False, True])
+@virtual
+async def test_mended_code_does_not_build_on_an_undone_step(goes_on):
+    app, shop, bugs = fdn.App(), Shop(), ["bug"]
+
+    async def unpack(what: str) -> None:
+        assert not bugs
+
+    @app.workflow
+    async def fulfil(flow: fdn.Flow) -> None:
+        await flow.step(shop.do, "pack", undo=unpack)
+        await flow.step(shop.charge, undo=shop.refund)
+        assert not bugs
+        if goes_on:
+            await flow.step(shop.do, "send")
+
+    async with Cluster(1, app=app) as cluster:
+        run = await cluster[0].submit(fulfil)
+        assert "the undo unpack has failed" in (await rests(run)).error
+        bugs.clear()
+        await run.resume()
+        with pytest.raises(fdn.Error, match="had begun its undos"):
+            await run.result(30)
+        shop.calls = []
+        await run.retry()
+        await run.result(30)
+        assert shop.calls == ["pack", "charge", "send"][: 2 + goes_on]
