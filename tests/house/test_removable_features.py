@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
+# Partitions replicate with the code of streams.
+BUILT_ON = {"streams": ("partitions", "tasks", "actors", "supervision")}
 PROGRAM = """
 import asyncio, contextlib, fdn, hello
 from fdn.cli.root import COMMANDS, run
@@ -49,10 +51,11 @@ def without_entries(source, feature):
 @pytest.mark.parametrize("feature", ["streams", "config", "alerts", "traces"])
 def test_the_readme_service_runs_without(feature, tmp_path):
     shutil.copytree(ROOT / "fdn", tmp_path / "fdn")
-    shutil.rmtree(tmp_path / "fdn/services" / feature)
     parts = tmp_path / "fdn/parts.py"
-    parts.write_text(without_entries(parts.read_text(), feature))
-    assert f"fdn.services.{feature}" not in parts.read_text()
+    for removed in (feature, *BUILT_ON.get(feature, ())):
+        shutil.rmtree(tmp_path / "fdn/services" / removed)
+        parts.write_text(without_entries(parts.read_text(), removed))
+        assert f"fdn.services.{removed}" not in parts.read_text()
     [service] = re.findall(r"<!-- file: hello.py -->\n```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
     (tmp_path / "hello.py").write_text(service)
     environment = os.environ | {"XDG_CONFIG_HOME": str(tmp_path)}
