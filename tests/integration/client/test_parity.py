@@ -21,6 +21,7 @@ from fdn.cli.root import root
 from fdn.client.verbs import resolved as done
 
 # Every difference, with its reason. docs/reference/nodes-and-clients.md shows them to users.
+POOLED = "subscribe.processes subscribe.threads subscribe.memory subscribe.recycle_after subscribe.handler_timeout"
 ONLY_NODES = {
     "membership": "start stop leave drain retire join wait_stopped name endpoints settings http dns topology",
     "a member's local state": "facts offers registry stats metrics ask ask_all withdraw",
@@ -30,6 +31,8 @@ ONLY_NODES = {
     "a member's delivery state": "cast.delivery cast.confirm publish.confirm publish.causal",
     "a member's workers": "subscribe.policy subscribe.queue_max subscribe.concurrency subscribe.ordered_by "
     "serve.target serve.mailbox_max serve.threads serve.retries serve.labels serve.weight serve.endpoint serve.checks",
+    "a member's worker processes": f"map executor joblib serve.processes serve.memory serve.recycle_after "
+    f"serve.timeout {POOLED}",
     "a client pings its node": "ping.node",
 }
 ONLY_CLIENTS = "connect connections node timeout claim call.channel lock.shared serve.handler"
@@ -46,9 +49,9 @@ def surface(cls, forwards_to=None):
         if inspect.isfunction(verb := getattr(cls, name)):
             forms = typing.get_overloads(verb) or [verb]
             if forwards_to and "options" in inspect.signature(verb).parameters:
-                forms = [getattr(forwards_to, name)]
+                forms = typing.get_overloads(target := getattr(forwards_to, name)) or [target]
             found |= {f"{name}.{each}" for form in forms for each in inspect.signature(form).parameters}
-    return found
+    return {each for each in found if not each.endswith((".port", ".self"))}  # a face supplies both
 
 
 def missing(ours, theirs):
@@ -59,7 +62,7 @@ def missing(ours, theirs):
     ("one", "other", "only_one", "only_other"),
     [
         (fdn.Node, fdn.Client, " ".join(ONLY_NODES.values()), ONLY_CLIENTS),
-        (fdn.Node, fdn.sync.Node, "aclose subscribe.concurrency subscribe.ordered_by", "read_blob save_blob"),
+        (fdn.Node, fdn.sync.Node, f"aclose subscribe.concurrency subscribe.ordered_by {POOLED}", "read_blob save_blob"),
         (fdn.Client, fdn.sync.Client, "aclose", ""),
         (fdn.ClientClaim, fdn.sync.ClientClaim, "aclose", "close"),
         (fdn.Kv, fdn.ClientKv, "put.ephemeral", ""),

@@ -35,6 +35,8 @@ PAGES = {
     "queues": ["invoices", "Oldest", "Waiting items"],
     "models": ["No node declares a model"],
     "actors": ["No node has an actor class"],
+    "tasks": ["Tasks"],
+    "supervision": ["No tree has been started"],
     "locks": ["Nothing is held"],
     "alerts": ["Open alerts", "History"],
     "streams": ["orders.>"],
