@@ -272,7 +272,7 @@ def result(invocation: Invocation, /, task_id: str, name: str, as_bytes: bool) -
 @examples(
     "fdn task submit add 2 3 --wait",
     "fdn task submit send_mail user=ann --id welcome-ann --after 1h",
-    "fdn task submit thumbnail --file photo.jpg size=128",
+    "fdn task submit thumbnail --file - size=128 < photo.jpg",
 )
 @command.command("submit")
 @output_options

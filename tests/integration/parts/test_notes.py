@@ -71,7 +71,7 @@ print(face_types.stub())
 def checkout(tmp_path_factory):
     copy = tmp_path_factory.mktemp("checkout")
     # With their times and caches, so that Python, ruff and mypy look only at the change.
-    for name in ("fdn", "transports", "topologies", "consensus", "tools", ".mypy_cache"):
+    for name in ("fdn", "transports", "topologies", "consensus", "tools", "tests/compat", ".mypy_cache"):
         if (ROOT / name).is_dir():
             shutil.copytree(ROOT / name, copy / name, symlinks=True)
     (copy / "tests/house").mkdir(parents=True)
