@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple
 from fdn.context import Scope, clock_var, scope_var
 from fdn.errors import BadRequest, ConfigError, Error, RemoteError
 from fdn.failures import drop_own_frames
+from fdn.transports.offload import offload
 from fdn.workers.pickling import dumps, loads
 from fdn.workers.pipe import WorkerPipe
 
@@ -159,7 +160,11 @@ class NodeProxy:
 
     def _send(self, verb: str, /, *arguments: Any, **keywords: Any) -> Any:
         ask = functools.partial(_link.ask, self._key, verb, *arguments, **keywords)
-        return ask() if asyncio._get_running_loop() is None else asyncio.to_thread(ask)
+
+        async def on_thread() -> Any:
+            return await offload(contextvars.copy_context().run, ask)
+
+        return ask() if asyncio._get_running_loop() is None else on_thread()
 
 
 class _CallRunner:

@@ -14,6 +14,7 @@ from typing import Any, Final
 from fdn.errors import BadRequest, Error, WorkerDied
 from fdn.metrics.api import CounterMetric, GaugeMetric, MetricFamily, Metrics
 from fdn.metrics.histogram import HistogramMetric
+from fdn.transports.offload import offload
 from fdn.workers.child import CallbackProxy, MetricProxy, NodeProxy
 from fdn.workers.forkserver import ForkServer
 from fdn.workers.pickling import dumps, loads
@@ -135,7 +136,7 @@ class WorkerProcess:
             if sum(map(len, buffers)) <= _COPIED_ON_LOOP_BYTES_MAX:
                 self._pipe.send(buffers)
             else:
-                await self._loop.run_in_executor(None, self._pipe.send, buffers)
+                await offload(self._pipe.send, buffers)
 
     def _read(self, pipe: WorkerPipe, messages_max: int = _MESSAGES_PER_TURN) -> None:
         if self._pipe is None:

@@ -53,8 +53,13 @@ async def test_a_node_answers_every_declared_request():
         fields = {"stream": "orders", "pattern": "orders.>", "group": "g", "id": 1, "consumer": "c", "name": "none"}
         fields |= {"number": 1, "count": 0, "holding": [], "outcomes": [], "serial": 0, "after": "", "op": "state"}
         fields |= {"match": "*", "keys": [], "trace_id": "abcd", "key": "k"}
+        fields |= {"ids": [], "tasks": [], "signal": "s", "signal_id": "1", "index": 0, "data": b"x", "act": "stop"}
+        fields |= {"file": {"id": "a" * 16, "size": 1, "digest": b""}, "tree": {"name": "t"}}
+        fields |= {"module": "m", "digest": "d", "words": [], "modules": []}
+        of_prefix = {"task": {"id": "1"}, "child": {"after": 0}}
         for name, kind in (each for requests in TYPED for each in requests.kinds.items()):
-            payload = {key: fields[key] for key in kind.__struct_fields__ if key in fields}
+            given = fields | of_prefix.get(name.split(".")[1], {})
+            payload = {key: given[key] for key in kind.__struct_fields__ if key in given}
             try:
                 await node.ask(node.name, name, payload, timeout=60)
             except fdn.Error as error:
