@@ -1,6 +1,7 @@
 """`bench work`: stored tasks beside Celery on Redis and DBOS on PostgreSQL, worker processes, and a large backlog.
 
 Each system syncs a task before it confirms it. fdn keeps three copies, and each peer keeps one.
+The part `actors` stores a million actors, which takes long, and runs only with `--parts`.
 """
 
 import argparse
@@ -29,7 +30,8 @@ from tools.work_app import add_one
 __all__ = ("run",)
 
 # Each name after the peers is a module `tools.work_NAME`, whose `measure(quick)` returns flat figures.
-_PARTS: Final = ("fdn", "celery", "dbos", "workers", "million", "actors")
+_DEFAULT: Final = ("fdn", "celery", "dbos", "workers", "million")
+_PARTS: Final = (*_DEFAULT, "actors")
 _CLIENT_S_MAX: Final = 150.0
 
 
@@ -37,7 +39,7 @@ def run(root: Path, arguments: Sequence[str]) -> int:
     """Measure the chosen parts one after another. A peer that cannot be installed is left out, with the reason."""
     parser = argparse.ArgumentParser(prog="python3 -m tools bench work", description=__doc__)
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there; - is standard output")
-    parser.add_argument("--parts", type=_parts, default=_PARTS, metavar="NAME,NAME", help=", ".join(_PARTS))
+    parser.add_argument("--parts", type=_parts, default=_DEFAULT, metavar="NAME,NAME", help=", ".join(_PARTS))
     parser.add_argument("--quick", action="store_true", help="rough figures")
     options = parser.parse_args(arguments)
     seconds = 2.0 if options.quick else 8.0
