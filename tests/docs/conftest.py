@@ -45,7 +45,7 @@ class Stage:
         return path
 
     def run(self, command: str) -> str:
-        """What a command prints. It must end with 0, or fail if it ends with `|| true`."""
+        """Return a command's output. It must end with 0, or fail if it ends with `|| true`."""
         done = subprocess.run(
             self._command(command.removesuffix(" || true")),
             cwd=self.folder,

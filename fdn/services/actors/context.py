@@ -21,7 +21,7 @@ chain_var: Final = contextvars.ContextVar[tuple[tuple[str, str, int], ...]]("fdn
 
 
 class TurnEffects(msgspec.Struct):
-    """What one call has done. Nothing of it counts before its commit.
+    """The effects of one call. They count only after its commit.
 
     Attributes:
         now: The start of the call, in seconds since 1970.

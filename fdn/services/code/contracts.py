@@ -1,4 +1,4 @@
-"""What the handlers of an app accept and return. A node describes its own apps, and a pipeline those of a new build."""
+"""The parameters and results of an app's handlers. A node describes its own apps, and a pipeline a new build."""
 
 import functools
 import inspect

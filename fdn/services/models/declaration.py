@@ -1,4 +1,4 @@
-"""What `App.model` and `App.vote` declare, checked at the decorator."""
+"""The declarations of `App.model` and `App.vote`, checked at the decorator."""
 
 import collections.abc
 import contextlib

@@ -36,7 +36,7 @@ _NO_LIMIT_S: Final = 86_400.0
 
 @dataclasses.dataclass(slots=True)
 class _Known:
-    """What the router knows of one replica."""
+    """The router's record of one replica."""
 
     mine: float = 0.0
     others: int = 0

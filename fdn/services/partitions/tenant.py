@@ -1,4 +1,4 @@
-"""What a tenant of the partitions sees: its table, the outbox, and the object that it must provide.
+"""The interface between the partitions and a tenant: its table, the outbox, and the object that it must provide.
 
 A tenant is a part with the method `lead(table) -> Tenant`. The leader of a partition loads that part when needed.
 """

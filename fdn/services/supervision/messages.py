@@ -1,4 +1,4 @@
-"""What members send to the leader of the trees' partition, and what the leader answers."""
+"""The messages between members and the leader of the trees' partition."""
 
 from typing import Final, TypeAlias
 

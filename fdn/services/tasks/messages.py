@@ -1,4 +1,4 @@
-"""What a node asks of the leader of a task name's partition. A request may arrive twice, or late."""
+"""A node's requests to the leader of a task name's partition. A request may arrive twice, or late."""
 
 from typing import Final, Literal, TypeAlias
 

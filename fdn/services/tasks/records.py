@@ -137,7 +137,7 @@ class ParentLink(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FlowRow(msgspec.Struct, omit_defaults=True):
-    """What a workflow, or a child of one, has beside its record.
+    """The further fields in the record of a workflow, or of its child.
 
     Attributes:
         submitted_at: The record's time, which tells the stable keys of two workflows with one id apart.

@@ -58,7 +58,7 @@ _decode_pull = msgspec.msgpack.Decoder(PullAnswer).decode
 
 @dataclasses.dataclass(frozen=True)
 class RunnerHost:
-    """What the runners of one node share.
+    """The shared state of one node's runners.
 
     Attributes:
         ask: Sends a message to the leader of its name, with a timeout in seconds, and returns the encoded answer.

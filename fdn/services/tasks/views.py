@@ -1,4 +1,4 @@
-"""What the leader shows of its tasks: infos, ends, pages and counts. Pure."""
+"""The leader's views of its tasks: infos, ends, pages and counts. Pure."""
 
 from collections.abc import Iterable
 from typing import Any

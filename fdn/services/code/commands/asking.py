@@ -1,4 +1,4 @@
-"""What the `fdn code` commands share: sending a question, and printing what its answer lacks."""
+"""Shared steps of the `fdn code` commands: send a question, and print the gaps in its answer."""
 
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, TypeVar
