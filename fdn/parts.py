@@ -431,6 +431,14 @@ PARTS: Final = [
         requests={"fdn.node.retire": ADMIN},
     ),
     PartOf(
+        "restart",
+        "fdn.services.restart.part:RestartPart",
+        plane="control",
+        commands={"restart": ("fdn.services.restart.commands", "Drain a node, and start it again.")},
+        requests=Requests("fdn.restart.", "fdn.services.restart.requests"),
+        exports=("fdn.services.restart.part", "fdn.services.restart.requests"),
+    ),
+    PartOf(
         "http_dns",
         "fdn.services.http_dns:HttpDns",
         needed=lambda kernel: kernel.settings.http or kernel.settings.dns,

@@ -28,6 +28,7 @@ from fdn.exits import run_loop
 from fdn.log_limit import LogLimit
 from fdn.node import Node
 from fdn.own_process import settle_process
+from fdn.restarts import RESTART_STATUS, RESTARTERS, ProcessRestarter
 from fdn.runtime.fork import ForkGuard
 from fdn.stop_signals import StopSignals, ignore_sigterm_at_exit
 
@@ -46,6 +47,7 @@ def run_node(
     on_ready: Callable[[Node], None] = lambda node: None,
     on_hangup: Callable[[], None] | None = None,
     say: Callable[[str], None] = _log.info,
+    restarter: ProcessRestarter | None = None,
 ) -> int:
     """Start a node and serve until it has stopped: by a signal, or by `fdn leave`. For the main thread.
 
@@ -54,14 +56,17 @@ def run_node(
         on_ready: Called once, when it runs.
         on_hangup: Called on the event loop on a SIGHUP that somebody sent, and not a terminal that was closed.
         say: Told in a sentence what a signal begins.
+        restarter: Starts the process again for `fdn restart`. None leaves that to a declared supervisor.
 
     Returns:
-        The exit status: 0 after draining, `INTERRUPTED` when the start was given up.
+        The exit status: 0 after draining, `INTERRUPTED` when the start was given up, 75 for a restart.
 
     Raises:
         Error: The node could not start.
     """
-    return run_loop(_Process(node, on_ready, on_hangup, say).run())
+    restarter = RESTARTERS[node] = restarter or ProcessRestarter(may_exec=False)
+    status = run_loop(_Process(node, on_ready, on_hangup, say).run())
+    return RESTART_STATUS if restarter.is_wanted else status
 
 
 def run(*apps: "App", **settings: Any) -> None:
@@ -173,6 +178,7 @@ class _Process:
             os._exit(INTERRUPTED)
         if meaning == "drain":
             ignore_sigterm_at_exit()
+            RESTARTERS[self._node].is_wanted = False
             self._post(lambda: self._stop(signal.Signals(number).name))
 
     def _stop(self, signal_name: str) -> None:

@@ -34,6 +34,7 @@ _KILL_AFTER_S: Final = 5.0  # beyond what a node itself takes to drain and stop
 @output_options
 @node_options
 @click.option("--reload", is_flag=True, help="Restart when the app's source changes.")
+@click.option("--supervise", is_flag=True, help="Run the node as a child process, and restart it when it dies.")
 @click.option(
     "--workers",
     type=click.IntRange(1, _WORKERS_MAX),
@@ -43,7 +44,9 @@ _KILL_AFTER_S: Final = 5.0  # beyond what a node itself takes to drain and stop
 )
 @click.argument("apps", metavar="MODULE:APP...", nargs=-1, required=True)
 @click.pass_obj
-def command(invocation: Invocation, /, apps: tuple[str, ...], reload: bool, workers: int, **given: Any) -> int:
+def command(
+    invocation: Invocation, /, apps: tuple[str, ...], reload: bool, supervise: bool, workers: int, **given: Any
+) -> int:
     """Serve an app. The first Ctrl-C drains it; the second stops it immediately.
 
     MODULE:APP names an fdn.App, or a function without arguments that makes one; modules are found from the current
@@ -52,7 +55,7 @@ def command(invocation: Invocation, /, apps: tuple[str, ...], reload: bool, work
     """
     options = NodeOptions.of(**given)
     loaded = options.load(invocation)
-    if workers == 1 and not reload:
+    if workers == 1 and not reload and not supervise:
         return serve(invocation, options, apps, loaded)
     if workers > 1 and "=" in loaded.settings.advertise:
         raise click.UsageError("--workers: a map of ports in --advertise is for one node; give it a host")
@@ -60,10 +63,10 @@ def command(invocation: Invocation, /, apps: tuple[str, ...], reload: bool, work
         raise click.UsageError("--workers: a key is for one node; start each with a key_file of its own")
     # Everything heavy is imported only now that the settings are known to be in order.
     from fdn.loading import source_folders
-    from fdn.processes.workers import WorkerOptions, WorkerReporter, supervise
+    from fdn.processes import workers as processes
 
     folders = source_folders(apps)  # which also says what is wrong with a name, before anything is started
-    order = WorkerOptions(
+    order = processes.WorkerOptions(
         plans=_plans(options, loaded, apps, workers),
         seeds=loaded.settings.join,
         looks=loaded.settings.discovery.looks,
@@ -72,7 +75,9 @@ def command(invocation: Invocation, /, apps: tuple[str, ...], reload: bool, work
     )
     for name in loaded.ignored:
         note(f"note: {name} is not a setting; ignored")
-    return asyncio.run(supervise(order, WorkerReporter(lambda rows: _ready(invocation, rows), note)))
+    return asyncio.run(
+        processes.supervise(order, processes.WorkerReporter(lambda rows: _ready(invocation, rows), note))
+    )
 
 
 def _plans(options: NodeOptions, loaded: Loaded, apps: Sequence[str], count: int) -> "list[Any]":

@@ -152,8 +152,10 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
     from fdn.loading import load_app
     from fdn.node import Node
     from fdn.own_process import settle_process
+    from fdn.restarts import ProcessRestarter
     from fdn.running import run_node
 
+    restarter = ProcessRestarter(may_exec=True)
     log_setup.configure(loaded.settings.log)
     for name in apps:  # what they log is wanted as much as what fdn does
         logging.getLogger(name.partition(":")[0].partition(".")[0]).setLevel(loaded.settings.log.level.upper())
@@ -163,9 +165,16 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
     settle_process()
     node = Node(*services, settings=loaded.settings)
     node._loaded = loaded  # for `fdn config explain`
+
+    def on_ready(node: Node) -> None:
+        if not loaded.settings.name and "--" not in sys.orig_argv:
+            restarter.arguments = [f"--name={node.name}"]  # a generated name outlives the restart
+        _ready(invocation, node)
+
     return run_node(
         node,
-        on_ready=lambda node: _ready(invocation, node),
+        on_ready=on_ready,
+        restarter=restarter,
         on_hangup=lambda: note(_hangup(lambda: options.load(invocation), loaded.settings)),
         say=note,
     )

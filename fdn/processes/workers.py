@@ -22,6 +22,7 @@ from fdn.processes.cluster import describe_end
 from fdn.processes.interrupt import Interrupt
 from fdn.processes.spawning import spawn
 from fdn.processes.watching import SourceWatch, syntax_errors
+from fdn.restarts import RESTART_STATUS, SUPERVISED
 from fdn.transports.offload import offload
 
 __all__ = ("INTERRUPTED", "WorkerOptions", "WorkerPlan", "WorkerProcesses", "WorkerReporter", "supervise")
@@ -203,7 +204,7 @@ class WorkerProcesses:
         drained = not stubborn
         for worker in serving:
             # A worker handles SIGTERM until it has drained, so death by that signal loses nothing.
-            if (status := await worker.ended()) not in (0, -signal.SIGTERM):
+            if (status := await worker.ended()) not in (0, -signal.SIGTERM, RESTART_STATUS):
                 self._note(f"worker {worker.name} {describe_end(status)} before it had drained")
                 drained = False
         return drained
@@ -223,13 +224,16 @@ class WorkerProcesses:
                 return
             if loop.time() - since >= _SETTLED_S:
                 pause, deaths = _PAUSE_S, 0
-            deaths += 1
+            deaths += status != RESTART_STATUS or not worker.ready
             if deaths > _DEATHS_MAX:
                 self._note(f"worker {worker.name} {describe_end(status)}; after {deaths} failures it is given up")
                 return
-            self._note(f"worker {worker.name} {describe_end(status)}; it is started again in {pause:g} s")
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, _PAUSE_MAX_S)
+            if status == RESTART_STATUS and worker.ready:
+                self._note(f"worker {worker.name} restarts on request")
+            else:
+                self._note(f"worker {worker.name} {describe_end(status)}; it is started again in {pause:g} s")
+                await asyncio.sleep(pause)
+                pause = min(2 * pause, _PAUSE_MAX_S)
             since = loop.time()
             try:
                 await self._start(worker)
@@ -266,6 +270,7 @@ class WorkerProcesses:
                 stdout=asyncio.subprocess.PIPE,
                 stderr=asyncio.subprocess.PIPE,
                 limit=_LINE_BYTES_MAX,
+                env={**os.environ, SUPERVISED: str(int(self._order.watch is None))},
             )
         except OSError as error:
             raise Error(f"worker {worker.name} cannot be started: {error.strerror or error}") from error

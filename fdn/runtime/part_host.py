@@ -154,15 +154,15 @@ class PartHost:
         part = self._started.get(name)
         return () if part is None else await self._run(part.declared.plane, part.hand_over())
 
-    async def risks_of_stop(self) -> list[str]:
-        """Return what the cluster loses if this node stops now and never returns."""
+    async def risks_of_stop(self, plane: str = "") -> list[str]:
+        """Return what the cluster loses if this node stops now and never returns. `plane` selects the parts."""
         risks: list[str] = []
 
         async def ask(part: Part) -> None:
             risks.extend(part.is_safe_to_stop().risks)
 
         for part in self._started.values():
-            if part.declared.stores:
+            if part.declared.stores and plane in ("", part.declared.plane):
                 await self._finish(part, ask(part))
         return risks
 

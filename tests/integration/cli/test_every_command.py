@@ -80,6 +80,7 @@ PLANS = {
     "migrate libcluster": Plan(("TOPOLOGIES",), talks=False),
     "leave": Plan(("n2", "--dry-run"), missing=("nobody", "--yes")),
     "retire": Plan(("n2", "--cancel"), missing=("nobody",)),
+    "restart": Plan(("n2", "--dry-run"), missing=("nobody",)),
     "upgrade status": Plan(),
     "upgrade confirm": Plan(("--yes",)),
     "service ls": Plan(),

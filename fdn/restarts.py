@@ -1,0 +1,77 @@
+"""How a node's process is started again: by its supervisor, or by replacing its own program.
+
+`fdn run` and `App.run` register their node here, and the part `restart` looks it up. A node that another program
+embeds has no entry, because its process is not fdn's to end.
+"""
+
+import atexit
+import contextlib
+import os
+import sys
+import threading
+import weakref
+from typing import Final, Literal, TypeAlias
+
+__all__ = ("RESTARTERS", "RESTART_STATUS", "SUPERVISED", "ProcessRestarter", "RestartWay", "is_supervised")
+
+RestartWay: TypeAlias = Literal["", "exec", "supervisor"]
+
+RESTART_STATUS: Final = 75  # EX_TEMPFAIL: a failure, so that systemd's `Restart=on-failure` applies
+SUPERVISED: Final = "FDN_SUPERVISED"
+
+
+def is_supervised() -> bool:
+    """Return whether the environment promises that a supervisor starts this process again."""
+    return os.environ.get(SUPERVISED, "").strip(" \"'").lower() not in ("", "0", "false", "no", "off")
+
+
+class ProcessRestarter:
+    """Ends this process so that it starts again. Make it before the apps load, so that their exit hooks run first.
+
+    Args:
+        may_exec: Whether the process may run its command line again when it has no supervisor.
+
+    Attributes:
+        way: Empty if the process cannot be started again.
+        is_wanted: Whether a restart has begun, and no stop signal has overruled it.
+        arguments: Further arguments for the command line of the next process.
+    """
+
+    def __init__(self, *, may_exec: bool) -> None:
+        self.way: RestartWay = "supervisor" if is_supervised() else "exec" if may_exec else ""
+        self.is_wanted = False
+        self.arguments: list[str] = []
+        self._environment, self._folder, self._pid = dict(os.environ), "", os.getpid()
+        if self.way == "exec":
+            with contextlib.suppress(OSError):
+                self._folder = os.getcwd()
+            atexit.register(self._at_exit)
+
+    def begin(self, limit_s: float) -> None:
+        """Note that the node stops for a restart. After `limit_s`, end the process whatever holds it."""
+        self.is_wanted = True
+        timer = threading.Timer(limit_s, self._end)
+        timer.daemon = True
+        timer.start()
+
+    def _at_exit(self) -> None:
+        if self.is_wanted and os.getpid() == self._pid:
+            for stream in (sys.stdout, sys.stderr):
+                with contextlib.suppress(OSError, ValueError):
+                    stream.flush()
+            self._end()
+
+    def _end(self) -> None:
+        """Take no lock here: user code that hangs may hold it."""
+        if not self.is_wanted:
+            return
+        if self.way == "exec":
+            try:
+                os.chdir(self._folder or ".")
+                os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:], *self.arguments], self._environment)
+            except OSError as error:
+                os.write(2, f"error: the node cannot start again: {error}\n".encode())
+        os._exit(RESTART_STATUS)
+
+
+RESTARTERS: Final[weakref.WeakKeyDictionary[object, ProcessRestarter]] = weakref.WeakKeyDictionary()
