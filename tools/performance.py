@@ -235,19 +235,18 @@ def _grid(results: Results) -> list[str]:
     rows = []
     for at in dict.fromkeys(key[:3] for key in cells):
         of = {name: cells[*at, name]["per_s"] for name in names}
-        best = max(rate for name, rate in of.items() if name.startswith("fdn"))
         rows.append(
             [
                 f"{at[0]:g} ms",
                 _size(at[1]),
                 f"{at[2]}",
                 *(f"{rate:,.0f}" if rate >= 100 else f"{rate:,.1f}" for rate in of.values()),
-                *(f"{best / of[name]:.2f}x" for name in others),
+                *(f"{of['fdn'] / of[name]:.2f}x" for name in others),
             ]
         )
     head = ("round trip", "payload", "senders", *names, *(f"to {name}" for name in others))
     told = (
-        f"Beside {other}, fdn's better one is at {of['lowest']:g}x to {of['highest']:g}x, {of['mean']:g}x in the "
+        f"Beside {other}, fdn's defaults are at {of['lowest']:g}x to {of['highest']:g}x, {of['mean']:g}x in the "
         f"(geometric) mean, and behind in {of['below']} of {of['cells']} cells."
         for other in others
         for of in (grid.summary(result, other),)

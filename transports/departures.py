@@ -136,6 +136,7 @@ class Departures(abc.ABC):
         self._clocks = False  # and clocks
         self._runs = False  # and runs
         self._clocked_at = 0.0
+        self._halved_from = 2  # attachments of a piece from which it costs `group_credit`
         self._messages_queued = 0  # all but the open batch
         self._bytes_queued = 0
         self._messages_sent = self._bytes_sent = self._batches_sent = 0
@@ -176,6 +177,10 @@ class Departures(abc.ABC):
 
     def use_detour(self, staging: StagingBudget | None, stripes: int) -> None:  # noqa: B027 - most transports have none
         """See `Connection.use_detour`."""
+
+    def add_stripes(self, count: int) -> bool:
+        """See `Connection.add_stripes`."""
+        return False
 
     def _gather(self, pieces: Sequence[bytes]) -> bytes:
         """Return the frame that carries a batch which is given in pieces."""
@@ -522,7 +527,7 @@ class Departures(abc.ABC):
             logger.error("a large message cannot be sent: %s; dropped", piece.failure)
         size = len(piece.frame) + sum(map(len, piece.attachments))
         self._writable = self._write(piece.frame, piece.attachments)
-        self._window.spend(piece.envelopes, group_credit(size) if len(piece.attachments) > 1 else size)
+        self._window.spend(piece.envelopes, size if len(piece.attachments) < self._halved_from else group_credit(size))
         self._messages_sent += piece.envelopes
         self._bytes_sent += size
         self._batches_sent += 1

@@ -18,6 +18,7 @@ __all__ = (
     "STRIPED",
     "STRIPE_JOIN",
     "STRIPE_OFFER",
+    "WIDE",
     "StagingBudget",
     "group_credit",
     "is_large",
@@ -26,6 +27,7 @@ __all__ = (
 # The first byte of such a frame, where a batch has the wire version.
 DETOUR_MARKS: Final = frozenset(range(0x50, 0x55))
 STAGING_OFFER, STAGED, STRIPE_OFFER, STRIPE_JOIN, STRIPED = sorted(DETOUR_MARKS)
+WIDE: Final = b"\x01"  # ends a stripe offer after which every piece of a transfer costs `group_credit`
 DETOUR_BYTES_MIN: Final = 96 * 1024  # above a full batch of small messages
 STAGED_BATCH_BYTES_MAX: Final = 4 * 2**20  # a receiver with a lower frame limit declines staging
 
@@ -36,9 +38,9 @@ def is_large(frame: bytes, attachments: Sequence[Buffer]) -> bool:
 
 
 def group_credit(size: int) -> int:
-    """Return the bytes of credit that a staged batch of several whole transfers costs.
+    """Return the bytes of credit that a staged group of transfers costs, or a piece on wide stripes.
 
-    The bulk window bounds its memory. At its full size, only two batches would be in flight, and the sender would idle.
+    The bulk window bounds their memory. At their full size, too few would be in flight, and the sender would idle.
     """
     return size // 2
 

@@ -52,7 +52,7 @@ class Intake:
         frame: bytes | memoryview,
         attachments: Sequence[memoryview] = (),
         key: bytes | None = None,
-        is_staged: bool = False,
+        halved_from: int = 0,
     ) -> None:
         """Decode one message and hand it up.
 
@@ -61,7 +61,7 @@ class Intake:
             frame: The batch frame.
             attachments: Frames behind it.
             key: The peer's public key.
-            is_staged: Whether the message came through shared memory.
+            halved_from: Attachments from which a piece of a transfer costs `group_credit`; 0 if none does.
         """
         size = len(frame)
         if size > self._frame_bytes_max:
@@ -99,7 +99,7 @@ class Intake:
             if not envelopes:
                 self._drop("its attachments are not those that it names")
                 return
-            if is_staged and len(attachments) > 1 and envelopes[0].kind == Kind.CHUNK:
+            if 0 < halved_from <= len(attachments) and envelopes[0].kind == Kind.CHUNK:
                 weighs = group_credit(size) - size
         in_runs = 0
         runs = [members(envelope) for envelope in envelopes if envelope.kind == _RUN]

@@ -26,13 +26,15 @@ class StripeGroup:
     Attributes:
         main: The routing id of the main connection.
         secret: The token and the public key that a stripe must show.
+        is_wide: Whether pieces of transfers cost half of their size in credit.
         queues: Waiting messages, by routing id.
         held_bytes: Their size.
     """
 
-    def __init__(self, main: bytes, secret: bytes) -> None:
+    def __init__(self, main: bytes, secret: bytes, is_wide: bool = False) -> None:
         self.main = main
         self.secret = secret
+        self.is_wide = is_wide
         self.queues: dict[bytes, deque[_Message]] = {main: deque()}
         self.held_bytes = 0
         self._is_abandoned = False

@@ -27,6 +27,7 @@ __all__ = (
     "RUNS",
     "SENT",
     "SHARED_MEMORY",
+    "WIDE_STRIPES",
     "Batch",
     "Connection",
     "ConnectionEvent",
@@ -45,6 +46,7 @@ CHUNKS: Final = "chunks"  # and large messages in pieces
 SENT: Final = "sent"  # and when by the sender's clock a batch has left
 RUNS: Final = "runs"  # and CASTs that are alike in one envelope
 DETOURS: Final = "detours"  # and staged or striped messages
+WIDE_STRIPES: Final = "wide_stripes"  # and stripes on which pieces cost half of their size in credit
 DRAINS: Final = "drains"  # in a HELLO: the dialler drains a connection before it changes the route
 
 
@@ -284,6 +286,12 @@ class Connection(Protocol):
 
     def use_detour(self, staging: StagingBudget | None, stripes: int) -> None:
         """Send large messages through shared memory, or without `staging` over `stripes` connections, if possible."""
+
+    def add_stripes(self, count: int) -> bool:
+        """Spread large messages over `count` connections, unless another detour serves them. Return whether it does.
+
+        Call it again after each round trip until it succeeds: an offer of shared memory gets that long to be accepted.
+        """
 
     def agree(self, features: Collection[str]) -> None:
         """Use the optional parts of the protocol that the peer's WELCOME names; none until then."""

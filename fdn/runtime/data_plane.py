@@ -38,6 +38,7 @@ from fdn.transports.transport import (
     DRAINS,
     RUNS,
     SENT,
+    WIDE_STRIPES,
     Batch,
     ConnectionStats,
     Listener,
@@ -55,7 +56,7 @@ _OVERDREW_S = 1.0  # between two facts about a peer that sends without credit
 _SENT = int(Kind.SENT)
 _AGED_S = 0.02  # on the way, beyond the shortest: until then nothing is looked at
 _ANSWER_S = 0.005  # an answer takes so long, too
-DATA_FEATURES = (ATTACHMENTS, CHUNKS, ZLIB, SENT, RUNS, DRAINS, DETOURS)  # optional parts of the protocol
+DATA_FEATURES = (ATTACHMENTS, CHUNKS, ZLIB, SENT, RUNS, DRAINS, DETOURS, WIDE_STRIPES)  # optional in the protocol
 _credit_decoder = msgspec.msgpack.Decoder(tuple[int, int, int])
 _encode = msgspec.msgpack.Encoder().encode
 

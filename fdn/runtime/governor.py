@@ -37,6 +37,8 @@ _MESSAGES_MIN: Final = 64  # what a link may always have under way, if the peer 
 _BYTES_MIN: Final = 128 * 1024
 _PAUSE_S: Final = 1.0  # without use, after which a link is idle
 _LATE_S: Final = 0.25  # an answer that is not there by then counts as a round trip that took as long
+_LONG_S: Final = 0.005  # a round trip in which TCP's usual window of 3 MiB carries less than 5 Gbit/s
+_LONG_STEPS: Final = 16  # credit that returns in halves would leave half of a long link's window unused
 _PROBE_PATIENCE_S: Final = 5.0  # then an answer is given up, and another probe sent
 _encode: Final = msgspec.msgpack.Encoder().encode
 _probe_decoder: Final = msgspec.msgpack.Decoder(tuple[int, int, int])
@@ -73,6 +75,7 @@ class _Flow:
         "rate",
         "rtt_s",
         "steps",
+        "stripes",
         "used_at",
     )
 
@@ -91,6 +94,7 @@ class _Flow:
         self.held_back = (0, 0)
         self.used_at = float("-inf")
         self.steps = STEPS_MIN  # that the peer has confirmed
+        self.stripes = 1  # that the link has chosen by itself
 
 
 class Governor:
@@ -117,6 +121,8 @@ class Governor:
         self._tunes_lanes = settings.adapt == "lanes"
         self._backlog_s = settings.backlog_s
         self._bytes_min = _BYTES_MIN + 2 * settings.chunk_bytes * (settings.stripes - 1)  # keeps every stripe busy
+        self._stripes = settings.stripes
+        self._stripes_max = settings.stripes_max if self._acts and settings.stripes == 1 else 1
         self._loop = loop
         self._publish = publish
         self._flows: dict[Link, _Flow] = {}
@@ -153,6 +159,11 @@ class Governor:
             f"batch: {batch_bytes} bytes: " + ("as set" if tuner is None else tuner.why_batch),
             f"lanes: {active} in use: " + (tuner.why_lanes if tuner is not None and tunes else "as set"),
         ]
+        if flow is not None and flow.epoch == link.epoch and flow.stripes > 1:
+            explain.append(
+                f"stripes: large messages may use {flow.stripes} connections: the round trip is "
+                f"{1000 * pace.floor_s:.0f} ms"
+            )
         if lanes is not None and lanes.why:
             explain.append(f"the last message took lane {lanes.last}: {lanes.why}")
         return FlowStats(
@@ -207,6 +218,7 @@ class Governor:
             if lanes is not None and flow.mark is not None:
                 lanes.table.on_received(link.lane, flow.mark)
             if link.connection is not None:
+                self._choose_stripes(link, link.connection, flow)
                 self._apply(link, link.connection, flow)
             break
         return True
@@ -220,8 +232,17 @@ class Governor:
         flow.probed_at = now
         # What waits in our queue is overtaken by the probe, and so is not confirmed by its answer.
         flow.mark = None if lanes is None or waiting else lanes.table.mark(link.lane)
-        body = msgspec.Raw(_encode((flow.epoch, flow.number, _steps(flow.pace.share))))
+        steps = max(_steps(flow.pace.share), _LONG_STEPS if flow.stripes * self._stripes > 1 else STEPS_MIN)
+        body = msgspec.Raw(_encode((flow.epoch, flow.number, steps)))
         connection.send_exempt(Envelope(Kind.CORE, PROBE, body=body))
+
+    def _choose_stripes(self, link: Link, connection: Connection, flow: _Flow) -> None:
+        """Give a long link stripes. Unlike lanes, stripes keep the order of all messages."""
+        if flow.stripes == self._stripes_max or min(flow.pace.floor_s, flow.rtt_s or 0.0) < _LONG_S:
+            return
+        lanes = self._lanes_of(link)
+        if (lanes is None or lanes.lanes_max == 1) and connection.add_stripes(self._stripes_max):
+            flow.stripes = self._stripes_max
 
     # -- looking
 

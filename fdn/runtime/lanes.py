@@ -48,7 +48,7 @@ class Lanes:
         self.why = ""
         self.last = 0
         self._make = make
-        self._max = lanes_max
+        self.lanes_max = lanes_max
         self._limit = lanes_max  # what is wished for, at most `lanes_max`
         self._current = 0
 
@@ -60,7 +60,7 @@ class Lanes:
 
     def limit(self, lanes: int) -> None:
         """Use at most so many from now on; at least one."""
-        self._limit = max(1, min(lanes, self._max))
+        self._limit = max(1, min(lanes, self.lanes_max))
         self._adjust()
 
     def link(self, lane: int) -> Link:

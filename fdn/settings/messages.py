@@ -101,9 +101,13 @@ class DataSettings:
     # lowers throughput.
     io_nice: int = within(0, 0, 19)
 
-    # TCP connections that share the large messages of each link to another host, chunk by chunk and in order. Raise it
-    # where one connection cannot fill the network, and give the receiver's `credit_bytes` two chunks for each.
+    # TCP connections that share the large messages of each link to another host, chunk by chunk and in order. With 1,
+    # each link chooses: see `stripes_max`. Give the receiver's `credit_bytes` two chunks for each.
     stripes: int = within(1, 1, 16)
+
+    # TCP connections that a link opens by itself for large messages, if its round trip is 5 ms or more. Messages keep
+    # their order. 1 turns that off, as do `adapt = "off"` and a `stripes` or `parallelism` above 1.
+    stripes_max: int = within(4, 1, 16)
 
     def __post_init__(self) -> None:
         check_section(self, self.KEY)

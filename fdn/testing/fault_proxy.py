@@ -134,6 +134,9 @@ class FaultProxy:
 
     # -- on the loop
 
+    def _dialler_of(self, stripe_token: bytes) -> str:
+        return next((relay.dialler for relay in self._relays if relay.stripe_token == stripe_token), "")
+
     def _run(self) -> None:
         asyncio.set_event_loop(self._loop)
         self._loop.run_forever()

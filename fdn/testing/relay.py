@@ -17,7 +17,9 @@ import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.testing.zmtp import PieceKind, ZmtpSegment, ZmtpStream, frames_of
+from fdn.transports.detours import STRIPE_JOIN, STRIPE_OFFER
 from fdn.transports.errors import RemoteProtocolError
+from fdn.transports.stripes import TOKEN_BYTES
 from fdn.transports.wire.batch import decode_batch
 from fdn.transports.wire.envelope import Kind
 from fdn.transports.wire.handshake import Hello, Role
@@ -26,6 +28,7 @@ __all__ = ("HELD_BYTES_MAX", "Fault", "Relay", "Switchboard", "Traffic")
 
 HELD_BYTES_MAX: Final = 1024 * 1024
 _HELLO_BYTES_MAX: Final = 64 * 1024
+_OFFER_BYTES_MAX: Final = TOKEN_BYTES + 4  # with the ZMTP header
 _LUMPS_PER_S: Final = 50  # how finely a limited rate is dealt out
 _LUMP_BYTES_MIN: Final = 512
 _OVERTAKEN_S_MAX: Final = 0.05  # for the message behind it to come
@@ -89,6 +92,8 @@ class Switchboard(Protocol):
 
     def relay_ended(self, relay: "Relay") -> None: ...
 
+    def _dialler_of(self, stripe_token: bytes) -> str: ...
+
 
 class Relay:
     """A connection that somebody dialled to a node, and the one that was dialled on to it.
@@ -100,10 +105,12 @@ class Relay:
 
     Attributes:
         dialler: Name of the node that dialled, as its HELLO says; empty before, and for whoever is no node.
+        stripe_token: What the stripes of this connection show instead of a HELLO; empty without an offer.
     """
 
     def __init__(self, switchboard: Switchboard, listener: str, channel: str) -> None:
         self.dialler = ""
+        self.stripe_token = b""
         self.listener = listener
         self.channel = channel
         self._switchboard = switchboard
@@ -161,9 +168,14 @@ class Relay:
 
     def _on_first_message(self, message: list[ZmtpSegment]) -> None:
         """The dialler's HELLO: now we know whose connection this is."""
-        self.dialler = _name_in_hello(frames_of(message))
+        frames = frames_of(message)
+        token = _token_in(frames, STRIPE_JOIN)
+        self.dialler = self._switchboard._dialler_of(token) if token else _name_in_hello(frames)
         self._attribute()
         self._there.traffic.connections += 1
+        fault = self._there.fault
+        if token and (fault.bytes_per_s or fault.loss or fault.duplication or fault.reordering):
+            self.abort()  # a stripe would multiply the bandwidth, and relies on TCP's order; its link works without it
 
     def _attribute(self) -> None:
         self._there.traffic = self._switchboard.traffic(self.dialler, self.listener, self.channel)
@@ -382,8 +394,14 @@ class _Pipe:
             return False
         if piece.first:
             self._messages += 1
+            if (
+                token := piece.last
+                and len(piece.data) <= _OFFER_BYTES_MAX
+                and _token_in(frames_of([piece]), STRIPE_OFFER)
+            ):
+                self._relay.stripe_token = token
             # HELLO and WELCOME come first: without them it would be no lossy connection, but none.
-            self._is_dropping = self._messages > 1 and self._rng.random() < self.fault.loss
+            self._is_dropping = self._messages > 1 and not token and self._rng.random() < self.fault.loss
             if self._on_first is None:
                 self.traffic.messages += 1
                 self.traffic.dropped += self._is_dropping
@@ -395,6 +413,11 @@ class _Pipe:
                 self._first = []
                 self.traffic.messages += 1
         return self._is_dropping
+
+
+def _token_in(frames: list[bytes], mark: int) -> bytes:
+    """Return the token of a stripe's offer or join; empty if the message has another mark."""
+    return frames[0][1 : 1 + TOKEN_BYTES] if frames and frames[0][:1] == bytes((mark,)) else b""
 
 
 def _name_in_hello(frames: list[bytes]) -> str:

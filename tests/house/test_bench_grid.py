@@ -109,10 +109,10 @@ def test_cells_below_one_are_told_too() -> None:
     head, first, second, last = grid.table(result)
     assert "to erlang" in head
     assert first.split()[:5] == ["20", "ms", "512", "KiB", "1"]
-    assert first.split()[-2:] == ["2.00x", "0.50x"]
+    assert first.split()[-2:] == ["0.50x", "0.12x"]
     assert second.split()[-2:] == ["4.50x", "9.00x"]
     assert last == "erlang was not measured: not installed"
-    told = {"cells": 2, "below": 1, "lowest": 0.5, "mean": 2.12, "highest": 9.0}
+    told = {"cells": 2, "below": 1, "lowest": 0.12, "mean": 1.06, "highest": 9.0}
     assert grid.summary(result, "erlang") == told
 
 

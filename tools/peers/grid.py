@@ -84,18 +84,18 @@ def measure(plan: GridPlan, skipped: Mapping[str, str]) -> dict[str, Any]:
         `cells`: for each `round_trip_ms`, `size`, `senders` and `who` the median `per_s`, `lowest`, `highest`, `mb_s`.
     """
     cells: list[dict[str, Any]] = []
-    with contextlib.ExitStack() as stack:
-        program = (sys.executable, "-m", "tools.peers.delay_proxy")
-        proxy = stack.enter_context(BenchProcess("proxy", program))
-        who: dict[str, Puts] = {
-            "fdn": stack.enter_context(_fdn(proxy, 1)),
-            f"fdn, {_LANES} lanes": stack.enter_context(_fdn(proxy, _LANES)),
-            "b0": stack.enter_context(_b0(proxy)),
-        }
-        if "erlang" not in skipped:
-            who["erlang"] = stack.enter_context(_erlang(proxy))
-        for round_trip_s in plan.round_trips_s:
+    for round_trip_s in plan.round_trips_s:
+        # New processes for each round trip: congestion control takes a path that grows longer for a queue.
+        with contextlib.ExitStack() as stack:
+            proxy = stack.enter_context(BenchProcess("proxy", (sys.executable, "-m", "tools.peers.delay_proxy")))
             proxy.ask("delay", ANSWER_S, seconds=round_trip_s / 2)
+            who: dict[str, Puts] = {
+                "fdn": stack.enter_context(_fdn(proxy, 1)),
+                f"fdn, {_LANES} lanes": stack.enter_context(_fdn(proxy, _LANES)),
+                "b0": stack.enter_context(_b0(proxy)),
+            }
+            if "erlang" not in skipped:
+                who["erlang"] = stack.enter_context(_erlang(proxy))
             for size in plan.sizes:
                 for senders in plan.senders:
                     plan.say(f"grid: {round_trip_s * 1000:g} ms, {_size(size)}, {senders} senders")
@@ -127,7 +127,7 @@ def _figures(rates: Sequence[float], size: int) -> dict[str, float]:
 
 
 def table(result: Mapping[str, Any]) -> list[str]:
-    """The grid for people: messages a second, and fdn's best beside each of the others."""
+    """The grid for people: messages a second, and fdn's defaults beside each of the others."""
     cells = {(cell["round_trip_ms"], cell["size"], cell["senders"], cell["who"]): cell for cell in result["cells"]}
     names = list(dict.fromkeys(cell["who"] for cell in result["cells"]))
     others = [name for name in names if not name.startswith("fdn")]
@@ -138,28 +138,25 @@ def table(result: Mapping[str, Any]) -> list[str]:
     ]
     for at in dict.fromkeys(key[:3] for key in cells):
         of = {name: cells[*at, name]["per_s"] for name in names}
-        best = max(rate for name, rate in of.items() if name.startswith("fdn"))
         lines.append(
             f"{f'{at[0]:g} ms':<12}{_size(at[1]):<10}{at[2]:<9}"
             + "".join(f"{rate:>14,.1f}" for rate in of.values())
-            + "".join(f"{best / of[name]:>10.2f}x" for name in others)
+            + "".join(f"{of['fdn'] / of[name]:>10.2f}x" for name in others)
         )
     lines += [f"{name} was not measured: {reason}" for name, reason in result["skipped"].items()]
     return lines
 
 
 def summary(result: Mapping[str, Any], other: str) -> dict[str, float]:
-    """Fdn's best beside another one over the whole grid: `lowest`, `mean` (geometric) and `highest` ratio, and `below`,
-    the cells in which fdn is behind, of `cells`.
+    """Compare fdn's defaults with another system over the whole grid.
+
+    Returns:
+        The `lowest`, geometric `mean` and `highest` ratio, and `below`: how many of the `cells` have fdn behind.
     """
     rates: dict[tuple[Any, ...], dict[str, float]] = {}
     for cell in result["cells"]:
         rates.setdefault((cell["round_trip_ms"], cell["size"], cell["senders"]), {})[cell["who"]] = cell["per_s"]
-    ratios = [
-        max(rate for name, rate in of.items() if name.startswith("fdn")) / of[other]
-        for of in rates.values()
-        if other in of
-    ]
+    ratios = [of["fdn"] / of[other] for of in rates.values() if other in of]
     return {
         "cells": len(ratios),
         "below": sum(ratio < 1 for ratio in ratios),

@@ -80,6 +80,11 @@ class StagingWriter:
         self.is_staging = False
         self.offer = bytes((STAGING_OFFER,)) + _encode((self._name, port))
 
+    @property
+    def is_accepted(self) -> bool:
+        """Whether the receiver has mapped the area."""
+        return bool(self._memory[0])
+
     def has_room(self, size: int) -> bool:
         """Whether the next `stage` takes a batch frame and one attachment, of `size` bytes together."""
         count = _blocks(size + 2 * _ALIGNMENT)

@@ -4,7 +4,7 @@ import asyncio
 import enum
 import os
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 import zmq
 
@@ -19,7 +19,7 @@ from fdn.transports.outbox import Outbox
 from fdn.transports.parcel import Buffer
 from fdn.transports.patience import Patience
 from fdn.transports.resolver import resolver
-from fdn.transports.transport import Batch, ConnectionEvent, ConnectionStats, EventKind, OnEvent, Receive
+from fdn.transports.transport import WIDE_STRIPES, Batch, ConnectionEvent, ConnectionStats, EventKind, OnEvent, Receive
 from fdn.transports.zmq.detour_outlets import DialStripe, StagingOutlet, StripeOutlet
 from fdn.transports.zmq.monitor import Monitor
 from fdn.transports.zmq.probe import lacks_keys, probe, resolve
@@ -76,6 +76,7 @@ class ZmqConnection(Outbox):
         self._reactor = reactor
         self._dial_stripe = dial_stripe
         self._detour: StagingOutlet | StripeOutlet | None = None
+        self._takes_detours = self._takes_wide = False
         self._endpoint = endpoint
         self._on_event = on_event
         self._on_closed = on_closed
@@ -149,12 +150,28 @@ class ZmqConnection(Outbox):
         """See `Connection.stats`."""
         return self._stats(self._intake)
 
+    def agree(self, features: Collection[str]) -> None:
+        """See `Connection.agree`."""
+        super().agree(features)
+        self._takes_wide = WIDE_STRIPES in features
+
     def use_detour(self, staging: StagingBudget | None, stripes: int) -> None:
         """See `Connection.use_detour`."""
+        self._takes_detours = True
         if staging is not None:
             self._detour = StagingOutlet(staging, self._loop, self._endpoint.port, self._write)
-        elif stripes > 1 and self._dial_stripe is not None:
-            self._detour = StripeOutlet(stripes, self._dial_stripe, self._write, self._on_stripe_lost)
+        elif stripes > 1:
+            self.add_stripes(stripes)
+
+    def add_stripes(self, count: int) -> bool:
+        """See `Connection.add_stripes`."""
+        if isinstance(self._detour, StagingOutlet) and self._detour.is_declined():
+            self._end_detour()
+        if self._detour is None and self._takes_detours and self._dial_stripe is not None:
+            self._detour = StripeOutlet(count, self._dial_stripe, self._write, self._on_stripe_lost, self._takes_wide)
+            if self._takes_wide:
+                self._halved_from = 1
+        return isinstance(self._detour, StripeOutlet)
 
     def try_write(self, frame: bytes, attachments: Sequence[Buffer] = ()) -> bool:
         """As a stripe: send a message of the main connection, unless the socket's queue is full."""
@@ -185,6 +202,7 @@ class ZmqConnection(Outbox):
             detour.close(max(0.0, (self._linger_until or 0.0) - self._loop.time()))
 
     def _hush(self) -> None:
+        self._takes_detours = False
         self._end_detour()
         self._on_event = _ignore_event
         self._intake.receive = _ignore_batch

@@ -4,7 +4,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from fdn.transports.detours import STAGED, STAGED_BATCH_BYTES_MAX, STAGING_OFFER, STRIPE_JOIN, STRIPE_OFFER
+from fdn.transports.detours import STAGED, STAGED_BATCH_BYTES_MAX, STAGING_OFFER, STRIPE_JOIN, STRIPE_OFFER, WIDE
 from fdn.transports.parcel import Buffer
 from fdn.transports.stripes import TOKEN_BYTES, StripeGroup
 from fdn.transports.transport import Listener
@@ -40,7 +40,7 @@ class DetourIntake:
         listener: Listener,
         port: int,
         held_bytes_max: int,
-        take: Callable[[bytes, Buffer, Sequence[memoryview], bytes | None, bool], None],
+        take: Callable[[bytes, Buffer, Sequence[memoryview], bytes | None, int], None],
         hang_up: Callable[[bytes], None],
         frame_bytes_max: int = STAGED_BATCH_BYTES_MAX,
     ) -> None:
@@ -66,11 +66,11 @@ class DetourIntake:
         try:
             frames = self._on_marked(source, frame, key or b"")
         except ValueError:
-            self._take(source, frame, attachments, key, False)
+            self._take(source, frame, attachments, key, 0)
             return
         if frames:
             batch = frames[0]
-            self._take(source, batch if len(batch) > _COPY_BYTES_MAX else bytes(batch), frames[1:], key, True)
+            self._take(source, batch if len(batch) > _COPY_BYTES_MAX else bytes(batch), frames[1:], key, 2)
 
     def forget(self, source: bytes) -> None:
         """End the detours of a connection."""
@@ -97,12 +97,15 @@ class DetourIntake:
         if mark == STAGED and (area := self._areas.get(source)) is not None:
             return area.read(frame)
         is_admitted, secret = source in self.admitted, bytes(frame[1 : 1 + TOKEN_BYTES]) + key
+        is_wide = frame[1 + TOKEN_BYTES :] == WIDE
         if mark == STAGING_OFFER and is_admitted and source not in self._areas:
             from fdn.transports.shm.staging import accept_offer
 
             self._areas[source] = accept_offer(frame, self._port) if self._takes_staged else None
-        elif mark == STRIPE_OFFER and is_admitted and len(frame) == 1 + TOKEN_BYTES and secret not in self._offers:
-            self._offers[secret] = self.groups[source] = StripeGroup(source, secret)
+        elif mark == STRIPE_OFFER and is_admitted and len(frame) == 1 + TOKEN_BYTES + is_wide:
+            if secret in self._offers:
+                raise ValueError("a token that is in use")
+            self._offers[secret] = self.groups[source] = StripeGroup(source, secret, is_wide)
         elif mark == STRIPE_JOIN and not is_admitted and len(frame) == 2 + TOKEN_BYTES:
             self._join(source, secret, frame[-1])
         else:
@@ -124,7 +127,7 @@ class DetourIntake:
     ) -> None:
         self._holding.add(group)
         for message in group.put(source, frame, attachments):
-            self._take(group.main, *message, key, False)
+            self._take(group.main, *message, key, int(group.is_wide))
         if not group.held_bytes:
             self._holding.discard(group)
         elif sum(each.held_bytes for each in self._holding) > self._held_bytes_max:

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Protocol
 
-from fdn.transports.detours import STRIPE_JOIN, STRIPE_OFFER, STRIPED, StagingBudget
+from fdn.transports.detours import STRIPE_JOIN, STRIPE_OFFER, STRIPED, WIDE, StagingBudget
 from fdn.transports.errors import TransportError
 from fdn.transports.parcel import Buffer
 from fdn.transports.stripes import TOKEN_BYTES
@@ -45,7 +45,13 @@ class StagingOutlet:
         self._loop = loop
         self._port = port
         self._write = write
+        self._was_offered = False  # at the last `is_declined`
         self.area: StagingWriter | None = None
+
+    def is_declined(self) -> bool:
+        """Return whether the receiver has not mapped an area that was offered before the previous call."""
+        was_offered, self._was_offered = self._was_offered, self.area is not None
+        return was_offered and self.area is not None and not self.area.is_accepted
 
     def divert(self, frame: bytes, attachments: Sequence[Buffer]) -> bytes | None:
         """Return the frame that replaces the message, or None if the connection must carry it."""
@@ -73,12 +79,18 @@ class StripeOutlet:
         write: Sends a frame on the main connection.
         on_lost: Called with the reason when a stripe in use ends. Its messages are lost, so the main connection must
             end too. A stripe that never joins is only left out.
+        is_wide: Whether the offer says that pieces of transfers cost half of their size in credit.
     """
 
     area = None
 
     def __init__(
-        self, count: int, dial: DialStripe, write: Callable[[bytes], object], on_lost: Callable[[str], None]
+        self,
+        count: int,
+        dial: DialStripe,
+        write: Callable[[bytes], object],
+        on_lost: Callable[[str], None],
+        is_wide: bool = False,
     ) -> None:
         self._dial = dial
         self._on_lost = on_lost
@@ -87,7 +99,7 @@ class StripeOutlet:
         self._stripes: dict[int, Stripe] = {}
         self._joining: set[int] = set()
         self._turns = deque([0])  # 0 is the main connection
-        write(bytes((STRIPE_OFFER,)) + self._token)
+        write(bytes((STRIPE_OFFER,)) + self._token + (WIDE if is_wide else b""))
 
     @property
     def backoff_s(self) -> float:

@@ -10,10 +10,13 @@ import pytest
 
 import fdn
 from fdn.settings import DataSettings, SharedSettings
+from fdn.testing import FaultProxy
+from fdn.transports.channel import Channel
 from fdn.transports.shm.names import FOLDER
 from fdn.transports.transport import ConnectionEvent, EventKind
 from fdn.transports.zmq.connection import ZmqConnection
 from fdn.transports.zmq.detour_outlets import StripeOutlet
+from tests.integration.ports import free_base
 
 MIB = 1 << 20
 
@@ -80,6 +83,54 @@ def test_joined_messages_fit_the_receivers_frames_and_stream_windows(body_bytes_
 
     asyncio.run(main())
     assert sizes == [100_000] * 60 + [0]
+
+
+@pytest.mark.parametrize(
+    ("settings", "fault", "connections"),
+    [({}, {}, 4), ({"stripes_max": 1}, {}, 1), ({"stripes_max": 2}, {"bytes_per_s": 1e9}, 1)],
+    ids=["by default", "turned off", "refused by the proxy"],
+)
+def test_a_long_link_chooses_stripes_and_keeps_the_order(settings, fault, connections, monkeypatch):
+    app, received, stripes, try_write = fdn.App(), [], set(), ZmqConnection.try_write
+
+    def count_stripes(stripe, frame, attachments=()):
+        stripes.update([stripe] if attachments else [])
+        return try_write(stripe, frame, attachments)
+
+    @app.service("keep")
+    def keep(data: memoryview) -> None:
+        received.append(len(data))
+
+    async def main(proxy):
+        channels = [channel.value for channel in Channel]
+        base = free_base()
+        through = proxy.listen("one", {name: f"tcp://127.0.0.1:{base + at}" for at, name in enumerate(channels)})
+        proxy.change("two", "one", "data", delay_s=0.01, **fault)
+        place = {"bind": f"tcp://127.0.0.1:{base}", "advertise": ",".join(map("=".join, through.items()))}
+        async with (
+            asyncio.timeout(60),
+            fdn.Node(app, name="one", **place) as one,
+            fdn.Node(name="two", join=[one.endpoint], data=DataSettings(**settings)) as two,
+        ):
+            sent, rounds_left = [], 8
+            while rounds_left or len(stripes) < connections - 1:
+                for size in (300_000, 9, 200_000, 300_001, 8):
+                    sent.append(size)
+                    await two.cast("keep", bytes(size))
+                await two.call("keep", b"", timeout=30)
+                sent.append(0)
+                await asyncio.sleep(0.05)
+                rounds_left -= bool(rounds_left and any(it.rtt_us for it in (await two.stats()).data.flows.values()))
+            assert received == sent
+            for _ in range(2):  # both ends count the same credit for pieces
+                await asyncio.gather(*(two.call("keep", bytes(3 * MIB), timeout=30) for _ in range(4)))
+            assert not (await one.stats()).data.overdrawn
+        assert len(stripes) == connections - 1
+        assert connections == 1 or proxy.traffic("two", "one", "data").connections == connections
+
+    monkeypatch.setattr(ZmqConnection, "try_write", count_stripes)
+    with FaultProxy() as proxy:
+        asyncio.run(main(proxy))
 
 
 def test_only_a_stripe_in_use_takes_the_connection_down():
