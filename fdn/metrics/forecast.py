@@ -1,0 +1,207 @@
+"""Forecasts of a regular series, each with a 90 % bound and its past accuracy. Pure, online and bounded.
+
+Nine simple rules each make a guess, such as "as now", "as yesterday" and "the rise goes on". The forecast is the median
+of the guesses, weighted by the rules' recent errors. The bound adds a quantile of the forecast's own past errors, and
+adjusts that quantile after each miss (adaptive conformal inference).
+"""
+
+import bisect
+import collections
+import math
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+import msgspec
+
+from fdn.metrics.query import MetricPoint
+
+__all__ = ("DAY_S", "Forecast", "Forecaster", "SortedWindow", "forecast", "history_needed_s", "regular")
+
+DAY_S: Final = 86_400
+
+_WEEK: Final = 7  # seasons
+_RULES: Final = 9
+_SHARPNESS: Final = 8  # a rule with twice the error of the best has 2 ** -8 of its weight
+_SCALE_MAX: Final = 3.0  # by which the present level may stretch an earlier day
+_COVER: Final = 0.9
+_COVER_GAIN: Final = 0.01
+_CHECKS_PER_HORIZON: Final = 4
+_CHECKS_MIN: Final = 5  # below this, the rules' disagreement widens the bound
+_CLOSE: Final = 0.2
+_TINY: Final = 1e-12
+
+
+class Forecast(msgspec.Struct, frozen=True):
+    """The expected value of a series at one horizon.
+
+    Attributes:
+        median: The value that the series is as likely to exceed as not.
+        high: The value that the series stays under 9 times in 10.
+        checked: The number of earlier forecasts of this horizon whose outcome is known.
+        within_20: The share of the checked forecasts whose median was within 20 % of the outcome; None without any.
+        covered: The share of the checked forecasts whose outcome stayed under `high`; None without any.
+    """
+
+    median: float
+    high: float
+    checked: int = 0
+    within_20: float | None = None
+    covered: float | None = None
+
+
+class SortedWindow:
+    """The last `size` values, in the order of their size."""
+
+    __slots__ = ("_arrivals", "_size", "ordered")
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._arrivals: collections.deque[float] = collections.deque()
+        self.ordered: list[float] = []
+
+    def add(self, value: float) -> None:
+        """Take a value, and drop the oldest from a full window."""
+        if len(self._arrivals) == self._size:
+            del self.ordered[bisect.bisect_left(self.ordered, self._arrivals.popleft())]
+        self._arrivals.append(value)
+        bisect.insort(self.ordered, value)
+
+    def quantile(self, share: float) -> float:
+        """Return the value that this share of the window lies under; 0 for an empty window."""
+        ordered = self.ordered
+        return ordered[max(0, min(len(ordered) - 1, int(share * len(ordered))))] if ordered else 0.0
+
+
+class Forecaster:
+    """Forecasts one series at one horizon. It remembers a week and the horizon.
+
+    Args:
+        ahead: The horizon, in steps.
+        season: The steps of one day, or of another main period.
+        peak: Whether to forecast the largest of the next `ahead` values, and not the last of them.
+    """
+
+    def __init__(self, ahead: int, season: int, *, peak: bool = False) -> None:
+        self._ahead, self._season, self._width = ahead, season, ahead if peak else 1
+        self._every = max(1, ahead // _CHECKS_PER_HORIZON)
+        self._memory = max(_CHECKS_MIN * _CHECKS_PER_HORIZON, season // self._every)  # in checks
+        self._days = [season * (math.ceil(ahead / season) + day) for day in range(_WEEK)]  # lags, in steps
+        self._week = _WEEK * season * math.ceil(ahead / (_WEEK * season))
+        self._kept = max(self._days[-1], self._week) + ahead + 1
+        self._count = 0
+        self._levels: list[float] = []  # the values, smoothed
+        self._outcomes: list[float] = []  # for each step, what a forecast of that step should have said
+        self._recent: collections.deque[float] = collections.deque(maxlen=self._width)
+        self._open: collections.deque[tuple[int, list[float], float, float]] = collections.deque()
+        self._losses = [0.0] * _RULES
+        self._typical, self._rises = SortedWindow(self._memory), SortedWindow(self._memory)
+        self._errors = SortedWindow(3 * self._memory)
+        self._cover = _COVER
+        self._checked = self._close = self._covered = 0
+
+    def add(self, value: float) -> None:
+        """Take the next value. One that is not finite repeats the value before it."""
+        levels, outcomes, recent = self._levels, self._outcomes, self._recent
+        if not math.isfinite(value):
+            value = recent[-1] if recent else 0.0
+        recent.append(value)
+        levels.append((levels[-1] + value) / 2 if levels else value)
+        outcomes.append(max(recent))
+        self._count += 1
+        if self._open and self._open[0][0] == self._count:
+            self._check(*self._open.popleft()[1:])
+        if self._count % self._every == 0 and self._count >= self._width:
+            self._typical.add(outcomes[-1])
+            guesses = self._guesses()
+            self._open.append((self._count + self._ahead, guesses, *self._combine(guesses)))
+        if len(levels) > 2 * self._kept:
+            del levels[: -self._kept], outcomes[: -self._kept]
+
+    def predict(self) -> Forecast:
+        """Return the forecast from the last value on. It needs at least one value."""
+        median, high = self._combine(self._guesses())
+        if not (checked := self._checked):
+            return Forecast(median, high)
+        return Forecast(median, high, checked, self._close / checked, self._covered / checked)
+
+    def _guesses(self) -> list[float]:
+        levels, outcomes, ahead = self._levels, self._outcomes, self._ahead
+        known, level, same = len(levels), levels[-1], outcomes[-1]
+        days = [lag for lag in self._days if lag < known]
+        yesterday = usual_day = last_week = last_week_scaled = same
+        if days:
+            yesterday = outcomes[ahead - 1 - days[0]]
+            usual_level = _middle([levels[-1 - lag] for lag in days])
+            usual_day = _middle([outcomes[ahead - 1 - lag] for lag in days]) * _scale(level, usual_level)
+        if self._week < known:
+            last_week = outcomes[ahead - 1 - self._week]
+            last_week_scaled = last_week * _scale(level, levels[-1 - self._week])
+        drift = 2 * same - outcomes[-1 - ahead] if known >= ahead + self._width else same
+        usual_rise = level + self._rises.quantile(0.5)
+        typical = self._typical.quantile(0.5) if self._typical.ordered else same
+        return [self._recent[-1], same, usual_rise, drift, typical, yesterday, usual_day, last_week, last_week_scaled]
+
+    def _combine(self, guesses: list[float]) -> tuple[float, float]:
+        best = min(self._losses) + _TINY
+        weights = [(best / (loss + _TINY)) ** _SHARPNESS for loss in self._losses]
+        left = sum(weights) / 2
+        for median, weight in sorted(zip(guesses, weights, strict=True)):  # noqa: B007 - the loop finds the median
+            if (left := left - weight) <= 0:
+                break
+        margin = self._errors.quantile(self._cover)
+        if self._checked < _CHECKS_MIN:
+            margin = max(margin, max(guesses) - min(guesses))
+        return median, median + max(0.0, margin)
+
+    def _check(self, guesses: list[float], median: float, high: float) -> None:
+        outcome = self._outcomes[-1]
+        self._checked += 1
+        size, gain = abs(outcome) + _TINY, 1 / min(self._checked, self._memory)
+        self._losses = [
+            loss + gain * (abs(guess - outcome) / (abs(guess) + size) - loss)
+            for guess, loss in zip(guesses, self._losses, strict=True)
+        ]
+        self._rises.add(outcome - self._levels[-1 - self._ahead])
+        self._errors.add(outcome - median)
+        self._close += abs(median - outcome) <= _CLOSE * size
+        self._covered += (is_covered := outcome <= high + 1e-9 * size)
+        self._cover = min(1.0, max(0.5, self._cover + _COVER_GAIN * (_COVER - is_covered)))
+
+
+def history_needed_s(ahead_s: float) -> float:
+    """Return the history that a forecast needs: twice its horizon, and two days at most."""
+    return 2 * min(ahead_s, DAY_S)
+
+
+def forecast(values: Sequence[float], step_s: float, ahead_s: float, *, peak: bool = False) -> Forecast | None:
+    """Forecast a series with one value every `step_s`, oldest first. Return None if it has too little history.
+
+    Args:
+        peak: Whether to forecast the largest value within `ahead_s`, and not the value at its end.
+    """
+    if not values or len(values) * step_s < history_needed_s(ahead_s):
+        return None
+    forecaster = Forecaster(max(1, round(ahead_s / step_s)), max(1, round(DAY_S / step_s)), peak=peak)
+    for value in values:
+        forecaster.add(value)
+    return forecaster.predict()
+
+
+def regular(points: Iterable[MetricPoint], step_s: float) -> list[float]:
+    """Return one value for each step: a counter's rate, or a gauge's value. A gap repeats the value before it."""
+    values: list[float] = []
+    last_at = 0.0
+    for point in points:
+        values += values[-1:] * (round((point.at - last_at) / step_s) - 1)
+        values.append(point.value if point.rate is None else point.rate)
+        last_at = point.at
+    return values
+
+
+def _middle(values: list[float]) -> float:
+    values.sort()
+    return (values[len(values) // 2] + values[(len(values) - 1) // 2]) / 2
+
+
+def _scale(level: float, earlier: float) -> float:
+    return min(_SCALE_MAX, max(1 / _SCALE_MAX, level / earlier)) if earlier else 1.0
