@@ -30,6 +30,7 @@ _COLUMNS: Final = (
     Column("incarnation", show=lambda pair: ".".join(map(str, pair))),
     Column("endpoints", "ENDPOINT", show=lambda endpoints: endpoints.get("coordination", "-")),
     Column("reason", show=lambda reason: reason or "-"),
+    Column("standing", "ROLE", wide=True, show=lambda it: "stateless" if it.get("stateless") else it.get("role", "-")),
     Column("version", wide=True, show=lambda version: version or "-"),
     Column("pid", wide=True),
     Column("node", "NODE ID", wide=True),

@@ -106,6 +106,8 @@ class LazyConsensus:
 
     def _step_aside(self, aside: Any) -> None:
         """Hold the log again, or not any more, whatever the autopilot would like."""
+        if self.settings.stateless and not aside:
+            raise Conflict(f"node {self.identity.name} is stateless", hint="restart it without that setting first")
         self.identity.aside = bool(aside)
         self.identity.keep()
         self.stand(*self._stood)
@@ -169,13 +171,14 @@ class LazyConsensus:
                 voters=voters,
                 founds=self.founding.may_found,
                 expect=settings.expect,
-                aside=self.identity.aside or self.is_retiring,
+                aside=self.identity.aside or self.is_retiring or settings.stateless,
                 storage="memory" if self.identity.folder is None else "disk",
                 witness=settings.consensus.witness,
                 copies=copies,
                 problems=dict(self._problems),
                 retiring=self.is_retiring,
                 confirmed=self.identity.confirmed,
+                stateless=settings.stateless,
                 backs="" if self.identity.cluster_id else self.identity.backs,
             )
         )

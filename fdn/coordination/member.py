@@ -282,7 +282,7 @@ class ConsensusMember:
                 if self.group.electable is not None:
                     self._rollback.ask(sender)
                 self.group.receive(NodeId(sender), body)
-            else:
+            elif not self._settings.stateless:
                 self._open_soon()  # the leader wants us to hold the log
             return
         try:

@@ -63,7 +63,7 @@ def heirs(members: Mapping[str, Member]) -> list[Member]:
     able = [
         (it.standing.storage != "disk", it.node, it)
         for it in members.values()
-        if not it.me and it.status == "alive" and it.state is not NodeState.DRAINING
+        if not it.me and it.status == "alive" and it.state is not NodeState.DRAINING and not it.is_stateless
         if it.standing is not None and own is not None and not (it.standing.retiring or it.standing.witness)
         if it.standing.cluster_id in ("", own.cluster_id) and it.standing.storage in ("disk", own.storage)
     ]

@@ -48,6 +48,7 @@ class Standing(msgspec.Struct, frozen=True, omit_defaults=True):
         confirmed: The oldest version that must be able to read the node's stores; empty while unknown.
         backs: The candidacy that the node backs, while nodes with `expect` choose their founder.
         retiring: Whether the node hands its votes and copies over, or has done so.
+        stateless: Whether the node takes no vote and no copy, because of its setting `stateless`.
         problems: Faults that need an operator's attention, by kind. Each text states the cause and the remedy.
     """
 
@@ -65,6 +66,7 @@ class Standing(msgspec.Struct, frozen=True, omit_defaults=True):
     retiring: bool = False
     backs: str = ""
     confirmed: str = ""
+    stateless: bool = False
 
 
 class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -137,6 +139,11 @@ class Member(msgspec.Struct, frozen=True):
     def is_outdated(self) -> bool:
         """Whether the member runs fdn 0.1.0."""
         return self.version == FIRST_VERSION
+
+    @property
+    def is_stateless(self) -> bool:
+        """Whether the member has the setting `stateless`."""
+        return self.standing is not None and self.standing.stateless
 
     @property
     def node_id(self) -> str:

@@ -111,6 +111,10 @@ class Settings:
     # creates a new node.
     data_dir: str = ""
 
+    # Whether this node leaves all state to the other members. It never votes, and holds no copy of the Raft log, a
+    # stream, a partition or leaderless data. It still runs services, tasks and actors. It ignores `expect`.
+    stateless: bool = False
+
     # This node's secret key, from `fdn keys issue`. With a key, all channels are encrypted, and only peers in the
     # adjacent file `authorized` may connect. Empty uses no keys.
     key_file: str = ""
@@ -199,6 +203,14 @@ class Settings:
         object.__setattr__(self, "parts", _checked_sections(self.parts))
         check_section(self, self.KEY, (*TABLES, "parts"))
         object.__setattr__(self, "join", tuple(parse_join(address) for address in self.join))
+        if self.stateless:
+            object.__setattr__(self, "expect", 0)  # so that all nodes can share one settings file
+            if self.consensus.witness:
+                raise ConfigError(
+                    "stateless = true and consensus.witness = true: a witness votes, and a stateless node does not",
+                    hint="keep one of the two settings",
+                    key="stateless",
+                )
         bind = self.bind_address
         if not (bind.base.is_loopback or self.key_file or self.insecure):
             raise ConfigError(

@@ -46,6 +46,8 @@ def obstacle_to_founding(settings: Settings, joins_only_itself: bool) -> str:
         return f"has expect={settings.expect}"
     if settings.consensus.witness:
         return "is a witness"
+    if settings.stateless:
+        return "is stateless"
     if settings.discovery.looks:
         return "uses discovery"
     if not settings.join:

@@ -5,6 +5,7 @@ The first request, the first message of a member, or copies in the data director
 
 import asyncio
 import functools
+import hashlib
 import logging
 import random
 from collections.abc import Iterator, Mapping, Sequence
@@ -27,7 +28,7 @@ from fdn.runtime.identity import COPIES_FILE
 from fdn.runtime.part import Part
 from fdn.runtime.request_fields import TIMEOUT_S, bytes_of, read
 from fdn.runtime.storage_thread import StorageThread
-from fdn.runtime.view import Member, View
+from fdn.runtime.view import Member, NodeState, View
 
 if TYPE_CHECKING:
     from fdn.kernel import Kernel
@@ -71,6 +72,10 @@ class _Wanted(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     timeout_s: float = TIMEOUT_S
 
 
+def _affinity(node: str, keeper: str) -> bytes:
+    return hashlib.blake2b(f"{node} {keeper}".encode(), digest_size=8).digest()
+
+
 class LeaderlessPart(Part):
     """Runs quorum registers and CRDTs on the control plane."""
 
@@ -79,6 +84,7 @@ class LeaderlessPart(Part):
         settings, wall, rng = kernel.settings.replicas, kernel.wall, random.Random(kernel.rng.getrandbits(64))
         self._control = control = kernel.control
         self._identity = kernel.identity
+        self._is_stateless = kernel.settings.stateless
         self._loop = loop = kernel.host.loop
         self._members: Mapping[str, Member] = {}
         self._thread: StorageThread[Copy | Forget, list[Copy]] | None = None
@@ -99,7 +105,7 @@ class LeaderlessPart(Part):
             ConfigError: It cannot be read.
         """
         folder = self._identity.folder
-        if folder is None:
+        if folder is None or (self._is_stateless and not self._identity.has_copies):
             return
         storage = CopyStorage(folder / COPIES_FILE)
         self._thread = StorageThread(storage, f"fdn-copies-{self._identity.name}", self._loop, self._on_failure)
@@ -170,7 +176,21 @@ class LeaderlessPart(Part):
         return ""
 
     def _staying(self) -> list[str]:
-        return [it.name for it in self._members.values() if it.status in _LIVING and not is_retiring(it)]
+        return [it.name for it in self._keepers() if not is_retiring(it)]
+
+    def _keepers(self) -> list[Member]:
+        return [it for it in self._members.values() if it.status in _LIVING and not it.is_stateless]
+
+    async def _pass_on(self, name: str, payload: Any) -> Any:
+        """Let a member with a replica answer. A node keeps to one member, so that it reads its own changes."""
+        if not (able := [it for it in self._keepers() if it.standing is not None and not it.me]):
+            raise Unreachable(
+                f"node {self._identity.name} is stateless, and no living member holds eventual data",
+                hint="start a node without the setting `stateless`",
+            )
+        me = self._identity.name
+        keeper = max(able, key=lambda it: (it.reachable, it.state is NodeState.SERVING, _affinity(me, it.name)))
+        return await self._control.ask(keeper.node, name, payload, TIMEOUT_S)
 
     async def close(self) -> None:
         """Let go of everything. Idempotent."""
@@ -189,11 +209,12 @@ class LeaderlessPart(Part):
         if self._bequeathing is not None and not self.kernel.consensus.is_retiring:
             self._bequeathing.cancel()
             self._bequeathing, self._obstacle = None, ""
-        living = frozenset(it.node for it in view.members.values() if it.status in _LIVING and not it.me)
-        self.eventual.on_members(living)
+        if not self._is_stateless or not self.eventual.is_empty():  # a former replica still passes its entries on
+            self.eventual.on_members(frozenset(it.node for it in self._keepers() if not it.me))
 
     def on_message(self, sender: str, protocol: str, body: msgspec.Raw | bytearray) -> None:
-        self.eventual.on_message(sender, body)
+        if not self._is_stateless or not self.eventual.is_empty():
+            self.eventual.on_message(sender, body)
 
     async def answer(self, name: str, payload: Any) -> Any:
         """Answer a system request; `docs/spec/0001-wire.md` lists them.
@@ -203,6 +224,13 @@ class LeaderlessPart(Part):
             Error: As the request says.
         """
         match name:
+            case "fdn.eventual.change" | "fdn.eventual.read" if self._is_stateless:
+                return await self._pass_on(name, payload)
+            case "fdn.quorum.load" | "fdn.quorum.store" | "fdn.eventual.store" if self._is_stateless:
+                raise Conflict(
+                    f"node {self._identity.name} is stateless, and holds no replica",
+                    hint="list only nodes without the setting `stateless` in `replicas`",
+                )
             case "fdn.quorum.load":
                 me, asked_of = self._identity.name, read(payload, _Replicas)
                 if self._rollback is not None and me in asked_of.replicas:

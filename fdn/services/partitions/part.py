@@ -93,7 +93,8 @@ class PartitionsPart(LogsPart[LedPartition]):
         self._snapshots = RowPageReceiver(self._store, self.ask_leader, self._spawn)
 
     async def start(self) -> None:
-        await self._begin(None if self._store.path == IN_MEMORY and self.has_disks() else self._store)
+        is_needless = self._store.path == IN_MEMORY and self.has_disks()
+        await self._begin(self._store if self._may_store(self._store.path) and not is_needless else None)
         self._gossip()
         self._spawn(self._steward.run())
 
@@ -171,8 +172,8 @@ class PartitionsPart(LogsPart[LedPartition]):
         return {node for node, member in self.kernel.view().members.items() if member.status in _GONE}
 
     def has_disks(self) -> bool:
-        """Return whether a living member has a data directory."""
-        members = self.kernel.view().members.values()
+        """Return whether a living member can store copies in a data directory."""
+        members = (it for it in self.kernel.view().members.values() if not it.is_stateless)
         return any(it.standing and it.standing.storage == "disk" and it.status not in _GONE for it in members)
 
     def why_late(self, name: str) -> str:

@@ -9,6 +9,7 @@ import contextvars
 import logging
 import secrets
 from collections.abc import Coroutine, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic
 
 import msgspec
@@ -139,6 +140,10 @@ class LogsPart(Part, Generic[Led]):
 
     def route(self, name: str) -> None:
         """Note that a log's row, or a member's plan for that log, has changed."""
+
+    def _may_store(self, path: Path) -> bool:
+        """Return whether to open a store. A stateless node opens only an existing one, so that its copies can move."""
+        return not self.kernel.settings.stateless or path.exists()
 
     async def _begin(self, store: StreamStore | None) -> None:
         """Open the store, and begin to take messages and to follow the catalog."""
@@ -310,9 +315,8 @@ class LogsPart(Part, Generic[Led]):
     def _record(self) -> _StoreRecord:
         holder = self._holder
         store, is_full = (holder.me.partition("/")[2], bool(holder.disk.problem)) if holder else ("", False)
-        return _StoreRecord(
-            self.catalog.serial, store, is_full, self.settings.stores, self._planned, store_fault(self._disk, holder)
-        )
+        stores = self.settings.stores and not self.kernel.settings.stateless
+        return _StoreRecord(self.catalog.serial, store, is_full, stores, self._planned, store_fault(self._disk, holder))
 
     def _gossip(self) -> None:
         if self._is_started and not self._is_closed:

@@ -107,7 +107,7 @@ class StreamsPart(LogsPart[LedStream]):
                 )
             self.route(name)
         folder = kernel.identity.folder
-        await self._begin(None if folder is None else StreamStore(folder / FILE, self._node))
+        await self._begin(StreamStore(folder / FILE, self._node) if folder and self._may_store(folder / FILE) else None)
         self._gate.sink = self
         self.announce_planned()
         self._gate.changed()
