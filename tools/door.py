@@ -105,6 +105,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
         orders,
         power_cuts,
         propagation,
+        storm,
         task_soak,
         topologies,
         traces,
@@ -128,6 +129,7 @@ def soak(root: Path, arguments: Sequence[str]) -> int:
         "power-cuts": power_cuts.run,
         "propagation": propagation.run,
         "snapshot": large_snapshot.run,
+        "storm": storm.run,
         "streams": durable.run,
         "tasks": task_soak.run,
         "topologies": topologies.run,
@@ -177,7 +179,7 @@ VERBS: Final = {
     "sim": Verb("a scenario in virtual time with many seeds; a failure comes with its replay; --help", _RUN, sim),
     "soak": Verb(
         "many real nodes; also actors, cluster, code, consumers, cuts, founding, half, incidents, mesh, metrics, "
-        "orders, power-cuts, propagation, snapshot, streams, tasks, tests, topologies, "
+        "orders, power-cuts, propagation, snapshot, storm, streams, tasks, tests, topologies, "
         "traces, upgrade, witness",
         _RUN,
         soak,

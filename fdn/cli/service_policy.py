@@ -51,7 +51,7 @@ def command(invocation: Invocation, /, name: str | None, instances: bool) -> int
     shown = (
         (Column("instance"), Column("state"), Column("calls"), Column("latency_ms"), Column("failures"))
         if instances
-        else (Column("policy"), Column("breaker"), *(Column(key) for key in _COUNTERS))
+        else (Column("policy"), Column("breaker"), *(Column(key) for key in _COUNTERS), Column("limit"))
     )
     errors = Column("error", show=lambda text: text or "-", wide=not any(row["error"] for row in rows))
     invocation.emit(rows, Column("caller"), Column("service"), *shown, errors)
@@ -65,7 +65,7 @@ def command(invocation: Invocation, /, name: str | None, instances: bool) -> int
 
 def _policies(known: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     for policy, counted in sorted(known["policies"].items()):
-        yield {"policy": policy, **counted}
+        yield {"policy": policy, "limit": 0, **counted}
 
 
 def _instances(known: Mapping[str, Any], names: Mapping[str, str]) -> Iterator[dict[str, Any]]:

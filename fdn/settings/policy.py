@@ -80,6 +80,14 @@ class Policy:
     # `calls.in_flight_max` applies. Lower keeps one slow service from exhausting the caller.
     calls_max: int = within(0, 0, 10_000_000)
 
+    # Whether the limit on calls in flight adapts between `calls_min` and `calls_max` (1000 if that is 0). It falls when
+    # attempts time out, come late or are refused, and rises again with prompt answers. Calls with a low `priority` get
+    # Overloaded first.
+    adaptive: bool = False
+
+    # Lowest value of an adaptive limit. Higher keeps more calls going to a struggling service.
+    calls_min: int = within(4, 1, 10_000_000)
+
     # Rate limit: calls from this node to the service per `rate_window_s`. Further calls raise Overloaded. 0 means no
     # limit.
     rate_max: int = within(0, 0, 1_000_000_000)
@@ -131,6 +139,7 @@ class Policy:
             or self.hedge_after_s
             or self.hedge_percentile
             or self.calls_max
+            or self.adaptive
             or self.rate_max
             or self.breaker_share
         )

@@ -1,6 +1,7 @@
 """The size and the limits of a pool, checked. This module is light, so that a decorator can use it."""
 
 import os
+import re
 from typing import Any, NamedTuple
 
 from fdn.durations import Duration, to_seconds
@@ -11,13 +12,14 @@ __all__ = ("PoolLimits", "cores", "pool_limits")
 
 
 class PoolLimits(NamedTuple):
-    """The checked options of a pool. None means no limit."""
+    """The checked options of a pool. None means no limit. With `processes_min`, `processes` is the upper bound."""
 
     processes: int = 0
     threads: int = 0
     timeout: float | None = None
     memory: int | None = None
     recycle_after: int | None = None
+    processes_min: int | None = None
 
     @property
     def size(self) -> int:
@@ -44,12 +46,13 @@ def pool_limits(
     memory: int | str | None = None,
     recycle_after: int | None = None,
 ) -> PoolLimits:
-    """Check the options of the pool `name`. `processes="auto"` means one process for each core.
+    """Check the options of the pool `name`. `processes="auto"` means one process for each core, and "2..8" a range.
 
     Raises:
         ConfigError: An option is invalid, or needs `processes`.
     """
-    processes, threads = _count(name, "processes", processes), _count(name, "threads", threads)
+    least, processes = _bounds(name, processes)
+    threads = _count(name, "threads", threads)
     if processes and threads:
         raise ConfigError(
             f"{name}: processes={processes} and threads={threads} exclude each other",
@@ -68,7 +71,20 @@ def pool_limits(
     if not processes and (size or runs):
         option = "memory" if size else "recycle_after"
         raise ConfigError(f"{name}: {option} applies only to worker processes", hint="add processes=1 or more")
-    return PoolLimits(processes, threads, timeout_s, size, runs)
+    return PoolLimits(processes, threads, timeout_s, size, runs, least)
+
+
+def _bounds(name: str, value: Any) -> tuple[int | None, int]:
+    """Return the lower bound of `processes`, or None for a fixed number, and the upper bound."""
+    sides = value if isinstance(value, tuple | list) else re.split(r"(?<=\w)\s*(?:\.\.\.?|-)\s*(?=\w)", str(value or 0))
+    if len(sides) != 2:
+        return None, _count(name, "processes", value)
+    low, high = (_count(name, "processes", side) for side in sides)
+    if not high or (low > high and "auto" not in str(value).lower()):
+        raise ConfigError(
+            f"{name}: processes={value!r}; expected the lower bound first", hint='write a range as "2..8"'
+        )
+    return low, max(low, high)
 
 
 def _count(name: str, option: str, value: Any) -> int:

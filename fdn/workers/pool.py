@@ -32,6 +32,7 @@ __all__ = ("Callback", "WorkerPool")
 _log = logging.getLogger("fdn.workers")
 _MEMORY_CHECK_S: Final = 0.05
 _CLOSE_S: Final = 5.0
+_IDLE_S: Final = 60.0  # after which a process above the lower bound ends
 
 
 class WorkerPool:
@@ -39,11 +40,12 @@ class WorkerPool:
 
     Args:
         function: Any callable. Each process gets a copy once, so a callable object keeps its state there.
-        processes: The number of worker processes, or "auto" for one on each core.
+        processes: The number of worker processes, or "auto" for one on each core, or a range such as "2..8".
         threads: The number of threads, instead of `processes`.
         timeout: The time limit of a call, from the moment that a worker has it. A thread cannot be stopped.
         memory: The limit of a process's resident memory.
         recycle_after: The number of calls after which a process is replaced.
+        processes_min: The lower bound of `processes`. Further processes end after a minute without a call.
         name: The pool's name in messages.
 
     Attributes:
@@ -62,12 +64,18 @@ class WorkerPool:
         timeout: Duration | None = None,
         memory: int | str | None = None,
         recycle_after: int | None = None,
+        processes_min: int | None = None,
         name: str = "",
     ) -> None:
         self.function = function
         self.name = name or getattr(function, "__qualname__", type(function).__qualname__)
         self.limits = pool_limits(self.name, processes, threads, timeout, memory, recycle_after)
+        if processes_min is not None:
+            self.limits = self.limits._replace(processes_min=processes_min)
         self.size = self.limits.size
+        self._kept = self.limits.processes if self.limits.processes_min is None else self.limits.processes_min
+        self._shrinking: asyncio.TimerHandle | None = None
+        self._busy_max = 0  # the most calls at once since the last look at the demand
         if not self.size:
             raise ConfigError(f"the pool of {self.name} has no workers", hint="pass processes=N or threads=N")
         self._slots = asyncio.Semaphore(self.size)
@@ -105,6 +113,7 @@ class WorkerPool:
         finally:
             counts["waiting"] -= 1
         counts["running"] += 1
+        self._busy_max = max(self._busy_max, counts["running"])
         try:
             run = self._run_in_process if self._threads is None else self._run_on_thread
             return await run(function, arguments, keywords or {})
@@ -118,10 +127,10 @@ class WorkerPool:
             counts["runs"] += 1
 
     async def warm(self) -> None:
-        """Start all processes now. Raises the errors of `run`."""
-        for _ in range(self.limits.processes):
+        """Start the processes now, up to the lower bound of a range. Raises the errors of `run`."""
+        for _ in range(self._kept):
             async with self._slots:
-                if sum(worker.is_usable for worker in self._workers) < self.size:
+                if sum(worker.is_usable for worker in self._workers) < self._kept:
                     self._idle.append(await self._start_worker())
 
     async def wait_idle(self) -> None:
@@ -137,6 +146,8 @@ class WorkerPool:
     async def close(self) -> None:
         """Kill the processes, and wait for their end. Running and waiting calls raise `Cancelled`. Idempotent."""
         self._is_closed = True
+        if self._shrinking is not None:
+            self._shrinking.cancel()
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)
         server, self._server = self._server, None
@@ -256,6 +267,22 @@ class WorkerPool:
             worker.kill()
         else:
             self._idle.append(worker)
+            self._shrink_later()
+
+    def _shrink_later(self) -> None:
+        if self._shrinking is None and len(self._workers) > self._kept and self._kept < self.size:
+            self._busy_max = self._counts["running"]
+            loop = asyncio.get_running_loop()
+            self._shrinking = loop.call_later(_IDLE_S, self._shrink, context=contextvars.Context())
+
+    def _shrink(self) -> None:
+        """End the idle processes that the last period did not need, the longest idle first."""
+        self._shrinking = None
+        self._idle = [worker for worker in self._idle if worker.is_usable]
+        spare = sum(worker.is_usable for worker in self._workers) - max(self._kept, self._busy_max)
+        for _ in range(min(spare, len(self._idle))):
+            self._idle.pop(0).kill()
+        self._shrink_later()
 
 
 def _outside_the_loop(*, is_timed: bool) -> contextlib.AbstractContextManager[None]:

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from fdn._dataclass import dataclass
 from fdn.calls.retry_budget import RetryBudget
 from fdn.errors import Overloaded, Unreachable
+from fdn.registry.resilience.adaptive_limit import CALLS_MAX, AdaptiveLimit
 from fdn.registry.resilience.breaker import Breaker, BreakerState
 from fdn.registry.resilience.latencies import Latencies
 from fdn.registry.resilience.rates import Rate, SlidingWindow, TokenBucket
@@ -26,6 +27,7 @@ class SafeguardStats:
     out_of_budget: int  # retries that `retry_share_max` forbade
     hedged: int  # calls that were made at a second instance as well
     hedges_won: int  # hedged calls that the second instance answered first
+    limit: int = 0  # calls of priority 0 that may be in flight; 0 without a limit
 
 
 class Safeguard:
@@ -54,6 +56,7 @@ class Safeguard:
         self.latencies = Latencies()
         self._breaker = Breaker(policy.breaker_share, policy.breaker_calls_min, policy.breaker_open_s, on_breaker)
         self._rate: Rate = (TokenBucket if policy.rate_kind == "bucket" else SlidingWindow)(policy.rate_window_s)
+        self._adaptive = AdaptiveLimit(policy.calls_min, policy.calls_max or CALLS_MAX) if policy.adaptive else None
         self._under_way = 0
         self.n_calls = self.n_failed = self.n_retried = self.n_hedged = self.n_won = 0
         self._n_refused = self._n_starved = 0
@@ -63,11 +66,12 @@ class Safeguard:
         """Whether no call is under way."""
         return not self._under_way
 
-    def enter(self, members: int, now: float) -> None:
+    def enter(self, members: int, now: float, priority: int = 0) -> None:
         """A call begins; `leave` when it has ended.
 
         Args:
             members: Among how many nodes a limit of the cluster is shared.
+            priority: The call's priority, by which an adaptive limit sheds.
 
         Raises:
             Overloaded: There are as many as the policy allows.
@@ -79,6 +83,13 @@ class Safeguard:
             raise Overloaded(
                 f"{self._under_way} calls to {self.service} are under way (calls_max)",
                 hint="make fewer at once, or raise calls_max of its policy",
+            )
+        if self._adaptive is not None and self._under_way >= (allowed := self._adaptive.allowed(priority)):
+            self._n_refused += 1
+            raise Overloaded(
+                f"{self._under_way} calls to {self.service} are under way; its adaptive limit for priority {priority} "
+                f"is {allowed}",
+                hint="try again later, pass a higher priority, or add instances; `fdn service policy` shows the limit",
             )
         if policy.rate_max:
             most = policy.rate_max / (members if policy.rate_scope == "cluster" else 1)
@@ -122,6 +133,15 @@ class Safeguard:
         if failed is False:
             self.latencies.hear(took_s, now)
 
+    def adapt(self, took_s: float, limit_s: float, now: float, *, is_dropped: bool) -> None:
+        """Tell the adaptive limit of an attempt that was answered, or else refused or out of time."""
+        if self._adaptive is None:
+            return
+        if is_dropped:
+            self._adaptive.on_drop(took_s, self._under_way, now)
+        else:
+            self._adaptive.on_answer(took_s, limit_s, self._under_way, now)
+
     def hedge_after_s(self) -> float:
         """How long to wait for the first instance before a second is asked; 0 if none is to be."""
         policy = self.policy
@@ -140,4 +160,5 @@ class Safeguard:
             out_of_budget=self._n_starved,
             hedged=self.n_hedged,
             hedges_won=self.n_won,
+            limit=self.policy.calls_max if self._adaptive is None else self._adaptive.allowed(0),
         )

@@ -16,7 +16,7 @@ from fdn._dataclass import dataclass
 from fdn.calls.caller import Caller
 from fdn.calls.retry import Retry, was_not_begun
 from fdn.context import scope_var
-from fdn.errors import DeadlineExceeded, Error, may_have_run, retry_needs_s
+from fdn.errors import DeadlineExceeded, Error, Overloaded, may_have_run, retry_needs_s
 from fdn.messages.directory import Route
 from fdn.messages.observers import instant
 from fdn.registry.balancing.pool import Choice, InstanceStats
@@ -197,7 +197,7 @@ class Resilience:
         if scope is not None and scope.deadline_at:
             call.deadline_at = min(call.deadline_at, scope.deadline_at)
         try:
-            safeguard.enter(self._count_members(), self._now())
+            safeguard.enter(self._count_members(), self._now(), 0 if call.options is None else call.options.priority)
             try:
                 return await self._insist(call, retry)
             finally:
@@ -255,29 +255,26 @@ class Resilience:
         if left_s <= 0:
             raise DeadlineExceeded(f"the deadline had passed before {call.target} was asked", hint="allow more time")
         change = safeguard.admit(began_at)
-        limit_s = safeguard.policy.try_timeout_s
+        limit_s = min(left_s, safeguard.policy.try_timeout_s or left_s)
+        is_dropped = False
         failed: bool | None = None
         try:
             target = self._next(call)
             with self._watched(call) if has_retry else contextlib.nullcontext():
-                answer = await self._caller.call(
-                    target,
-                    call.payload,
-                    min(left_s, limit_s) if limit_s else left_s,
-                    call.decoder,
-                    _ONCE,
-                    call.options,
-                )
+                answer = await self._caller.call(target, call.payload, limit_s, call.decoder, _ONCE, call.options)
             failed = False
             return answer
         except Error as error:
             call.may_have_run = call.may_have_run or not error.retryable
             # What was raised here, before anybody was asked, says nothing of the service.
             failed = is_failure(error) or (False if error.node else None)
+            is_dropped = isinstance(error, DeadlineExceeded | Overloaded)
             raise
         finally:
             now = self._now()
             safeguard.report(change, now - began_at, failed, now)
+            if is_dropped or failed is False:
+                safeguard.adapt(now - began_at, limit_s, now, is_dropped=is_dropped)
 
     async def _hedged(self, call: _Call, after_s: float, has_retry: bool) -> Any:
         """Ask one instance, and when it takes long, a second one as well: the first answer counts."""

@@ -196,3 +196,31 @@ def test_a_script_needs_no_main_guard_and_its_workers_die_with_it(tmp_path):
 def test_an_invalid_option_is_named(options, message):
     with pytest.raises(fdn.ConfigError, match=message):
         WorkerPool(print, **options)
+
+
+@pytest.mark.parametrize("written", ["1..3", " 1 - 3 ", (1, 3)])
+def test_a_range_of_processes_is_read_as_people_write_it(written) -> None:
+    limits = WorkerPool(os.getpid, processes=written).limits
+    assert (limits.processes_min, limits.processes) == (1, 3)
+
+
+@pytest.mark.parametrize("written", ["3..1", "0..0", "1..2..3", "1..many"])
+def test_an_impossible_range_is_refused(written) -> None:
+    with pytest.raises(fdn.ConfigError, match="processes="):
+        WorkerPool(os.getpid, processes=written)
+
+
+@virtual
+async def test_a_pool_with_a_range_follows_demand() -> None:
+    async with closing(time.sleep, processes="1..3") as pool:
+        await pool.warm()
+        assert len(pool.stats()["pids"]) == 1
+        await asyncio.gather(*(pool.run(0.01) for _ in range(6)))
+        assert len(pool.stats()["pids"]) == 3
+        for _ in range(5):
+            await asyncio.gather(pool.run(0.01), pool.run(0.01))
+            await asyncio.sleep(30)
+        assert len(pool.stats()["pids"]) == 2
+        await asyncio.sleep(150)
+        assert len(pool.stats()["pids"]) == 1
+        assert pool.stats()["died"] == 0

@@ -1,0 +1,56 @@
+"""A caller's concurrency limit for one service, by additive increase and multiplicative decrease (AIMD). Pure.
+
+The limit starts at its upper bound, so a healthy service never meets it. As in TCP, one round of attempts lowers it
+at most once. The signal is absolute: an attempt was refused, ran out of time, or used half of its time.
+"""
+
+import math
+from typing import Final
+
+__all__ = ("CALLS_MAX", "AdaptiveLimit")
+
+CALLS_MAX: Final = 1000  # the upper bound of a policy without `calls_max`
+_AFTER_DROP: Final = 0.5
+_AFTER_LATE: Final = 0.8
+_LATE: Final = 0.5  # of the attempt's time limit
+_QUEUED: Final = 2.0  # times the fastest answer
+_PRIORITY_STEP: Final = 1 / 8  # of the limit
+
+
+class AdaptiveLimit:
+    """The number of calls that may be in flight, from `low` to `high`.
+
+    Attributes:
+        limit: The current limit for calls of priority 0.
+    """
+
+    def __init__(self, low: int, high: int) -> None:
+        self._low, self._high = min(low, high), high
+        self.limit = float(high)
+        self._lowered_at = -math.inf
+        self._fastest_s = math.inf
+
+    def allowed(self, priority: int) -> int:
+        """Return the number of calls in flight at which a call of this priority is shed."""
+        return max(1, min(self._high, int(self.limit + priority * max(1.0, self.limit * _PRIORITY_STEP))))
+
+    def on_answer(self, took_s: float, limit_s: float, in_flight: int, now: float) -> None:
+        """Take an attempt that was answered after `took_s` of its `limit_s`."""
+        self._fastest_s = min(self._fastest_s, took_s)
+        if took_s <= max(_LATE * limit_s, _QUEUED * self._fastest_s):
+            if took_s <= _LATE * limit_s / 2:  # far from trouble, so the limit returns also while it is not used
+                self.limit = min(self._high, self.limit + 1)
+            elif 2 * in_flight >= self.limit:
+                self.limit = min(self._high, self.limit + 1 / self.limit)
+        elif self.limit > self._low:
+            self._lower(_AFTER_LATE, took_s, in_flight, now)
+        elif now - took_s >= self._lowered_at:
+            self._fastest_s = took_s  # fewer calls did not help, so this is the service's own speed
+
+    def on_drop(self, took_s: float, in_flight: int, now: float) -> None:
+        """Take an attempt that the service refused, or that ran out of time."""
+        self._lower(_AFTER_DROP, took_s, in_flight, now)
+
+    def _lower(self, factor: float, took_s: float, in_flight: int, now: float) -> None:
+        if now - took_s > self._lowered_at:
+            self.limit, self._lowered_at = max(self._low, factor * min(self.limit, in_flight)), now
