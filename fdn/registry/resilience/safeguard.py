@@ -24,7 +24,7 @@ class SafeguardStats:
     refused: int  # calls that a limit or the breaker refused
     failed: int  # calls that finally failed, including refused calls
     retried: int  # retries
-    out_of_budget: int  # retries that `retry_share_max` forbade
+    out_of_budget: int  # retries that `retry_share_max` or an adaptive limit forbade
     hedged: int  # calls that were made at a second instance as well
     hedges_won: int  # hedged calls that the second instance answered first
     limit: int = 0  # calls of priority 0 that may be in flight; 0 without a limit
@@ -106,8 +106,9 @@ class Safeguard:
         self._under_way -= 1
 
     def may_try_again(self, now: float) -> bool:
-        """Whether the budget has one more try, which is then counted."""
-        allowed = self._budget.take(self.n_calls, now)
+        """Whether the budget has one more try, which is then counted. Above an adaptive limit it has none."""
+        is_crowded = self._adaptive is not None and self._under_way > self._adaptive.allowed(0)
+        allowed = not is_crowded and self._budget.take(self.n_calls, now)
         self._n_starved += not allowed
         return allowed
 

@@ -58,7 +58,7 @@ async def test_a_retry_storm_ends_with_its_trigger_and_urgent_calls_pass_meanwhi
                     calls.create_task(call(period, 0 if number % 7 else 2))
                     await asyncio.sleep(1 / 35)
         assert answered[0, 0] == answered[4, 0] == 120
-        assert answered[2, 2] >= 18
-        assert 10 <= answered[2, 0] <= 30
+        assert answered[2, 2] / 20 > 3 * answered[2, 0] / 120
+        assert answered[2, 0] + answered[2, 2] >= 32  # of the 40 that the slow service can do
         (stats,) = (await caller.stats()).services.services["work"].policies.values()
         assert stats.limit > 100
