@@ -21,8 +21,12 @@ _TRACEBACK, _CAUSE, _CONTEXT = (vars(BaseException)[name] for name in ("__traceb
 
 
 def message_of(error: BaseException) -> str:
-    """Return `str(error)`, or a note that it fails."""
+    """Return `str(error)`, or a note that it fails. The message of a group begins with its first errors."""
     try:
+        if isinstance(error, BaseExceptionGroup):
+            kinds = [(it, getattr(it, "remote_type", "") or type(it).__name__) for it in error.exceptions[:3]]
+            causes = [f"{kind}: {it.message if hasattr(it, 'remote_type') else message_of(it)}" for it, kind in kinds]
+            return f"{'; '.join(causes)} [{error}]"
         return str(error)
     except BaseException as broken:
         return f"<{type(error).__name__} whose __str__ raised {type(broken).__name__}>"

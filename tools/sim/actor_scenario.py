@@ -1,10 +1,12 @@
 """Callers append to actors that move, idle and set alarms, while nodes crash or are cut off and the leader fails over.
 
 Each call appends its own number and returns its position, so the final state shows what was lost or doubled.
+Workflows then meet the same faults; see `tools.sim.workflow_story`.
 """
 
 import asyncio
 import itertools
+import logging
 from collections.abc import Mapping, Sequence
 from typing import Final
 
@@ -20,6 +22,7 @@ from tools.sim import faults
 from tools.sim.actor_world import LEADER, ActorWorld
 from tools.sim.report import Figures, Scenario, Violation
 from tools.sim.simulation import Simulation
+from tools.sim.workflow_story import WorkflowStory
 
 __all__ = ("ACTORS",)
 
@@ -171,14 +174,32 @@ async def _tell(simulation: Simulation, count: int, schedule: Sequence[faults.Fa
 
 def _play(simulation: Simulation, count: int, schedule: Sequence[faults.Fault]) -> Figures:
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        return runner.run(_tell(simulation, count, schedule))
+        figures = runner.run(_tell(simulation, count, schedule))
+
+    async def workflows() -> Figures:
+        await asyncio.sleep(simulation.world.now)  # the notes of both stories share one clock
+        return await WorkflowStory(simulation.world, _names(count)).play(schedule)
+
+    log = logging.getLogger("fdn.services.tasks.runner")
+    was_disabled, log.disabled = log.disabled, True  # the planned failures
+    try:
+        with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+            return {**figures, **runner.run(workflows())}
+    finally:
+        log.disabled = was_disabled
 
 
 ACTORS: Final = Scenario(
     name="actors",
-    summary="calls, alarms and moves under crashes: one holder commits, and no change is lost or doubled",
+    summary="actors and workflows under crashes: one holder commits, no change is lost or doubled, no step repeats",
     nodes=3,
     plan=_plan,
     play=_play,
-    counted={"two_holders": "two holders", "lost": "lost", "doubled": "doubled", "stale_reads": "stale read"},
+    counted={
+        "two_holders": "two holders",
+        "lost": "lost",
+        "doubled": "doubled",
+        "stale_reads": "stale read",
+        "steps_repeated": "step repeated",
+    },
 )

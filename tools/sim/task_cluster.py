@@ -9,6 +9,7 @@ import bisect
 import collections
 import contextlib
 import functools
+import itertools
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
@@ -16,6 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import DeadlineExceeded, Unreachable
+from fdn.services.partitions.tenant import OutboxEntry
 from fdn.services.tasks.definition import TaskDefinition
 from fdn.services.tasks.leader import TaskLeader
 from fdn.services.tasks.messages import ToTaskLeader
@@ -27,13 +29,15 @@ __all__ = ("ModelTable", "TaskCluster", "TaskNode")
 
 _SETTINGS: Final = TaskSettings(crashes_max=1000)
 _REPEAT_S: Final = 0.5
+_OUTBOX: Final = "!"
 _Changes = Mapping[str, bytes | None]
 
 
 class ModelTable:
-    """The rows of one leadership."""
+    """The rows of one leadership. An entry of the outbox is a row until it has been delivered."""
 
     number, epoch, is_durable, refusal = 0, 0, True, None
+    _entries = itertools.count()
 
     def __init__(self, rows: Mapping[str, bytes], delay_s: Callable[[], float], commit: Callable[[_Changes], None]):
         self._rows, self._keys = dict(rows), sorted(rows)
@@ -47,7 +51,8 @@ class ModelTable:
         keys = self._keys[bisect.bisect_left(self._keys, start) : bisect.bisect_left(self._keys, end)]
         return [(key, self._rows[key]) for key in (keys[::-1] if reverse else keys)[:limit]]
 
-    def write(self, changes: _Changes, outbox: Iterable[Any] = ()) -> asyncio.Future[None]:
+    def write(self, changes: _Changes, outbox: Iterable[OutboxEntry] = ()) -> asyncio.Future[None]:
+        changes = {**changes, **{f"{_OUTBOX}{next(self._entries):09}": entry.request for entry in outbox}}
         for key, value in changes.items():
             if value is not None:
                 if key not in self._rows:
@@ -120,6 +125,7 @@ class TaskCluster:
             table = ModelTable(self.committed, lambda: self._rng.uniform(0.001, 0.03), self._commit)
             self._led = table, TaskLeader(table, _SETTINGS, self._loop.time, lambda node: 0)
             self._led[1].on_members(frozenset(self._alive))
+            self._deliver(self.committed)
 
     def depose(self) -> None:
         """End the leadership."""
@@ -206,3 +212,17 @@ class TaskCluster:
             else:
                 self.committed[key] = value
         self._on_commit(changes)
+        self._deliver(changes)
+
+    def _deliver(self, rows: _Changes) -> None:
+        """Pass the committed entries of the outbox to the leader. The next leader may repeat them."""
+        for key, request in rows.items():
+            if key.startswith(_OUTBOX) and request is not None and self._led is not None:
+                table, leader = self._led
+                leader.answer(_OUTBOX, request).add_done_callback(functools.partial(_on_delivered, table, key))
+
+
+def _on_delivered(table: ModelTable, key: str, reply: "asyncio.Future[bytes]") -> None:
+    if not reply.cancelled():
+        reply.result()
+        table.write({key: None})

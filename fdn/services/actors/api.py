@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar, o
 import msgspec
 
 from fdn.durations import Duration, to_seconds
-from fdn.errors import BadRequest, Error, NotFound
+from fdn.errors import BadRequest, Error, NoQuorum, NotFound, Unreachable
 from fdn.handle import Handle
 from fdn.messages.payloads import MISFITS, decoder_for, does_not_fit
 from fdn.port import Port
 from fdn.services.actors.context import chain_var
 from fdn.services.actors.messages import ActorCall, CallOutcome, is_lost, pack, valid_key
-from fdn.services.actors.requests import ActorInfo, ListActors, MoveActor, ShowActor, StopActor
+from fdn.services.actors.requests import ActorInfo, FindActorClass, ListActors, MoveActor, ShowActor, StopActor
 
 if TYPE_CHECKING:
     from fdn.services.actors.declaration import ActorClass
@@ -27,6 +27,7 @@ __all__ = ("ActorProxy", "Actors", "CallIds", "actor")
 ActorT = TypeVar("ActorT")
 MethodP = ParamSpec("MethodP")
 _HOLDERS_MAX: Final = 100_000
+_FIND_S: Final = 1.0
 
 
 class CallIds:
@@ -60,11 +61,12 @@ class _ActorCaller:
     def __init__(self, port: Port) -> None:
         self._port, self.ids = port, CallIds()
         self._holders: dict[tuple[str, object], str] = {}
+        self._classes: set[str] = set()  # known to exist
 
     async def send(self, name: str, method: str, call: ActorCall, timeout_s: float | None) -> bytes:
         port, actor, pause_s = self._port, (name, call.key), 0.005
         ends_at = None if timeout_s is None else port.wall() + timeout_s
-        gives_up_at, was_sent = ends_at or port.wall() + port.timeout_s, False
+        gives_up_at, misses = ends_at or port.wall() + port.timeout_s, 0
         while True:
             holder = self._holders.get(actor)
             target = f"{name}.{method}@{holder}" if holder else f"{name}.{method}"
@@ -73,17 +75,37 @@ class _ActorCaller:
             except Error as error:
                 if is_lost(error) or isinstance(error, TimeoutError):
                     self._holders.pop(actor, None)
-                is_unknown = isinstance(error, NotFound) and not holder and not was_sent
-                if not is_lost(error) or is_unknown or (timeout_s := gives_up_at - port.wall() - pause_s) <= pause_s:
+                if not is_lost(error):
                     raise
-                was_sent = was_sent or not isinstance(error, NotFound)
+                is_missing = isinstance(error, NotFound) and not holder
+                is_away = is_missing and await self._is_away(name, method, gives_up_at)
+                misses = misses + 1 if is_missing and not is_away else 0
+                if misses > 1:  # after one miss, the class may have returned between the call and the question
+                    raise
+                if (timeout_s := gives_up_at - port.wall() - pause_s) <= pause_s:
+                    if is_away:
+                        hint = "its nodes may be restarting; allow more time, or see `fdn members`"
+                        raise Unreachable(f"no running node has the actor class {name!r}", hint=hint) from error
+                    raise
                 await port.sleep(pause_s)
                 pause_s = min(2 * pause_s, 0.2)
             else:
                 if len(self._holders) >= _HOLDERS_MAX:
                     self._holders.clear()
                 self._holders[actor] = outcome.holder
+                self._classes.add(name)
                 return outcome.result
+
+    async def _is_away(self, name: str, method: str, gives_up_at: float) -> bool:
+        """Return whether a class may exist although no node offers it, as during a restart of the cluster."""
+        try:
+            timeout_s = max(0.01, min(_FIND_S, gives_up_at - self._port.wall()))
+            found = await self._port.ask(FindActorClass(name, method, name in self._classes), timeout_s)
+        except Error as error:
+            return isinstance(error, Unreachable | TimeoutError | NoQuorum)
+        if found:
+            self._classes.add(name)
+        return found
 
 
 class ActorProxy(Handle):

@@ -2,6 +2,7 @@
 
     a/ACTOR          the record            r/ACTOR ID      a kept reply
     s/ACTOR          the state             d/TIME/ACTOR    an alarm is due, or replies expire
+    f/ACTOR          an alarm has failed
 
 ACTOR is `CLASS/KEY`, and U+0001 precedes ID.
 Each decision reads and writes without waiting in between, so the token fences a former holder.
@@ -82,6 +83,7 @@ class ActorLedger:
         self.due_at = math.inf
         self.overdue: dict[str, tuple[str, float]] = {}
         self.failing: dict[str, str] = {}
+        self._load_failures()
         self.look_at(0.0)
 
     def on_members(self, alive: frozenset[str]) -> None:
@@ -162,7 +164,7 @@ class ActorLedger:
             record.version, record.state_bytes = commit.version if commit.state else 0, len(commit.state)
         if commit.alarms is not None:
             record.alarms = commit.alarms
-            self._note_failures(actor, record)
+            changes |= self._note_failures(actor, record)
         for call_id, reply in commit.replies.items():
             changes[f"r/{actor}\1{call_id}"] = None if reply is None else _encode(reply)
             if reply and not record.sweep_at:
@@ -261,11 +263,18 @@ class ActorLedger:
         elif record and record.alarms and kind not in self.overdue:
             self.look_at(max(min(alarm.at for alarm in record.alarms.values()), self._wall() + 0.01))
 
-    def _note_failures(self, actor: str, record: ActorRecord) -> None:
-        self.failing.pop(actor, None)
+    def _note_failures(self, actor: str, record: ActorRecord) -> _Changes:
+        """Update `failing`, and return the row from which the next leader learns it."""
+        was_failing = self.failing.pop(actor, None) is not None
         for name, alarm in record.alarms.items():
             if alarm.failures and len(self.failing) < _PAGE:
                 self.failing[actor] = f"{name}: {alarm.error}"
+        return {} if was_failing == (actor in self.failing) else {f"f/{actor}": None if was_failing else b"1"}
+
+    def _load_failures(self) -> None:
+        for row, _ in self._table.scan("f/", "f0", _PAGE):
+            if not self._note_failures(row[2:], self._record(row[2:]) or ActorRecord()):
+                self._table.write({row: None})
 
 
 def _due_rows(actor: str, record: ActorRecord) -> dict[str, float]:

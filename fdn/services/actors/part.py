@@ -44,6 +44,7 @@ from fdn.services.actors.requests import (
     ActorInfo,
     ActorList,
     DirectActor,
+    FindActorClass,
     HeldActors,
     HostSummary,
     ListActors,
@@ -308,6 +309,16 @@ class ActorsPart(Part):
             raise self._unknown(request.name)
         summaries = {name: HostSummary(it.active, it.busy) for name, it in nodes.items()}
         return ActorList([found[it] for it in sorted(found)[: request.limit]], len(found) >= limit, summaries, missing)
+
+    @answers(FindActorClass)
+    async def _is_away(self, request: FindActorClass) -> bool:
+        if request.name in self._classes():
+            return False
+        if request.has_answered or not (partitions := await self._partitions()):
+            return request.has_answered
+        scan = pack(ScanActors(f"{request.name}/", 1))
+        pages = await asyncio.gather(*(partitions.ask(it, _TENANT, scan) for it in range(PARTITIONS)))
+        return any(map(msgspec.msgpack.decode, pages))
 
     @answers(ShowActor)
     async def _show(self, request: ShowActor) -> ActorInfo:

@@ -12,6 +12,7 @@ __all__ = (
     "ActorInfo",
     "ActorList",
     "DirectActor",
+    "FindActorClass",
     "HeldActors",
     "HostSummary",
     "ListActors",
@@ -86,6 +87,15 @@ class ListActors(Request[ActorList]):
     node: str = ""
     active: bool = False
     limit: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 100
+
+
+@request("fdn.actors.away", Permission("call", "{name}.{method}"))
+class FindActorClass(Request[bool]):
+    """Asks whether no node runs a class that has stored actors, or that has answered the caller (`has_answered`)."""
+
+    name: str
+    method: str
+    has_answered: bool = False
 
 
 @request("fdn.actors.show", Permission("read", "fdn.actors/{name}/{key}"))

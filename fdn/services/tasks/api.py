@@ -1,7 +1,10 @@
 """`submit`, `tasks` and the handle of one task, on nodes and clients."""
 
 import builtins
+import contextlib
+import difflib
 import itertools
+import logging
 import math
 import uuid
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
@@ -9,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypedDict, Typ
 
 from fdn.context import Context
 from fdn.durations import Duration, to_seconds
-from fdn.errors import BadRequest, Cancelled, DeadlineExceeded, NotFound, from_wire
+from fdn.errors import BadRequest, Cancelled, DeadlineExceeded, Denied, NotFound, from_wire
 from fdn.handle import Handle
 from fdn.moments import Moment, read_moment
 from fdn.port import Port
@@ -42,6 +45,7 @@ if TYPE_CHECKING:
 
 __all__ = ("TaskRun", "Tasks", "submit")
 
+_log = logging.getLogger(__name__)
 _R = TypeVar("_R")
 _P = ParamSpec("_P")
 _Ts = TypeVarTuple("_Ts")
@@ -238,11 +242,13 @@ async def submit(  # type: ignore[misc]  # mypy matches no implementation with a
 class Tasks(Handle):
     """Finds, counts, cancels and retries the cluster's stored tasks: `node.tasks`.
 
-    Where a method takes `name`, it takes a task's function or name. An empty name selects all names.
+    Where a method takes `name`, it takes a task's function or name. An empty name selects all names. A name
+    that the cluster does not know selects nothing, and `list`, `cancel_all` and `retry_all` log a warning.
     """
 
     def __init__(self, port: Port) -> None:
         self._port, self._sender = port, TaskSender.of(port)
+        self._checked = ""
 
     def __repr__(self) -> str:
         return "<tasks>"
@@ -310,6 +316,8 @@ class Tasks(Handle):
             page = await self._sender.ask(query)
             found += page.tasks
             if len(found) >= most or not page.next:
+                if not found:
+                    await self._warn_if_unknown(name)
                 return found[:limit]
             query.before = page.next
 
@@ -355,8 +363,22 @@ class Tasks(Handle):
                 ids = [info.id for info in reversed(page.tasks) if info.name == each]
                 count += len(await self._sender.ask(kind(each, ids)))
             if not page.next:
+                if not count:
+                    await self._warn_if_unknown(name)
                 return count
             query.before = page.next
+
+    async def _warn_if_unknown(self, name: Callable[..., Any] | str) -> None:
+        """Log a name that may be misspelt. It is no error, because the name's first node may start later."""
+        if not isinstance(name, str) or name in ("", self._checked):
+            return
+        self._checked = name
+        if not await self.counts(name):
+            names: builtins.list[str] = []
+            with contextlib.suppress(Denied):
+                names = [row.name for row in await self.counts()]
+            guess = "".join(f'; did you mean "{it}"?' for it in difflib.get_close_matches(name, names, n=1))
+            _log.warning('no task is named "%s"%s', name, guess)
 
     def _query(
         self, name: Callable[..., Any] | str, filters: _TaskFilters, states: Sequence[str], limit: int

@@ -1,4 +1,4 @@
-"""`fdn task`: list, inspect, submit, retry and cancel tasks."""
+"""`fdn task`: list, inspect, submit, retry and cancel tasks, and signal and resume workflows."""
 
 import contextlib
 import difflib
@@ -33,6 +33,7 @@ _Command = TypeVar("_Command", bound=Callable[..., Any])
 _ERROR_WIDTH: Final = 80
 _SAMPLE_MAX: Final = 500
 _BAR_WIDTH: Final = 24
+_PARKED: Final = "Error: parked: "
 _SYNONYMS: Final = {"canceled": "cancelled", "success": "succeeded", "failure": "failed", "pending": "waiting"}
 _CHANGEABLE: Final = {"retry": ("failed", "cancelled", "scheduled"), "cancel": ("scheduled", "waiting", "running")}
 
@@ -147,7 +148,7 @@ def _is_known(client: "Client", name: str) -> bool:
 @examples("fdn task stats", "fdn task ls --state failed --since 2h", "fdn task retry --all --error Timeout")
 @click.group("task")
 def command() -> None:
-    """List, inspect, submit, retry and cancel background tasks."""
+    """List, inspect, submit, retry and cancel background tasks and workflows."""
 
 
 @examples("fdn task ls", "fdn task ls thumbnail --state failed --since 2h", "fdn task ls --error Timeout --json")
@@ -356,16 +357,84 @@ def _change_options(function: _Command) -> _Command:
     return function
 
 
-@examples("fdn task retry photo-7", "fdn task retry --all --name thumbnail --error Timeout --since 2h")
+@examples(
+    "fdn task retry photo-7", "fdn task retry --all --error Timeout --since 2h", "fdn task retry order-7 --step pack"
+)
 @command.command("retry")
 @_change_options
+@click.option("--step", callback=_not_blank, help="Repeat a workflow from the first step of this name. Needs ids.")
 @click.pass_obj
 def retry(invocation: Invocation, /, **options: Any) -> None:
     """Run failed, cancelled or scheduled tasks now.
 
-    Give ids, or filters. Without --state, the filters select failed tasks.
+    Give ids, or filters. Without --state, the filters select failed tasks. A workflow keeps its finished steps.
     """
+    if options["step"] and not options["ids"]:
+        raise click.UsageError("--step needs the ids of the workflows")
     _change(invocation, "retry", "retried", ["failed"], **options)
+
+
+@examples("fdn task resume order-7", "fdn task resume --all --name fulfil", "fdn task resume order-7 --force")
+@command.command("resume")
+@output_options
+@target_options
+@_name_option
+@click.option("--all", "every", is_flag=True, help="Resume every parked workflow, or those of --name.")
+@click.option("--force", is_flag=True, help="Run a call with changed arguments as a new step.")
+@click.argument("ids", nargs=-1, metavar="[ID]...")
+@click.pass_obj
+def resume(invocation: Invocation, /, ids: Sequence[str], name: str, every: bool, force: bool) -> None:
+    """Replay parked workflows with the present code."""
+    if every == bool(ids):
+        raise click.UsageError("give the ids of the workflows to resume, or --all")
+    with connected(invocation) as client:
+        if every:
+            _check_name(client, name)
+            tasks = client.tasks.list(name, state="scheduled", error=_PARKED, limit=None)
+        else:
+            tasks = [client.tasks.get(each, name) for each in dict.fromkeys(ids)]
+        parked = [it for it in tasks if it.state == "scheduled" and it.error.startswith(_PARKED)]
+        if ids and (other := next((it for it in tasks if it not in parked), None)):
+            hint = "`fdn task retry` runs a failed or cancelled task again"
+            raise Conflict(f"nothing was resumed: {other.id} is {other.state}, and not parked", hint=hint)
+        count = sum(client.tasks.run(it.name, it.id).resume(force=force) for it in parked)
+    if invocation.is_json:
+        invocation.emit({"resumed": count})
+    else:
+        echo(f"{count} workflow{'s' * (count != 1)} resumed")
+
+
+@examples("fdn task signal order-7 picked_up Bob", "fdn task signal order-7 paid amount=12 --id payment-7")
+@command.command("signal")
+@output_options
+@target_options
+@_name_option
+@click.option("--id", "signal_id", help="The signal's id. A repeated signal stores nothing new.")
+@click.argument("task_id", metavar="ID")
+@click.argument("signal")
+@click.argument("words", nargs=-1, metavar="[VALUE | NAME=VALUE...]")
+@click.pass_obj
+def send_signal(
+    invocation: Invocation, /, *, task_id: str, signal: str, words: Sequence[str], name: str, signal_id: str | None
+) -> None:
+    """Store a signal for a workflow's flow.signal.
+
+    The signal's value is one VALUE, or a map of NAME=VALUE. A value is JSON if it parses as JSON, and else text.
+    """
+    if len(words) > 1 and not all(map(is_field, words)):
+        raise click.UsageError("a signal has one value; quote text that has spaces, or give only NAME=VALUE")
+    value = None if not words else fields_of(words) if is_field(words[0]) else _value(words[0])
+    with connected(invocation) as client:
+        task = client.tasks.get(task_id, name)
+        run = client.tasks.run(task.name, task.id)
+        awaited = sorted({it.name for it in run.steps() if (it.kind, it.state) == ("signal", "waiting")})
+        run.signal(signal, value, id=signal_id)
+    if awaited and signal not in awaited:
+        note(printable(f"note: the workflow waits for {', '.join(awaited)}; it keeps {signal} for later"))
+    if invocation.is_json:
+        invocation.emit({"id": task.id, "name": task.name, "signal": signal})
+    else:
+        echo(f"{signal} is stored for {task.name} {task.id}")
 
 
 @examples("fdn task cancel photo-7", "fdn task cancel --all --name thumbnail --state waiting --yes")
@@ -390,6 +459,7 @@ def _change(
     every: bool,
     yes: bool,
     dry_run: bool,
+    step: str = "",
     **options: Any,
 ) -> None:
     """Retry or cancel the tasks with these ids, or all tasks that the filters select."""
@@ -406,7 +476,8 @@ def _change(
             if dry_run:
                 invocation.emit(plain([task for task in tasks if task.state in possible]), *_TASKS)
                 return
-            kept = [task for task in tasks if not getattr(client.tasks, verb)(task.id, task.name)]
+            runs, given_step = [client.tasks.run(it.name, it.id) for it in tasks], {"step": step} if step else {}
+            kept = [task for task, run in zip(tasks, runs, strict=True) if not getattr(run, verb)(**given_step)]
             count = len(tasks) - len(kept)
         else:
             filters, kept = {"state": usual} | _filters(client, options), []

@@ -210,15 +210,15 @@ class Flow:
         return await (self._replay.stall() if _branch.get()[1] else self._replay.wait(row.key))
 
     async def _waited(self, row: StepRow, child: Any = None) -> StepRow:
-        if (known := self._replay.steps.get(row.key)) is None:
+        if (known := self._replay.find(row)) is None:
             await self._admit(row)
             known = await self._replay.write(row, child)
-        elif known.state != "waiting":
+        elif not known.is_open:
             await self._replay.turn(known)
-        return await self._wait(known) if known.state == "waiting" else known
+        return await self._wait(known) if known.is_open else known
 
     async def _attempts(self, row: StepRow, step: TaskDefinition, values: Mapping[str, Any]) -> StepRow:
-        known = self._replay.steps.get(row.key)
+        known = self._replay.find(row)
         if known is not None and known.state != "waiting":
             await self._replay.turn(known)
         while known is None or known.state == "waiting":
@@ -264,7 +264,7 @@ class Flow:
             self._replay.raised[row.key] = error = from_wire(PLAIN.decode(row.packed))
             raise error
         try:
-            return read(row.packed)
+            return read(row.packed) if row.packed else None  # a rehearsal may lack a value
         except BadRequest:
             reason = f"the stored result of the step {row.name} does not fit its return annotation"
         return await self._replay.park(reason, "restore the annotation and resume, or retry from that step")

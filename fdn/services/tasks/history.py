@@ -114,8 +114,14 @@ class FlowHistories:
                     self._drop_losers(task_id, head, step.key)
                 known = step
             stored.append(msgspec.structs.replace(known, packed=b""))
-        if message.awaited:
-            stored += self._poll(task_id, head, message.awaited, now)
+        awaited = list(filter(None, (self._step(task_id, key) for key in message.awaited)))
+        if message.poll and head.poll[0] == message.token and message.poll <= head.poll[1]:
+            # A repeated request ends no wait, because the run may have gone on with the first answer.
+            stored += _bounded(sorted((it for it in awaited if not it.is_open), key=lambda it: it.sequence))
+        elif message.awaited:
+            ready = self._poll(task_id, head, awaited, now)
+            head.poll, head.is_woken = (message.token, message.poll), bool(ready)
+            stored += ready
         head.causes = message.causes or head.causes
         self.save(task_id, head)
         return stored
@@ -146,7 +152,8 @@ class FlowHistories:
         if known is None or known.state != "waiting" or known.sequence != link.sequence:
             return False
         head = self.head(link.id)
-        self._put(link.id, head, msgspec.structs.replace(known, state=message.state, packed=message.packed), now, known)
+        ended = msgspec.structs.replace(known, state=message.state, packed=message.packed, is_read=False)
+        self._put(link.id, head, ended, now, known)
         self.save(link.id, head)
         return True
 
@@ -246,12 +253,15 @@ class FlowHistories:
         head.unread += 1
         self._rows.put(self._key("g", task_id, signal, f"{number:012x}"), _encode((now, packed)))
 
-    def _poll(self, task_id: str, head: FlowRow, keys: list[str], now: float) -> list[StepRow]:
+    def _poll(self, task_id: str, head: FlowRow, steps: list[StepRow], now: float) -> list[StepRow]:
         """Return the awaited steps that have ended, or else end the one whose event came first."""
-        steps = list(filter(None, (self._step(task_id, key) for key in keys)))
-        head.is_woken, head.wake_at = False, min((it.due_at for it in steps if it.due_at), default=0.0)
+        head.wake_at = min((it.due_at for it in steps if it.due_at), default=0.0)
         if ended := [it for it in steps if it.state != "waiting"]:
-            return _bounded(sorted(ended, key=lambda it: it.sequence))
+            ended = _bounded(sorted(ended, key=lambda it: it.sequence))
+            for child in (it for it in ended if it.is_open):  # a replay goes on where this run goes on
+                child.is_read = True
+                self._put(task_id, head, child, child.finished_at, child)
+            return ended
         events = [(it.due_at, place, "") for place, it in enumerate(steps) if 0 < it.due_at <= now + 1e-6]
         for place, it in enumerate(steps):
             for number in self._under("g", task_id, it.name, limit=1) if it.kind == "signal" else ():

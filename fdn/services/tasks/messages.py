@@ -203,6 +203,7 @@ class RecordSteps(_Message, tag="record"):
     children: dict[str, NewTask] = {}
     awaited: list[str] = []
     causes: list[str] = []
+    poll: int = 0  # counts a run's requests with `awaited`
 
 
 class DeliverSignal(_Message, tag="signal"):

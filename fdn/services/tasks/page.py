@@ -18,6 +18,7 @@ from fdn.services.tasks.requests import (
     GetTask,
     ListSteps,
     ListTasks,
+    ResumeWorkflow,
     RetryTasks,
     TaskInfo,
 )
@@ -73,6 +74,13 @@ async def change_one(kind: type[CancelTasks | RetryTasks], ask: SystemAsk, field
     if not await ask_typed(ask, kind(fields["task"], [fields["id"]])):
         state = (await ask_typed(ask, GetTask(fields["id"], fields["task"]))).state
         raise BadRequest(f"nothing was changed, because the task is {state} by now")
+
+
+async def retry_from(ask: SystemAsk, fields: Mapping[str, Any]) -> None:
+    """Retry a workflow from one of its steps."""
+    if not await ask_typed(ask, ResumeWorkflow(fields["task"], fields["id"], fields["step"])):
+        state = (await ask_typed(ask, GetTask(fields["id"], fields["task"]))).state
+        raise BadRequest(f"nothing was changed, because the workflow is {state} by now")
 
 
 async def change_all(kind: type[CancelTasks | RetryTasks], ask: SystemAsk, fields: Mapping[str, Any]) -> None:
@@ -131,6 +139,7 @@ FEEDS: Final = {
 }
 ACTIONS: Final = {
     "task.retry": functools.partial(change_one, RetryTasks),
+    "task.retry_from": retry_from,
     "task.cancel": functools.partial(change_one, CancelTasks),
     "task.retry_all": functools.partial(change_all, RetryTasks),
     "task.cancel_all": functools.partial(change_all, CancelTasks),

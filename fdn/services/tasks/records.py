@@ -151,6 +151,7 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
         is_cancelling: Whether the workflow must run its compensations, and then end as cancelled.
         key: The `per` key that the workflow keeps while it waits.
         causes: The keys of the steps whose errors failed the workflow.
+        poll: The token and the number of the last request for awaited steps.
     """
 
     submitted_at: float = 0.0
@@ -169,6 +170,7 @@ class FlowRow(msgspec.Struct, omit_defaults=True):
     key: str = ""
     causes: list[str] = []
     parent: ParentLink | None = None
+    poll: tuple[int, int] = (0, 0)
 
 
 class StepRow(msgspec.Struct, array_like=True, gc=False):
@@ -178,6 +180,7 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
         packed: The MessagePack of the result, or of the last error's wire form.
         attempts: The ended calls of a step's function. For a received signal, its sequence number.
         sequence: Orders the entries by their last change.
+        is_read: Whether a run has got the end of a child, which then gets its final `sequence`. None for other entries.
     """
 
     key: str
@@ -192,6 +195,12 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
     due_at: float = 0.0
     has_undo: bool = False
     child_id: str = ""
+    is_read: bool | None = None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether a run must wait for the entry."""
+        return self.state == "waiting" or self.is_read is False
 
 
 def record_key(task_id: str, name: str) -> str:

@@ -85,7 +85,6 @@ class _HeldRun:
     grant: TaskGrant
     task: "asyncio.Task[RunReport] | None" = None
     context: TaskContext | None = None
-    replay: Replay | None = None
     is_ending: bool = False
     progress: TaskProgress | None = None
     progress_timer: asyncio.TimerHandle | None = None
@@ -308,15 +307,17 @@ class TaskRunner:
         grant, began, is_called = run.grant, self._loop.time(), False
         scope = Scope(grant.trace[:16] or new_trace(), new_span(), parent_id=grant.trace[16:])
         try:
-            values = self._signature.read(grant.packed if grant.file is None else await self._download(grant.file))
-            if self._definition.is_workflow:
-                run.replay = Replay(self._name, grant, self._host.settings, lambda it: self._insist(it, Denied))
-            for key, kind in self._signature.supplied.items():
-                values[key] = self._supply(kind, run, scope)
+            packed = grant.packed if grant.file is None else await self._download(grant.file)
+            values = self._signature.read(packed)
             scope_var.set(scope)
             is_called = True
-            call = functools.partial(self._executor.call, *self._signature.call_with(values), run.flag)
-            result = await (call() if run.replay is None else run.replay.run(call))
+            if self._definition.is_workflow:
+                replay = Replay(self._name, grant, self._host.settings, lambda it: self._insist(it, Denied))
+                result = await replay.run(
+                    lambda it: self._call(values if it is replay else self._signature.read(packed), run, scope, it)
+                )
+            else:
+                result = await self._call(values, run, scope, None)
             is_called = False
             report = await self._stored(grant.token, pack_value(f"the result of task {self._name}", result))
         except Unloaded as end:
@@ -333,14 +334,21 @@ class TaskRunner:
         self._meter.done(began, scope, "")
         return report
 
-    def _supply(self, kind: type, run: _HeldRun, scope: Scope) -> object:
+    def _call(
+        self, values: dict[str, Any], run: _HeldRun, scope: Scope, replay: Replay | None
+    ) -> Coroutine[Any, Any, Any]:
+        for key, kind in self._signature.supplied.items():
+            values[key] = self._supply(kind, run, scope, replay)
+        return self._executor.call(*self._signature.call_with(values), run.flag)
+
+    def _supply(self, kind: type, run: _HeldRun, scope: Scope, replay: Replay | None) -> object:
         host, grant = self._host, run.grant
         if kind is TaskContext:
             reporter = self._executor.reporter(functools.partial(self._on_progress, run))
             run.context = run.context or TaskContext(grant.id, self._name, grant.runs + 1, reporter)
             return run.context
-        if kind is Flow and run.replay is not None:
-            return Flow(run.replay, self._definition, self._steps, lambda it: self._supply(it, run, scope))
+        if kind is Flow and replay is not None:
+            return Flow(replay, self._definition, self._steps, lambda it: self._supply(it, run, scope, replay))
         if kind is Context:
             timeout_s = self._definition.pool.timeout
             return Context(

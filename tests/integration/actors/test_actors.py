@@ -234,6 +234,28 @@ async def test_an_alarm_fires_once_after_an_outage_and_a_failing_alarm_is_a_prob
 
 
 @virtual
+async def test_a_call_waits_while_no_node_has_its_class_and_a_failing_alarm_outlives_the_leader(tmp_path: Path):
+    async with Cluster() as cluster:
+        node = await cluster.start("n1", app, data_dir=tmp_path)
+        await node.actor(Cart, "a").add("tea")
+        await node.actor(Cart, "a").remind("1s", "spoil")
+        await cluster.advance(130)
+        await node.stop()
+        node = await cluster.start("n1", fdn.App("empty"), data_dir=tmp_path)
+        with pytest.raises(fdn.Unreachable, match="no running node has the actor class"):
+            await node.actor("cart", "a", timeout=3).items()
+        with pytest.raises(fdn.NotFound):
+            await node.actor("carts", "a").items()
+        waiting = asyncio.ensure_future(node.actor("cart", "a", timeout=30).items())
+        await cluster.advance(2)
+        await cluster.start("n2", app)
+        assert await waiting == ["tea"]
+        with pytest.raises(fdn.NotFound):
+            await node.actor("cart", "a").itmes()
+        assert "actor_alarm_failing" in await kinds_of_problems(cluster)
+
+
+@virtual
 async def test_a_task_is_submitted_only_by_a_call_that_commits():
     mailing, sent = fdn.App("mailing"), list[str]()
 

@@ -152,6 +152,8 @@ PLANS = {
     "task result": Plan(("t2",), before=(("task", "submit", "square", "3", "--id", "t2"),), missing=("nobody",)),
     "task retry": Plan(("--all",), missing=("nobody",)),
     "task cancel": Plan(("--all", "--dry-run"), missing=("nobody",)),
+    "task resume": Plan(("--all",), missing=("nobody",)),
+    "task signal": Plan(("t1", "go"), before=DELAYED, missing=("nobody", "go")),
     "task forget": Plan(
         ("old", "--yes"),
         before=(("task", "submit", "old"), ("task", "cancel", "--name", "old", "--yes")),

@@ -1,6 +1,7 @@
 """The tasks that the command line, the dashboard and the Node.js client work on."""
 
 import asyncio
+import time
 from typing import Any
 
 import fdn
@@ -22,3 +23,24 @@ async def fail(text: str) -> None:
 async def linger(task: fdn.TaskContext) -> None:
     task.progress(3, 10, "pages")
     await asyncio.Future()
+
+
+async def weigh(item: str) -> int:
+    await asyncio.sleep(0.02)
+    return len(item)
+
+
+@app.workflow
+async def deliver(flow: fdn.Flow) -> Any:
+    await asyncio.gather(flow.step(weigh, "tea"), flow.step(weigh, "cups"))
+    await flow.sleep("50ms")
+    await flow.step(weigh, str(await flow.step(time.time)), name="label")
+    address = await flow.signal("address")
+    return await flow.step(fail, "no such street") if address == "nowhere" else address
+
+
+@app.workflow
+async def unsteady(flow: fdn.Flow) -> None:
+    """Each replay calls its step with another argument, and parks."""
+    await flow.step(weigh, str(time.time()))
+    await flow.signal("go")

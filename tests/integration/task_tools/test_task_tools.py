@@ -97,6 +97,26 @@ def test_node_js_submits_a_task_and_reads_its_result(cluster):
     assert (failed.returncode, failed.stderr) == (1, "fail failed: LookupError: no luck\n")
 
 
+def test_commands_signal_resume_and_repeat_workflows(task, client):
+    run = client.submit("deliver")
+    task("signal", run.id, "address", "nowhere")
+    eventually("the workflow has failed", lambda: run.status() == "failed")
+    assert "not parked" in task("resume", run.id, status=8)
+    before = run.steps()
+    assert task("retry", run.id, "--step", "label") == "1 task retried\n"
+    eventually("it has failed again", lambda: run.steps()[-1].finished_at > before[-1].finished_at)
+    assert [new == old for new, old in zip(run.steps(), before, strict=True)] == [True] * 4 + [False] * 3
+    run = client.submit("deliver")
+    task("signal", run.id, "address", "street=Elm", "number=7")
+    assert run.result(30) == {"street": "Elm", "number": 7}
+    run = client.submit("unsteady")
+    eventually("the workflow waits", lambda: run.status() == "scheduled")
+    task("signal", run.id, "go")
+    eventually("the workflow is parked", lambda: "parked" in run.info().error)
+    assert task("resume", "--all", "--force", "--json") == {"resumed": 1}
+    run.result(30)
+
+
 def test_the_page_shows_and_steers_tasks(cluster, client):
     running, waiting = client.submit("linger"), client.submit("linger")
     failed = client.submit("fail", MARKUP)
@@ -117,5 +137,14 @@ def test_the_page_shows_and_steers_tasks(cluster, client):
         page.visit("tasks?name=linger")
         page.confirm("Cancel", row="pages")
         assert running.status() == "cancelled"
+        (flow := client.submit("deliver")).signal("address", "nowhere")
+        eventually("the workflow has failed", lambda: flow.status() == "failed")
+        page.visit(f"task?id={flow.id}")
+        page.shows("Time line", "no such street")
+        slept_at = flow.steps()[2].started_at
+        page.confirm("Retry from here", row="sleep")
+        eventually(
+            "it has slept again", lambda: any(it.kind == "sleep" and it.started_at > slept_at for it in flow.steps())
+        )
         assert not page.errors
         assert not page.violations()

@@ -2,6 +2,7 @@
 
 import { action } from "./actions.js";
 import { changedUrl, pageUrl, period } from "./address.js";
+import { between } from "./chart.js";
 import { h } from "./dom.js";
 import { bytes, number, percent, seconds, time } from "./format.js";
 import { historyCard } from "./history.js";
@@ -14,6 +15,8 @@ const ID_SHOWN_MAX = 32;
 const FIRST_PAGE = { before: null };
 const RUNS = { runs: { title: "Runs a second", show: number } };
 const BACKLOG = { waiting: { title: "Waiting tasks", show: number, top: 10 } };
+const FROM_STEP = "This step and all later steps run again, with new stable keys.";
+const RESUME = { label: "Resume", verb: "retry", effect: "The workflow replays with the present code." };
 const CHANGES = [
   {
     label: "Retry",
@@ -33,7 +36,11 @@ const CHANGES = [
 const titled = (word) => word[0].toUpperCase() + word.slice(1);
 const short = (id) => (id.length > ID_SHOWN_MAX ? `…${id.slice(1 - ID_SHOWN_MAX)}` : id);
 const known = (at) => (at ? time(at) : null);
-const stateOf = ({ state, error }) => [ui.mark(state === "scheduled" && error ? "warn" : LEVELS[state]), state];
+const isParked = ({ state, error }) => state === "scheduled" && error.startsWith("Error: parked: ");
+const stateOf = (row) => [
+  ui.mark(row.state === "scheduled" && row.error ? "warn" : LEVELS[row.state]),
+  isParked(row) ? "parked" : row.state,
+];
 const tookOf = ({ started_at, finished_at }) => (started_at && finished_at ? finished_at - started_at : null);
 const changesOf = (state) => CHANGES.filter(({ states }) => states.includes(state));
 
@@ -52,10 +59,10 @@ function progressOf({ progress, state }) {
   );
 }
 
-const buttons = ({ task, id, state }) =>
-  changesOf(state).map(({ label, verb, effect }) =>
-    action(label, `task.${verb}`, { task, id }, { about: `${task} ${id}`, effect }),
-  );
+const buttons = ({ task, id, ...row }) =>
+  changesOf(row.state)
+    .map((change) => (change.verb === "retry" && isParked(row) ? RESUME : change))
+    .map(({ label, verb, effect }) => action(label, `task.${verb}`, { task, id }, { about: `${task} ${id}`, effect }));
 
 const limitsOf = ({ concurrency, per, rate, schedule, next_run_at }) =>
   [
@@ -96,18 +103,37 @@ const TASKS = [
   ui.figure("Action", null, (_, row) => h(".tools", buttons(row))),
 ];
 
-const STEPS = [
-  ui.moment("Started", "started_at"),
-  ui.column("Step", "step", (name, { child_id: id }) => (id ? ui.link("task", { name, id }, name) : name)),
-  ui.column("Kind", "kind"),
-  ui.column("State", "state", (_, row) => stateOf(row)),
-  ui.prose("Error", "error"),
-  ui.figure("Took", "took", seconds),
-];
-
-function stepsCard(steps) {
+/** The steps on a time line. The bar of a wait is pale, and reaches the right edge while the wait lasts. */
+function stepsCard({ task, id, state, steps }) {
+  const start = steps[0].started_at;
+  const last = Math.max(...steps.map((it) => Math.max(it.started_at, it.finished_at)));
+  const span = (last - start || 1) * (steps.some((it) => !it.finished_at) ? 1.25 : 1);
+  const bar = (_, { kind, state, started_at, finished_at }) => {
+    const place = between((started_at - start) / span, finished_at ? (finished_at - start) / span : 1);
+    const style = `${place};opacity:${["step", "undo"].includes(kind) ? 1 : 0.45}`;
+    return h(".track", { style: "min-width:12em" }, h("span", { class: state === "failed" && "bad", style }));
+  };
+  const remarks = (_, row) => [
+    stateOf(row),
+    row.attempts > 1 && ui.quiet(`, ${number(row.attempts)} attempts`),
+    row.state === "waiting" && row.due_at > 0 && ui.quiet(" until ", time(row.due_at)),
+    row.error && h("div", row.error),
+  ];
+  const retry = (_, { step, kind, name }) =>
+    kind !== "undo" &&
+    steps.findIndex((it) => it.name === step) === Number(name) &&
+    action("Retry from here", "task.retry_from", { task, id, step }, { about: `${task} ${id}`, effect: FROM_STEP });
+  const columns = [
+    ui.moment("Started", "started_at"),
+    ui.column("Step", "step", (name, { child_id: id }) => (id ? ui.link("task", { name, id }, name) : name)),
+    ui.column("Kind", "kind"),
+    ui.column("State", "state", remarks),
+    ui.prose("Time line", null, bar),
+    ui.figure("Took", "took", seconds),
+    ["failed", "cancelled"].includes(state) && ui.figure("Action", null, retry),
+  ];
   const rows = steps.map((step, place) => ({ ...step, step: step.name, name: `${place}`, took: tookOf(step) }));
-  return ui.card("Steps", ui.table("steps", rows, STEPS, { first: 100 }));
+  return ui.card("Steps", ui.table("steps", rows, columns.filter(Boolean), { first: 100 }));
 }
 
 function finder() {
@@ -127,7 +153,7 @@ const filterRow = () =>
 export function tasksPage({ name, state, error, node, before }, overview) {
   const { from, to } = period();
   const filters = { state, error, node, from, to };
-  const concerns = ({ kind = "", subject }) => kind.startsWith("task_") && (!name || subject.split("@")[0] === name);
+  const concerns = ({ kind = "", subject }) => /^(task|workflow)_/.test(kind) && (!name || subject.split("@")[0] === name);
   const noName = name ? "No task has this name." : ["No task exists. ", ui.code("@app.task"), " declares one."];
   const selected = [name && `named ${name}`, error && `with “${error}”`, node && `of ${node}`, from && "in the range"];
   const about = [state, "tasks", ...selected].filter(Boolean).join(" ");
@@ -189,7 +215,7 @@ export function taskPage({ name, id }) {
       ui.link("tasks", { name: row.task }, "Tasks of this name"),
       buttons(row),
     ),
-    row.steps.length > 0 && stepsCard(row.steps),
+    row.steps.length > 0 && stepsCard(row),
     ui.card("Arguments", h("pre", row.arguments.join("\n") || "None."), ui.quiet(bytes(row.arguments_bytes))),
     row.state === "succeeded" &&
       ui.card(

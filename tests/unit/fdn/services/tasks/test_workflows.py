@@ -130,7 +130,10 @@ async def test_a_new_step_is_safe_and_other_arguments_park():
     async def fulfil(flow: fdn.Flow) -> None:
         if "added" in code:
             await flow.step(shop.charge)
+            assert (await flow.step(shop.do, "before")).isalpha()
+            await flow.sleep(2)
         await flow.step(shop.do, code[0])
+        await flow.sleep(0.1)
         await flow.signal("go")
 
     async with Cluster(1, app=app) as cluster:
@@ -139,7 +142,7 @@ async def test_a_new_step_is_safe_and_other_arguments_park():
         code.append("added")
         await runs[0].signal("go")
         await runs[0].result(30)
-        assert shop.calls == ["old"] * 3 + ["charge"]
+        assert shop.calls == ["old"] * 3 + ["charge", "before"]
         code[0] = "new"
         for run in runs[1:]:
             await run.signal("go")
@@ -150,6 +153,24 @@ async def test_a_new_step_is_safe_and_other_arguments_park():
         await runs[1].result(30)
         assert await runs[2].cancel()
         assert await runs[2].status() == "cancelled"
+
+
+@virtual
+async def test_a_failure_in_a_task_group_names_its_cause_and_a_misspelt_name_is_logged(caplog):
+    app, shop = fdn.App(), Shop()
+
+    @app.workflow
+    async def fulfil(flow: fdn.Flow) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(flow.step(shop.do, "ship"))
+
+    async with Cluster(1, app=app) as cluster:
+        run = await cluster[0].submit(fulfil)
+        with pytest.raises(fdn.RemoteError, match="ValueError: ship"):
+            await run.result(30)
+        assert (await run.info()).error.startswith("ExceptionGroup: ValueError: ship")
+        assert await cluster[0].tasks.list("fulfill") == []
+        assert 'no task is named "fulfill"; did you mean "fulfil"?' in caplog.text
 
 
 @virtual
